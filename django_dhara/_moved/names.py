@@ -121,6 +121,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "admin.event_pages.event_admin": {
         "EVENTS": "EVENTS_PER_PAGE",
         "LINE": "COLLAPSED_LENGTH",
+        "REPLAYED": "MAX_REPLAYED",
         "REPLAY_PATIENCE": "REPLAY_TIMEOUT_SECONDS",
         "SHOWN": "EXPANDED_LENGTH",
     },
@@ -156,7 +157,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "admin.hints": {"ALIKE": "MIN_SIMILARITY", "nearest": "suggest_search"},
     "admin.letters": {"REASON": "MAX_REASON_LENGTH", "bars": "hourly_bars", "meant": "search_for_group"},
     "admin.limit_pages.changes": {"FUNCTIONS": "FUNCTIONS_LOG_ID", "entries": "history_entries"},
-    "admin.limit_pages.limit_admin": {"TASKS": "MAX_TASKS_SHOWN"},
+    "admin.limit_pages.limit_admin": {"KEYS": "KEYS_PER_PAGE", "TASKS": "MAX_TASKS_SHOWN"},
     "admin.limit_pages.limit_text": {
         "amount": "format_amount",
         "badge": "status_badge",

@@ -1,13 +1,13 @@
-"""The tables in PostgreSQL.
+"""The models of the task queue.
 
-Columns, constraints, indexes and named queries are here; changes of state are in `lifecycle`. All times come from the
-database's clock, never from a worker's.
+This package defines columns, constraints, indexes and querysets. The code that changes a task's state is in
+`lifecycle`. All timestamps come from the database's clock, never from a worker's.
 """
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 
-if not apps.is_installed("django_dhara"):  # Django's own error would be about a missing app_label
+if not apps.is_installed("django_dhara"):  # clearer than Django's own error about a missing app_label
     raise ImproperlyConfigured("Add 'django_dhara' to INSTALLED_APPS and run `manage.py migrate`.")
 
 from django_dhara.models.bounds import MAX_COUNT, MAX_LEASE, MAX_PRIORITY, MIN_PRIORITY, READABLE

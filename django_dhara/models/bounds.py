@@ -9,23 +9,24 @@ from django.db.models import Q
 from django.db.models.functions import Greatest, Least
 from django.db.models.lookups import GreaterThanOrEqual, LessThanOrEqual
 
-#: Bounds of a priority, from Django's tasks API (django.tasks.base); larger runs sooner.
+#: The range of priorities, as in Django's tasks API (django.tasks.base). Tasks with a higher priority run first.
 MIN_PRIORITY, MAX_PRIORITY = -100, 100
 
-#: Python must be able to read every row that a claim returns. Otherwise a row with `run_at = '-infinity'` would be
-#: claimed over and over but never read, along with the rest of its batch. Likewise, a lease number at the bigint
-#: maximum could not be incremented, so every claim that included it would fail.
+#: The range of timestamps that Python's `datetime` can represent. Without this bound, a row with
+#: `run_at = '-infinity'` would fail to load, and would be claimed again and again along with the rest of its batch.
 READABLE = datetime(2, 1, 1, tzinfo=UTC), datetime(9999, 1, 1, tzinfo=UTC)
+#: The upper bounds for counters and lease numbers. A value at the maximum of its column type could not be incremented,
+#: so every claim that included the row would fail.
 MAX_COUNT, MAX_LEASE = 10**9, 10**18
 
 
 def readable(name: str, *times: str) -> models.CheckConstraint:
-    """Refuse times that Python cannot read, because every page that shows the row would fail."""
+    """Return a constraint that rejects timestamps outside Python's range, which would make the row fail to load."""
     return models.CheckConstraint(name=name, condition=Q(**{f"{time}__range": READABLE for time in times}))
 
 
 def all_within(bounds: tuple[object, object], *columns: str) -> Q:
-    """Check the range of many columns with only two comparisons.
+    """Return a condition that checks that all the columns are within `bounds`, using only two comparisons.
 
     PostgreSQL parses every CHECK again for each statement that writes a row, so short constraints are faster.
     """

@@ -11,16 +11,18 @@ from django_dhara.models.bounds import readable
 
 
 class Event(models.Model):
-    """A published event, with one task per subscriber. The row lists the subscribers, so none gets the event twice."""
+    """A published event. It records each subscriber's task, so that no subscriber receives the event twice."""
 
-    id = models.UUIDField(primary_key=True, default=uuid.uuid4, editable=False, help_text="A UUIDv7.")
-    backend = models.CharField(help_text="The alias in TASKS that stores it.")
+    id = models.UUIDField(
+        primary_key=True, default=uuid.uuid4, editable=False, help_text="A version 7 (time-ordered) UUID."
+    )
+    backend = models.CharField(help_text="The alias of the backend in TASKS that stores the event.")
     topic = models.CharField()
-    payload = models.JSONField(null=True, help_text="The arguments; empty: they are not kept.")
+    payload = models.JSONField(null=True, help_text="The event's arguments, or null if they are not stored.")
     published_at = models.DateTimeField(db_default=Now())
     kept_until = models.DateTimeField()
-    parent_id = models.UUIDField(null=True, help_text="The task whose run published it.")
-    tasks = models.JSONField(default=dict, help_text="The path of each subscriber, and the id of its task.")
+    parent_id = models.UUIDField(null=True, help_text="The id of the task that published the event.")
+    tasks = models.JSONField(default=dict, help_text="Maps each subscriber's dotted path to the id of its task.")
 
     class Meta:
         db_table = "dhara_event"

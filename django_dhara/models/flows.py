@@ -8,31 +8,31 @@ from django_dhara.models.bounds import readable
 
 
 class Link(models.Model):
-    """A dependency in which the owner waits for the upstream.
+    """A dependency between two tasks: one (the owner) waits for the other (the upstream).
 
-    Either side may be a task or a set. A set exists only as an id in this table.
+    Either side may also be a set of tasks. A set has no row of its own, and exists only as an id in this table.
     """
 
     class Kind(models.TextChoices):
         AFTER = "AFTER", "The owner starts after the upstream"
-        PART = "PART", "Who waits for the owner also waits for the upstream"
+        PART = "PART", "Tasks that wait for the owner also wait for the upstream"
         WATCH = "WATCH", "A process waits for the result of the upstream"
 
     class Status(models.IntegerChoices):
-        """The outcome of the upstream, including its parts. Only COMPLETED is final; the others may be out of date."""
+        """The outcome of the upstream and its PART links. Only COMPLETED is final; other values may be stale."""
 
         OPEN = 0
         DEAD = 1
         CANCELED = 2
         COMPLETED = 3
 
-    # No foreign keys: their checks would lock the rows of tasks.
+    # The ids are not foreign keys, because checking a foreign key would lock the referenced task row.
     pk = models.CompositePrimaryKey("upstream_id", "owner_id")
     upstream_id = models.UUIDField()
     owner_id = models.UUIDField()
     kind = models.CharField(choices=Kind.choices)
-    is_set = models.BooleanField(db_default=False, help_text="Is the upstream a set?")
-    argument = models.UUIDField(null=True, help_text="The id by which the owner's arguments name the upstream.")
+    is_set = models.BooleanField(db_default=False, help_text="Whether the upstream is a set of tasks.")
+    argument = models.UUIDField(null=True, help_text="The id that refers to the upstream in the owner's arguments.")
     status = models.SmallIntegerField(choices=Status.choices, db_default=0)
 
     class Meta:
@@ -46,10 +46,10 @@ class Link(models.Model):
 
 
 class Sweep(models.Model):
-    """The position and the next due time of the periodic sweep over links. The table has a single row."""
+    """Stores the progress of the periodic scan of `Link` rows, and when it is next due. The table has one row."""
 
     id = models.SmallIntegerField(primary_key=True)
-    place = models.JSONField(null=True, help_text="Empty: at the beginning.")
+    place = models.JSONField(null=True, help_text="Where the scan continues, or null to start from the beginning.")
     due_at = models.DateTimeField()
 
     class Meta:

@@ -1,4 +1,4 @@
-"""Limits: their declarations in code, operators' overrides, and the state that workers keep for each key.
+"""Models for limits: the rules declared in code, operators' overrides, and the state of each limit key.
 
 Overrides and keys have separate tables. Operators write overrides in transactions that may be long, and workers only
 read them, so a worker never has to wait for a web request.
@@ -12,20 +12,22 @@ from django.db.models.functions import Now
 
 from django_dhara.models.bounds import MAX_COUNT, readable
 
-#: The SQL condition of `Override.objects.paused()`, for statements that the ORM cannot write.
+#: The SQL condition of `Override.objects.paused()`, for use in raw SQL.
 PAUSED = "paused_at IS NOT NULL AND coalesce(paused_until > statement_timestamp(), true)"
 
 
 class Limit(models.Model):
-    """A limit or a rate, as declared by one version of the code. `limits/rules.py` decides which version applies."""
+    """A concurrency or rate limit, as declared by one version of the code. `limits/rules.py` picks the one to apply."""
 
     id = models.BigAutoField(primary_key=True)
     backend = models.CharField()
     name = models.CharField()
-    rule = models.JSONField(help_text="Its number and options.")
-    functions = models.JSONField(default=list, help_text="The paths of the functions that have it.")
-    workers = models.JSONField(default=list, help_text="The ids of the workers whose code has this rule.")
-    since = models.DateTimeField(db_default=Now(), help_text="Since when there are such workers, without a break.")
+    rule = models.JSONField(help_text="The limit's value and options.")
+    functions = models.JSONField(default=list, help_text="The dotted paths of the functions that use this limit.")
+    workers = models.JSONField(default=list, help_text="The ids of the workers whose code declares this rule.")
+    since = models.DateTimeField(
+        db_default=Now(), help_text="The time since which workers have continuously declared this rule."
+    )
     kept_until = models.DateTimeField()
 
     class Meta:
@@ -46,17 +48,21 @@ class OverrideQuerySet(models.QuerySet["Override"]):
 
 
 class Override(models.Model):
-    """An operator's change: a different number or a pause for a limit or one of its keys, or a pause for a function."""
+    """An operator's override. It changes or pauses a limit or one of its keys, or it pauses a function."""
 
     id = models.BigAutoField(primary_key=True)
     backend = models.CharField()
     is_function = models.BooleanField(db_default=False)
-    name = models.CharField(help_text="The name of the limit, or the path of the function.")
-    value = models.CharField(db_default="", help_text="The value of one key; empty: the whole limit.")
-    number = models.IntegerField(null=True, help_text="In place of the number in the code.")
+    name = models.CharField(help_text="The name of the limit, or the dotted path of the function.")
+    value = models.CharField(
+        db_default="", help_text="The key to override. If empty, the override applies to the whole limit."
+    )
+    number = models.IntegerField(null=True, help_text="Replaces the value of the limit that is declared in code.")
     paused_at = models.DateTimeField(null=True)
-    paused_until = models.DateTimeField(null=True, help_text="Empty: until somebody resumes it.")
-    reason = models.CharField(db_default="", help_text="Why it is paused.")
+    paused_until = models.DateTimeField(
+        null=True, help_text="When the pause ends. If null, it lasts until it is ended manually."
+    )
+    reason = models.CharField(db_default="", help_text="The reason for the pause.")
 
     objects = OverrideQuerySet.as_manager()
 
@@ -74,13 +80,19 @@ class Override(models.Model):
 
 
 class LimitKey(models.Model):
-    """The state of a recently used limit key. Slots in use are not stored here, but counted in the task table."""
+    """The state of a recently used limit key. Its running tasks are counted in the task table, not stored here."""
 
     pk = models.CompositePrimaryKey("key", "backend")
-    key = models.CharField(help_text="See `limiting/lines.py`.")
+    key = models.CharField(
+        help_text="The name of the limit and the value of its `per` option, if any. See `limits/keys.py`."
+    )
     backend = models.CharField()
-    stamp = models.UUIDField(help_text="New after each change; see `lifecycle/take.py`.")
-    tokens = models.FloatField(null=True, help_text="Of a rate, at `counted_at`. Empty: as many as it can have.")
+    stamp = models.UUIDField(
+        help_text="A version for optimistic locking, replaced on every change. See `limits/claim.py`."
+    )
+    tokens = models.FloatField(
+        null=True, help_text="The tokens in a rate limit's bucket at `counted_at`. Null means that the bucket is full."
+    )
     counted_at = models.DateTimeField(db_default=Now())
     throttled_until = models.DateTimeField(null=True)
     kept_until = models.DateTimeField()

@@ -15,17 +15,19 @@ class BulkChange(models.Model):
 
     id = models.UUIDField(primary_key=True, default=uuid.uuid4)
     verb = models.CharField()
-    search = models.CharField(help_text="What was searched for, as it was written.")
-    arguments = models.JSONField(default=dict, help_text="Of the verb: a queue, a priority, seconds.")
+    search = models.CharField(help_text="The search query, as the user entered it.")
+    arguments = models.JSONField(
+        default=dict, help_text="The action's arguments, such as a queue, a priority or a number of seconds."
+    )
     reason = models.TextField(db_default="")
-    user_id = models.CharField(db_default="", help_text="The primary key of the user who asked for it.")
+    user_id = models.CharField(db_default="", help_text="The primary key of the user who started the change.")
     user_name = models.CharField(db_default="")
-    cursor = models.UUIDField(null=True, help_text="The last id that was looked at.")
+    cursor = models.UUIDField(null=True, help_text="The id of the last task that was processed.")
     looked_at = models.BigIntegerField(db_default=0)
-    counts = models.JSONField(default=dict, help_text="By answer.")
+    counts = models.JSONField(default=dict, help_text="The number of tasks for each outcome.")
     created_at = models.DateTimeField(db_default=Now())
     changed_at = models.DateTimeField(db_default=Now())
-    stopped_at = models.DateTimeField(null=True, help_text="Somebody stopped it before its end.")
+    stopped_at = models.DateTimeField(null=True, help_text="When a user stopped the change before it had finished.")
     finished_at = models.DateTimeField(null=True)
 
     class Meta:
@@ -40,15 +42,17 @@ class Token(models.Model):
     """A bearer token for the HTTP API. Only its hash is stored."""
 
     id = models.BigAutoField(primary_key=True)
-    name = models.CharField(help_text="Whose it is, or what for.")
-    hint = models.CharField(help_text="Its first characters, by which people tell tokens apart.")
-    digest = models.BinaryField(unique=True, help_text="SHA-256.")
-    scopes = models.JSONField(default=list, help_text="Of read, enqueue, operate.")
-    queues = models.JSONField(default=list, help_text="Only these; empty: all.")
+    name = models.CharField(help_text="The person or service that uses the token.")
+    hint = models.CharField(help_text="The first few characters of the token, shown to help identify it.")
+    digest = models.BinaryField(unique=True, help_text="The SHA-256 hash of the token.")
+    scopes = models.JSONField(default=list, help_text="The granted scopes: any of read, enqueue and operate.")
+    queues = models.JSONField(
+        default=list, help_text="The queues that the token may access. An empty list allows all queues."
+    )
     created_at = models.DateTimeField(db_default=Now())
     created_by = models.CharField(db_default="")
     expires_at = models.DateTimeField(null=True)
-    used_at = models.DateTimeField(null=True, help_text="About when it was last used.")
+    used_at = models.DateTimeField(null=True, help_text="The approximate time when the token was last used.")
     revoked_at = models.DateTimeField(null=True)
 
     class Meta:
@@ -60,7 +64,7 @@ class Token(models.Model):
 
 
 class AppliedMigration(models.Model):
-    """A migration of any app, recorded when `dhara_migrate` applied it or first saw it. Only that command reads this.
+    """A migration of any app that `dhara_migrate` has applied or found to be applied. Only that command reads it.
 
     The table is read before migrations run, so future versions of the code must work with the current columns.
     """
@@ -68,10 +72,15 @@ class AppliedMigration(models.Model):
     id = models.BigAutoField(primary_key=True)
     app = models.CharField()
     name = models.CharField()
-    digest = models.CharField(db_default="", help_text="Of its syntax tree; empty: its file was never seen.")
-    file_may_go = models.BooleanField(db_default=False, help_text="It was squashed, or somebody said that it may.")
+    digest = models.CharField(
+        db_default="", help_text="A hash of the migration's syntax tree. Empty if its file has never been found."
+    )
+    file_may_go = models.BooleanField(
+        db_default=False,
+        help_text="Whether the file may be deleted, because it was squashed or a user accepted its removal.",
+    )
     recorded_at = models.DateTimeField(db_default=Now())
-    accepted_at = models.DateTimeField(null=True, help_text="When somebody last said that a change is fine.")
+    accepted_at = models.DateTimeField(null=True, help_text="When a user last accepted a change to the migration.")
 
     class Meta:
         db_table = "dhara_migration"

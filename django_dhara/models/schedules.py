@@ -1,6 +1,6 @@
 """Schedules, and the outcome of each of their slots.
 
-A slot is a time at which a schedule is due, such as 3:00 of each day.
+A slot is a time at which a schedule is due, such as 3:00 on a particular day.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class ScheduleManager(models.Manager["Schedule"]):
 
 
 class Schedule(models.Model):
-    """A call that is enqueued on a recurring schedule."""
+    """A function call that is enqueued on a recurring schedule."""
 
     class Source(models.TextChoices):
         CODE = "CODE", _("Code")
@@ -28,22 +28,32 @@ class Schedule(models.Model):
         ADMIN = "ADMIN", _("Admin")
 
     id = models.BigAutoField(primary_key=True)
-    backend = models.CharField(help_text="The alias in TASKS whose workers run it.")
+    backend = models.CharField(help_text="The alias of the backend in TASKS whose workers run the schedule.")
     name = models.CharField()
-    source = models.CharField(choices=Source.choices, help_text="Who made it, and may change it.")
-    #: This is a separate column rather than another `source` value, which the previous release could not display.
-    by_api = models.BooleanField(null=True, help_text="For PROGRAM: the HTTP API made it. Empty: not known.")
+    source = models.CharField(
+        choices=Source.choices, help_text="Where the schedule was created, which determines where it can be changed."
+    )
+    #: This is a separate column because the previous release could not display an additional `source` value.
+    by_api = models.BooleanField(
+        null=True, help_text="Whether a PROGRAM schedule was created through the HTTP API. Null if unknown."
+    )
     function = models.CharField(help_text="The dotted path of the function.")
     payload = models.JSONField(help_text='{"args": [...], "kwargs": {...}}')
-    options = models.JSONField(default=dict, help_text="Of the call, where they differ from the function's own.")
+    options = models.JSONField(default=dict, help_text="The task options that differ from the function's defaults.")
 
-    cron = models.CharField(db_default="", help_text="Such as 0 3 * * *; empty: an interval.")
+    cron = models.CharField(
+        db_default="", help_text="A cron expression, such as 0 3 * * *. Empty if the schedule uses an interval."
+    )
     every_seconds = models.FloatField(null=True)
-    time_zone = models.CharField(db_default="", help_text="Such as Europe/Berlin; empty: TIME_ZONE.")
+    time_zone = models.CharField(
+        db_default="", help_text="A time zone, such as Europe/Berlin. If empty, the TIME_ZONE setting is used."
+    )
     starts_at = models.DateTimeField(null=True)
     ends_at = models.DateTimeField(null=True)
-    makes_up = models.IntegerField(db_default=1, help_text="How many missed slots run late: the newest.")
-    may_overlap = models.BooleanField(db_default=False, help_text="Run even if the last task has not ended.")
+    makes_up = models.IntegerField(db_default=1, help_text="How many of the most recent missed runs to catch up on.")
+    may_overlap = models.BooleanField(
+        db_default=False, help_text="Whether to run even if the previous task has not finished."
+    )
     jitter_seconds = models.FloatField(db_default=0.0)
 
     created_at = models.DateTimeField(db_default=Now())
@@ -52,11 +62,15 @@ class Schedule(models.Model):
     #: For optimistic locking: a worker computes the next slot in Python, and saves it only if the revision is
     #: unchanged.
     revision = models.BigIntegerField(db_default=1)
-    next_slot = models.DateTimeField(null=True, help_text="Empty: it does not run again.")
-    due_at = models.DateTimeField(null=True, help_text="The next slot with its jitter.")
+    next_slot = models.DateTimeField(
+        null=True, help_text="The next scheduled time, or null if the schedule will not run again."
+    )
+    due_at = models.DateTimeField(null=True, help_text="The next scheduled time plus its random delay (jitter).")
     last_slot = models.DateTimeField(null=True)
     last_task_id = models.UUIDField(null=True)
-    skipped = models.IntegerField(db_default=0, help_text="Slots in a row whose predecessor had not ended.")
+    skipped = models.IntegerField(
+        db_default=0, help_text="The number of consecutive runs skipped because the previous task had not finished."
+    )
 
     objects = ScheduleManager()
 
@@ -90,20 +104,20 @@ class Schedule(models.Model):
 
 
 class Slot(models.Model):
-    """The outcome of one slot of a schedule."""
+    """Records what happened at one of a schedule's due times (a slot)."""
 
     class Outcome(models.TextChoices):
         STARTED = "STARTED", _("Enqueued")
-        SKIPPED = "SKIPPED", _("Skipped: the last task had not ended")
-        BY_HAND = "BY_HAND", _("Run by hand")
+        SKIPPED = "SKIPPED", _("Skipped: the previous task had not finished")
+        BY_HAND = "BY_HAND", _("Run manually")
 
     id = models.BigAutoField(primary_key=True)
-    # No foreign key: its check would lock the schedule's row.
+    # This is not a foreign key, because checking a foreign key would lock the schedule's row.
     schedule_id = models.BigIntegerField()
     slot = models.DateTimeField()
     outcome = models.CharField(choices=Outcome.choices)
     task_id = models.UUIDField(null=True)
-    at = models.DateTimeField(db_default=Now(), help_text="When a worker took it.")
+    at = models.DateTimeField(db_default=Now(), help_text="When a worker processed the slot.")
 
     class Meta:
         db_table = "dhara_slot"

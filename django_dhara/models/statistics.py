@@ -1,4 +1,4 @@
-"""Aggregated statistics of settled runs; see `stats`."""
+"""Aggregated statistics about finished runs. See the `stats` package."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from django_dhara.models.bounds import readable
 
 
 class Aggregate(models.Model):
-    """Statistics for the settled runs of one function in one queue during a period; see `stats`."""
+    """Statistics about the runs of one function in one queue that finished during a period of time."""
 
     id = models.BigAutoField(primary_key=True)
     backend = models.CharField()

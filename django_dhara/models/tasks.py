@@ -1,7 +1,7 @@
-"""The task table and its failed runs.
+"""The models for tasks and their failed runs.
 
-Two rules shape the indexes. No index contains `lease_until`, so that renewing a lease is a HOT update.
-`dhara_task_ready` begins with what a claim filters by: backend, queue, priority.
+The indexes follow two rules. No index contains `lease_until`, so that PostgreSQL can renew a lease without updating any
+index (a HOT update). `dhara_task_ready` starts with the columns that a claim filters by: backend, queue and priority.
 """
 
 from __future__ import annotations
@@ -21,59 +21,61 @@ if TYPE_CHECKING:
     from collections.abc import Collection
     from uuid import UUID
 
-#: The SQL conditions of `pending().trusted()` and `pending().suspects()`, for statements that the ORM cannot write.
-#: Each has its own index.
+#: The SQL conditions of `pending().trusted()` and `pending().suspects()`, for use in raw SQL.
+#: Each condition has its own partial index.
 WAITING, SUSPECTED = "state = 'PENDING' AND lost = 0", "state = 'PENDING' AND lost > 0"
-#: SQL for `awaiting()`, `in_line()` and `limited()`. `FIRST_KEY` is an expression in the index for `limited()`.
+#: The SQL conditions of `awaiting()`, `in_line()` and `limited()`. `FIRST_KEY` extracts a task's first limit key, using
+#: the same expression as the index `dhara_task_limited`.
 AWAITING, IN_LINE = "state = 'HELD' AND awaits IS NOT NULL", "state = 'HELD' AND awaits IS NULL"
 LIMITED, FIRST_KEY = "line IS NOT NULL AND awaits IS NULL AND finished_at IS NULL", "left(line, strpos(line, E'\\n'))"
 
-#: The columns that older tables lack.
+#: The columns that do not exist in the task table until the later migrations have been applied.
 NEW_COLUMNS = ("line", "awaits", "expires_at", "reason")
 
 
 class TaskQuerySet(models.QuerySet["Task"]):
-    """Named queries for tasks, each defined once."""
+    """The task filters that the worker, the admin and the API share."""
 
     def pending(self) -> TaskQuerySet:
         return self.filter(state=State.PENDING)
 
     def ready(self) -> TaskQuerySet:
-        """Tasks that a worker can claim unless their queue is paused, in the order of claiming."""
+        """Return the pending tasks that are due, in the order that workers claim them. Paused queues are included."""
         return self.pending().filter(run_at__lte=Now()).order_by("-priority", "run_at", "id")
 
     def scheduled(self) -> TaskQuerySet:
-        """Tasks that wait for their `run_at` because of a delay, a retry or a snooze."""
+        """Return the pending tasks that are not due yet because of a delay, a retry or a snooze."""
         return self.pending().filter(run_at__gt=Now())
 
     def held(self) -> TaskQuerySet:
-        """All HELD tasks. No single index covers them, so use `awaiting()` and `in_line()` on large tables."""
+        """Return all HELD tasks. No single index covers them, so use `awaiting()` and `in_line()` on large tables."""
         return self.filter(state=State.HELD)
 
     def awaiting(self) -> TaskQuerySet:
-        """Tasks that wait for other tasks."""
+        """Return the tasks that are waiting for other tasks to finish."""
         return self.held().filter(awaits__isnull=False)
 
     def in_line(self) -> TaskQuerySet:
-        """Tasks that are waiting for a limit, or because their function was paused."""
+        """Return the tasks that are held back by a limit, or because their function is paused."""
         return self.held().filter(awaits__isnull=True)
 
     def limited(self) -> TaskQuerySet:
-        """Unfinished tasks that have limit keys (`line`) and are not waiting for other tasks."""
+        """Return unfinished tasks that have limit keys (the `line` column) and are not waiting for other tasks."""
         return self.filter(line__isnull=False, awaits__isnull=True, finished_at__isnull=True)
 
     def suspects(self) -> TaskQuerySet:
-        """Tasks with a lost run: they were running when a worker died, and may have killed it."""
+        """Return the tasks that were running when a worker died, and so may have caused the crash."""
         return self.filter(lost__gt=0)
 
     def trusted(self) -> TaskQuerySet:
+        """Return the tasks that have never been running on a worker that died."""
         return self.filter(lost=0)
 
     def running(self) -> TaskQuerySet:
         return self.filter(state=State.RUNNING)
 
     def abandoned(self) -> TaskQuerySet:
-        """Runs whose lease has expired: the worker died, or had no connection for longer than its lease."""
+        """Return running tasks whose lease has expired, because the worker died or was disconnected for too long."""
         return self.running().filter(lease_until__lt=Now())
 
     def owned_by(self, worker: UUID) -> TaskQuerySet:
@@ -89,9 +91,9 @@ class TaskQuerySet(models.QuerySet["Task"]):
         return self.filter(state__in=REVIVABLE)
 
     def on_queues(self, include: Collection[str], exclude: Collection[str] = ()) -> TaskQuerySet:
-        """Tasks in the queues `include` (all if it is empty), except those in `exclude`."""
-        chosen = self.filter(queue__in=include) if include else self
-        return chosen.exclude(queue__in=exclude) if exclude else chosen
+        """Return the tasks whose queue is in `include` and not in `exclude`. An empty `include` means all queues."""
+        tasks = self.filter(queue__in=include) if include else self
+        return tasks.exclude(queue__in=exclude) if exclude else tasks
 
 
 _Manager = models.Manager.from_queryset(TaskQuerySet)
@@ -99,54 +101,78 @@ _Manager = models.Manager.from_queryset(TaskQuerySet)
 
 class TaskManager(_Manager["Task"]):
     def get_queryset(self) -> TaskQuerySet:
-        """Defer the new columns, so that queries also work on older tables. Use `defer(None)` to load them."""
+        """Defer `NEW_COLUMNS`, so that queries work before those columns exist. Use `defer(None)` to load them."""
         return TaskQuerySet(self.model, using=self._db, hints=self._hints).defer(*NEW_COLUMNS)  # type: ignore[attr-defined]
 
 
 class Task(models.Model):
     """One enqueued call of a function."""
 
-    id = models.UUIDField(primary_key=True, default=uuid.uuid4, editable=False, help_text="A UUIDv7, made at enqueue.")
-    backend = models.CharField(help_text="The alias in TASKS that enqueued it.")
+    id = models.UUIDField(
+        primary_key=True,
+        default=uuid.uuid4,
+        editable=False,
+        help_text="A version 7 (time-ordered) UUID, generated when the task is enqueued.",
+    )
+    backend = models.CharField(help_text="The alias of the backend in TASKS that enqueued the task.")
     function = models.CharField(help_text="The dotted path of the function.")
     queue = models.CharField()
-    priority = models.SmallIntegerField(db_default=0, help_text="-100 to 100; larger runs sooner.")
+    priority = models.SmallIntegerField(
+        db_default=0, help_text="From -100 to 100. Tasks with a higher priority run first."
+    )
     payload = models.JSONField(help_text='{"args": [...], "kwargs": {...}}')
-    payload_hash = models.BinaryField(null=True, help_text="Of the canonical payload, for keyed tasks.")
-    idempotency_key = models.CharField(null=True, help_text="Unique for its function while the row exists.")
+    payload_hash = models.BinaryField(
+        null=True, help_text="A hash of the normalized payload, for tasks with an idempotency key."
+    )
+    idempotency_key = models.CharField(
+        null=True, help_text="A key that no other stored task of the same function can have."
+    )
     max_attempts = models.IntegerField(db_default=5)
-    timeout = models.FloatField(null=True, help_text="Seconds; empty: the backend's TIMEOUT.")
-    metadata = models.JSONField(null=True, help_text="The caller's own, and trace context.")
-    parent_id = models.UUIDField(null=True, help_text="The task whose run enqueued this one.")
+    timeout = models.FloatField(
+        null=True, help_text="The time limit for a run, in seconds. If null, the backend's TIMEOUT applies."
+    )
+    metadata = models.JSONField(null=True, help_text="Metadata supplied by the caller, and the trace context.")
+    parent_id = models.UUIDField(null=True, help_text="The id of the task that enqueued this task.")
     enqueued_at = models.DateTimeField(db_default=Now())
 
     # Frequently updated columns come last, because PostgreSQL writes an updated row to the WAL from its first changed
     # byte onward.
-    run_at = models.DateTimeField(db_default=Now(), help_text="Not before this time.")
-    failures = models.IntegerField(db_default=0, help_text="Runs ended by an error or a timeout.")
-    lost = models.IntegerField(db_default=0, help_text="Runs whose lease ran out.")
-    interrupted = models.IntegerField(db_default=0, help_text="Runs released by a stopping worker.")
-    snoozed = models.IntegerField(db_default=0, help_text="Runs that asked to run again later.")
-    lease = models.BigIntegerField(db_default=0, help_text="Number of the newest run; it fences every write of a run.")
+    run_at = models.DateTimeField(db_default=Now(), help_text="The earliest time at which the task may run.")
+    failures = models.IntegerField(db_default=0, help_text="The number of runs that failed or timed out.")
+    lost = models.IntegerField(db_default=0, help_text="The number of runs whose lease expired.")
+    interrupted = models.IntegerField(db_default=0, help_text="The number of runs interrupted by a worker shutdown.")
+    snoozed = models.IntegerField(db_default=0, help_text="The number of times the task postponed itself.")
+    lease = models.BigIntegerField(
+        db_default=0,
+        help_text="The number of the latest run. It is a fencing token: writes from earlier runs are rejected.",
+    )
     state = models.CharField(choices=State.choices, db_default=State.PENDING)
     lease_until = models.DateTimeField(null=True)
-    worker_id = models.UUIDField(null=True, help_text="The worker of the newest run.")
+    worker_id = models.UUIDField(null=True, help_text="The id of the worker that claimed the task most recently.")
     cancel_requested_at = models.DateTimeField(null=True)
 
     result = models.JSONField(null=True)
     progress = models.JSONField(null=True)
-    checkpoint = models.JSONField(null=True, help_text="Kept across attempts.")
-    error_class = models.CharField(null=True, help_text="Dotted path of the newest error's class.")
-    error_fingerprint = models.CharField(null=True, help_text="Equal for errors of the same class and place.")
+    checkpoint = models.JSONField(null=True, help_text="State that the task has saved for its later attempts.")
+    error_class = models.CharField(null=True, help_text="The dotted path of the most recent exception's class.")
+    error_fingerprint = models.CharField(
+        null=True, help_text="A hash that groups errors with the same class and code location."
+    )
 
-    started_at = models.DateTimeField(null=True, help_text="Start of the first run.")
-    attempted_at = models.DateTimeField(null=True, help_text="Start of the newest run.")
+    started_at = models.DateTimeField(null=True, help_text="When the first run started.")
+    attempted_at = models.DateTimeField(null=True, help_text="When the latest run started.")
     finished_at = models.DateTimeField(null=True)
 
-    line = models.CharField(null=True, help_text="The keys of its limits; see `limiting/lines.py`.")
-    awaits = models.CharField(null=True, help_text="The `when` of a task after others, until it is released.")
-    expires_at = models.DateTimeField(null=True, help_text="It is canceled if it has not started by then.")
-    reason = models.CharField(null=True, help_text="Why it was canceled, unless somebody asked for that.")
+    line = models.CharField(
+        null=True, help_text="The task's limit keys, each followed by a newline. See `limits/keys.py`."
+    )
+    awaits = models.CharField(
+        null=True, help_text="The `when` condition of a task that is waiting for other tasks. Cleared once it is met."
+    )
+    expires_at = models.DateTimeField(null=True, help_text="The task is canceled if it has not started by this time.")
+    reason = models.CharField(
+        null=True, help_text="Why the task was canceled automatically. Null if a user canceled it."
+    )
 
     objects = TaskManager()
 
@@ -160,7 +186,8 @@ class Task(models.Model):
             ("snooze_task", "Can put pending tasks off"),
         )
         constraints = (
-            # This also stops the first release from reviving a task as PENDING while it has to wait for other tasks.
+            # The `awaits` condition stops code from the first release, which ignores that column, from setting a task
+            # to PENDING while it still has to wait for other tasks.
             models.CheckConstraint(
                 name="dhara_task_state",
                 condition=Q(state__in=(State.PENDING, State.RUNNING, State.COMPLETED, State.DEAD), awaits__isnull=True)
@@ -198,7 +225,8 @@ class Task(models.Model):
             ),
             readable("dhara_task_lease_time", "lease_until"),
             models.CheckConstraint(name="dhara_task_names", condition=~Q(function="") & ~Q(queue="") & ~Q(backend="")),
-            # No CHECK uses the payload: PostgreSQL would read it from TOAST at every renewal of a lease.
+            # The payload deliberately has no CHECK constraint, because PostgreSQL would then have to load large
+            # (TOASTed) payloads every time a lease is renewed.
             models.UniqueConstraint(
                 name="dhara_task_key",
                 fields=("function", "idempotency_key"),
@@ -266,13 +294,13 @@ class Attempt(models.Model):
         FAILED = "FAILED", _("Failed")
         TIMED_OUT = "TIMED_OUT", _("Timed out")
         LOST = "LOST", _("Lost")
-        INTERRUPTED = "INTERRUPTED", _("Interrupted once too often")
+        INTERRUPTED = "INTERRUPTED", _("Interrupted too many times")
 
     id = models.BigAutoField(primary_key=True)
-    # No foreign key: its check would lock the task's row at each insert.
+    # This is not a foreign key, because checking a foreign key would lock the task's row on every insert.
     task_id = models.UUIDField()
-    lease = models.BigIntegerField(help_text="The lease of the run.")
-    number = models.IntegerField(help_text="Which attempt it was, from 1.")
+    lease = models.BigIntegerField(help_text="The task's lease number during this run.")
+    number = models.IntegerField(help_text="The attempt number, starting at 1.")
     worker_id = models.UUIDField()
     started_at = models.DateTimeField()
     ended_at = models.DateTimeField(db_default=Now())

@@ -8,11 +8,15 @@ from django_dhara.models.bounds import readable
 
 
 class UniqueKey(models.Model):
-    """The most recent task for each unique key; see `Unique` and `unique/keys.py`."""
+    """Records the most recent task for each unique key. See `Unique` and `unique/keys.py`."""
 
-    key = models.BinaryField(primary_key=True, help_text="A hash of the function and of chosen arguments.")
+    key = models.BinaryField(
+        primary_key=True, help_text="A hash of the function and the arguments that make the task unique."
+    )
     task_id = models.UUIDField()
-    patience = models.FloatField(help_text="Seconds past its time until another task may take the key.")
+    patience = models.FloatField(
+        help_text="How many seconds the task may be overdue before a new task can take over the key."
+    )
     expires_at = models.DateTimeField()
 
     class Meta:
@@ -25,11 +29,13 @@ class UniqueKey(models.Model):
 
 
 class UniqueStart(models.Model):
-    """For `Unique(replace=True)`: the newest started task for each key. Older tasks with that key must not run."""
+    """Records the newest task that has started for a `Unique(replace=True)` key, so that older tasks do not run."""
 
     key = models.BinaryField(primary_key=True)
     task_id = models.UUIDField()
-    enqueued_at = models.DateTimeField(help_text="Of that task, which may have been pruned since.")
+    enqueued_at = models.DateTimeField(
+        help_text="When the task was enqueued. It is copied here because the task may be pruned."
+    )
     kept_until = models.DateTimeField()
 
     class Meta:

@@ -1,4 +1,4 @@
-"""The workers, the commands to them, and the queues that they serve."""
+"""The models for workers, the commands sent to them, and queues."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from django_dhara.models.bounds import readable
 
 
 class Worker(models.Model):
-    """A worker process. The rows are for display and commands; rescuing tasks does not need them."""
+    """A worker process. These rows are used for monitoring and commands, not for rescuing a dead worker's tasks."""
 
     id = models.UUIDField(primary_key=True, default=uuid.uuid4)
     backend = models.CharField()
@@ -43,11 +43,16 @@ class Worker(models.Model):
 
 
 class ReaperContact(models.Model):
-    """When any reaper of a backend last reached the database. A long gap means that the database was unavailable."""
+    """Records when a backend's reaper, which rescues tasks with expired leases, last reached the database.
+
+    A long gap means that the database was unavailable.
+    """
 
     backend = models.CharField(primary_key=True)
     seen_at = models.DateTimeField()
-    grace_until = models.DateTimeField(help_text="Nothing is rescued before this time.")
+    grace_until = models.DateTimeField(
+        help_text="No tasks are rescued before this time, so that workers can renew their leases."
+    )
 
     class Meta:
         db_table = "dhara_reaper"
@@ -58,7 +63,7 @@ class ReaperContact(models.Model):
 
 
 class Queue(models.Model):
-    """The state of a queue: whether it is paused. A queue without a row is not paused."""
+    """Records whether a queue is paused. A queue without a row is not paused."""
 
     id = models.BigAutoField(primary_key=True)
     backend = models.CharField()
@@ -81,9 +86,9 @@ class Command(models.Model):
     """A command for a worker. Workers read their commands with each claim, at least once per poll."""
 
     class Verb(models.TextChoices):
-        CANCEL = "CANCEL", "Stop a run whose task was canceled"
-        DRAIN = "DRAIN", "Stop claiming, finish, exit"
-        STACKS = "STACKS", "Write down what every thread does"
+        CANCEL = "CANCEL", "Stop running a canceled task"
+        DRAIN = "DRAIN", "Stop claiming tasks, finish the running ones and exit"
+        STACKS = "STACKS", "Report the stack trace of every thread"
 
     id = models.BigAutoField(primary_key=True)
     worker_id = models.UUIDField()

@@ -1,4 +1,4 @@
-"""The nonce for Django's Content-Security-Policy in our templates."""
+"""A template tag that renders the nonce for Django's Content-Security-Policy support."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from django import template
 
 try:
     from django.utils.csp import nonce_attr
-except ImportError:  # before Django 6.1, whose own admin uses it
+except ImportError:  # nonce_attr() was added in Django 6.1
 
     def nonce_attr(context: Any, media: Any = None) -> Any:  # type: ignore[misc]
         return media.render() if media else ""
@@ -19,5 +19,5 @@ register = template.Library()
 
 @register.simple_tag(takes_context=True)
 def dhara_nonce(context: Any, media: Any = None) -> Any:
-    """Render the nonce attribute for a tag, or `media` with the attribute on each of its tags."""
+    """Render the nonce attribute. If `media` is passed, render its HTML tags with the nonce added to each."""
     return nonce_attr(context, media)

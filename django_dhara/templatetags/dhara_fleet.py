@@ -1,4 +1,4 @@
-"""A notice about paused queues for the admin's list of tasks."""
+"""A template tag that shows a notice about paused queues above the admin's task list."""
 
 from __future__ import annotations
 
@@ -14,42 +14,44 @@ if TYPE_CHECKING:
 
 register = template.Library()
 
-#: The maximum number of paused queues to name, and the maximum length of a name.
+#: The maximum number of paused queues to list, and the maximum displayed length of a queue name.
 MAX_NAMED_QUEUES, MAX_NAME_LENGTH = 5, 60
 
 
 @register.inclusion_tag("admin/dhara/paused.html")
 def paused_queues(request: HttpRequest, asked: Search) -> dict[str, Any]:
-    """Show the paused queues whose tasks the search may include, with links to their pages."""
-    # Django imports all template tag libraries, even in projects without the admin.
+    """Show links to the paused queues whose tasks could match the current search, `asked`."""
+    # These imports are local because Django loads all template tag libraries, even in projects without the admin.
     from django_dhara.admin import audit, databases
     from django_dhara.admin.queue_pages.queue_data import make_key
     from django_dhara.admin.text import format_name
     from django_dhara.models import Queue
     from django_dhara.operate import fleet
 
-    waits = any(_can_match(asked, "state", state.value) for state in QUEUED)
-    found = fleet.paused_queues(databases.selected_alias(request)) if waits else []
-    shown = [one for one in found if _can_match(asked, "queue", one.queue)]
+    can_match_queued = any(_can_match(asked, "state", state.value) for state in QUEUED)
+    all_paused = fleet.paused_queues(databases.selected_alias(request)) if can_match_queued else []
+    matching = [paused for paused in all_paused if _can_match(asked, "queue", paused.queue)]
     authors = (
-        audit.find_authors(Queue, [(make_key(one.backend, one.queue), one.since) for one in shown[:MAX_NAMED_QUEUES]])
-        if shown
+        audit.find_authors(
+            Queue, [(make_key(paused.backend, paused.queue), paused.since) for paused in matching[:MAX_NAMED_QUEUES]]
+        )
+        if matching
         else {}
     )
-    named = [
+    rows = [
         (
-            format_name(one.queue, MAX_NAME_LENGTH),
-            _queue_url(request, one),
-            audit.format_pause(one.since, one.now, authors.get(make_key(one.backend, one.queue), "")),
+            format_name(paused.queue, MAX_NAME_LENGTH),
+            _queue_url(request, paused),
+            audit.format_pause(paused.since, paused.now, authors.get(make_key(paused.backend, paused.queue), "")),
         )
-        for one in shown[:MAX_NAMED_QUEUES]
+        for paused in matching[:MAX_NAMED_QUEUES]
     ]
-    return {"queues": named, "more": shown[MAX_NAMED_QUEUES:]}
+    return {"queues": rows, "more": matching[MAX_NAMED_QUEUES:]}
 
 
-def _can_match(asked: Search, field: str, value: str) -> bool:
+def _can_match(search: Search, field: str, value: str) -> bool:
     """Whether the search can match a task whose `field` is `value`."""
-    return all(value.lower() in (text.lower() for text in term.texts) for term in asked.of(field))
+    return all(value.lower() in (text.lower() for text in term.texts) for term in search.of(field))
 
 
 def _queue_url(request: HttpRequest, queue: Any) -> str:

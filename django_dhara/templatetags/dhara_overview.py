@@ -10,32 +10,32 @@ from django import template
 register = template.Library()
 
 
-#: The order of the links: tasks first, then what starts them, then what runs them.
+#: The order in which the models are listed in the page's navigation.
 _ORDER = ("Task", "DeadLetter", "Schedule", "Event", "Queue", "Limit", "Worker", "BulkChange", "Token")
 
 
 @register.filter
 def in_order(models: Any) -> list[Any]:
-    """Sort the app's lists independently of the language, and leave out the overview, which is on the same page."""
-    known = {name: place for place, name in enumerate(_ORDER)}
-    lists = (model for model in models if model["object_name"] != "Overview")
-    return sorted(lists, key=lambda model: known.get(model["object_name"], len(known)))
+    """Sort the app's models in the same order in every language. Omit the overview, which is the current page."""
+    positions = {name: index for index, name in enumerate(_ORDER)}
+    listed = (model for model in models if model["object_name"] != "Overview")
+    return sorted(listed, key=lambda model: positions.get(model["object_name"], len(positions)))
 
 
 @register.simple_tag(takes_context=True)
 def in_its_database(context: Any) -> str:
-    """The query string that keeps the page's database in a link; empty if there is only one database."""
-    # Django imports all template tag libraries, even in projects without the admin.
+    """Return the query string that preserves the selected database in a link, or "" if there is only one."""
+    # This import is local because Django loads all template tag libraries, even in projects without the admin.
     from django_dhara.admin import databases
 
-    named = databases.query_params(databases.selected_alias(context["request"]))
-    return f"?{urlencode(named)}" if named else ""
+    params = databases.query_params(databases.selected_alias(context["request"]))
+    return f"?{urlencode(params)}" if params else ""
 
 
 @register.inclusion_tag("admin/dhara/overview.html", takes_context=True)
 def dhara_overview(context: Any) -> dict[str, Any]:
     """Show the overview to users who may view tasks."""
-    # Django imports all template tag libraries, even in projects without the admin.
+    # This import is local because Django loads all template tag libraries, even in projects without the admin.
     from django_dhara.admin.overview_page import page
 
     return page.overview_context(context["request"])

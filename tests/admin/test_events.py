@@ -134,7 +134,7 @@ def test_a_module_that_cannot_be_imported_is_named_and_the_events_are_shown(clie
     monkeypatch.setattr(registry, "_import_error", "SyntaxError: odd")
     for address in LIST, page_of("order.placed"):
         body = shown(client.get(address))
-        assert "a module cannot be imported" in body
+        assert "a module failed to import" in body
         assert "SyntaxError: odd" in body
         assert "No subscribers" not in body
 
@@ -175,7 +175,7 @@ def test_replay_works_with_atomic_requests(late, client, monkeypatch):
 
 
 def test_too_many_events_are_refused(late, client, monkeypatch):
-    monkeypatch.setattr(event_admin, "REPLAYED", 1)
+    monkeypatch.setattr(event_admin, "MAX_REPLAYED", 1)
     told = messages(client.post(page_of("order.placed", "replay"), {**late, "confirmed": "yes"}, follow=True))
     assert told[0].startswith("Nothing was sent, because there are more than 1 events.")
     assert not Task.objects.exists()
@@ -190,8 +190,8 @@ def test_slow_event_reads_show_a_message(late, client, monkeypatch):
     answers = [client.post(page_of("order.placed", "replay"), late), client.get(page_of("order.placed"))]
     assert [answer.status_code for answer in answers] == [302, 302]
     body = shown(client.get(LIST))
-    assert body.count("The events of order.placed took too long to read.") == 2
-    assert "The events took too long to read." in body
+    assert body.count("The events of order.placed took too long to load.") == 2
+    assert "The events took too long to load." in body
 
 
 def test_replay_times_out_on_an_open_transaction(late, client, other_session, monkeypatch):

@@ -134,7 +134,7 @@ def test_slow_parts_are_reported_and_the_rest_is_shown(client, monkeypatch):
     for name in ("series", "totals", "workers"):
         monkeypatch.setattr(stats, name, slow)
     body = shown(client.get(LIST))
-    assert "took too long to read" in body
+    assert "took too long to load" in body
     assert "mail" in body
 
 
@@ -194,7 +194,7 @@ def test_any_name_has_a_page_a_pause_and_a_resume(client, queue):
 def test_a_pause_shows_its_time_and_user(client):
     a_task(queue="mail")
     response = client.post(queue_page("mail", verb="pause"), {"list": "1"}, follow=True)
-    assert messages(response) == ["Queue mail is paused: workers claim no more tasks from it."]
+    assert messages(response) == ["Queue mail is paused: workers will not claim any more tasks from it."]
     assert re.search(rf"Queue mail has been paused for \d+ s by {client.user.username}", shown(response))
     entry = LogEntry.objects.get()
     assert (entry.user, entry.object_repr, entry.change_message) == (client.user, "mail", "Paused.")
@@ -206,7 +206,10 @@ def test_a_pause_shows_its_time_and_user(client):
 
 def test_a_second_click_changes_nothing_and_leaves_no_entry(client):
     a_task(queue="mail")
-    for expected in ("Queue mail is paused: workers claim no more tasks from it.", "Queue mail was already paused."):
+    for expected in (
+        "Queue mail is paused: workers will not claim any more tasks from it.",
+        "Queue mail was already paused.",
+    ):
         assert messages(client.post(queue_page("mail", verb="pause"), follow=True)) == [expected]
     for expected in ("Queue mail was resumed.", "Queue mail was not paused."):
         assert messages(client.post(queue_page("mail", verb="resume"), follow=True)) == [expected]
@@ -217,7 +220,7 @@ def test_resuming_an_otherwise_unknown_queue_deletes_its_row(client):
     operations.pause("mial")
     response = client.post(queue_page("mial", verb="resume"), follow=True)
     assert response.redirect_chain[-1][0].partition("?")[0] == LIST
-    assert messages(response) == ["Queue mial was resumed. It is no longer listed, because nothing else uses it."]
+    assert messages(response) == ["Queue mial was resumed. It is no longer listed, because it is not in use."]
     assert not Queue.objects.exists()
     assert LogEntry.objects.get().change_message == "Resumed."
 
@@ -402,10 +405,10 @@ def test_one_worker_is_drained_once_with_an_entry(client):
     response = client.post(worker_page(worker, "drain"), {"confirmed": "yes"}, follow=True)
     assert messages(response) == ["1 worker asked to drain."]
     body = shown(response)
-    assert re.search(f"Drain {NOW}, no answer yet", body)
+    assert re.search(f"Drain {NOW}, no response yet", body)
     assert re.search(rf"Asked to drain\. {NOW}, {client.user.username}", body)
     assert messages(client.post(worker_page(worker, "drain"), {"confirmed": "yes"}, follow=True)) == [
-        "0 workers asked to drain, 1 is already draining or gone."
+        "0 workers asked to drain, 1 is already draining or no longer running."
     ]
     assert Command.objects.get().verb == "DRAIN"
     assert LogEntry.objects.count() == 1
@@ -419,14 +422,14 @@ def test_selected_workers_are_drained_after_confirmation(client):
     assert "A supervisor" in asked
     assert not Command.objects.exists()
     response = client.post(f"{WORKERS}?status=all", {**selected, "confirmed": "yes"}, follow=True)
-    assert messages(response) == ["1 worker asked to drain, 1 is already draining or gone."]
+    assert messages(response) == ["1 worker asked to drain, 1 is already draining or no longer running."]
     assert Command.objects.get().worker_id == one.pk
 
 
 def test_threads_with_the_same_stack_are_grouped(client):
     worker = a_worker()
     assert messages(client.post(worker_page(worker, "stacks"), follow=True)) == [
-        "The request was sent. The worker's answer will appear below."
+        "The request was sent. The stack traces will appear below."
     ]
     answer = {f"idle {n}": "in get" for n in range(5)} | {"busy 9": f"in shrink\nin {NASTY}\n" + "x" * 9000}
     Command.objects.update(answer=answer, answered_at=ago(3))
@@ -464,7 +467,7 @@ def test_an_unanswered_command_is_shown(client):
     worker = a_worker(heartbeat_at=ago(400))
     Command.objects.create(worker_id=worker.pk, verb="DRAIN", created_at=ago(500))
     body = shown(client.get(worker_page(worker)))
-    assert "never answered, since the worker was gone" in body
+    assert "no response, because the worker is no longer running" in body
     assert "/drain/" not in client.get(worker_page(worker)).content.decode()
 
 
@@ -518,7 +521,7 @@ def test_queues_of_another_database_are_paused_there(second_database, settings):
     assert "away" in body
     assert "near" not in body
     response = client.post(queue_page("away", "far", "pause"), {"list": "1"}, follow=True)
-    assert messages(response) == ["Queue away is paused: workers claim no more tasks from it."]
+    assert messages(response) == ["Queue away is paused: workers will not claim any more tasks from it."]
     assert response.redirect_chain[-1][0] == f"{LIST}?database=queue"
     assert Queue.objects.using("queue").get().paused_at is not None
     assert not Queue.objects.exists()

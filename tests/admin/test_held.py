@@ -58,8 +58,8 @@ def test_searches_find_held_tasks_behind_any_number_of_others(db, monkeypatch):
 def test_a_queue_with_only_held_tasks_is_on_all_pages(client):
     a_task("HELD", queue="pdf", line="pdf\n")
     a_task("HELD", queue="pdf", awaits="ended")
-    assert "Held 2 1 waiting for other tasks, 1 under a limit or pause" in shown(client.get("/admin/dhara/"))
-    assert "Queue pdf has tasks waiting under a limit, but no live worker" in shown(client.get("/admin/dhara/queue/"))
+    assert "Held 2 1 waiting for other tasks, 1 held by a limit or pause" in shown(client.get("/admin/dhara/"))
+    assert "Queue pdf has tasks held by a limit, but no live worker" in shown(client.get("/admin/dhara/queue/"))
     assert "Held 2" in shown(client.get("/admin/dhara/queue/default_3Apdf/change/"))
     assert "after other tasks" in shown(client.get(f"{LIST}?state=HELD&queue=pdf"))
 

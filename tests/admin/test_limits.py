@@ -110,8 +110,8 @@ def test_bad_input_is_explained_and_changes_nothing(client):
         (page_of("pdf", "number"), {"number": 3, "key": "7"}, "has no keys"),
         (page_of("api", "pause"), {"key": "\0"}, "Null characters"),
         (page_of("api", "pause"), {"reason": "a\x1bb"}, "control character"),
-        *((page_of("api", "pause"), {"until": end}, f"{end} is neither") for end in ("0s", "2001-01-01", "999999999w")),
-        (page_of("ledger", "reset"), {"override": Override.objects.get(name="api").pk}, "no longer changed or paused"),
+        *((page_of("api", "pause"), {"until": end}, f"{end} is not valid") for end in ("0s", "2001-01-01", "999999999w")),
+        (page_of("ledger", "reset"), {"override": Override.objects.get(name="api").pk}, "no longer has an override"),
         (page_of("pfd", "pause"), {}, "Limit default:pfd does not exist"),
         (f"{LIST}pause/", {"function": "default:os.system"}, "Select a valid choice"),
     ):
@@ -136,7 +136,7 @@ def test_redaction_hides_keys_which_can_still_be_resumed(client, settings):
     settings.DHARA = {"REDACT": f"{__name__}.nothing"}
     guessed = client.get(page_of("ledger"), {"key": "wrong"})
     resumed = client.post(page_of("ledger", "resume"), {"override": Override.objects.get().pk}, follow=True)
-    assert len(guessed.context["waiters"]) == 1
+    assert len(guessed.context["held_tasks"]) == 1
     assert messages(resumed) == ["Resumed ledger for a hidden key."]
     assert "secret" not in guessed.text + resumed.text + logged()[-1]
 
@@ -150,7 +150,7 @@ def test_names_keys_and_reasons_are_escaped(client):
 
 
 def test_keys_have_pages_and_a_search(client, monkeypatch):
-    monkeypatch.setattr(limit_admin, "KEYS", 2)
+    monkeypatch.setattr(limit_admin, "KEYS_PER_PAGE", 2)
     for key in "abc":
         limits.set(API, 5, key=key)
     for query, expected in {"p=x": "ab", "p=2": "c", "p=99": "c", "key=z&p=2": "z"}.items():
@@ -161,7 +161,7 @@ def test_keys_have_pages_and_a_search(client, monkeypatch):
 def test_pages_say_what_took_too_long(client, monkeypatch):
     monkeypatch.setattr("django_dhara.stats.limit_backlog.backlogs", Mock(side_effect=stats.TooSlow))
     page = client.get(page_of("pdf"), follow=True)
-    assert (messages(page), page.context["is_slow"]) == (["The limit pdf took too long to read."], True)
+    assert (messages(page), page.context["is_slow"]) == (["The limit pdf took too long to load."], True)
 
 
 def test_on_the_old_tables_the_pages_ask_for_the_migration(client):

@@ -115,9 +115,9 @@ def test_dead_tasks_and_deaths_are_counted_separately(client):
     a_task("DEAD", failures=1, finished_at=ago(60), function=MAIL)
     seen = shown(client.get(OVERVIEW))
     assert f"1 task died in the last hour and is still dead: {MAIL} 1." in seen
-    assert "Dead tasks 1 3 deaths in the last hour" in seen
-    assert "Deaths" in seen[seen.index("By function") :]
-    assert "· 3 deaths" in client.get(OVERVIEW).content.decode()
+    assert "Dead tasks 1 3 tasks died in the last hour" in seen
+    assert "Died" in seen[seen.index("By function") :]
+    assert "· 3 tasks died" in client.get(OVERVIEW).content.decode()
 
 
 def test_a_failure_is_not_dated_earlier_than_the_data_shows(client):
@@ -176,7 +176,7 @@ def test_a_part_that_takes_too_long_is_left_out_and_the_rest_shown(client, after
 
     monkeypatch.setattr("django_dhara.stats.aggregates.history", slow)
     seen = shown(client.get(OVERVIEW))
-    assert "Some data is missing, because reading it took more than a second." in seen
+    assert "Some data is missing, because loading it took more than a second." in seen
     assert "Queue reports is paused" in seen
     assert "Throughput" not in seen
 

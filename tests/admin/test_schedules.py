@@ -141,8 +141,8 @@ def test_the_history_is_newest_first_and_says_how_late_each_slot_was(client):
         )
     body = shown(client.get(page_of(schedule)))
     lines = [
-        r"1 h ago ▸ Run by hand ✕ Dead –",
-        r"2 h ago – Skipped: the last task had not ended – 1 min",
+        r"1 h ago ▸ Run manually ✕ Dead –",
+        r"2 h ago – Skipped: the previous task had not finished – 1 min",
         r"3 h ago ✓ Enqueued ✕ Dead 1 min",
     ]
     places = [re.search(line, body).start() for line in lines]

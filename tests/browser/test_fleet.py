@@ -22,7 +22,7 @@ def test_an_operator_pauses_a_queue_and_resumes_it(browse, fleet, picture):
         page.goto(QUEUES)
         page.get_by_role("button", name="Pause images").click()
         said = page.locator(".messagelist").inner_text()
-        assert said == "Queue images is paused: workers claim no more tasks from it."
+        assert said == "Queue images is paused: workers will not claim any more tasks from it."
         page.wait_for_selector(".dhara-alert >> text=/Queue images has been paused for .* by operator/")
         page.click("th a >> text=images")
         page.wait_for_selector("text=/This queue has been paused for .* by operator/")
@@ -53,7 +53,7 @@ def test_an_operator_drains_one_worker_and_looks_at_its_threads(browse, fleet, p
         assert page.locator(".messagelist").inner_text() == "1 worker asked to drain."
         assert page.get_by_role("button", name="Drain").is_disabled()
         page.get_by_role("button", name="Show stacks").click()
-        page.wait_for_selector("text=no answer yet")
+        page.wait_for_selector("text=no response yet")
     assert sorted(Command.objects.filter(answered_at=None).values_list("verb", flat=True)) == ["DRAIN", "STACKS"]
 
 
@@ -72,7 +72,7 @@ def test_the_keyboard_alone_drains_selected_workers(browse, fleet, picture, acce
         page.focus("button.default")
         page.keyboard.press("Enter")
         said = page.locator(".messagelist").inner_text()
-        assert said == "5 workers asked to drain, 1 is already draining or gone."
+        assert said == "5 workers asked to drain, 1 is already draining or no longer running."
     assert Command.objects.filter(verb="DRAIN").count() == LogEntry.objects.count() == 5
 
 

@@ -197,7 +197,7 @@ def test_a_schedule_that_cannot_start_is_reported_as_late(db, admin_client):
     assert (trouble.reason, statistics.diagnose_late_schedule(trouble, {"default"})) == ("late", "failed")
     assert statistics.next_slots(here, "default") == []
     page = admin_client.get(reverse("admin:dhara_schedule_change", args=[schedule.pk]))
-    assert b"A worker could not start it" in page.content
+    assert b"A worker could not start this schedule" in page.content
 
 
 def test_a_schedule_that_could_not_start_is_tried_again_when_it_is_corrected(db):

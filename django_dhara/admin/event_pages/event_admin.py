@@ -1,4 +1,4 @@
-"""The list of topics, the page of a topic with its events, and the button that replays them."""
+"""Admin views for events: the topic list, a topic's page with its events, and replaying events."""
 
 from __future__ import annotations
 
@@ -37,8 +37,9 @@ from django_dhara.tasks import registry
 
 #: The number of events per page, and how many characters of their arguments are shown collapsed and expanded.
 EVENTS_PER_PAGE, COLLAPSED_LENGTH, EXPANDED_LENGTH = 50, 80, 5000
-#: The maximum number of events to replay, and how long to wait for open transactions. Both keep the request short.
-REPLAYED, REPLAY_TIMEOUT_SECONDS = 5000, 5.0
+#: The maximum number of events in one replay, and how long a replay waits for open transactions to end. Both limits
+#: keep the HTTP request short.
+MAX_REPLAYED, REPLAY_TIMEOUT_SECONDS = 5000, 5.0
 _PERIOD_CHOICES = {
     "1": gettext_lazy("the last hour"),
     "24": gettext_lazy("the last 24 hours"),
@@ -49,15 +50,15 @@ _PERIOD_CHOICES = {
 
 
 class ReplayForm(forms.Form):
-    """Chooses which events to replay, and to which subscriber."""
+    """The form for choosing which events to replay, and which subscriber receives them."""
 
     subscriber = forms.ChoiceField(label=gettext_lazy("Subscriber"))
     hours = forms.ChoiceField(label=gettext_lazy("Events from"), choices=list(_PERIOD_CHOICES.items()), initial="24")
 
     def __init__(self, subscribers: Iterable[str], data: Any = None) -> None:
         super().__init__(data)
-        choices: Any = self.fields["subscriber"]
-        choices.choices = [(path, path) for path in subscribers]
+        field: Any = self.fields["subscriber"]
+        field.choices = [(path, path) for path in subscribers]
 
     @property
     def since(self) -> timedelta:
@@ -66,7 +67,7 @@ class ReplayForm(forms.Form):
 
 @admin.register(Event)
 class EventAdmin(ReadOnlyAdmin):
-    """The topic pages. Topics have no table: a topic is just a name used by events and subscriptions."""
+    """The admin for topics. Topics have no table: a topic is just a name used by events and subscriptions."""
 
     names = (gettext_lazy("event"), gettext_lazy("events"))
     list_filter = ()
@@ -89,27 +90,24 @@ class EventAdmin(ReadOnlyAdmin):
         """Show the list of topics. POST requests are refused."""
         if request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
-        alias, known, subscribed = (
-            databases.selected_alias(request),
-            databases.database_aliases(),
-            event_data.load_subscriptions(),
-        )
+        alias, aliases = databases.selected_alias(request), databases.database_aliases()
+        subscriptions = event_data.load_subscriptions()
         now = databases.now(alias)
         try:
             with databases.time_limit(alias, TIMEOUT_SECONDS):
-                rows, is_slow = event_data.topic_rows(alias, subscribed), False
+                rows, timed_out = event_data.topic_rows(alias, subscriptions), False
         except databases.TooSlow:
-            rows, is_slow = [], True
+            rows, timed_out = [], True
         context = {
             "title": _("Events"),
             "cl": {"opts": self.opts},
             "actions_on_top": True,
             "now": now,
-            "problem": visible(subscribed.problem),
+            "problem": visible(subscriptions.problem),
             "rows": [self._topic_row(row, now) for row in rows],
-            "is_slow": is_slow,
+            "is_slow": timed_out,
             "databases": [
-                (one, f"?{urlencode({databases.PARAMETER: one})}", one == alias) for one in known[1:] and known
+                (name, f"?{urlencode({databases.PARAMETER: name})}", name == alias) for name in aliases[1:] and aliases
             ],
             "has_backends": len({row.backend for row in rows}) > 1,
         }
@@ -117,7 +115,7 @@ class EventAdmin(ReadOnlyAdmin):
 
     def _topic_row(self, row: TopicRow, now: Any) -> dict[str, Any]:
         return {
-            "topic": links.link_or_text(self._address(row.key), format_name(row.name, NAME_LENGTH)),
+            "topic": links.link_or_text(self._topic_url(row.key), format_name(row.name, NAME_LENGTH)),
             "backend": format_name(row.backend),
             "last": relative_time_html(row.last_at, now),
             "day": format_capped_count(row.day, MAX_COUNTED),
@@ -129,26 +127,26 @@ class EventAdmin(ReadOnlyAdmin):
     def changeform_view(
         self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
     ) -> HttpResponse:
-        """The page of a topic."""
+        """Show a topic with its subscribers and events."""
         if object_id is None or request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
-        found = event_data.locate_topic(unquote(object_id), databases.selected_alias(request))
-        if found is None:
+        location = event_data.locate_topic(unquote(object_id), databases.selected_alias(request))
+        if location is None:
             return self.gone(request, _("Topic %s does not exist.") % visible(unquote(object_id)))
         try:
-            with databases.time_limit(found[0], TIMEOUT_SECONDS):
-                context = self._topic_context(request, unquote(object_id), *found)
+            with databases.time_limit(location[0], TIMEOUT_SECONDS):
+                context = self._topic_context(request, unquote(object_id), *location)
         except databases.TooSlow:
-            return self.gone(request, _timeout_message(found[2]))
+            return self.gone(request, _timeout_message(location[2]))
         return self.render_page(request, "admin/dhara/event/page.html", {**context, **(extra_context or {})})
 
     def _topic_context(self, request: HttpRequest, key: str, alias: str, backend: str, topic: str) -> dict[str, Any]:
-        subscribed, now = event_data.load_subscriptions(), databases.now(alias)
-        subscribers = subscribed.of.get(topic, [])
+        subscriptions, now = event_data.load_subscriptions(), databases.now(alias)
+        subscribers = subscriptions.of.get(topic, [])
         page = CappedPaginator(event_data.events(alias, backend, topic), EVENTS_PER_PAGE).get_page(request.GET.get("p"))
         rows = list(page)
-        is_kept = any(event.text is not None for event in rows)
-        can_replay = is_kept and bool(subscribers) and self.may_replay(request)
+        has_arguments = any(event.text is not None for event in rows)
+        can_replay = has_arguments and bool(subscribers) and self.may_replay(request)
         site = self.admin_site.name if request.user.has_perm("dhara.view_task") else None
         return {
             "title": visible(topic),
@@ -156,74 +154,74 @@ class EventAdmin(ReadOnlyAdmin):
             "change": True,
             "has_view_permission": True,
             "now": now,
-            "problem": visible(subscribed.problem),
+            "problem": visible(subscriptions.problem),
             "subscribers": [self._subscriber_row(path, site) for path in subscribers],
             "backend": format_name(backend),
-            "is_kept": is_kept,
+            "is_kept": has_arguments,
             "form": ReplayForm(subscribers) if can_replay else None,
-            "replay": self._address(key, "replay"),
-            "most": format_number(REPLAYED),
+            "replay": self._topic_url(key, "replay"),
+            "max_replayed": format_number(MAX_REPLAYED),
             "page": page,
             "events": [*_format_events(alias, rows, subscribers, now, site)],
             "entries": [*history.log_rows(Event, key, now)],
         }
 
     def _subscriber_row(self, path: str, site: str | None) -> tuple[SafeString | str, str]:
-        """A subscriber, linked to its tasks, and its queue."""
-        address = links.admin_url(site, "task_changelist") if site else ""
-        address = address and f"{address}?{urlencode({'function': path})}"
-        return links.link_or_text(address, format_name(path)), visible(getattr(registry.known(path), "queue_name", ""))
+        """Return the subscriber's name as a link to its tasks, and the name of its queue."""
+        url = links.admin_url(site, "task_changelist") if site else ""
+        url = url and f"{url}?{urlencode({'function': path})}"
+        return links.link_or_text(url, format_name(path)), visible(getattr(registry.known(path), "queue_name", ""))
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
         """Redirect to the topic's page, which already shows its history."""
-        return HttpResponseRedirect(self._address(unquote(object_id)))
+        return HttpResponseRedirect(self._topic_url(unquote(object_id)))
 
     @needs_tables
     def replay_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
-        """Replay stored events that a subscriber has not received, after confirming how many there are."""
+        """Replay stored events that a subscriber has not received, after the user has confirmed their number."""
         key = unquote(object_id)
-        page = self._address(key)
+        page_url = self._topic_url(key)
         if request.method != "POST":
-            return self.not_pressed(request, page)
+            return self.not_pressed(request, page_url)
         if not self.may_replay(request):
             raise PermissionDenied
-        found, subscribed = (
-            event_data.locate_topic(key, databases.selected_alias(request)),
-            event_data.load_subscriptions(),
-        )
-        form = ReplayForm(subscribed.of.get(found[2], ()) if found else (), request.POST)
-        if found is None or not form.is_valid():
+        location = event_data.locate_topic(key, databases.selected_alias(request))
+        subscriptions = event_data.load_subscriptions()
+        form = ReplayForm(subscriptions.of.get(location[2], ()) if location else (), request.POST)
+        if location is None or not form.is_valid():
             self.message_user(request, _("Choose a subscriber and a time range."), messages.ERROR)
-            return HttpResponseRedirect(page)
+            return HttpResponseRedirect(page_url)
         path, since = form.cleaned_data["subscriber"], form.since
         try:
-            with databases.time_limit(found[0], TIMEOUT_SECONDS):
-                count = event_data.missing(*found, path, since, REPLAYED)
+            with databases.time_limit(location[0], TIMEOUT_SECONDS):
+                count = event_data.missing(*location, path, since, MAX_REPLAYED)
         except databases.TooSlow:
-            self.message_user(request, _timeout_message(found[2]), messages.ERROR)
-            return HttpResponseRedirect(page)
-        if count and count <= REPLAYED and "confirmed" not in request.POST:
-            return self._confirmation(request, form, count, page, found[2])
+            self.message_user(request, _timeout_message(location[2]), messages.ERROR)
+            return HttpResponseRedirect(page_url)
+        if count and count <= MAX_REPLAYED and "confirmed" not in request.POST:
+            return self._confirmation(request, form, count, page_url, location[2])
         level, message = (
-            self._replay(request, key, found, path, since) if 0 < count <= REPLAYED else _refusal_message(count)
+            self._replay(request, key, location, path, since) if 0 < count <= MAX_REPLAYED else _refusal_message(count)
         )
         self.message_user(request, message, level)
-        return HttpResponseRedirect(page)
+        return HttpResponseRedirect(page_url)
 
-    def _confirmation(self, request: HttpRequest, form: ReplayForm, count: int, page: str, topic: str) -> HttpResponse:
+    def _confirmation(
+        self, request: HttpRequest, form: ReplayForm, count: int, page_url: str, topic: str
+    ) -> HttpResponse:
         context = {
             "title": ngettext("Send %s event?", "Send %s events?", count) % format_number(count),
             "subscriber": format_name(form.cleaned_data["subscriber"]),
-            "given": form.cleaned_data,
-            "back": page,
-            "trail": self.trail((visible(topic), page)),
+            "form_data": form.cleaned_data,
+            "back": page_url,
+            "trail": self.trail((visible(topic), page_url)),
         }
         return self.render_page(request, "admin/dhara/event/confirm.html", context)
 
     def _replay(
-        self, request: HttpRequest, key: str, found: tuple[str, str, str], path: str, since: timedelta
+        self, request: HttpRequest, key: str, location: tuple[str, str, str], path: str, since: timedelta
     ) -> tuple[int, str]:
-        alias, backend, topic = found
+        alias, backend, topic = location
         subscriber: Any = registry.resolve(path)
         try:
             count = topics.replay(
@@ -234,21 +232,18 @@ class EventAdmin(ReadOnlyAdmin):
                 "Nothing was sent, because a transaction has been open for several seconds and may have published "
                 "more events. Try again when it has ended."
             )
-        except (
-            TypeError,
-            ValueError,
-            InvalidTask,
-        ) as error:  # the arguments do not fit the function, or cannot be stored
+        except (TypeError, ValueError, InvalidTask) as error:
+            # An event's arguments do not match the subscriber's signature, or cannot be stored.
             return messages.ERROR, _("Not all events were sent: %s") % visible(error)
         audit.log_change(request.user, Event, key, topic, f"Sent {count} events to {path}.", databases.now(alias))
         return messages.SUCCESS, ngettext("%s event sent.", "%s events sent.", count) % format_number(count)
 
-    def _address(self, key: str, verb: str = "change") -> str:
+    def _topic_url(self, key: str, verb: str = "change") -> str:
         return links.admin_url(self.admin_site.name, f"event_{verb}", quote(key))
 
 
 def _timeout_message(topic: str) -> str:
-    return _("The events of %s took too long to read.") % visible(topic)
+    return _("The events of %s took too long to load.") % visible(topic)
 
 
 def _refusal_message(count: int) -> tuple[int, str]:
@@ -258,7 +253,7 @@ def _refusal_message(count: int) -> tuple[int, str]:
         "Nothing was sent, because there are more than %s events. Choose a shorter time range, or call "
         "replay() in a shell."
     )
-    return messages.ERROR, message % format_number(REPLAYED)
+    return messages.ERROR, message % format_number(MAX_REPLAYED)
 
 
 def _format_events(
@@ -267,8 +262,8 @@ def _format_events(
     """Format events for the template."""
     tasks = event_data.load_started_tasks(alias, rows)
     for event in rows:
-        shown = event_data.redacted_arguments(event, subscribers)
-        body = indent_json(event_data.extract_kwargs(shown.text), EXPANDED_LENGTH)
+        arguments = event_data.redacted_arguments(event, subscribers)
+        body = indent_json(event_data.extract_kwargs(arguments.text), EXPANDED_LENGTH)
         yield {
             "when": relative_time_html(event.published_at, now),
             "exact": exact_time(event.published_at),
@@ -282,14 +277,14 @@ def _format_events(
             ],
             "more": format_number(len(event.tasks) - MAX_TASKS_SHOWN) if len(event.tasks) > MAX_TASKS_SHOWN else "",
             "is_kept": event.text is not None,
-            "is_hidden": shown.is_hidden,
-            "line": truncate_name(" ".join(body.split()), COLLAPSED_LENGTH),
+            "is_hidden": arguments.is_hidden,
+            "summary": truncate_name(" ".join(body.split()), COLLAPSED_LENGTH),
             "body": body,
             "parent": _parent_link(site, event.parent_id),
         }
 
 
 def _parent_link(site: str | None, id_: Any) -> SafeString | str:
-    """A link to the task whose run published the event."""
-    address = links.admin_url(site, "task_change", id_) if site and id_ else ""
-    return format_html('<a href="{}">{}</a>', address, _("by a task")) if address else ""
+    """Return a link to the task that published the event, or an empty string."""
+    url = links.admin_url(site, "task_change", id_) if site and id_ else ""
+    return format_html('<a href="{}">{}</a>', url, _("by a task")) if url else ""

@@ -22,9 +22,9 @@ from django_dhara.events import topics
 from django_dhara.models import Event, Task
 from django_dhara.tasks.backends import database_aliases
 
-#: The maximum number of topics to list, and of events to count for a topic's last day.
+#: The maximum number of topics to list, and the point at which counting a topic's events in the last 24 hours stops.
 MAX_TOPICS, MAX_COUNTED = 1000, 10_000
-#: The maximum number of tasks to show for an event, and of characters to read from its arguments.
+#: The maximum number of tasks to show for an event, and the maximum number of characters to load from its arguments.
 MAX_TASKS_SHOWN, MAX_ARGUMENTS_LENGTH = 20, 100_000
 
 
@@ -45,8 +45,9 @@ class TopicRow:
 
 
 class Subscriptions(NamedTuple):
-    """The import paths of each topic's subscribers in this project."""
+    """The subscriptions that are declared in this project's code."""
 
+    #: Maps each topic's name to the import paths of its subscribers.
     of: dict[str, list[str]]
     #: The error, if the subscribers could not be found because a module failed to import.
     problem: str = ""
@@ -54,12 +55,15 @@ class Subscriptions(NamedTuple):
 
 def load_subscriptions() -> Subscriptions:
     try:
-        return Subscriptions({name: [each.module_path for each in topics.subscribers(name)] for name in topics.names()})
+        return Subscriptions(
+            {name: [subscriber.module_path for subscriber in topics.subscribers(name)] for name in topics.names()}
+        )
     except Exception as error:  # noqa: BLE001 - importing a project module can raise anything
         return Subscriptions({}, f"{type(error).__name__}: {error}")
 
 
-# A skip scan along the index, because there can be millions of stored events. The ORM cannot express it.
+# There can be millions of events, so this query finds the distinct topics by jumping from one to the next in the index
+# (a skip scan). The ORM cannot express that.
 _TOPICS = f"""/* dhara:topics */
 WITH RECURSIVE topic AS (
     (SELECT backend, topic FROM dhara_event ORDER BY backend, topic LIMIT 1)
@@ -81,25 +85,25 @@ FROM topic LIMIT {MAX_TOPICS}
 
 def topic_rows(alias: str, known: Subscriptions) -> list[TopicRow]:
     """Return the topics that have events in this database or have subscribers, sorted by name."""
-    found = [
+    rows = [
         TopicRow(backend=backend, name=name, last_at=last_at, day=day, subscribers=known.of.get(name, ()))
         for backend, name, last_at, day in sql.on(alias)(_TOPICS, {})
     ]
     # A subscription does not record its topic's backend, but that is nearly always the default one.
-    without_events = known.of.keys() - {row.name for row in found} if "default" in configured_queues(alias) else set()
-    found += [TopicRow(backend="default", name=name, subscribers=known.of[name]) for name in without_events]
-    return sorted(found, key=lambda row: (row.name, row.backend))
+    without_events = known.of.keys() - {row.name for row in rows} if "default" in configured_queues(alias) else set()
+    rows += [TopicRow(backend="default", name=name, subscribers=known.of[name]) for name in without_events]
+    return sorted(rows, key=lambda row: (row.name, row.backend))
 
 
 def locate_topic(key: str, default: str) -> tuple[str, str, str] | None:
-    """The database, the backend and the name of the topic with this key."""
-    found = parse_key(key)
-    alias = (database_for_backend(found[0]) if found else None) or default
-    return (alias, *found) if found and (alias == default or has_tables(alias)) else None
+    """Return the database alias, backend and name of the topic with this key, or None if the key is invalid."""
+    parsed = parse_key(key)
+    alias = (database_for_backend(parsed[0]) if parsed else None) or default
+    return (alias, *parsed) if parsed and (alias == default or has_tables(alias)) else None
 
 
 def events(alias: str, backend: str, topic: str) -> Any:
-    """The events of a topic, newest first, each with the beginning of its arguments as text."""
+    """Return a topic's events, newest first. Each is annotated with its arguments as (possibly truncated) text."""
     text = Cast("payload", TextField())
     rows = Event.objects.using(alias).filter(backend=backend, topic=topic).order_by("-published_at", "-id")
     return rows.defer("payload").annotate(text=Left(text, MAX_ARGUMENTS_LENGTH), size=Length(text))
@@ -108,14 +112,14 @@ def events(alias: str, backend: str, topic: str) -> Any:
 def load_started_tasks(alias: str, events: Iterable[Event]) -> dict[UUID, Task]:
     """Return the tasks of these events by id. A subscriber's backend may use a different database."""
     ids = {id_ for event in events for _, id_ in subscriber_task_ids(event)}
-    found: dict[UUID, Task] = {}
+    tasks: dict[UUID, Task] = {}
     for database in dict.fromkeys((alias, *database_aliases())):
-        found |= fetch_tasks_by_id(database, ids - found.keys())
-    return found
+        tasks |= fetch_tasks_by_id(database, ids - tasks.keys())
+    return tasks
 
 
 def subscriber_task_ids(event: Event) -> list[tuple[str, UUID]]:
-    """The first subscribers of an event, each with the id of its task."""
+    """Return (subscriber path, task id) pairs for an event, up to `MAX_TASKS_SHOWN` of them."""
     return [(path, UUID(id_)) for path, id_ in sorted(event.tasks.items())[:MAX_TASKS_SHOWN]]
 
 
@@ -124,17 +128,17 @@ def redacted_arguments(event: Any, subscribers: Iterable[str]) -> redaction.Disp
 
     Redaction rules depend on the function. Without a subscriber, the arguments are hidden if redaction is enabled.
     """
-    shown = redaction.DisplayedArguments(event.text or "")
+    arguments = redaction.DisplayedArguments(event.text or "")
     if not redaction.is_redacting():
-        return shown
+        return arguments
     functions = sorted({*event.tasks, *subscribers})
     if not functions or event.size > MAX_ARGUMENTS_LENGTH:
         return redaction.DisplayedArguments("", is_hidden=True)
     for function in functions:
-        shown = redaction.redact_arguments(function, shown.text)
-        if shown.is_hidden:
+        arguments = redaction.redact_arguments(function, arguments.text)
+        if arguments.is_hidden:
             break
-    return shown
+    return arguments
 
 
 def extract_kwargs(text: str) -> str:
@@ -146,7 +150,7 @@ def extract_kwargs(text: str) -> str:
 
 
 def missing(alias: str, backend: str, topic: str, subscriber: str, since: timedelta, most: int) -> int:
-    """Count the stored events that a subscriber has not received, up to `most` + 1."""
-    kept = Event.objects.using(alias).filter(backend=backend, topic=topic, payload__isnull=False)
+    """Count the stored events that a subscriber has not received. Counting stops at `most` + 1."""
+    stored = Event.objects.using(alias).filter(backend=backend, topic=topic, payload__isnull=False)
     start = databases.now(alias) - since
-    return kept.filter(published_at__gte=start).exclude(tasks__has_key=subscriber)[: most + 1].count()
+    return stored.filter(published_at__gte=start).exclude(tasks__has_key=subscriber)[: most + 1].count()

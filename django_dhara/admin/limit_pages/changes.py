@@ -32,9 +32,11 @@ _KEY_SEPARATOR = " Key: "
 
 
 class Outcome(NamedTuple):
-    """A message for the user, and one for the log if anything changed."""
+    """The messages that describe the result of submitting a form."""
 
+    #: The message shown to the user.
     told: str
+    #: The message for the admin log. It is empty if nothing changed.
     logged: str = ""
 
 
@@ -43,7 +45,7 @@ class ChangeForm(forms.Form):
 
     Args:
         limit: the limit to change. If it is None, the user chooses one of `functions`.
-        per: the limit's `per` option, which says what its keys are.
+        per: the limit's `per` option, which defines how the limit is split into keys.
     """
 
     permission = "dhara.pause_limit"
@@ -62,7 +64,10 @@ class ChangeForm(forms.Form):
         super().__init__(data)
         self._limit, self._per, self._functions = limit, per, functions or {}
         fields: Any = self.fields
-        fields["function"].choices = [("", "---------"), *((id_, one.name) for id_, one in self._functions.items())]
+        fields["function"].choices = [
+            ("", "---------"),
+            *((id_, subject.name) for id_, subject in self._functions.items()),
+        ]
         fields["key"].help_text = _("A value of %s. Leave it empty for the whole limit.") % visible(per)
         if not per:
             fields["key"].widget = forms.HiddenInput()
@@ -72,9 +77,9 @@ class ChangeForm(forms.Form):
     def clean(self) -> None:
         if self.errors:
             return
-        given = self.cleaned_data
+        data = self.cleaned_data
         limit = self._limit
-        self.subject = limit._replace(value=self._resolve_key(limit)) if limit else self._functions[given["function"]]
+        self.subject = limit._replace(value=self._resolve_key(limit)) if limit else self._functions[data["function"]]
 
     def _resolve_key(self, limit: Subject) -> str:
         key, id_ = self.cleaned_data["key"], self.cleaned_data["override"]
@@ -82,13 +87,15 @@ class ChangeForm(forms.Form):
             raise forms.ValidationError(_("This limit has no keys."))
         if id_ is None:
             return format_key_value(key) if key else ""
-        own = Override.objects.using(limit.database).filter(backend=limit.backend, name=limit.name, is_function=False)
-        if (row := own.filter(pk=id_).first()) is None:
-            raise forms.ValidationError(_("This key is no longer changed or paused."))
+        limit_overrides = Override.objects.using(limit.database).filter(
+            backend=limit.backend, name=limit.name, is_function=False
+        )
+        if (row := limit_overrides.filter(pk=id_).first()) is None:
+            raise forms.ValidationError(_("This key no longer has an override or a pause."))
         return row.value
 
     def save(self, user: Any) -> tuple[int, str]:
-        """Make the change and log it. Returns the level and the text of a message."""
+        """Make the change and log it. Return the level and text of the message to show to the user."""
         subject = self.subject
         name = visible(subject.name)
         key = _("a hidden key") if redaction.is_redacting() else visible(subject.value)
@@ -99,7 +106,7 @@ class ChangeForm(forms.Form):
         return messages.SUCCESS if outcome.logged else messages.WARNING, outcome.told
 
     def apply(self, name: str) -> Outcome:
-        """Apply the change to `subject`. `name` is how messages refer to it."""
+        """Apply the change to `subject`. `name` is the subject's display name, for use in messages."""
         raise NotImplementedError
 
 
@@ -117,10 +124,10 @@ class NumberForm(ChangeForm):
 
     def apply(self, name: str) -> Outcome:
         number = self.cleaned_data["number"]
-        names = {"name": name, "number": format_number(number)}
+        params = {"name": name, "number": format_number(number)}
         if overrides.set_number(self.subject, number):
-            return Outcome(_("The limit %(name)s is now %(number)s.") % names, f"Set the limit to {number}.")
-        return Outcome(_("The limit %(name)s was already %(number)s.") % names)
+            return Outcome(_("The limit %(name)s is now %(number)s.") % params, f"Set the limit to {number}.")
+        return Outcome(_("The limit %(name)s was already %(number)s.") % params)
 
 
 class ResetForm(ChangeForm):
@@ -159,16 +166,16 @@ class PauseForm(ChangeForm):
         try:
             return times.parse_pause_end(text, timezone.now()) if text else None
         except ValueError:
-            told = _("%s is neither a duration nor a time in the next hundred years.")
-            raise forms.ValidationError(told % visible(text)) from None
+            message = _("%s is not valid. Enter a duration, or a time within the next hundred years.")
+            raise forms.ValidationError(message % visible(text)) from None
 
     def apply(self, name: str) -> Outcome:
         reason, until = self.cleaned_data["reason"], self.cleaned_data["until"]
         end = databases.now(self.subject.database) + until if isinstance(until, timedelta) else until
-        logged = f"Paused{f' until {exact_time(end)}' if end else ''}{f' ({reason})' if reason else ''}."
+        log_message = f"Paused{f' until {exact_time(end)}' if end else ''}{f' ({reason})' if reason else ''}."
         if overrides.pause(self.subject, reason, until):
-            return Outcome(_("Paused %s. Running tasks continue.") % name, logged)
-        return Outcome(_("Updated the reason and end time of the pause for %s.") % name, logged)
+            return Outcome(_("Paused %s. Running tasks continue.") % name, log_message)
+        return Outcome(_("Updated the reason and end time of the pause for %s.") % name, log_message)
 
 
 class ResumeForm(ChangeForm):
@@ -196,9 +203,9 @@ def _log_change(user: Any, subject: Subject, message: str) -> None:
 
 
 def history_entries(key: str, now: datetime) -> Iterator[tuple[str, str, str]]:
-    """Yield the time, user and message of each entry. Keys are also hidden in entries that predate redaction."""
-    for when, who, what in history.log_rows(Limit, key, now):
-        yield when, who, _redact_key(what)
+    """Yield the time, user and message of each log entry. Redaction also covers keys logged before it was enabled."""
+    for when, user, message in history.log_rows(Limit, key, now):
+        yield when, user, _redact_key(message)
 
 
 def _redact_key(message: str) -> str:

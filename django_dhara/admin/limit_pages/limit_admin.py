@@ -1,4 +1,4 @@
-"""The list of limits and paused functions, the page of a limit, and the pages of their forms."""
+"""Admin views for limits: the list of limits and paused functions, a limit's detail page, and the forms."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ from django_dhara.stats import limits
 from django_dhara.stats.limits import LimitsSummary, LimitWithKeys, PausedFunction, TaskUnderLimit
 from django_dhara.tasks import registry
 
-#: The number of keys per page, and of tasks in each of the page's two task lists.
-KEYS, MAX_TASKS_SHOWN = 25, 20
+#: The number of keys per page, and the maximum length of the lists of running and held tasks.
+KEYS_PER_PAGE, MAX_TASKS_SHOWN = 25, 20
 
 
 @admin.register(Limit)
 class LimitAdmin(ReadOnlyAdmin):
-    """The limit pages. A limit is identified by name: it has one row per version of its rule, or no row yet."""
+    """The admin for limits. URLs identify a limit by name, because it has one row per version of its rule, or none."""
 
     names = (gettext_lazy("limit"), gettext_lazy("limits"))
     list_filter = ()
@@ -51,12 +51,12 @@ class LimitAdmin(ReadOnlyAdmin):
         js = (Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True))
 
     def get_urls(self) -> list[Any]:
-        of_limit = self.admin_site.admin_view(self.change_limit_view)
-        of_function = self.admin_site.admin_view(self.change_function_view)
+        limit_view = self.admin_site.admin_view(self.change_limit_view)
+        function_view = self.admin_site.admin_view(self.change_function_view)
         return [
-            path("pause/", of_function, {"verb": "pause"}, "dhara_limit_pause_function"),
-            path("resume/", of_function, {"verb": "resume"}, "dhara_limit_resume_function"),
-            *(path(f"<path:object_id>/{verb}/", of_limit, {"verb": verb}, f"dhara_limit_{verb}") for verb in FORMS),
+            path("pause/", function_view, {"verb": "pause"}, "dhara_limit_pause_function"),
+            path("resume/", function_view, {"verb": "resume"}, "dhara_limit_resume_function"),
+            *(path(f"<path:object_id>/{verb}/", limit_view, {"verb": verb}, f"dhara_limit_{verb}") for verb in FORMS),
             *super().get_urls(),
         ]
 
@@ -64,27 +64,25 @@ class LimitAdmin(ReadOnlyAdmin):
         """Return None, because these pages show limits by name rather than individual rows."""
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """Show the list. POST requests are refused."""
+        """Show the list of limits and paused functions. POST requests are refused."""
         self._check_read_access(request)
-        alias, known = databases.selected_alias(request), databases.database_aliases()
+        alias, aliases = databases.selected_alias(request), databases.database_aliases()
         if not supports_held_tasks(sql.on(alias)):
             return self.render_page(request, "admin/dhara/no_tables.html", {"title": _("Limits"), "alias": alias})
         try:
             with limits.time_limited_executor(alias, TIMEOUT_SECONDS) as execute:
-                surveys, is_slow = (
-                    [limits.summarize_limits(execute, backend) for backend in _backends_for_database(alias)],
-                    False,
-                )
+                summaries = [limits.summarize_limits(execute, backend) for backend in _backends_for_database(alias)]
+            timed_out = False
         except databases.TooSlow:
-            surveys, is_slow = [], True
+            summaries, timed_out = [], True
         context = {
-            **self._list_context(request, alias, surveys),
-            "is_slow": is_slow,
-            "databases": [(one, _url_with_database("", one), one == alias) for one in known[1:] and known],
+            **self._list_context(request, alias, summaries),
+            "is_slow": timed_out,
+            "databases": [(name, _url_with_database("", name), name == alias) for name in aliases[1:] and aliases],
         }
         return self.render_page(request, "admin/dhara/limit/list.html", {**context, **(extra_context or {})})
 
-    def _list_context(self, request: HttpRequest, alias: str, surveys: list[LimitsSummary]) -> dict[str, Any]:
+    def _list_context(self, request: HttpRequest, alias: str, summaries: list[LimitsSummary]) -> dict[str, Any]:
         now, site = databases.now(alias), self.admin_site.name
         verbs = [verb for verb in ("pause", "resume") if self._has_form_permission(request, verb)]
         return {
@@ -93,15 +91,19 @@ class LimitAdmin(ReadOnlyAdmin):
             "actions_on_top": True,
             "now": now,
             "rows": [
-                {**limit_text.limit_context(limit, now), "address": self._address(limit.backend, limit.name)}
-                for survey in surveys
-                for limit in survey.limits
+                {**limit_text.limit_context(limit, now), "url": self._limit_url(limit.backend, limit.name)}
+                for summary in summaries
+                for limit in summary.limits
             ],
-            "has_backends": len(surveys) > 1,
+            "has_backends": len(summaries) > 1,
             "paused": [
-                self._paused_function_row(request, alias, one, now) for each in surveys for one in each.paused_functions
+                self._paused_function_row(request, alias, paused, now)
+                for backend_summary in summaries
+                for paused in backend_summary.paused_functions
             ],
-            "to": {verb: _url_with_database(links.admin_url(site, f"limit_{verb}_function"), alias) for verb in verbs},
+            "action_urls": {
+                verb: _url_with_database(links.admin_url(site, f"limit_{verb}_function"), alias) for verb in verbs
+            },
             "entries": [*changes.history_entries(FUNCTIONS_LOG_ID, now)],
         }
 
@@ -114,25 +116,35 @@ class LimitAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         if (limit := _parse_limit_id(object_id)) is None:
             return self._limit_not_found(request, object_id)
-        asked, number = _requested_key(request), _requested_page(request)
+        requested_key, page_number = _requested_key(request), _requested_page(request)
         try:
             with limits.time_limited_executor(limit.database, TIMEOUT_SECONDS) as execute:
-                offset = 0 if asked else (number - 1) * KEYS
-                found = limits.read_limit_detail(
-                    execute, limit.backend, limit.name, value=asked, offset=offset, keys=KEYS, tasks=MAX_TASKS_SHOWN
+                offset = 0 if requested_key else (page_number - 1) * KEYS_PER_PAGE
+                detail = limits.read_limit_detail(
+                    execute,
+                    limit.backend,
+                    limit.name,
+                    value=requested_key,
+                    offset=offset,
+                    keys=KEYS_PER_PAGE,
+                    tasks=MAX_TASKS_SHOWN,
                 )
         except databases.TooSlow:
-            return self.gone(request, _("The limit %s took too long to read.") % visible(limit.name))
-        if found is None:
+            return self.gone(request, _("The limit %s took too long to load.") % visible(limit.name))
+        if detail is None:
             return self._limit_not_found(request, object_id)
-        page = Paginator(range(found.key_count), KEYS).get_page(number)
-        if page.number != number and not asked:
+        page = Paginator(range(detail.key_count), KEYS_PER_PAGE).get_page(page_number)
+        if page.number != page_number and not requested_key:
             return HttpResponseRedirect(f"?p={page.number}")
-        context = {**self._detail_context(request, limit.database, found), "asked": asked, "page": page}
+        context = {
+            **self._detail_context(request, limit.database, detail),
+            "requested_key": requested_key,
+            "page": page,
+        }
         return self.render_page(request, "admin/dhara/limit/page.html", {**context, **(extra_context or {})})
 
-    def _detail_context(self, request: HttpRequest, alias: str, found: LimitWithKeys) -> dict[str, Any]:
-        limit, now = found.limit, databases.now(alias)
+    def _detail_context(self, request: HttpRequest, alias: str, detail: LimitWithKeys) -> dict[str, Any]:
+        limit, now = detail.limit, databases.now(alias)
         return {
             "title": visible(limit.name),
             "original": visible(limit.name),
@@ -141,17 +153,17 @@ class LimitAdmin(ReadOnlyAdmin):
             "now": now,
             "limit": limit_text.limit_context(limit, now),
             "functions": [self._function_link(request, alias, function) for function in limit.functions],
-            "paused": [self._paused_function_row(request, alias, each, now) for each in found.paused_functions],
-            "paused_queues": [*map(format_name, found.paused_queues)],
-            "keys": [limit_text.key_context(key, now) for key in found.keys],
-            "key_count": format_number(found.key_count) + "+" * found.has_more_keys,
+            "paused": [self._paused_function_row(request, alias, paused, now) for paused in detail.paused_functions],
+            "paused_queues": [*map(format_name, detail.paused_queues)],
+            "keys": [limit_text.key_context(key, now) for key in detail.keys],
+            "key_count": format_number(detail.key_count) + "+" * detail.has_more_keys,
             "is_redacting": redaction.is_redacting(),
             "may_see_tasks": request.user.has_perm("dhara.view_task"),
-            "holders": [self._task_row(task, now) for task in found.holders],
-            "waiters": [self._task_row(task, now) for task in found.waiters],
-            "most_tasks": MAX_TASKS_SHOWN,
-            "to": {
-                verb: self._address(limit.backend, limit.name, verb)
+            "running_tasks": [self._task_row(task, now) for task in detail.holders],
+            "held_tasks": [self._task_row(task, now) for task in detail.waiters],
+            "max_tasks": MAX_TASKS_SHOWN,
+            "action_urls": {
+                verb: self._limit_url(limit.backend, limit.name, verb)
                 for verb in FORMS
                 if self._has_form_permission(request, verb)
             },
@@ -171,18 +183,18 @@ class LimitAdmin(ReadOnlyAdmin):
         }
 
     def _function_link(self, request: HttpRequest, alias: str, function: str) -> str:
-        """The path of a function, linked to its held tasks."""
-        tasks = (
+        """Return the function's dotted path as a link to its held tasks."""
+        tasks_url = (
             links.admin_url(self.admin_site.name, "task_changelist") if request.user.has_perm("dhara.view_task") else ""
         )
         return links.link_or_text(
-            tasks and _url_with_database(tasks, alias, state="HELD", function=function), format_name(function)
+            tasks_url and _url_with_database(tasks_url, alias, state="HELD", function=function), format_name(function)
         )
 
     def _task_row(self, task: TaskUnderLimit, now: datetime) -> dict[str, str]:
-        address = links.admin_url(self.admin_site.name, "task_change", task.id)
+        url = links.admin_url(self.admin_site.name, "task_change", task.id)
         return {
-            "name": links.link_or_text(address, format_name(task.function)),
+            "name": links.link_or_text(url, format_name(task.function)),
             "key": limit_text.format_key_value(task.value),
             "since": relative_time_html(task.since, now),
         }
@@ -201,38 +213,45 @@ class LimitAdmin(ReadOnlyAdmin):
             return self._limit_not_found(request, object_id)
         form = FORMS[verb](_post_data(request), limit=limit, per=declared.rule.per)
         form.initial = {"key": request.GET.get("key", "")}
-        back = self._address(limit.backend, limit.name)
+        back_url = self._limit_url(limit.backend, limit.name)
         context = {
             "subtitle": visible(limit.name),
-            "about": _("In the code: %s") % limit_text.describe_rule(declared.rule),
-            "trail": self.trail((visible(limit.name), back), **databases.query_params(limit.database)),
+            "description": _("In the code: %s") % limit_text.describe_rule(declared.rule),
+            "trail": self.trail((visible(limit.name), back_url), **databases.query_params(limit.database)),
         }
-        return self._process_form(request, form, back, context)
+        return self._process_form(request, form, back_url, context)
 
     def change_function_view(self, request: HttpRequest, verb: str) -> HttpResponse:
         """Pause or resume a function."""
         if not self._has_form_permission(request, verb):
             raise PermissionDenied
         alias = databases.selected_alias(request)
-        back = _url_with_database(self.list_address, alias)
+        back_url = _url_with_database(self.list_address, alias)
         if not supports_held_tasks(sql.on(alias)):
-            return HttpResponseRedirect(back)
-        functions = {queue_data.make_key(each.backend, each.name): each for each in _pausable_functions(alias)}
+            return HttpResponseRedirect(back_url)
+        functions = {
+            queue_data.make_key(subject.backend, subject.name): subject for subject in _pausable_functions(alias)
+        }
         context = {"title": _("Pause a function"), "trail": self.trail(**databases.query_params(alias))}
-        return self._process_form(request, FORMS[verb](_post_data(request), functions=functions), back, context)
+        return self._process_form(request, FORMS[verb](_post_data(request), functions=functions), back_url, context)
 
-    def _process_form(self, request: HttpRequest, form: ChangeForm, back: str, context: dict[str, Any]) -> HttpResponse:
+    def _process_form(
+        self, request: HttpRequest, form: ChangeForm, back_url: str, context: dict[str, Any]
+    ) -> HttpResponse:
         if form.is_valid():
             level, message = form.save(request.user)
         elif form.title:
-            context = {"title": form.title, "form": form, "back": back, **context}
+            context = {"title": form.title, "form": form, "back": back_url, **context}
             return self.render_page(request, "admin/dhara/limit/form.html", context)
         elif form.is_bound:
-            level, message = messages.ERROR, " ".join(visible(one) for each in form.errors.values() for one in each)
+            level, message = (
+                messages.ERROR,
+                " ".join(visible(error) for errors in form.errors.values() for error in errors),
+            )
         else:
-            return self.not_pressed(request, back)
+            return self.not_pressed(request, back_url)
         self.message_user(request, message, level)
-        return HttpResponseRedirect(back)
+        return HttpResponseRedirect(back_url)
 
     def _check_read_access(self, request: HttpRequest) -> None:
         if request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
@@ -242,11 +261,11 @@ class LimitAdmin(ReadOnlyAdmin):
         return request.user.has_perm(FORMS[verb].permission) and self.has_view_permission(request)
 
     def _limit_not_found(self, request: HttpRequest, object_id: str) -> HttpResponse:
-        if object_id == FUNCTIONS_LOG_ID:  # a link among the user's recent actions
+        if object_id == FUNCTIONS_LOG_ID:  # the admin's "Recent actions" box links to this id
             return HttpResponseRedirect(self.list_address)
         return self.gone(request, _("Limit %s does not exist.") % visible(unquote(object_id)))
 
-    def _address(self, backend: str, limit: str, verb: str = "change") -> str:
+    def _limit_url(self, backend: str, limit: str, verb: str = "change") -> str:
         return links.admin_url(self.admin_site.name, f"limit_{verb}", quote(queue_data.make_key(backend, limit)))
 
 
@@ -262,23 +281,25 @@ def _backends_for_database(alias: str) -> list[str]:
 
 
 def _pausable_functions(alias: str) -> Iterator[Subject]:
-    """Yield the functions that this process has imported, that workers have limits for, or that were paused."""
+    """Yield every function that is imported in this process, uses a limit, or has been paused."""
     for backend in _backends_for_database(alias):
         limited = [
-            function for each in limits.declared_limits(sql.on(alias), backend).values() for function in each.functions
+            function
+            for limit in limits.declared_limits(sql.on(alias), backend).values()
+            for function in limit.functions
         ]
         paused = Override.objects.using(alias).filter(backend=backend, is_function=True).values_list("name", flat=True)
         for function in sorted({*registry.imported(backend), *limited, *paused}):
             yield Subject(alias, backend, function, is_function=True)
 
 
-def _url_with_database(address: str, alias: str, **filters: str) -> str:
+def _url_with_database(url: str, alias: str, **filters: str) -> str:
     query = urlencode({**filters, **databases.query_params(alias)})
-    return f"{address}?{query}" if query else address
+    return f"{url}?{query}" if query else url
 
 
 def _requested_key(request: HttpRequest) -> str:
-    """Return the requested key. It is ignored while arguments are redacted, since the result would reveal them."""
+    """Return the `key` query parameter. It is ignored if redaction is on, since a match would reveal an argument."""
     key = request.GET.get("key", "").strip()
     return format_key_value(key) if key and not redaction.is_redacting() else ""
 

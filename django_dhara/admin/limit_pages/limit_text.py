@@ -17,7 +17,7 @@ from django_dhara.stats.limits import KeyState, LimitState, PauseInfo, redact_ke
 
 
 def format_amount(rule: Rule, number: int | None) -> str:
-    """A limit as text, such as "5 at once", "10 per second" or "100 per 5 min"."""
+    """Format a limit as text, such as "5 at once", "10 per second" or "100 per 5 min"."""
     if number is None:
         return _("unlimited")
     per_unit = {1: _("%s per second"), 60: _("%s per minute"), 3600: _("%s per hour"), 86_400: _("%s per day")}
@@ -29,7 +29,7 @@ def format_amount(rule: Rule, number: int | None) -> str:
 
 
 def _format_period(seconds: float) -> str:
-    """Format a period exactly. `span()` rounds, and would show 90 seconds as a minute."""
+    """Format a period without rounding. `format_duration()` alone would show 90 seconds as one minute."""
     is_round = seconds % 3600 == 0 or (seconds % 60 == 0 and seconds < 86_400)
     return (
         format_duration(seconds)
@@ -39,12 +39,12 @@ def _format_period(seconds: float) -> str:
 
 
 def describe_options(rule: Rule) -> list[str]:
-    found = [
+    options = [
         rule.per and _("for each %s") % visible(rule.per),
         rule.burst and _("bursts of %s") % format_number(rule.burst),
         rule.fifo and _("in order"),
     ]
-    return [text for text in found if text]
+    return [text for text in options if text]
 
 
 def describe_rule(rule: Rule) -> str:
@@ -71,7 +71,7 @@ def describe_pause(paused: PauseInfo, now: datetime) -> str:
 
 
 def format_key_value(text: str) -> str:
-    """The value of a key, unless it is hidden."""
+    """Format a key's value for display, or return a placeholder if it is redacted."""
     return _("hidden") if redact_key_value(text) is None else format_name(text, NAME_LENGTH)
 
 
@@ -80,19 +80,21 @@ def backlog_context(depth: Depth, now: datetime) -> dict[str, str]:
 
 
 def key_context(key: KeyState, now: datetime) -> dict[str, Any]:
-    room, change = key.room, key.change
-    throttle = (
-        _("Throttled for another %s.") % format_duration(room.throttled_seconds) if room.throttled_seconds else ""
+    capacity, change = key.room, key.change
+    throttle_note = (
+        _("Throttled for another %s.") % format_duration(capacity.throttled_seconds)
+        if capacity.throttled_seconds
+        else ""
     )
     return {
-        # A stable id keeps a refresh from assigning this row's buttons to another key.
+        # The row's HTML id must be stable, so that an automatic refresh does not reuse its buttons for another key.
         "id": quote(redact_key_value(key.value) or str(change.id or "")),
         "name": format_key_value(key.value),
         "value": redact_key_value(key.value),
         "change": change,
         "badge": status_badge(key),
-        "amount": format_amount(room.rule, room.number),
-        "note": describe_pause(change.pause, now) if change.pause else throttle,
+        "amount": format_amount(capacity.rule, capacity.number),
+        "note": describe_pause(change.pause, now) if change.pause else throttle_note,
         "running": format_number(key.running),
         "token": _format_next_token(key.next_token_seconds),
         **backlog_context(key.waiting, now),

@@ -43,7 +43,7 @@ _LABELS = {
     "24h": gettext_lazy("24 h"),
     "7d": gettext_lazy("7 days"),
 }
-#: Seconds after which the page refreshes itself.
+#: The page's automatic refresh interval for each time range, in seconds.
 _REFRESH = {"5m": 5, "1h": 5, "24h": 15, "7d": 30}
 _DEFAULT_RANGE = "1h"
 #: The percentiles that are shown under each median.
@@ -51,25 +51,25 @@ _TAIL_PERCENTILES = (("p95", 0.95), ("p99", 0.99))
 
 
 def overview_context(request: HttpRequest) -> dict[str, Any]:
-    """The context of the template. `is_shown` is false if the user may not view tasks."""
+    """Return the template context. `is_shown` is false if the user may not view tasks."""
     if not request.user.has_perm("dhara.view_task"):
         return {"is_shown": False}
-    links, chosen = Links(request), _selected_range(request)
-    found: dict[str, Any] = {
+    links, time_range = Links(request), _selected_range(request)
+    context: dict[str, Any] = {
         "is_shown": True,
-        "ranges": [(_LABELS[key], links.range(key), key == chosen.name) for key in stats.RANGES],
-        "refresh": _REFRESH[chosen.name],
+        "ranges": [(_LABELS[key], links.range(key), key == time_range.name) for key in stats.RANGES],
+        "refresh": _REFRESH[time_range.name],
         "database": databases.selected_alias(request),
         "databases": [
-            (alias, f"?{urlencode({'range': chosen.name, databases.PARAMETER: alias})}", alias)
+            (alias, f"?{urlencode({'range': time_range.name, databases.PARAMETER: alias})}", alias)
             for alias in (databases.database_aliases() if len(databases.database_aliases()) > 1 else ())
         ],
     }
     try:
-        overview = stats.overview(databases.selected_alias(request), None, chosen)
+        overview = stats.overview(databases.selected_alias(request), None, time_range)
     except Error as error:
-        return {**found, "trouble": type(error).__name__}
-    return {**found, **_content_context(overview, links, may_see_workers=request.user.has_perm("dhara.view_worker"))}
+        return {**context, "trouble": type(error).__name__}
+    return {**context, **_content_context(overview, links, may_see_workers=request.user.has_perm("dhara.view_worker"))}
 
 
 def _selected_range(request: HttpRequest) -> stats.Range:
@@ -77,8 +77,8 @@ def _selected_range(request: HttpRequest) -> stats.Range:
 
 
 def _content_context(overview: Overview, links: Links, *, may_see_workers: bool) -> dict[str, Any]:
-    past = overview.past
-    drawn = graphs.build_charts(past) if past else []
+    history = overview.past
+    chart_list = graphs.build_charts(history) if history else []
     return {
         "now": overview.now,
         "exactly": exact_time(overview.now),
@@ -87,9 +87,9 @@ def _content_context(overview: Overview, links: Links, *, may_see_workers: bool)
         "is_slow": bool(overview.slow),
         "hides_sessions": overview.hides_sessions,
         "cards": [*_build_cards(overview, links, may_see_workers=may_see_workers)],
-        "charts": drawn,
+        "charts": chart_list,
         "hatch": charts.HATCH,
-        "values": graphs.value_rows(past, drawn) if past else [],
+        "values": graphs.value_rows(history, chart_list) if history else [],
         "tables": [*tables.build_tables(overview, links, may_see_workers=may_see_workers)],
     }
 
@@ -103,7 +103,7 @@ def _attention_items(overview: Overview, links: Links) -> Iterator[_AttentionIte
 
 
 class _AttentionItem(NamedTuple):
-    """A line under "Needs attention"."""
+    """An item in the "Needs attention" list."""
 
     level: str
     badge: SafeString
@@ -114,23 +114,23 @@ class _AttentionItem(NamedTuple):
 
     @classmethod
     def of(cls, item: AttentionItem, now: datetime, links: Links, author: str) -> _AttentionItem:
-        colour, sign, word = {
+        color, icon, label = {
             "harm": ("dead", "!", _("Critical")),
             "warning": ("pending", "▲", _("Warning")),
             "notice": ("canceled", "i", _("Note")),
         }[item.level]
-        # For a queue that is behind, the sentence says how long its oldest task has waited.
+        # Omit the duration for a queue that is behind, because its sentence already includes the waiting time.
         start = item.since if item.kind != "behind" else None
         since = format_html(_("for {}"), audit.format_pause(start, now, author)) if start else ""
         return cls(
-            item.level, colored_label(colour, sign, word), sentence_to_html(item.sentence), since, *links.of(item)
+            item.level, colored_label(color, icon, label), sentence_to_html(item.sentence), since, *links.of(item)
         )
 
 
 def sentence_to_html(sentence: str) -> SafeString:
-    """Convert a sentence to HTML, with markup for the names in it."""
+    """Convert a sentence to HTML, formatting each name that is enclosed in `NAME_BEGINS` and `NAME_ENDS`."""
     first, *parts = sentence.split(NAME_BEGINS)
-    rest = ((format_name(one), after) for one, _between, after in (part.partition(NAME_ENDS) for part in parts))
+    rest = ((format_name(name), after) for name, _between, after in (part.partition(NAME_ENDS) for part in parts))
     return format_html("{}{}", first, format_html_join("", "{}{}", rest))
 
 
@@ -138,7 +138,7 @@ def sentence_to_html(sentence: str) -> SafeString:
 
 
 class Card(NamedTuple):
-    """A figure with its label."""
+    """A box with one key figure. `address` is the URL that it links to, and `kind` selects its CSS class."""
 
     label: str
     value: str
@@ -148,33 +148,33 @@ class Card(NamedTuple):
 
 
 def _build_cards(overview: Overview, links: Links, *, may_see_workers: bool) -> Iterator[Card]:
-    standing, past = overview.standing, overview.past
-    if standing:
-        yield _ready_card(overview, format_capped_count(standing.ready, COUNT_LIMIT), links)
+    counts, history = overview.standing, overview.past
+    if counts:
+        yield _ready_card(overview, format_capped_count(counts.ready, COUNT_LIMIT), links)
         busy, slots = overview.slots
         detail = _("%(busy)s of %(slots)s slots") % {"busy": format_number(busy), "slots": format_number(slots)}
-        running = format_capped_count(standing.running, COUNT_LIMIT)
+        running = format_capped_count(counts.running, COUNT_LIMIT)
         yield Card(_("Running"), running, detail if overview.workers else "", links.tasks(state=State.RUNNING))
     if overview.workers is not None:
-        address = links.workers() if may_see_workers else ""
-        yield Card(_("Workers"), format_number(len(overview.alive)), _worker_status_summary(overview.workers), address)
-    if standing:
+        url = links.workers() if may_see_workers else ""
+        yield Card(_("Workers"), format_number(len(overview.alive)), _worker_status_summary(overview.workers), url)
+    if counts:
         retries = sum(queue.retries for queue in overview.waiting or ())
         text = ngettext("%s is a retry", "%s are retries", retries) % format_number(retries) if retries else ""
         yield Card(
             _("Scheduled"),
-            format_capped_count(standing.scheduled, COUNT_LIMIT),
+            format_capped_count(counts.scheduled, COUNT_LIMIT),
             text,
             links.tasks(**{"is": "scheduled"}),
         )
-        yield from _held_card(standing, links)
-        died = past.total.counts["dead"] if past else 0
-        text = ngettext("%(number)s death in %(range)s", "%(number)s deaths in %(range)s", died)
-        detail = text % {"number": format_number(died), "range": stats.describe_range(overview.range)}
-        dead = format_capped_count(standing.dead, COUNT_LIMIT)
-        yield Card(_("Dead tasks"), dead, detail if past else "", links.dead(), "harm" if died else "")
-    if past:
-        yield from _history_cards(past, links)
+        yield from _held_card(counts, links)
+        died_count = history.total.counts["dead"] if history else 0
+        text = ngettext("%(number)s task died in %(range)s", "%(number)s tasks died in %(range)s", died_count)
+        detail = text % {"number": format_number(died_count), "range": stats.describe_range(overview.range)}
+        dead = format_capped_count(counts.dead, COUNT_LIMIT)
+        yield Card(_("Dead tasks"), dead, detail if history else "", links.dead(), "harm" if died_count else "")
+    if history:
+        yield from _history_cards(history, links)
 
 
 def _ready_card(overview: Overview, number: str, links: Links) -> Card:
@@ -184,10 +184,10 @@ def _ready_card(overview: Overview, number: str, links: Links) -> Card:
     return Card(_("Ready"), number, detail, links.ready(), "harm" if waited >= 60 else "")
 
 
-def _held_card(standing: stats.StatusCounts, links: Links) -> Iterator[Card]:
-    kinds = ((_("%s waiting for other tasks"), standing.awaiting), (_("%s under a limit or pause"), standing.in_line))
+def _held_card(counts: stats.StatusCounts, links: Links) -> Iterator[Card]:
+    kinds = ((_("%s waiting for other tasks"), counts.awaiting), (_("%s held by a limit or pause"), counts.in_line))
     if detail := ", ".join(text % format_capped_count(count, COUNT_LIMIT) for text, count in kinds if count):
-        number = format_capped_count(min(standing.awaiting + standing.in_line, COUNT_LIMIT), COUNT_LIMIT)
+        number = format_capped_count(min(counts.awaiting + counts.in_line, COUNT_LIMIT), COUNT_LIMIT)
         yield Card(_("Held"), number, detail, links.tasks(state=State.HELD))
 
 
@@ -199,14 +199,14 @@ def _idle_ready_detail(overview: Overview) -> str:
 
 
 def _worker_status_summary(workers: Sequence[WorkerInfo]) -> str:
-    words = {"late": _("%s late"), "lost": _("%s lost"), "draining": _("%s draining")}
+    labels = {"late": _("%s late"), "lost": _("%s lost"), "draining": _("%s draining")}
     counts = Counter(worker.status for worker in workers)
-    return ", ".join(text % counts[status] for status, text in words.items() if counts[status])  # type: ignore[index]
+    return ", ".join(text % counts[status] for status, text in labels.items() if counts[status])  # type: ignore[index]
 
 
-def _history_cards(past: History, links: Links) -> Iterator[Card]:
-    total = past.total
-    per_minute = total.runs / max(past.seconds, 1) * 60
+def _history_cards(history: History, links: Links) -> Iterator[Card]:
+    total = history.total
+    per_minute = total.runs / max(history.seconds, 1) * 60
     yield Card(
         _("Throughput"), _("%s/min") % format_rate(per_minute), _("%s runs") % format_number(total.runs), links.tasks()
     )
@@ -214,10 +214,13 @@ def _history_cards(past: History, links: Links) -> Iterator[Card]:
         "failed": format_number(total.failed),
         "runs": format_number(total.runs),
     }
-    share = localize_decimal(f"{total.failure_share:.1%}") if total.failed else "0 %"
-    yield Card(_("Failed"), share, failed, links.tasks(errors="yes"), "harm" if total.failure_share >= 0.1 else "")
-    for label, time in ((_("Latency p50"), total.latency), (_("Run time p50"), total.run_time)):
+    failure_rate = localize_decimal(f"{total.failure_share:.1%}") if total.failed else "0 %"
+    yield Card(
+        _("Failed"), failure_rate, failed, links.tasks(errors="yes"), "harm" if total.failure_share >= 0.1 else ""
+    )
+    for label, get_percentile in ((_("Latency p50"), total.latency), (_("Run time p50"), total.run_time)):
         detail = ", ".join(
-            f"{kind} {format_short_time(time(share))}".replace(" ", NO_BREAK) for kind, share in _TAIL_PERCENTILES
+            f"{name} {format_short_time(get_percentile(fraction))}".replace(" ", NO_BREAK)
+            for name, fraction in _TAIL_PERCENTILES
         )
-        yield Card(label, format_short_time(time(0.5)), detail if total.runs else "", "")
+        yield Card(label, format_short_time(get_percentile(0.5)), detail if total.runs else "", "")

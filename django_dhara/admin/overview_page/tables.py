@@ -15,19 +15,19 @@ from django_dhara.admin.text import NAME_LENGTH, age_html, colored_label, format
 from django_dhara.humanize import format_capped_count, format_number, format_rate, format_short_time
 from django_dhara.stats import DEPTH_LIMIT, History, Overview, QueueBacklog, Tally, WorkerInfo
 
-#: The maximum number of rows in a table, and of characters in a function's path.
+#: The maximum number of rows in a table, and the maximum displayed length of a function's path.
 MAX_ROWS, MAX_FUNCTION_LENGTH = 30, 100
 
 
 class Cell(NamedTuple):
-    """A cell of a table; `kind` is a class of dhara/overview.css."""
+    """A table cell. `kind` holds its CSS classes, which are defined in dhara/overview.css."""
 
     value: SafeString | str
     kind: str = ""
 
 
 class Table(NamedTuple):
-    """A table with links."""
+    """A table on the overview. `heads` is the header row, and `more` is a note about rows that were left out."""
 
     name: str
     title: str
@@ -44,67 +44,69 @@ def build_tables(overview: Overview, links: Links, *, may_see_workers: bool) -> 
         yield _worker_table(overview, overview.workers, links)
 
 
-def _make_table(key: str, title: str, heads: Sequence[str], rows: list[list[Cell]]) -> Table:
-    kinds = [cell.kind for cell in rows[0]] if rows else [""] * len(heads)
-    more = len(rows) - MAX_ROWS
-    text = ngettext("%s more is not shown.", "%s more are not shown.", more) % more if more > 0 else ""
-    return Table(key, title, [Cell(*pair) for pair in zip(heads, kinds, strict=True)], rows[:MAX_ROWS], text)
+def _make_table(key: str, title: str, headers: Sequence[str], rows: list[list[Cell]]) -> Table:
+    css_classes = [cell.kind for cell in rows[0]] if rows else [""] * len(headers)
+    omitted = len(rows) - MAX_ROWS
+    text = (
+        ngettext("%s more row is not shown.", "%s more rows are not shown.", omitted) % omitted if omitted > 0 else ""
+    )
+    return Table(key, title, [Cell(*pair) for pair in zip(headers, css_classes, strict=True)], rows[:MAX_ROWS], text)
 
 
-def _queue_table(overview: Overview, past: History, links: Links) -> Table:
+def _queue_table(overview: Overview, history: History, links: Links) -> Table:
     waiting: dict[str, list[QueueBacklog]] = {}
-    for each in overview.waiting or ():
-        waiting.setdefault(each.queue, []).append(each)
-    tallies = past.queues
+    for backlog in overview.waiting or ():
+        waiting.setdefault(backlog.queue, []).append(backlog)
+    tallies = history.queues
     names = sorted({*tallies, *waiting}, key=lambda queue: (-(tallies[queue].runs if queue in tallies else 0), queue))
     rows = [
         _queue_row(queue, tallies.get(queue) or Tally(), waiting.get(queue, []), overview, links) for queue in names
     ]
-    heads = [_("Queue"), _("Ready"), _("Oldest"), *_stats_headers()]
-    if any(each.held for each in overview.waiting or ()):
-        heads.insert(3, _("Held"))
+    headers = [_("Queue"), _("Ready"), _("Oldest"), *_stats_headers()]
+    if any(backlog.held for backlog in overview.waiting or ()):
+        headers.insert(3, _("Held"))
         for queue, row in zip(names, rows, strict=True):
             row.insert(3, _held_cell(waiting.get(queue, []), links.tasks(state="held", queue=queue)))
-    return _make_table("queues", _("By queue"), heads, rows)
+    return _make_table("queues", _("By queue"), headers, rows)
 
 
 def _queue_row(
     queue: str, tally: Tally, waiting: Sequence[QueueBacklog], overview: Overview, links: Links
 ) -> list[Cell]:
-    ready = sum(each.ready for each in waiting)
-    since = min((each.ready_since for each in waiting if each.ready_since), default=None)
-    shown = link_or_text(links.tasks(queue=queue), format_name(queue, NAME_LENGTH))
-    if any(each.paused_at for each in waiting):
-        shown = format_html("{} {}", shown, colored_label("pending", "❚❚", _("Paused")))
-    count = format_capped_count(ready, DEPTH_LIMIT if any(each.is_capped for each in waiting) else ready + 1)
-    shown_count = link_or_text(links.ready(queue=queue), count) if ready else count
+    ready = sum(backlog.ready for backlog in waiting)
+    since = min((backlog.ready_since for backlog in waiting if backlog.ready_since), default=None)
+    name_html = link_or_text(links.tasks(queue=queue), format_name(queue, NAME_LENGTH))
+    if any(backlog.paused_at for backlog in waiting):
+        name_html = format_html("{} {}", name_html, colored_label("pending", "❚❚", _("Paused")))
+    count = format_capped_count(ready, DEPTH_LIMIT if any(backlog.is_capped for backlog in waiting) else ready + 1)
+    count_html = link_or_text(links.ready(queue=queue), count) if ready else count
     return [
-        Cell(shown, "dhara-first"),
-        Cell(shown_count, "dhara-figure"),
+        Cell(name_html, "dhara-first"),
+        Cell(count_html, "dhara-figure"),
         Cell(age_html(since, overview.now) if since else "–", "dhara-figure"),
         *map(_hide_on_narrow_screen, _stats_cells(tally, overview.past, links.tasks(queue=queue, errors="yes"))),
     ]
 
 
-def _held_cell(waiting: Sequence[QueueBacklog], address: str) -> Cell:
-    held = sum(each.held for each in waiting)
-    count = format_number(held) + "+" * any(each.is_held_capped for each in waiting)
-    return Cell(link_or_text(address, count) if held else count, "dhara-figure")
+def _held_cell(waiting: Sequence[QueueBacklog], url: str) -> Cell:
+    held = sum(backlog.held for backlog in waiting)
+    count = format_number(held) + "+" * any(backlog.is_held_capped for backlog in waiting)
+    return Cell(link_or_text(url, count) if held else count, "dhara-figure")
 
 
 def _hide_on_narrow_screen(cell: Cell) -> Cell:
-    """On a narrow screen, a queue shows only one figure: its failures."""
+    """Add the CSS class that hides a cell on narrow screens, unless the cell shows the number of failures."""
     return cell if cell.kind.endswith("failures") else Cell(cell.value, f"{cell.kind} dhara-spare")
 
 
-def _function_table(past: History, links: Links) -> Table:
-    tallies = sorted(past.functions.items(), key=lambda pair: (-pair[1].runs, pair[0]))
+def _function_table(history: History, links: Links) -> Table:
+    tallies = sorted(history.functions.items(), key=lambda pair: (-pair[1].runs, pair[0]))
     rows = [
         [
             Cell(
                 link_or_text(links.tasks(function=function), format_name(function, MAX_FUNCTION_LENGTH)), "dhara-first"
             ),
-            *_stats_cells(tally, past, links.tasks(function=function, errors="yes")),
+            *_stats_cells(tally, history, links.tasks(function=function, errors="yes")),
         ]
         for function, tally in tallies
     ]
@@ -115,7 +117,7 @@ def _stats_headers() -> tuple[str, ...]:
     return (
         _("Runs/min"),
         _("Failed"),
-        _("Deaths"),
+        _("Died"),
         _("Latency p50"),
         _("Latency p95"),
         _("Run time p50"),
@@ -124,10 +126,10 @@ def _stats_headers() -> tuple[str, ...]:
     )
 
 
-def _stats_cells(tally: Tally, past: History | None, errors: str) -> Iterator[Cell]:
-    minutes = max(past.seconds if past else 0, 1) / 60
+def _stats_cells(tally: Tally, history: History | None, errors_url: str) -> Iterator[Cell]:
+    minutes = max(history.seconds if history else 0, 1) / 60
     yield Cell(format_rate(tally.runs / minutes), "dhara-figure")
-    yield Cell(_format_failures(tally, errors), "dhara-figure dhara-failures")
+    yield Cell(_format_failures(tally, errors_url), "dhara-figure dhara-failures")
     yield Cell(format_number(tally.counts["dead"]), "dhara-figure dhara-spare")
     yield Cell(format_short_time(tally.latency(0.5)), "dhara-figure dhara-spare")
     yield Cell(format_short_time(tally.latency(0.95)), "dhara-figure dhara-spare")
@@ -136,16 +138,16 @@ def _stats_cells(tally: Tally, past: History | None, errors: str) -> Iterator[Ce
     yield Cell(format_short_time(tally.run_time(0.99)), "dhara-figure dhara-spare")
 
 
-def _format_failures(tally: Tally, address: str) -> SafeString | str:
+def _format_failures(tally: Tally, url: str) -> SafeString | str:
     if not tally.failed:
         return "0"
     text = format_number(tally.failed)
     if tally.failure_share >= 0.005:
         text = f"{text} ({tally.failure_share:.0%})"
-    kind = "dhara-harm" if tally.failure_share >= 0.1 else ""
-    if not address:
-        return format_html('<span class="{}">{}</span>', kind, text)
-    return format_html('<a class="{}" href="{}">{}</a>', kind, address, text)
+    css_class = "dhara-harm" if tally.failure_share >= 0.1 else ""
+    if not url:
+        return format_html('<span class="{}">{}</span>', css_class, text)
+    return format_html('<a class="{}" href="{}">{}</a>', css_class, url, text)
 
 
 _STATUS = {
@@ -157,22 +159,22 @@ _STATUS = {
 
 
 def _worker_table(overview: Overview, workers: Sequence[WorkerInfo], links: Links) -> Table:
-    past = overview.past
+    history = overview.past
     rows = []
-    for worker in sorted(workers, key=lambda one: (one.lives, one.host, one.pid)):
-        tally = past.workers.get(worker.id, Tally()) if past else Tally()
-        colour, sign, word = _STATUS[worker.status]
+    for worker in sorted(workers, key=lambda info: (info.lives, info.host, info.pid)):
+        tally = history.workers.get(worker.id, Tally()) if history else Tally()
+        color, icon, label = _STATUS[worker.status]
         rows.append(
             [
                 Cell(worker_name(worker, links.worker(worker.id)), "dhara-first"),
-                Cell(colored_label(colour, sign, str(word))),
+                Cell(colored_label(color, icon, str(label))),
                 Cell(f"{format_number(worker.busy)}/{format_number(worker.concurrency)}", "dhara-figure"),
                 Cell(format_number(tally.runs), "dhara-figure dhara-spare"),
                 Cell(format_number(tally.failed), "dhara-figure dhara-spare"),
                 Cell(age_html(worker.heartbeat_at, overview.now), "dhara-figure"),
             ]
         )
-    long = past is not None and past.range.seconds > 3600
-    runs = _("Runs, last hour") if long else _("Runs")
-    heads = (_("Worker"), _("Status"), _("Busy slots"), runs, _("Failed"), _("Heartbeat"))
-    return _make_table("workers", _("By worker"), heads, rows)
+    exceeds_hour = history is not None and history.range.seconds > 3600
+    runs_header = _("Runs, last hour") if exceeds_hour else _("Runs")
+    headers = (_("Worker"), _("Status"), _("Busy slots"), runs_header, _("Failed"), _("Heartbeat"))
+    return _make_table("workers", _("By worker"), headers, rows)

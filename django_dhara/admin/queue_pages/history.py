@@ -1,4 +1,4 @@
-"""Charts of the last hour, and log entries, for the pages of queues and workers."""
+"""Charts of the last hour and admin log entries, for the queue and worker pages."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from django_dhara.stats import RANGES, History, Point, Tally
 
 def hourly_sparkline(points: Sequence[Point]) -> SafeString:
     """Draw the runs of the last hour as a sparkline for a table row."""
-    label = _("Runs per minute in the last hour; failed ones below the line.")
+    label = _("Runs per minute in the last hour. Failed runs are shown below the line.")
     values = [(point.tally.runs - point.tally.failed, point.tally.failed) for point in points]
     return sparkline.draw_sparkline(values, label)
 
@@ -35,12 +35,12 @@ def last_hour_charts(points: Sequence[Point], now: datetime) -> list[Chart]:
 
 
 def log_rows(model: Any, key: str, now: datetime) -> Iterator[tuple[SafeString | str, SafeString, str]]:
-    """Yield the time, user and message of an object's log entries, or nothing if they take too long to read."""
+    """Yield the time, user and message of an object's log entries, or nothing if they take too long to load."""
     try:
-        found = audit.get_log_entries(model, key)
+        entries = audit.get_log_entries(model, key)
     except databases.TooSlow:
         return
-    for entry in found:
+    for entry in entries:
         yield (
             relative_time_html(entry.action_time, now),
             format_name(entry.user.get_username()),

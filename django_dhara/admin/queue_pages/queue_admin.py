@@ -1,11 +1,11 @@
-"""The list of queues, the page of a queue, and its buttons."""
+"""Admin views for queues: the list, the detail page, and pausing and resuming."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import datetime
 from typing import Any, ClassVar, NamedTuple
-from urllib.parse import quote as percent
+from urllib.parse import quote as url_quote
 from urllib.parse import urlencode
 
 from django.contrib import admin, messages
@@ -37,13 +37,13 @@ from django_dhara.stats import RANGES, Tally
 #: The maximum number of functions and workers on a queue's page.
 MAX_FUNCTIONS, MAX_WORKERS = 50, 50
 
-#: Query parameters for the task list, used to link the counts.
+#: Query parameters for the task list, used in the links on the task counts.
 _READY, _SCHEDULED = {"is": "ready"}, {"is": "scheduled"}
 
 
 @admin.register(Queue)
 class QueueAdmin(ReadOnlyAdmin):
-    """The queue pages. A queue is just a name on tasks, and most queues have no row in `dhara_queue`."""
+    """The admin for queues. A queue is just a name stored on each task, so most queues have no row in `dhara_queue`."""
 
     names = (gettext_lazy("queue"), gettext_lazy("queues"))
     list_filter = ()
@@ -61,28 +61,29 @@ class QueueAdmin(ReadOnlyAdmin):
         ]
 
     def may_pause(self, request: HttpRequest) -> bool:
-        own: bool = request.user.has_perm(f"{self.opts.app_label}.pause_queue")
-        return own and self.has_view_permission(request)
+        has_permission: bool = request.user.has_perm(f"{self.opts.app_label}.pause_queue")
+        return has_permission and self.has_view_permission(request)
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """Show the list. POST requests are refused."""
+        """Show the list of queues. POST requests are refused."""
         if request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
-        alias, known = databases.selected_alias(request), databases.database_aliases()
-        read = queue_data.load_queues(alias)
+        alias, aliases = databases.selected_alias(request), databases.database_aliases()
+        queues = queue_data.load_queues(alias)
         context = {
             "title": _("Queues"),
-            # Only the frame of Django's list is used. Without actions, Django would add an inline style.
+            # The template only borrows the layout of Django's change list. Without `actions_on_top`, Django would
+            # add an inline style.
             "cl": {"opts": self.opts},
             "actions_on_top": True,
-            "backlog": read,
-            "rows": [self._format_queue(request, read, row) for row in read.rows],
-            "paused": [self._format_queue(request, read, row) for row in read.paused],
-            "unserved": [self._format_queue(request, read, row) for row in read.unserved],
+            "backlog": queues,
+            "rows": [self._format_queue(request, queues, row) for row in queues.rows],
+            "paused": [self._format_queue(request, queues, row) for row in queues.paused],
+            "unserved": [self._format_queue(request, queues, row) for row in queues.unserved],
             "databases": [
-                (one, f"?{urlencode({databases.PARAMETER: one})}", one == alias) for one in known[1:] and known
+                (name, f"?{urlencode({databases.PARAMETER: name})}", name == alias) for name in aliases[1:] and aliases
             ],
-            "has_backends": len({row.backend for row in read.rows}) > 1,
+            "has_backends": len({row.backend for row in queues.rows}) > 1,
             **(extra_context or {}),
         }
         return self.render_page(request, "admin/dhara/queue/list.html", context)
@@ -90,24 +91,24 @@ class QueueAdmin(ReadOnlyAdmin):
     def changeform_view(
         self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
     ) -> HttpResponse:
-        """The page of a queue."""
+        """Show a queue. POST requests are refused."""
         if object_id is None or request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
-        read, row = self._find_queue(request, unquote(object_id))
+        queues, row = self._find_queue(request, unquote(object_id))
         if row is None:
             self.message_user(request, _("Queue %s does not exist.") % visible(unquote(object_id)), messages.WARNING)
             return HttpResponseRedirect(self._reverse("changelist"))
-        shown = self._format_queue(request, read, row)
+        formatted = self._format_queue(request, queues, row)
         context = {
             "title": visible(row.queue),
             "original": visible(row.queue),
             "change": True,
             "has_view_permission": True,
-            "queue": shown,
-            "charts": history.last_hour_charts(row.points, read.now),
+            "queue": formatted,
+            "charts": history.last_hour_charts(row.points, queues.now),
             "hatch": HATCH,
-            "functions": self._function_rows(request, read.database, row),
-            "entries": [*history.log_rows(Queue, row.key, read.now)],
+            "functions": self._function_rows(request, queues.database, row),
+            "entries": [*history.log_rows(Queue, row.key, queues.now)],
             **(extra_context or {}),
         }
         return self.render_page(request, "admin/dhara/queue/page.html", context)
@@ -122,66 +123,66 @@ class QueueAdmin(ReadOnlyAdmin):
             return self.not_pressed(request, self._reverse("change", object_id))
         if not self.may_pause(request):
             raise PermissionDenied
-        read, row = self._find_queue(request, unquote(object_id))
+        queues, row = self._find_queue(request, unquote(object_id))
         if row is None:
             raise Http404
-        is_new = set_paused(request.user, read.database, row, paused=paused)
-        is_gone = not paused and bool(queue_data.database_for_backend(row.backend)) and _forget_if_unused(row)
-        message = _pause_message(paused=paused, is_new=is_new, is_gone=is_gone) % visible(row.queue)
-        self.message_user(request, message, messages.SUCCESS if is_new else messages.WARNING)
-        if "list" in request.POST or is_gone:
+        changed = set_paused(request.user, queues.database, row, paused=paused)
+        removed = not paused and bool(queue_data.database_for_backend(row.backend)) and _delete_if_unused(row)
+        message = _pause_message(paused=paused, changed=changed, removed=removed) % visible(row.queue)
+        self.message_user(request, message, messages.SUCCESS if changed else messages.WARNING)
+        if "list" in request.POST or removed:
             return HttpResponseRedirect(
-                f"{self._reverse('changelist')}?{urlencode({databases.PARAMETER: read.database})}"
+                f"{self._reverse('changelist')}?{urlencode({databases.PARAMETER: queues.database})}"
             )
-        return HttpResponseRedirect(self._address(read, row))
+        return HttpResponseRedirect(self._detail_url(queues, row))
 
     def _find_queue(self, request: HttpRequest, key: str) -> tuple[QueueData, QueueRow | None]:
-        """Find a queue by key in its backend's database, or in the chosen database if the backend is not in TASKS."""
-        found = queue_data.parse_key(key)
-        alias = (queue_data.database_for_backend(found[0]) if found else None) or databases.selected_alias(request)
-        read = queue_data.load_queues(alias)
-        return read, read.find(found) if found else None
+        """Find a queue by key in its backend's database, or in the selected database if the backend is not in TASKS."""
+        parsed = queue_data.parse_key(key)
+        alias = (queue_data.database_for_backend(parsed[0]) if parsed else None) or databases.selected_alias(request)
+        queues = queue_data.load_queues(alias)
+        return queues, queues.find(parsed) if parsed else None
 
-    def _format_queue(self, request: HttpRequest, read: QueueData, row: QueueRow) -> FormattedQueue:
-        may_see = request.user.has_perm(f"{self.opts.app_label}.view_task")
-        tasks = self._model_url("task", "changelist") if may_see else ""
-        button = self._reverse("resume" if row.paused_at else "pause", quote(row.key))
+    def _format_queue(self, request: HttpRequest, queues: QueueData, row: QueueRow) -> FormattedQueue:
+        may_view_tasks = request.user.has_perm(f"{self.opts.app_label}.view_task")
+        tasks_url = self._model_url("task", "changelist") if may_view_tasks else ""
+        button_url = self._reverse("resume" if row.paused_at else "pause", quote(row.key))
         return FormattedQueue(
             row,
-            read.now,
+            queues.now,
             site=self.admin_site.name,
-            address=self._address(read, row),
-            button=self._with_database(read, row, button) if self.may_pause(request) else "",
-            tasks=tasks,
-            database=read.database,
+            address=self._detail_url(queues, row),
+            button=self._with_database(queues, row, button_url) if self.may_pause(request) else "",
+            tasks=tasks_url,
+            database=queues.database,
         )
 
     def _function_rows(self, request: HttpRequest, alias: str, row: QueueRow) -> list[dict[str, Any]]:
         """Return the functions that ran in the last hour, most frequent first."""
         try:
-            found = stats.totals(alias, row.backend, RANGES["1h"], "function", queue=row.queue)
+            totals = stats.totals(alias, row.backend, RANGES["1h"], "function", queue=row.queue)
         except stats.TooSlow:
             return []
-        address, more = self._model_url("task", "changelist"), databases.query_params(alias)
+        url, params = self._model_url("task", "changelist"), databases.query_params(alias)
         return [
             {
                 "name": format_name(function),
-                "address": f"{address}?{urlencode({'queue': row.queue, 'function': function, **more})}",
+                "address": f"{url}?{urlencode({'queue': row.queue, 'function': function, **params})}",
                 "runs": format_number(tally.runs),
                 "failed": format_number(tally.failed),
-                "times": [_nonbreaking_duration(tally.run_time(share)) for share in (0.5, 0.95)],
+                "times": [_nonbreaking_duration(tally.run_time(fraction)) for fraction in (0.5, 0.95)],
             }
-            for function, tally in sorted(found.items(), key=lambda pair: -pair[1].runs)[:MAX_FUNCTIONS]
+            for function, tally in sorted(totals.items(), key=lambda pair: -pair[1].runs)[:MAX_FUNCTIONS]
         ]
 
-    def _address(self, read: QueueData, row: QueueRow) -> str:
-        return self._with_database(read, row, self._reverse("change", quote(row.key)))
+    def _detail_url(self, queues: QueueData, row: QueueRow) -> str:
+        return self._with_database(queues, row, self._reverse("change", quote(row.key)))
 
-    def _with_database(self, read: QueueData, row: QueueRow, address: str) -> str:
-        """Add the database to a URL if the backend is not in TASKS, because the key alone does not identify it then."""
+    def _with_database(self, queues: QueueData, row: QueueRow, url: str) -> str:
+        """Add the database alias to a URL if the backend is not in TASKS, since it cannot be derived from the key."""
         if queue_data.database_for_backend(row.backend):
-            return address
-        return f"{address}?{urlencode({databases.PARAMETER: read.database})}"
+            return url
+        return f"{url}?{urlencode({databases.PARAMETER: queues.database})}"
 
     def _reverse(self, view: str, *arguments: Any) -> str:
         return self._model_url("queue", view, *arguments)
@@ -199,16 +200,20 @@ def set_paused(user: Any, database: str, row: QueueRow, *, paused: bool) -> bool
     return when is not None
 
 
-def _forget_if_unused(row: QueueRow) -> bool:
-    """Forget a queue that nothing else uses, so that a misspelled name does not stay listed."""
+def _delete_if_unused(row: QueueRow) -> bool:
+    """Delete the row of an unused queue, so that a misspelled name does not stay in the list."""
     return operations.delete_unused_queue(row.queue, backend=row.backend)
 
 
-def _pause_message(*, paused: bool, is_new: bool, is_gone: bool) -> str:
-    if is_gone:
-        return _("Queue %s was resumed. It is no longer listed, because nothing else uses it.")
-    if is_new:
-        return _("Queue %s is paused: workers claim no more tasks from it.") if paused else _("Queue %s was resumed.")
+def _pause_message(*, paused: bool, changed: bool, removed: bool) -> str:
+    if removed:
+        return _("Queue %s was resumed. It is no longer listed, because it is not in use.")
+    if changed:
+        return (
+            _("Queue %s is paused: workers will not claim any more tasks from it.")
+            if paused
+            else _("Queue %s was resumed.")
+        )
     return _("Queue %s was already paused.") if paused else _("Queue %s was not paused.")
 
 
@@ -221,12 +226,12 @@ class FormattedQueue:
         self.row, self.now, self.address, self.button = row, now, address, button
         self._query = {"queue": row.queue, **databases.query_params(database)}
         self.verb = "resume" if row.paused_at else "pause"
-        self._site, self._tasks = site, tasks
+        self._site, self._tasks_url = site, tasks
 
     @property
     def id(self) -> str:
-        """The HTML id of the row. It keeps a refresh from swapping in another queue just as the user clicks."""
-        return f"dhara-{percent(self.row.key)}"
+        """A stable HTML id, so that an automatic refresh does not put another queue in the row as the user clicks."""
+        return f"dhara-{url_quote(self.row.key)}"
 
     @property
     def name(self) -> SafeString:
@@ -248,12 +253,12 @@ class FormattedQueue:
 
     @property
     def trouble(self) -> str:
-        """The CSS class of its row."""
+        """The CSS class that highlights the row if the queue has no worker or is behind."""
         return "dhara-troubled" if self.row.is_unserved or self.row.is_behind(self.now) else ""
 
     @property
     def pause(self) -> SafeString | str:
-        """How long it has been paused, and by whom."""
+        """How long the queue has been paused, and by whom."""
         return audit.format_pause(self.row.paused_at, self.now, self.row.paused_by) if self.row.paused_at else ""
 
     @property
@@ -298,16 +303,16 @@ class FormattedQueue:
 
     @property
     def may_see(self) -> bool:
-        """May the user view tasks?"""
-        return bool(self._tasks)
+        """Whether the user has permission to view tasks."""
+        return bool(self._tasks_url)
 
     @property
     def ready(self) -> SafeString | str:
-        shown, suspects = self._count_link(self.row.ready, is_capped=self._is_capped, **_READY), self.row.held.suspects
+        text, suspects = self._count_link(self.row.ready, is_capped=self._is_capped, **_READY), self.row.held.suspects
         if not suspects:
-            return shown
-        title = _("were running when a worker died, and are retried separately")
-        return format_html('{} <small title="{}">+{}</small>', shown, title, format_number(suspects))
+            return text
+        title = _("Tasks that were running when a worker died. They are retried separately.")
+        return format_html('{} <small title="{}">+{}</small>', text, title, format_number(suspects))
 
     @property
     def scheduled(self) -> SafeString | str:
@@ -324,26 +329,26 @@ class FormattedQueue:
 
     @property
     def dead(self) -> SafeString | str:
-        """A link without a count, because counting would read every dead task."""
+        """A link to the queue's dead tasks. It shows no count, because counting would scan every dead task."""
         return self._task_list_link(_("Dead tasks"), state=State.DEAD)
 
     @property
     def _is_capped(self) -> bool:
         return bool(self.row.waiting and self.row.waiting.is_capped)
 
-    def _count_link(self, count: int, *, is_capped: bool = False, **which: str) -> SafeString | str:
-        shown = f"{format_number(count)}+" if is_capped and count else format_number(count)
-        return self._task_list_link(shown, **which) if count else shown
+    def _count_link(self, count: int, *, is_capped: bool = False, **filters: str) -> SafeString | str:
+        text = f"{format_number(count)}+" if is_capped and count else format_number(count)
+        return self._task_list_link(text, **filters) if count else text
 
-    def _task_list_link(self, shown: str, **which: str) -> SafeString | str:
-        """Return a link to the queue's tasks, filtered by `which`."""
-        if not self._tasks:
-            return shown
-        return format_html('<a href="{}?{}">{}</a>', self._tasks, urlencode({**which, **self._query}), shown)
+    def _task_list_link(self, text: str, **filters: str) -> SafeString | str:
+        """Return a link to the queue's tasks, with additional `filters` as query parameters."""
+        if not self._tasks_url:
+            return text
+        return format_html('<a href="{}?{}">{}</a>', self._tasks_url, urlencode({**filters, **self._query}), text)
 
     @property
     def oldest(self) -> SafeString | str:
-        """How long its oldest ready task has been waiting."""
+        """How long the queue's oldest ready task has been waiting."""
         since = self.row.ready_since
         if since is None:
             return "–"
@@ -366,12 +371,12 @@ class FormattedQueue:
 
 
 def _nonbreaking_duration(seconds: float | None) -> str:
-    """A duration whose number and unit stay on one line."""
+    """Format a duration with a non-breaking space between the number and the unit."""
     return format_short_time(seconds).replace(" ", NO_BREAK)
 
 
 class PeriodStats(NamedTuple):
-    """Statistics of a period, as text."""
+    """A queue's statistics for a period of time, formatted for display."""
 
     tally: Tally
     seconds: float
@@ -387,11 +392,11 @@ class PeriodStats(NamedTuple):
 
     @property
     def latencies(self) -> str:
-        return " / ".join(_nonbreaking_duration(self.tally.latency(share)) for share in (0.5, 0.95, 0.99))
+        return " / ".join(_nonbreaking_duration(self.tally.latency(fraction)) for fraction in (0.5, 0.95, 0.99))
 
     @property
     def times(self) -> str:
-        return " / ".join(_nonbreaking_duration(self.tally.run_time(share)) for share in (0.5, 0.95, 0.99))
+        return " / ".join(_nonbreaking_duration(self.tally.run_time(fraction)) for fraction in (0.5, 0.95, 0.99))
 
     @property
     def failed(self) -> str:

@@ -26,12 +26,12 @@ from django_dhara.stats.rules import BEHIND_SECONDS
 
 T = TypeVar("T")
 
-#: A backend and a queue.
+#: A (backend alias, queue name) pair.
 Name = tuple[str, str]
-#: The maximum number of rows to read from `dhara_queue` (paused first), and of queues on a page (idle last).
+#: The maximum number of queues to load and display. Paused queues are loaded first, and idle ones are dropped first.
 MAX_QUEUES = 1000
 NONE_HELD = ActiveCounts(0, 0)
-#: The number of points at the end of an hour that cover the last five minutes.
+#: The number of one-minute data points that cover the last five minutes, including the current, incomplete minute.
 RECENT_POINTS = 6
 
 
@@ -49,7 +49,7 @@ def parse_key(key: str) -> Name | None:
 
 @dataclass(slots=True, kw_only=True)
 class QueueRow:
-    """A queue, with whatever data could be read in time."""
+    """The data about one queue. Fields keep their defaults if the query for them timed out."""
 
     backend: str
     queue: str
@@ -58,9 +58,9 @@ class QueueRow:
     waiting: QueueBacklog | None = None
     held: ActiveCounts = NONE_HELD
     paused_at: datetime | None = None
-    #: Who paused it, if this was done in the admin.
+    #: The user who paused the queue, if it was paused in the admin.
     paused_by: str = ""
-    #: Live workers that serve it.
+    #: The live workers that serve the queue.
     servers: Sequence[WorkerInfo] = ()
     #: The statistics of each minute of the last hour.
     points: Sequence[Point] = ()
@@ -83,12 +83,12 @@ class QueueRow:
 
     @property
     def is_unserved(self) -> bool:
-        """Whether tasks are ready or waiting under a limit while no live worker serves the queue."""
-        in_line = self.waiting and self.waiting.in_line
-        return bool(self.ready or self.held.suspects or in_line) and not self.servers and not self.paused_at
+        """Whether tasks are ready or held by a limit while no live worker serves the queue."""
+        is_limited = self.waiting and self.waiting.in_line
+        return bool(self.ready or self.held.suspects or is_limited) and not self.servers and not self.paused_at
 
     def is_behind(self, now: datetime) -> bool:
-        """Has a task been ready for too long, although workers serve the queue?"""
+        """Whether a ready task has been waiting for too long even though workers serve the queue."""
         since = self.ready_since if self.servers and not self.paused_at else None
         return since is not None and (now - since).total_seconds() >= BEHIND_SECONDS
 
@@ -108,7 +108,7 @@ class QueueData:
     database: str
     now: datetime
     rows: list[QueueRow] = field(default_factory=list)
-    #: The names of the parts that took too long to read.
+    #: The names of the queries that timed out.
     slow: list[str] = field(default_factory=list)
 
     @property
@@ -128,13 +128,13 @@ class QueueData:
 
 
 def configured_queues(database: str) -> dict[str, Iterable[str]]:
-    """The backends in TASKS that use a database, each with its QUEUES."""
-    return {alias: queues for alias, place, queues in _configured_backends() if place == database}
+    """Map each backend in TASKS that uses this database to its QUEUES setting."""
+    return {alias: queues for alias, db_alias, queues in _configured_backends() if db_alias == database}
 
 
 def database_for_backend(backend: str) -> str | None:
-    """The database of a backend, if TASKS contains it."""
-    return next((place for alias, place, _ in _configured_backends() if alias == backend), None)
+    """Return the database alias of a backend, or None if the backend is not in TASKS."""
+    return next((db_alias for alias, db_alias, _ in _configured_backends() if alias == backend), None)
 
 
 def _configured_backends() -> Iterator[tuple[str, str, Sequence[str]]]:
@@ -142,65 +142,65 @@ def _configured_backends() -> Iterator[tuple[str, str, Sequence[str]]]:
         try:
             if issubclass(import_string(parameters["BACKEND"]), DharaBackend):
                 queues = parameters.get("QUEUES", ["default"])
-                named = [queue for queue in queues if isinstance(queue, str)] if not isinstance(queues, str) else []
-                yield alias, conf.read_options(alias, parameters.get("OPTIONS", {})).database, named
+                names = [queue for queue in queues if isinstance(queue, str)] if not isinstance(queues, str) else []
+                yield alias, conf.read_options(alias, parameters.get("OPTIONS", {})).database, names
         except (ImportError, ImproperlyConfigured, KeyError, TypeError):
-            continue  # a system check reports this; the other backends stay visible
+            continue  # skip a misconfigured backend; a system check reports the error
 
 
 def load_queues(database: str) -> QueueData:
-    """All queues that are in TASKS, have unfinished tasks, have ever been paused, or were served in the last day."""
+    """Load all queues that are in TASKS, have unfinished tasks, were ever paused, or were served in the last day."""
     [[now]] = sql.on(database)("/* dhara:now */ SELECT statement_timestamp()", {})
-    found = QueueData(database, now)
-    given, ever_paused = configured_queues(database), _load_pause_times(database)
-    waiting: dict[Name, QueueBacklog] = _read_or_default(found, "waiting", partial(_load_waiting, database), {})
-    held: dict[Name, ActiveCounts] = _read_or_default(
-        found, "running", partial(_read_with_timeout, database, fleet.count_active_tasks), {}
+    data = QueueData(database, now)
+    configured, ever_paused = configured_queues(database), _load_pause_times(database)
+    waiting: dict[Name, QueueBacklog] = _read_or_default(data, "waiting", partial(_load_waiting, database), {})
+    active: dict[Name, ActiveCounts] = _read_or_default(
+        data, "running", partial(_read_with_timeout, database, fleet.count_active_tasks), {}
     )
     served: set[Name] = _read_or_default(
-        found, "day", partial(_read_with_timeout, database, fleet.recently_served_queues), set()
+        data, "day", partial(_read_with_timeout, database, fleet.recently_served_queues), set()
     )
-    names = {*waiting, *held, *ever_paused, *served, *_backend_queue_pairs(given)}
-    past: dict[str, Mapping[str, Sequence[Point]]] = {}
-    for backend in {*given, *(backend for backend, _ in names)}:
-        past[backend] = _read_or_default(
-            found, "past", partial(stats.series, database, backend, RANGES["1h"], "queue"), {}
+    names = {*waiting, *active, *ever_paused, *served, *_backend_queue_pairs(configured)}
+    series: dict[str, Mapping[str, Sequence[Point]]] = {}
+    for backend in {*configured, *(backend for backend, _ in names)}:
+        series[backend] = _read_or_default(
+            data, "past", partial(stats.series, database, backend, RANGES["1h"], "queue"), {}
         )
-        names |= {(backend, queue) for queue in past[backend]}
-    workers: list[WorkerInfo] = _read_or_default(found, "workers", partial(stats.workers, database, None), [])
+        names |= {(backend, queue) for queue in series[backend]}
+    workers: list[WorkerInfo] = _read_or_default(data, "workers", partial(stats.workers, database, None), [])
     authors = audit.find_authors(Queue, [(make_key(*name), at) for name, at in ever_paused.items() if at])
-    idle = names - waiting.keys() - held.keys() - {name for name, at in ever_paused.items() if at}
+    idle = names - waiting.keys() - active.keys() - {name for name, at in ever_paused.items() if at}
     for backend, queue in sorted(sorted(names, key=lambda name: (name in idle, name))[:MAX_QUEUES]):
-        found.rows.append(
+        data.rows.append(
             QueueRow(
                 backend=backend,
                 queue=queue,
-                is_configured=queue in given.get(backend, ()),
+                is_configured=queue in configured.get(backend, ()),
                 waiting=waiting.get((backend, queue)),
-                held=held.get((backend, queue), NONE_HELD),
+                held=active.get((backend, queue), NONE_HELD),
                 paused_at=ever_paused.get((backend, queue)),
                 paused_by=authors.get(make_key(backend, queue), ""),
                 servers=[worker for worker in workers if worker.serves(backend, queue)],
-                points=past[backend].get(queue, ()),
+                points=series[backend].get(queue, ()),
             )
         )
-    return found
+    return data
 
 
-def _backend_queue_pairs(given: Mapping[str, Iterable[str]]) -> set[Name]:
-    return {(backend, queue) for backend, queues in given.items() for queue in queues}
+def _backend_queue_pairs(configured: Mapping[str, Iterable[str]]) -> set[Name]:
+    return {(backend, queue) for backend, queues in configured.items() for queue in queues}
 
 
-def _read_or_default(found: QueueData, name: str, read: Callable[[], T], nothing: T) -> T:
+def _read_or_default(data: QueueData, name: str, read: Callable[[], T], default: T) -> T:
     try:
         return read()
     except stats.TooSlow:
-        found.slow.append(name)
-        return nothing
+        data.slow.append(name)
+        return default
 
 
 def _load_waiting(database: str) -> dict[Name, QueueBacklog]:
-    return {(one.backend, one.queue): one for one in stats.waiting(database, None)}
+    return {(backlog.backend, backlog.queue): backlog for backlog in stats.waiting(database, None)}
 
 
 def _read_with_timeout(database: str, read: Callable[[str], T]) -> T:

@@ -26,9 +26,10 @@ class ScheduleAction:
     Args:
         run: applies the action to one schedule, and returns whether anything changed.
         applies: whether the action makes sense for a schedule.
-        logged: the message in the admin's log.
-        told: the success messages for one schedule and for several.
+        logged: the message for the admin log.
+        told: the success messages shown to the user, as a pair for one schedule and for several.
         question: the title of the confirmation page, or None to skip the confirmation.
+        look: the CSS classes of the action's button.
     """
 
     permission: str
@@ -48,7 +49,7 @@ class ScheduleAction:
 def _run_now(row: Any) -> bool:
     backend = schedule_data.find_backend(row.backend)
     if backend is None or row.is_unknown:
-        return False  # the task's queue and other options come from the function
+        return False  # a task cannot be enqueued without its function, which defines its queue and other options
     started = changes.run_now(sql.on(row.database), row.backend, backend.settings, row.pk)
     if started:
         wake_at_commit(row.database, row.backend, started.queue)
@@ -56,7 +57,10 @@ def _run_now(row: Any) -> bool:
 
 
 def is_removable(row: Any) -> bool:
-    """Whether a schedule was added in the admin or its function is gone. Any other schedule would be recreated."""
+    """Whether a schedule can be deleted, because it was added in the admin or its function no longer exists.
+
+    Any other schedule would be recreated by the code that defines it.
+    """
     return bool(row.source == Schedule.Source.ADMIN or row.is_unknown)
 
 
@@ -123,25 +127,25 @@ ACTIONS = {
 
 
 def apply_action(user: Any, verb: ScheduleAction, rows: Iterable[Any]) -> Iterator[tuple[int, str]]:
-    """Apply an action to these schedules and log it. Yield messages with their levels."""
-    done: list[Any] = []
-    others: list[Any] = []
+    """Apply the action `verb` to these schedules and log it. Yield (level, text) messages for the user."""
+    changed: list[Any] = []
+    unchanged: list[Any] = []
     for row in rows:
-        (done if _apply_and_log(user, verb, row) else others).append(row)
-    one, many = verb.told
-    if len(done) == 1:
-        yield messages.SUCCESS, one % visible(done[0].name)
-    elif done:
-        yield messages.SUCCESS, str(many % len(done))
-    if others:
-        message = ngettext("%s schedule was not changed.", "%s schedules were not changed.", len(others))
-        yield messages.WARNING, message % grouped(len(others))
+        (changed if _apply_and_log(user, verb, row) else unchanged).append(row)
+    singular, plural = verb.told
+    if len(changed) == 1:
+        yield messages.SUCCESS, singular % visible(changed[0].name)
+    elif changed:
+        yield messages.SUCCESS, str(plural % len(changed))
+    if unchanged:
+        message = ngettext("%s schedule was not changed.", "%s schedules were not changed.", len(unchanged))
+        yield messages.WARNING, message % grouped(len(unchanged))
 
 
-def _apply_and_log(user: Any, verb: ScheduleAction, row: Any) -> bool:
+def _apply_and_log(user: Any, action: ScheduleAction, row: Any) -> bool:
     """Change one schedule and write its log entry. Return whether it changed."""
     with transaction.atomic(using=row.database):
-        is_changed = verb.run(row)
+        is_changed = action.run(row)
         if is_changed:
-            audit.log_change(user, Schedule, row.key, row.name, verb.logged, databases.now(row.database))
+            audit.log_change(user, Schedule, row.key, row.name, action.logged, databases.now(row.database))
     return is_changed

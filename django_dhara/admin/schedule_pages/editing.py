@@ -47,8 +47,8 @@ class EditingAdmin(ReadOnlyAdmin):
 
     def may_edit(self, request: HttpRequest, row: Any) -> bool:
         """Only schedules added in the admin can be edited. Code or a program would overwrite changes to the others."""
-        may = request.user.has_perm("dhara.change_schedule") and self.has_view_permission(request)
-        return may and row.source == Schedule.Source.ADMIN
+        has_permission = request.user.has_perm("dhara.change_schedule") and self.has_view_permission(request)
+        return has_permission and row.source == Schedule.Source.ADMIN
 
     @needs_tables
     def add_view(self, request: HttpRequest, form_url: str = "", extra_context: Any = None) -> HttpResponse:
@@ -80,32 +80,36 @@ class EditingAdmin(ReadOnlyAdmin):
         return self._render_form(request, form, row, title)
 
     def _render_form(self, request: HttpRequest, form: ScheduleForm, row: Any, title: str) -> HttpResponse:
-        when = form.when or (schedule_text.stored_recurrence(row) if row and not form.is_bound else None)
+        recurrence = form.when or (schedule_text.stored_recurrence(row) if row and not form.is_bound else None)
         alias = row.database if row else databases.selected_alias(request)
-        page = self.address(row.key) if row else ""
+        page_url = self.address(row.key) if row else ""
         errors = [error for field in ("cron", "time_zone", "interval") for error in form[field].errors]
-        return self.answer(
+        return self.render_schedule_page(
             request,
             "form",
             title=title,
             form=form,
-            faults=[*errors, *(when.warnings() if when else ())],
-            runs=schedule_text.preview(when, databases.now(alias)) if when else None,
-            trail=self.trail((visible(row.name), page)) if row else self.trail(),
-            back=page or self.list_address,
+            preview_errors=[*errors, *(recurrence.warnings() if recurrence else ())],
+            runs=schedule_text.preview(recurrence, databases.now(alias)) if recurrence else None,
+            trail=self.trail((visible(row.name), page_url)) if row else self.trail(),
+            back=page_url or self.list_address,
             media=self.media + form.media,
             jsi18n=reverse("admin:jsi18n", current_app=self.admin_site.name),
         )
 
-    def answer(self, request: HttpRequest, template: str, **context: Any) -> HttpResponse:
+    def render_schedule_page(self, request: HttpRequest, template: str, **context: Any) -> HttpResponse:
         return self.render_page(request, f"admin/dhara/schedule/{template}.html", context)
 
-    # `ScheduleAdmin` implements these.
+    # Released under this name.
+    answer = render_schedule_page
+
+    # The subclass `ScheduleAdmin` implements the following methods.
 
     def find(self, request: HttpRequest, object_id: str) -> Any:
         raise NotImplementedError
 
     def address(self, key: str, verb: str = "change") -> str:
+        """Return the URL of the view named by `verb` for the schedule with this key."""
         raise NotImplementedError
 
 
@@ -135,9 +139,9 @@ def save(user: Any, form: ScheduleForm) -> Schedule:
         saved = Schedule.objects.using(database).get(backend=backend.alias, name=definition.name)
         if form.row is None and saved.revision > 1:
             raise Conflict("name", _duplicate_name_message())  # someone else created it after the check above
-        what = f"Changed: {', '.join(form.changed_data) or 'nothing'}." if form.row else "Added."
+        log_message = f"Changed: {', '.join(form.changed_data) or 'nothing'}." if form.row else "Added."
         key = schedule_data.key(database, saved.pk)
-        audit.log_change(user, Schedule, key, saved.name, what, databases.now(database))
+        audit.log_change(user, Schedule, key, saved.name, log_message, databases.now(database))
     return saved
 
 

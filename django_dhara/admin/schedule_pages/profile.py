@@ -29,19 +29,19 @@ from django_dhara.humanize import format_short_time
 from django_dhara.models import Schedule, Slot
 from django_dhara.schedules.define import decode_task_options
 
-#: The maximum number of characters shown of the arguments.
+#: The maximum displayed length of the arguments, in characters.
 MAX_ARGUMENTS_LENGTH = 20_000
 _OUTCOMES = {Slot.Outcome.STARTED: ("completed", "✓"), Slot.Outcome.BY_HAND: ("running", "▸")}
 
 
 def task_badge(site: str | None, task: Any) -> SafeString | str:
-    """The state of a task, linked to its page if the user may see it (`site` is not None)."""
+    """Return a badge with the task's state. It links to the task unless `site`, the admin site's name, is None."""
     return links.link_or_text(links.admin_url(site, "task_change", task.pk) if site else "", state_badge(task.state))
 
 
 def page_context(row: Any, slots: Page[Slot], site: str | None) -> dict[str, Any]:
-    """The context of the template. `site` is None if the user may not see tasks."""
-    when, arguments = schedule_text.stored_recurrence(row), schedule_data.arguments(row)
+    """Return the template context. `site` is the admin site's name, or None if the user may not view tasks."""
+    recurrence, arguments = schedule_text.stored_recurrence(row), schedule_data.arguments(row)
     return {
         "title": visible(row.name),
         "original": visible(row.name),
@@ -50,13 +50,13 @@ def page_context(row: Any, slots: Page[Slot], site: str | None) -> dict[str, Any
         "now": row.now,
         "badges": schedule_text.badges(row),
         "is_in_trouble": any(schedule_text.problems(row)),
-        "standing": [*describe_status(row), *(when.warnings() if when else ())],
+        "status_sentences": [*describe_status(row), *(recurrence.warnings() if recurrence else ())],
         "facts": [*detail_rows(row, site)],
         "arguments": arguments,
         "arguments_shown": indent_json(arguments.text, MAX_ARGUMENTS_LENGTH),
-        "runs": schedule_text.preview(when, row.now) if when else None,
+        "runs": schedule_text.preview(recurrence, row.now) if recurrence else None,
         "slots": slots,
-        "past": [_format_slot(row, one, site) for one in schedule_data.slot_outcomes(row, slots)],
+        "slot_rows": [_format_slot(row, outcome, site) for outcome in schedule_data.slot_outcomes(row, slots)],
         "entries": [*history.log_rows(Schedule, row.key, row.now)],
     }
 
@@ -80,7 +80,7 @@ def describe_status(row: Any) -> Iterator[SafeString | str]:
 
 
 def detail_rows(row: Any, site: str | None) -> Iterator[tuple[str, Any]]:
-    """Labels and values, without empty ones."""
+    """Yield the (label, value) pairs for a schedule's detail page, omitting options that are not set."""
     yield _("Times"), schedule_text.format_times(row)
     yield _("Function"), _function_link(row, site)
     yield _("Last run"), _format_last_run(row, site)
@@ -113,10 +113,10 @@ def _option_label(name: str) -> str:
 
 
 def _function_link(row: Any, site: str | None) -> SafeString | str:
-    """The function, linked to its tasks."""
-    address = links.admin_url(site, "task_changelist") if site else ""
+    """Return the schedule's function as a link to its tasks."""
+    url = links.admin_url(site, "task_changelist") if site else ""
     query = urlencode({"function": row.function, **databases.query_params(row.database)})
-    return links.link_or_text(address and f"{address}?{query}", format_name(row.function))
+    return links.link_or_text(url and f"{url}?{query}", format_name(row.function))
 
 
 def _format_last_run(row: Any, site: str | None) -> SafeString | str:
@@ -125,20 +125,20 @@ def _format_last_run(row: Any, site: str | None) -> SafeString | str:
     return format_html("{} {}", task_badge(site, row.last_task), relative_time_html(row.last_task.enqueued_at, row.now))
 
 
-def _format_slot(row: Any, past: schedule_data.SlotOutcome, site: str | None) -> dict[str, Any]:
+def _format_slot(row: Any, outcome: schedule_data.SlotOutcome, site: str | None) -> dict[str, Any]:
     """Format a slot for the template."""
-    kind, sign = _OUTCOMES.get(Slot.Outcome(past.row.outcome), ("canceled", "–"))
+    kind, icon = _OUTCOMES.get(Slot.Outcome(outcome.row.outcome), ("canceled", "–"))
     return {
-        "when": relative_time_html(past.row.slot, row.now),
-        "exact": exact_time(past.row.slot),
-        "outcome": colored_label(kind, sign, past.row.get_outcome_display()),
-        "task": task_badge(site, past.task) if past.task else (_("deleted") if past.row.task_id else "–"),
-        "late": _format_lateness(past.late),
+        "when": relative_time_html(outcome.row.slot, row.now),
+        "exact": exact_time(outcome.row.slot),
+        "outcome": colored_label(kind, icon, outcome.row.get_outcome_display()),
+        "task": task_badge(site, outcome.task) if outcome.task else (_("deleted") if outcome.row.task_id else "–"),
+        "late": _format_lateness(outcome.late),
     }
 
 
-def _format_lateness(late: timedelta | None) -> str:
-    if late is None:
+def _format_lateness(delay: timedelta | None) -> str:
+    if delay is None:
         return "–"
-    seconds = late.total_seconds()
+    seconds = delay.total_seconds()
     return format_short_time(seconds) if seconds < 60 else span(seconds)

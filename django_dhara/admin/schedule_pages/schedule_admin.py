@@ -1,4 +1,4 @@
-"""The list of schedules, the page of a schedule, and its buttons: run now, pause, resume, delete."""
+"""Admin views for schedules: the list, the detail page, and the actions to run, pause, resume and delete them."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from django_dhara.admin.schedule_pages.schedule_text import badges, format_times
 from django_dhara.admin.text import NAME_LENGTH, exact_time, format_name, relative_time_html, visible
 from django_dhara.models import Schedule
 
-#: The number of slots on each page of the history.
+#: The number of past runs (slots) on each page of a schedule's history.
 SLOTS_PER_PAGE = 25
 
 
@@ -69,7 +69,7 @@ class SourceFilter(Filter):
 
 
 class ScheduleChangeList(BoundedChangeList):
-    """The list of schedules. One query reads the last tasks of all of them."""
+    """The schedule list. It loads the most recent task of every schedule in a single query."""
 
     def get_results(self, request: HttpRequest) -> None:
         super().get_results(request)
@@ -107,18 +107,18 @@ class ScheduleAdmin(EditingAdmin):
 
     @needs_tables
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """Return 403 if the user has no permission for any action. Django would say "No action selected"."""
-        if request.method == "POST" and not any(self.may(request, verb) for verb in ACTIONS.values()):
+        """Return 403 if the user has no permission for any action. By default, Django shows "No action selected"."""
+        if request.method == "POST" and not any(self.may(request, action) for action in ACTIONS.values()):
             raise PermissionDenied
         return super().changelist_view(request, {"now": timezone.now(), **(extra_context or {})})
 
     @admin.display(description=gettext_lazy("schedule"))
     def name_(self, row: Any) -> SafeString:
-        """The name, the function unless that is the name, and the status."""
-        linked = links.link_or_text(self.address(row.key), format_name(row.name, NAME_LENGTH))
+        """Show the schedule's name, its function if that differs from the name, and its status."""
+        link = links.link_or_text(self.address(row.key), format_name(row.name, NAME_LENGTH))
         function = format_name(row.function) if row.function != row.name else ""
-        found = format_html_join(" ", "{}", ((badge,) for badge in badges(row)))
-        return format_html('{} <span class="dhara-quiet">{}</span> {}', linked, function, found)
+        status = format_html_join(" ", "{}", ((badge,) for badge in badges(row)))
+        return format_html('{} <span class="dhara-quiet">{}</span> {}', link, function, status)
 
     @admin.display(description=gettext_lazy("times"))
     def times_(self, row: Any) -> SafeString:
@@ -171,35 +171,35 @@ class ScheduleAdmin(EditingAdmin):
         return self._handle_action(request, ACTIONS["remove"], queryset)
 
     def _handle_action(
-        self, request: HttpRequest, verb: ScheduleAction, queryset: QuerySet[Any]
+        self, request: HttpRequest, action: ScheduleAction, queryset: QuerySet[Any]
     ) -> HttpResponse | None:
         rows = list(queryset[:MAX_ROWS])
         schedule_data.attach_details(databases.selected_alias(request), rows)
-        if verb.question and "confirmed" not in request.POST:
-            return self._render_confirmation(request, verb, rows, action=request.POST["action"])
-        self._apply_and_report(request, verb, rows)
+        if action.question and "confirmed" not in request.POST:
+            return self._render_confirmation(request, action, rows, action=request.POST["action"])
+        self._apply_and_report(request, action, rows)
         return None
 
     def _render_confirmation(
-        self, request: HttpRequest, verb: ScheduleAction, rows: list[Any], **context: Any
+        self, request: HttpRequest, action: ScheduleAction, rows: list[Any], /, **context: Any
     ) -> HttpResponse:
         full_context = {
-            "title": verb.question_for(len(rows)),
-            "verb": verb,
+            "title": action.question_for(len(rows)),
+            "verb": action,
             "schedules": [(badges(row), format_name(row.name), format_times(row)) for row in rows],
             "ids": [row.pk for row in rows],
-            "address": request.get_full_path(),
+            "form_url": request.get_full_path(),
             "back": request.get_full_path(),
             "trail": self.trail(),
             **context,
         }
-        return self.answer(request, "confirm", **full_context)
+        return self.render_schedule_page(request, "confirm", **full_context)
 
-    def _apply_and_report(self, request: HttpRequest, verb: ScheduleAction, rows: Iterable[Any]) -> None:
-        for level, message in apply_action(request.user, verb, rows):
+    def _apply_and_report(self, request: HttpRequest, action: ScheduleAction, rows: Iterable[Any]) -> None:
+        for level, message in apply_action(request.user, action, rows):
             self.message_user(request, message, level)
 
-    # The page of one schedule
+    # The detail page
 
     def get_urls(self) -> list[Any]:
         edit = self.admin_site.admin_view(self.edit_view)
@@ -226,13 +226,13 @@ class ScheduleAdmin(EditingAdmin):
         row = self.find(request, object_id)
         if row is None:
             return self.gone(request, missing_schedule_message(unquote(object_id)))
-        back = self.address(row.key)
+        back_url = self.address(row.key)
         if verb == "remove" and "confirmed" not in request.POST:
             return self._render_confirmation(
-                request, ACTIONS[verb], [row], back=back, trail=self.trail((visible(row.name), back))
+                request, ACTIONS[verb], [row], back=back_url, trail=self.trail((visible(row.name), back_url))
             )
         self._apply_and_report(request, ACTIONS[verb], [row])
-        return HttpResponseRedirect(back if self.find(request, object_id) else self.list_address)
+        return HttpResponseRedirect(back_url if self.find(request, object_id) else self.list_address)
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
         """Redirect to the schedule's page, which already shows its history."""
@@ -253,10 +253,10 @@ class ScheduleAdmin(EditingAdmin):
         context = {
             **page_context(row, slots, site),
             "buttons": [
-                (verb.label, self.address(row.key, key), verb.look)
-                for key, verb in ACTIONS.items()
-                if verb.applies(row) and self.may(request, verb)
+                (action.label, self.address(row.key, key), action.look)
+                for key, action in ACTIONS.items()
+                if action.applies(row) and self.may(request, action)
             ],
             "edit": self.address(row.key, "edit") if self.may_edit(request, row) else "",
         }
-        return self.answer(request, "page", **context, **(extra_context or {}))
+        return self.render_schedule_page(request, "page", **context, **(extra_context or {}))

@@ -1,4 +1,4 @@
-"""Data for the pages of schedules."""
+"""Data for the schedule pages."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from django_dhara.stats.schedules import DUE_SINCE
 from django_dhara.tasks import registry
 from django_dhara.tasks.backends import database_aliases, get_dhara_backend
 
-#: The maximum number of scheduled functions that are checked for existence.
+#: The maximum number of functions that the "Needs attention" filter tries to import, to check that they exist.
 MAX_FUNCTIONS = 1000
 
 
@@ -43,11 +43,11 @@ def parse_key(key: str, default: str) -> tuple[str, int] | None:
 
 
 def find(key: str, default: str) -> Any:
-    """Return the schedule with this key, after `attach_details()`, or None."""
-    place = parse_key(key, default)
-    if place is None or (place[0] != default and not has_tables(place[0])):
+    """Return the schedule with this key, with the attributes from `attach_details()`, or None if there is none."""
+    parsed = parse_key(key, default)
+    if parsed is None or (parsed[0] != default and not has_tables(parsed[0])):
         return None
-    alias, id_ = place
+    alias, id_ = parsed
     row = Schedule.objects.using(alias).annotate(now=Now()).filter(pk=id_).first()
     if row:
         attach_details(alias, [row])
@@ -66,9 +66,9 @@ def attach_details(alias: str, rows: Sequence[Any]) -> None:
 
 
 def fetch_tasks_by_id(alias: str, ids: Iterable[Any]) -> dict[Any, Task]:
-    """The tasks with these ids that still exist."""
-    found = Task.objects.using(alias).only("id", "state", "enqueued_at", "function")
-    return found.in_bulk({id_ for id_ in ids if id_ is not None})
+    """Return the tasks with these ids, keyed by id. Deleted tasks are omitted."""
+    tasks = Task.objects.using(alias).only("id", "state", "enqueued_at", "function")
+    return tasks.in_bulk({id_ for id_ in ids if id_ is not None})
 
 
 def _missing_functions(functions: Iterable[str]) -> set[str]:
@@ -76,7 +76,7 @@ def _missing_functions(functions: Iterable[str]) -> set[str]:
 
 
 def resolve_task(path: str) -> Any:
-    """The task at this path, or None if this process does not have it."""
+    """Return the task function with this dotted path, or None if this process cannot import it."""
     with suppress(Exception):  # importing a project module can raise anything
         return registry.resolve(path)
     return None
@@ -93,12 +93,12 @@ def needs_attention_filter(alias: str) -> Q:
 
 
 def arguments(row: Any) -> redaction.DisplayedArguments:
-    """The arguments, redacted, as JSON text."""
+    """Return the schedule's arguments as redacted JSON text."""
     return redaction.redact_arguments(row.function, json.dumps(row.payload, ensure_ascii=False))
 
 
 class SlotOutcome(NamedTuple):
-    """The outcome of a slot."""
+    """A past slot of a schedule, with the task that it started and how late that task was enqueued."""
 
     row: Slot
     task: Task | None
@@ -120,10 +120,10 @@ def slot_outcomes(schedule: Any, slots: Iterable[Slot]) -> list[SlotOutcome]:
 def _lateness(schedule: Any, row: Slot) -> timedelta | None:
     if row.outcome == Slot.Outcome.BY_HAND:
         return None
-    late = row.at - row.slot
+    delay = row.at - row.slot
     with suppress(ValueError):
-        late -= load_recurrence(schedule).delay(schedule.name, to_utc(row.slot))
-    return max(late, timedelta())
+        delay -= load_recurrence(schedule).delay(schedule.name, to_utc(row.slot))
+    return max(delay, timedelta())
 
 
 def find_backend(alias: str) -> DharaBackend | None:
@@ -134,9 +134,11 @@ def find_backend(alias: str) -> DharaBackend | None:
 
 
 def schedulable_functions(only: str = "") -> list[str]:
-    """The paths of all functions that a schedule can start, or of those of one backend."""
+    """Return the dotted paths of the functions that can be scheduled. `only` limits them to one backend alias."""
     with suppress(Exception):  # if a module fails to import, list the functions that were found
         registry.discover()
     tasks = {path: registry.known(path) for path in registry.paths()}
-    ours = {alias for alias in {task.backend for task in tasks.values() if task} if find_backend(alias)}
-    return [path for path, task in tasks.items() if task and task.backend in ours and only in ("", task.backend)]
+    dhara_backends = {alias for alias in {task.backend for task in tasks.values() if task} if find_backend(alias)}
+    return [
+        path for path, task in tasks.items() if task and task.backend in dhara_backends and only in ("", task.backend)
+    ]

@@ -38,7 +38,7 @@ _VALID_CRON = "0 0 * * *"
 
 
 class IntervalWidget(forms.MultiWidget):
-    """A number and its unit."""
+    """A widget for an interval, made up of a number input and a unit selector."""
 
     def __init__(self) -> None:
         number = forms.NumberInput(attrs={"step": "any", "min": 0, "aria-label": gettext_lazy("Number")})
@@ -58,7 +58,7 @@ class IntervalField(forms.MultiValueField):
         super().__init__(fields, require_all_fields=False, widget=IntervalWidget(), **options)
 
     def compress(self, data: list[Any]) -> float | None:
-        """The length in seconds."""
+        """Return the length of the interval in seconds."""
         number, unit = data or (None, None)
         return None if number is None else float(number * _SECONDS[unit or "minutes"])
 
@@ -77,18 +77,18 @@ class JSONTextField(forms.CharField):
     def clean(self, value: Any) -> Any:
         text = super().clean(value)
         try:
-            found = json.loads(text) if text else self.kind()
+            parsed = json.loads(text) if text else self.kind()
         except RecursionError:
             raise ValidationError(_("The JSON is nested too deeply.")) from None
         except ValueError as error:
             raise ValidationError(_("Not valid JSON: %s.") % error) from None
-        if not isinstance(found, self.kind):
+        if not isinstance(parsed, self.kind):
             raise ValidationError(
                 _('Enter a list, such as [7, "de"].')
                 if self.kind is list
                 else _('Enter an object, such as {"language": "de"}.')
             )
-        return found
+        return parsed
 
 
 class ScheduleForm(forms.Form):
@@ -175,23 +175,23 @@ class ScheduleForm(forms.Form):
 
     def __init__(self, data: Any = None, *, row: Any = None) -> None:
         self.row = row
-        #: The recurrence and the definition, if they are valid.
+        #: `clean()` sets the recurrence (`when`) and the schedule's definition if the input is valid.
         self.when: Recurrence | None = None
         self.definition: Definition | None = None
         super().__init__(data, initial=_initial_data(row) if row else None)
-        choices: Any = self.fields["function"]
-        choices.choices = [("", "---------"), *((path, path) for path in self._function_choices())]
+        function_field: Any = self.fields["function"]
+        function_field.choices = [("", "---------"), *((path, path) for path in self._function_choices())]
         if self.hides_arguments:
             for field in ("args", "kwargs"):
                 self.fields[field].help_text = _("The arguments are hidden. Leave both fields empty to keep them.")
 
     def _function_choices(self) -> list[str]:
-        """Return the functions to choose from. An existing schedule keeps its backend, which helps to identify it."""
+        """Return the functions to choose from. An existing schedule cannot move to another backend."""
         return schedule_data.schedulable_functions(self.row.backend if self.row else "")
 
     @cached_property
     def hides_arguments(self) -> bool:
-        """Does DHARA["REDACT"] hide a part of the arguments?"""
+        """Whether DHARA["REDACT"] hides any part of the schedule's arguments."""
         return self.row is not None and _has_hidden_arguments(self.row)
 
     @property
@@ -200,21 +200,21 @@ class ScheduleForm(forms.Form):
 
     @property
     def parts(self) -> list[list[forms.BoundField]]:
-        """The fields before the preview, and those after it."""
+        """The visible fields in two groups: those shown above the preview, and those shown below it."""
         fields = self.visible_fields()
-        place = next(number for number, field in enumerate(fields) if field.name == "start")
-        return [fields[:place], fields[place:]]
+        split_at = next(number for number, field in enumerate(fields) if field.name == "start")
+        return [fields[:split_at], fields[split_at:]]
 
     @property
     def backend(self) -> DharaBackend:
         """The backend of the chosen function."""
-        found = schedule_data.find_backend(schedule_data.resolve_task(self.cleaned_data["function"]).backend)
-        if found is None:
+        backend = schedule_data.find_backend(schedule_data.resolve_task(self.cleaned_data["function"]).backend)
+        if backend is None:
             raise ValueError("the chosen function does not belong to a Dhara backend")
-        return found
+        return backend
 
     def clean(self) -> None:
-        """Build the schedule as a program would, and attach each error to the field that caused it."""
+        """Build the schedule with the Python API, and attach each error to the field that caused it."""
         self._build_recurrence()
         if name := self.cleaned_data.get("name"):
             with self._report_errors_on("name"):
@@ -232,7 +232,7 @@ class ScheduleForm(forms.Form):
             )
 
     def _build_recurrence(self) -> None:
-        """Set `when`. Each option is validated on its own first, so that errors appear next to the right field."""
+        """Set `self.when`. Each option is first validated separately, so errors appear next to the right field."""
         data: Any = self.cleaned_data
         options: Any = {}
         for field in ("start", "end", "missed", "jitter"):
@@ -244,22 +244,22 @@ class ScheduleForm(forms.Form):
         with self._report_errors_on("overlap"):
             options["overlap"] = data.get("overlap")
             cron(_VALID_CRON, missed=options["missed"], overlap=options["overlap"])
-        line, seconds = data.get("cron"), data.get("interval")
-        if bool(line) == (seconds is not None) and not {"cron", "interval"} & self.errors.keys():
+        expression, seconds = data.get("cron"), data.get("interval")
+        if bool(expression) == (seconds is not None) and not {"cron", "interval"} & self.errors.keys():
             self.add_error("cron", _("Enter either a cron expression or an interval."))
         if {*options, "time_zone", "cron", "interval"} & self.errors.keys():
             return
-        with self._report_errors_on("cron" if line else "interval"):
-            options |= {"tz": data["time_zone"]} if line else {"seconds": seconds}
-            self.when = cron(line, **options) if line else every(**options)
+        with self._report_errors_on("cron" if expression else "interval"):
+            options |= {"tz": data["time_zone"]} if expression else {"seconds": seconds}
+            self.when = cron(expression, **options) if expression else every(**options)
 
     def _keeps_function(self) -> bool:
         """Whether the schedule already has the chosen function, perhaps under an earlier name."""
-        chosen = schedule_data.resolve_task(self.cleaned_data["function"])
-        return bool(self.row and chosen) and self.row.function in registry.names_of(chosen)
+        task = schedule_data.resolve_task(self.cleaned_data["function"])
+        return bool(self.row and task) and self.row.function in registry.names_of(task)
 
     def _build_task(self) -> Any:
-        """The chosen function, with the chosen queue and priority, and the options that the form does not show."""
+        """Return the chosen task with the form's queue and priority. Options that are not in the form are kept."""
         task = schedule_data.resolve_task(self.cleaned_data["function"])
         if self._keeps_function():
             with self._report_errors_on("function"):
@@ -295,8 +295,8 @@ def _time_zone_names() -> list[str]:
 
 
 def _has_hidden_arguments(row: Any) -> bool:
-    shown = schedule_data.arguments(row)
-    return shown.is_hidden or (shown.is_redacted and json.loads(shown.text) != row.payload)
+    arguments = schedule_data.arguments(row)
+    return arguments.is_hidden or (arguments.is_redacted and json.loads(arguments.text) != row.payload)
 
 
 def _initial_data(row: Any) -> dict[str, Any]:

@@ -31,12 +31,12 @@ _UNITS = (("%s d", 86_400), ("%s h", 3600), ("%s min", 60), ("%s s", 1))
 
 def format_times(row: Any) -> SafeString:
     """Describe when a schedule runs: in words, as a cron expression, and with its time zone."""
-    words = visible(_describe_recurrence(row))
+    description = visible(_describe_recurrence(row))
     if not row.cron:
-        return format_html("{}", words)
-    line = format_html('<code class="dhara-cron">{}</code>', visible(row.cron))
-    place = visible(row.time_zone or settings.TIME_ZONE)
-    return format_html('{} {} <span class="dhara-quiet">{}</span>', words, line, place)
+        return format_html("{}", description)
+    expression = format_html('<code class="dhara-cron">{}</code>', visible(row.cron))
+    zone = visible(row.time_zone or settings.TIME_ZONE)
+    return format_html('{} {} <span class="dhara-quiet">{}</span>', description, expression, zone)
 
 
 def _describe_recurrence(row: Any) -> str:
@@ -45,12 +45,12 @@ def _describe_recurrence(row: Any) -> str:
 
 def describe_interval(seconds: float) -> str:
     """Describe an interval without rounding, such as "every 1 h 30 min"."""
-    single = {60: _("every minute"), 3600: _("every hour"), 86_400: _("every day")}
-    if seconds in single:
-        return single[int(seconds)]
-    parts, rest = [], seconds
+    common_intervals = {60: _("every minute"), 3600: _("every hour"), 86_400: _("every day")}
+    if seconds in common_intervals:
+        return common_intervals[int(seconds)]
+    parts, remainder = [], seconds
     for unit, length in _UNITS:
-        count, rest = (rest, 0) if length == 1 else divmod(rest, length)
+        count, remainder = (remainder, 0) if length == 1 else divmod(remainder, length)
         if count:
             parts.append(_(unit) % f"{count:g}")
     return _("every %s") % " ".join(parts)
@@ -94,15 +94,16 @@ class UpcomingRun(NamedTuple):
     """A time at which a schedule will run."""
 
     when: SafeString | str
-    #: `there` is the time in the schedule's time zone. `here` is the time in the user's, or empty if it is the same.
+    #: The time in the schedule's time zone.
     there: str
+    #: The time in the user's time zone, or an empty string if it is the same.
     here: str
 
 
 def preview(recurrence: Recurrence, now: datetime) -> list[UpcomingRun]:
-    """The next runs after `now`."""
-    place = get_time_zone(recurrence.tz) if recurrence.line else timezone.get_current_timezone()
-    return [_format_run(slot, place, to_utc(now)) for slot in islice(recurrence.upcoming(to_utc(now)), PREVIEW_RUNS)]
+    """Return the next few runs after `now`."""
+    zone = get_time_zone(recurrence.tz) if recurrence.line else timezone.get_current_timezone()
+    return [_format_run(slot, zone, to_utc(now)) for slot in islice(recurrence.upcoming(to_utc(now)), PREVIEW_RUNS)]
 
 
 def stored_recurrence(row: Any) -> Recurrence | None:
@@ -112,18 +113,18 @@ def stored_recurrence(row: Any) -> Recurrence | None:
     return None
 
 
-def _format_run(slot: datetime, place: tzinfo, now: datetime) -> UpcomingRun:
-    there, here = slot.astimezone(place), slot.astimezone(timezone.get_current_timezone())
+def _format_run(slot: datetime, zone: tzinfo, now: datetime) -> UpcomingRun:
+    schedule_time, user_time = slot.astimezone(zone), slot.astimezone(timezone.get_current_timezone())
     return UpcomingRun(
         relative_time_html(slot, now),
-        _format_local_time(there),
-        "" if there.utcoffset() == here.utcoffset() else _format_local_time(here),
+        _format_local_time(schedule_time),
+        "" if schedule_time.utcoffset() == user_time.utcoffset() else _format_local_time(user_time),
     )
 
 
-def _format_local_time(wall: datetime) -> str:
-    seconds = ":%S" if wall.second else ""
-    return f"{WEEKDAYS_ABBR[wall.weekday()]} {wall:%Y-%m-%d %H:%M}{wall.strftime(seconds)} {wall:%Z}"
+def _format_local_time(when: datetime) -> str:
+    seconds = ":%S" if when.second else ""
+    return f"{WEEKDAYS_ABBR[when.weekday()]} {when:%Y-%m-%d %H:%M}{when.strftime(seconds)} {when:%Z}"
 
 
 class Problem(NamedTuple):
@@ -132,7 +133,7 @@ class Problem(NamedTuple):
 
 
 def failed_to_start(row: Any) -> bool:
-    """Whether a worker failed to start the next slot. If so, `due_at` is the time of the next try."""
+    """Whether a worker failed to start the next slot. If so, `due_at` is the time of the next attempt."""
     if row.due_at is None or row.next_slot is None:
         return False
     return bool((to_utc(row.due_at) - to_utc(row.next_slot)).total_seconds() > row.jitter_seconds + 0.5)
@@ -140,10 +141,13 @@ def failed_to_start(row: Any) -> bool:
 
 def _delay_problems(row: Any) -> Iterator[Problem]:
     if failed_to_start(row) and (row.now - row.next_slot - LATE_AFTER).total_seconds() > row.jitter_seconds:
-        yield Problem(_("Cannot start"), _("A worker could not start it. The reason is in the worker's log."))
+        yield Problem(
+            _("Cannot start"), _("A worker could not start this schedule's task. See the worker's log for the reason.")
+        )
     elif row.due_at and row.due_at < row.now - LATE_AFTER:
         yield Problem(
-            _("Late"), _("The schedule is overdue. No live worker serves its backend, or none has its function.")
+            _("Late"),
+            _("The schedule is overdue. No live worker serves its backend, or none can import its function."),
         )
 
 
@@ -154,11 +158,14 @@ def problems(row: Any) -> Iterator[Problem]:
     if row.is_unknown:
         yield Problem(
             _("Function unknown"),
-            _("The function does not exist in this site's code. A worker that has it can still run the next slot."),
+            _("The function does not exist in this site's code. Workers that can import it still run the schedule."),
         )
     yield from _delay_problems(row)
     if row.last_state == State.DEAD:
-        yield Problem(_("Last task dead"), _("The last task has used up its attempts. The next slot will still run."))
+        yield Problem(
+            _("Last task dead"),
+            _("The last task has used up its attempts. The schedule remains active."),
+        )
     if row.skipped >= SKIPPED_SLOTS_THRESHOLD:
         message = ngettext("%s slot skipped", "%s slots skipped", row.skipped) % row.skipped
         yield Problem(message, _("Slots are being skipped because the previous task has not finished."))
@@ -168,8 +175,8 @@ def badges(row: Any) -> list[SafeString]:
     """Return the schedule's status as colored labels."""
     if row.paused_at:
         return [colored_label("pending", "‖", _("Paused"))]
-    if found := [colored_label("dead", "!", problem.label) for problem in problems(row)]:
-        return found
+    if labels := [colored_label("dead", "!", problem.label) for problem in problems(row)]:
+        return labels
     if row.next_slot is None:
         return [colored_label("canceled", "■", _("Ended"))]
     return [colored_label("completed", "✓", _("Active"))]

@@ -25,8 +25,8 @@ from django_dhara.stats import Tally
 
 
 def badge(status: str) -> SafeString:
-    """The status of a worker as a colored label with its sign."""
-    kind, sign = {
+    """Return a worker's status as a colored label with an icon."""
+    kind, icon = {
         Status.ALIVE: ("completed", "✓"),
         Status.DRAINING: ("pending", "▾"),
         Status.LATE: ("dead", "!"),
@@ -40,7 +40,7 @@ def badge(status: str) -> SafeString:
         Status.LOST: _("Lost"),
         Status.STOPPED: _("Stopped"),
     }
-    return colored_label(kind, sign, labels[Status(status)])
+    return colored_label(kind, icon, labels[Status(status)])
 
 
 def describe_status(worker: Any) -> Iterator[SafeString | str]:
@@ -85,7 +85,7 @@ def format_uptime(worker: Any) -> SafeString:
 
 
 def detail_rows(worker: Any) -> Iterator[tuple[str, Any]]:
-    """Labels and values for the page of a worker."""
+    """Yield the (label, value) pairs for a worker's detail page."""
     yield _("Name"), format_name(worker.name)
     yield _("Process"), host_and_pid(worker)
     yield _("Queues"), format_queues(worker)
@@ -103,37 +103,37 @@ def detail_rows(worker: Any) -> Iterator[tuple[str, Any]]:
 
 
 def format_queues(worker: Any) -> SafeString | str:
-    chosen = _format_names(worker.queues) if worker.queues else _("all")
+    included = _format_names(worker.queues) if worker.queues else _("all")
     if not worker.exclude_queues:
-        return chosen
-    return format_html(_("{} except {}"), chosen, _format_names(worker.exclude_queues))
+        return included
+    return format_html(_("{} except {}"), included, _format_names(worker.exclude_queues))
 
 
 def _format_names(names: Any) -> SafeString:
     """Format names from a JSON column, which may contain any value."""
     return format_html_join(
-        ", ", "{}", ((format_name(one),) for one in (names if isinstance(names, list) else [names]))
+        ", ", "{}", ((format_name(name),) for name in (names if isinstance(names, list) else [names]))
     )
 
 
 def format_slots(worker: Any) -> SafeString | str:
     """Format busy and total slots. Coroutines and tasks claimed in advance can exceed the total."""
     number = worker.running[0].number if worker.running else 0
-    shown = f"{min(number, worker.concurrency)}/{worker.concurrency}"
+    text = f"{min(number, worker.concurrency)}/{worker.concurrency}"
     if number <= worker.concurrency:
-        return shown
-    title = _("in addition to its slots: coroutines, and tasks claimed in advance")
-    more = f"+{grouped(number - worker.concurrency)}"
-    return format_html('{} <span class="dhara-quiet" title="{}">{}</span>', shown, title, more)
+        return text
+    title = _("Coroutines and tasks claimed in advance, which do not occupy a slot")
+    extra = f"+{grouped(number - worker.concurrency)}"
+    return format_html('{} <span class="dhara-quiet" title="{}">{}</span>', text, title, extra)
 
 
 def format_run_counts(tally: Tally) -> SafeString | str:
-    """The number of finished runs, and how many of them failed."""
-    shown = ngettext("%s run", "%s runs", tally.runs) % grouped(tally.runs)
+    """Format the number of finished runs, and how many of them failed."""
+    text = ngettext("%s run", "%s runs", tally.runs) % grouped(tally.runs)
     if not tally.failed:
-        return shown
+        return text
     failed = _("%s failed") % grouped(tally.failed)
-    return format_html('{} <span class="dhara-quiet">{}</span>', shown, failed)
+    return format_html('{} <span class="dhara-quiet">{}</span>', text, failed)
 
 
 def format_memory(worker: Any) -> str:

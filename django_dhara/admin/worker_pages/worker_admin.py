@@ -1,4 +1,4 @@
-"""The list of workers, the page of a worker, and its buttons: drain, and show stacks."""
+"""Admin views for workers: the list, the detail page, draining, and requesting stack traces."""
 
 from __future__ import annotations
 
@@ -48,14 +48,14 @@ from django_dhara.stats import LOST_SECONDS, Tally
 
 
 class StatusFilter(Filter):
-    """By default, hides lost and stopped workers: each restart leaves a row behind."""
+    """Filters workers by status. Lost and stopped workers are hidden by default, since every restart leaves one."""
 
     title = gettext_lazy("status")
     parameter_name = "status"
     _CHOICES: ClassVar = {
         None: Q(status__in=PRESENT),
         "late": Q(status=Status.LATE),
-        # The lost workers that the overview counts.
+        # This matches the number of lost workers shown on the overview page.
         "lost_lately": Q(status=Status.LOST, heartbeat_at__gt=Now() - timedelta(seconds=LOST_SECONDS)),
         "lost": Q(status=Status.LOST),
         "stopped": Q(status=Status.STOPPED),
@@ -89,14 +89,12 @@ class WorkerChangeList(BoundedChangeList):
         super().get_results(request)
         self.result_list = list(self.result_list)
         alias = databases.selected_alias(request)
-        running, settled = (
-            worker_data.running_tasks(alias, [worker.pk for worker in self.result_list]),
-            worker_data.recent_totals(alias),
-        )
+        running = worker_data.running_tasks(alias, [worker.pk for worker in self.result_list])
+        totals = worker_data.recent_totals(alias)
         for worker in self.result_list:
             worker.database = alias
             worker.running = running.get(worker.pk, [])
-            worker.settled = settled.get(str(worker.pk)) or Tally()
+            worker.settled = totals.get(str(worker.pk)) or Tally()
 
 
 @admin.register(Worker)
@@ -134,7 +132,7 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("status"))
     def status_(self, worker: Any) -> SafeString:
-        """The status, and the time of the last heartbeat."""
+        """Show the status and the time of the last heartbeat."""
         if worker.stopped_at:
             last_seen = relative_time_html(worker.stopped_at, worker.now)
         else:
@@ -143,8 +141,8 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("worker"))
     def worker_(self, worker: Any) -> SafeString:
-        named = worker_name(worker, self._reverse("change", worker.pk))
-        return format_html('{} <span class="dhara-quiet">{}</span>', named, format_uptime(worker))
+        name = worker_name(worker, self._reverse("change", worker.pk))
+        return format_html('{} <span class="dhara-quiet">{}</span>', name, format_uptime(worker))
 
     @admin.display(description=gettext_lazy("queues"))
     def queues_(self, worker: Any) -> SafeString | str:
@@ -158,9 +156,11 @@ class WorkerAdmin(ReadOnlyAdmin):
     def runs_(self, worker: Any) -> SafeString | str:
         if not worker.running:
             return "–"
-        address = self._running_tasks_url(worker) if worker.running[0].number > MAX_TASKS_IN_LIST else ""
-        last = format_html('<li><a href="{}">{}</a></li>', address, _("all")) if address else ""
-        return format_html('<ul class="dhara-plain">{}{}</ul>', self._running_task_items(worker, is_short=True), last)
+        url = self._running_tasks_url(worker) if worker.running[0].number > MAX_TASKS_IN_LIST else ""
+        show_all = format_html('<li><a href="{}">{}</a></li>', url, _("all")) if url else ""
+        return format_html(
+            '<ul class="dhara-plain">{}{}</ul>', self._running_task_items(worker, is_short=True), show_all
+        )
 
     def _running_task_items(self, worker: Any, *, is_short: bool = False) -> SafeString:
         rows = (
@@ -170,17 +170,17 @@ class WorkerAdmin(ReadOnlyAdmin):
         return format_html_join("", '<li>{} <span class="dhara-quiet">{}</span></li>', rows)
 
     def _task_link(self, task: Any, *, is_short: bool) -> SafeString:
-        """The function of a task, as a link if this admin site has task pages."""
-        shown = format_name(task.function.rpartition(".")[2] if is_short else task.function)
-        address = self._reverse("change", task.pk, model="task")
-        if not address:
-            return shown
-        return format_html('<a href="{}" title="{}">{}</a>', address, visible(task.function), shown)
+        """Return the task's function name, linked to the task if this admin site has task pages."""
+        name = format_name(task.function.rpartition(".")[2] if is_short else task.function)
+        url = self._reverse("change", task.pk, model="task")
+        if not url:
+            return name
+        return format_html('<a href="{}" title="{}">{}</a>', url, visible(task.function), name)
 
     def _running_tasks_url(self, worker: Any) -> str:
-        address = self._reverse("changelist", model="task")
+        url = self._reverse("changelist", model="task")
         query = {"state": State.RUNNING, "worker": worker.pk, **databases.query_params(worker.database)}
-        return f"{address}?{urlencode(query)}" if address else ""
+        return f"{url}?{urlencode(query)}" if url else ""
 
     @admin.display(description=gettext_lazy("5 min"))
     def settled_(self, worker: Any) -> SafeString | str:
@@ -197,12 +197,12 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     def may(self, request: HttpRequest, verb: Command.Verb) -> bool:
         """Whether the user has both the command's permission and the permission to view workers."""
-        own: bool = request.user.has_perm(f"{self.opts.app_label}.{PERMISSIONS[verb]}")
-        return own and self.has_view_permission(request)
+        has_permission: bool = request.user.has_perm(f"{self.opts.app_label}.{PERMISSIONS[verb]}")
+        return has_permission and self.has_view_permission(request)
 
     @admin.action(description=gettext_lazy("Drain"), permissions=["drain"])
     def drain(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-        """Drain workers, after a confirmation, since a drain cannot be undone."""
+        """Drain the selected workers. The user must confirm first, because draining cannot be undone."""
         workers = list(queryset[:MAX_ROWS])
         if "confirmed" not in request.POST:
             return self._render_confirmation(request, workers)
@@ -212,26 +212,28 @@ class WorkerAdmin(ReadOnlyAdmin):
         return None
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """Return 403 if the user may not drain workers. Django would say "No action selected"."""
+        """Return 403 if the user may not drain workers. By default, Django would show "No action selected"."""
         if request.method == "POST" and not self.has_drain_permission(request):
             raise PermissionDenied
         return super().changelist_view(request, {"now": timezone.now(), **(extra_context or {})})
 
-    def _render_confirmation(self, request: HttpRequest, workers: list[Any], **page: Any) -> HttpResponse:
-        """The confirmation before a drain.
+    def _render_confirmation(self, request: HttpRequest, workers: list[Any], **extra_context: Any) -> HttpResponse:
+        """Render the page on which the user confirms draining the workers.
 
         Args:
-            page: when draining from a worker's page, that page's URL as `back` and its breadcrumbs as `trail`.
+            extra_context: a worker's detail page passes its URL as `back` and its breadcrumbs as `trail`.
         """
         count = len(workers)
         context = {
             "title": ngettext("Drain %s worker?", "Drain %s workers?", count) % grouped(count),
-            "workers": [(badge(one.status), worker_name(one), format_queues(one)) for one in workers],
+            "workers": [
+                (badge(selected.status), worker_name(selected), format_queues(selected)) for selected in workers
+            ],
             "ids": [worker.pk for worker in workers],
             "action": request.get_full_path(),
             "back": request.get_full_path(),
             "trail": self.trail(),
-            **page,
+            **extra_context,
         }
         return self.render_page(request, "admin/dhara/worker/confirm.html", context)
 
@@ -242,7 +244,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         message = _command_result_message(verb, len(recipients), len(ids) - len(recipients))
         self.message_user(request, message, messages.SUCCESS if len(recipients) == len(ids) else messages.WARNING)
 
-    # The page of one worker
+    # The detail page
 
     def get_urls(self) -> list[Any]:
         view = self.admin_site.admin_view(self.button_view)
@@ -261,11 +263,13 @@ class WorkerAdmin(ReadOnlyAdmin):
         worker = self.get_object(request, str(worker_id))
         if worker is None:
             return self.gone(request, _missing_worker_message(worker_id))
-        page = self._reverse("change", worker.pk)
+        page_url = self._reverse("change", worker.pk)
         if verb == Command.Verb.DRAIN and "confirmed" not in request.POST:
-            return self._render_confirmation(request, [worker], back=page, trail=self.trail((worker.name, page)))
+            return self._render_confirmation(
+                request, [worker], back=page_url, trail=self.trail((worker.name, page_url))
+            )
         self._send_command(request, worker.database, verb, [worker.pk])
-        return HttpResponseRedirect(page)
+        return HttpResponseRedirect(page_url)
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
         """Redirect to the worker's page, which already shows its history."""
@@ -287,15 +291,17 @@ class WorkerAdmin(ReadOnlyAdmin):
         alias, is_present = worker.database, worker.status in PRESENT
         worker.running = worker_data.running_tasks(alias, [worker.pk], MAX_TASKS_ON_PAGE).get(worker.pk, [])
         worker.settled = worker_data.recent_totals(alias).get(str(worker.pk)) or Tally()
-        asked, unanswered = worker_data.recent_commands(alias, worker.pk), set()
-        for command in asked:
+        commands, pending_verbs = worker_data.recent_commands(alias, worker.pk), set()
+        for command in commands:
             if command.answered_at is None:
-                unanswered.add(command.verb)
+                pending_verbs.add(command.verb)
         may_view_stacks = self.may(request, Command.Verb.STACKS)
-        answered = (
-            [one for one in asked if one.verb == Command.Verb.STACKS and one.answered_at] if may_view_stacks else []
+        stack_replies = (
+            [sent for sent in commands if sent.verb == Command.Verb.STACKS and sent.answered_at]
+            if may_view_stacks
+            else []
         )
-        useful = {
+        applicable = {
             Command.Verb.DRAIN: worker.status in (Status.ALIVE, Status.LATE),
             Command.Verb.STACKS: is_present,
         }
@@ -306,22 +312,22 @@ class WorkerAdmin(ReadOnlyAdmin):
             "has_view_permission": True,
             "badge": badge(worker.status),
             "is_in_trouble": worker.status in (Status.LATE, Status.LOST),
-            "standing": describe_status(worker),
+            "status_sentences": describe_status(worker),
             "buttons": [
-                (LABELS[verb], self._reverse(verb.lower(), worker.pk), verb in unanswered)
-                for verb, is_useful in useful.items()
-                if is_useful and self.may(request, verb)
+                (LABELS[verb], self._reverse(verb.lower(), worker.pk), verb in pending_verbs)
+                for verb, applies in applicable.items()
+                if applies and self.may(request, verb)
             ],
             "facts": [*detail_rows(worker)],
             "runs": self._running_task_items(worker),
             "all_runs": self._running_tasks_url(worker) if worker.running[MAX_TASKS_ON_PAGE - 1 :] else "",
-            # For a single worker, there are only counts and no durations.
+            # Only the throughput chart is shown, because the statistics for a single worker include no durations.
             "charts": history.last_hour_charts(worker_data.last_hour_series(alias, worker.pk), worker.now)[:1],
             "hatch": HATCH,
             "now": worker.now,
-            "asked": [*_command_rows(asked, worker, is_present=is_present)],
-            "stacks": worker_data.stacks(alias, answered[0]) if answered else [],
-            "stacks_at": relative_time_html(answered[0].answered_at, worker.now) if answered else "",
+            "commands": [*_command_rows(commands, worker, is_present=is_present)],
+            "stacks": worker_data.stacks(alias, stack_replies[0]) if stack_replies else [],
+            "stacks_at": relative_time_html(stack_replies[0].answered_at, worker.now) if stack_replies else "",
             "entries": [*history.log_rows(Worker, str(worker.pk), worker.now)],
         }
 
@@ -329,10 +335,10 @@ class WorkerAdmin(ReadOnlyAdmin):
         return links.admin_url(self.admin_site.name, f"{model}_{view}", *arguments)
 
 
-#: The permissions, from `models.Worker.Meta.permissions`.
+#: The permission that each command requires. See `Worker.Meta.permissions`.
 PERMISSIONS = {Command.Verb.DRAIN: "drain_worker", Command.Verb.STACKS: "view_stacks"}
 LABELS = {Command.Verb.DRAIN: gettext_lazy("Drain"), Command.Verb.STACKS: gettext_lazy("Show stacks")}
-#: The messages in the log.
+#: The admin log message for each command.
 LOG_MESSAGES = {Command.Verb.DRAIN: "Asked to drain.", Command.Verb.STACKS: "Asked for its stacks."}
 
 
@@ -340,25 +346,27 @@ def _missing_worker_message(id_: object) -> str:
     return _("Worker %s does not exist. Workers are removed a day after their last heartbeat.") % visible(id_)
 
 
-def _command_result_message(verb: Command.Verb, asked: int, refused: int) -> str:
+def _command_result_message(verb: Command.Verb, sent: int, skipped: int) -> str:
     if verb == Command.Verb.STACKS:
-        if asked:
-            return _("The request was sent. The worker's answer will appear below.")
-        return _("The worker has already been asked, or is gone.")
-    message = ngettext("%s worker asked to drain", "%s workers asked to drain", asked) % grouped(asked)
-    if not refused:
+        if sent:
+            return _("The request was sent. The stack traces will appear below.")
+        return _("A request is already pending, or the worker is no longer running.")
+    message = ngettext("%s worker asked to drain", "%s workers asked to drain", sent) % grouped(sent)
+    if not skipped:
         return f"{message}."
-    other = ngettext("%s is already draining or gone", "%s are already draining or gone", refused) % grouped(refused)
-    return f"{message}, {other}."
+    skipped_message = ngettext(
+        "%s is already draining or no longer running", "%s are already draining or no longer running", skipped
+    ) % grouped(skipped)
+    return f"{message}, {skipped_message}."
 
 
 def _command_rows(commands: Iterable[Command], worker: Any, *, is_present: bool) -> Iterator[tuple[Any, Any, Any]]:
-    """Yield the label, the time and the answer status of each command sent to a worker."""
+    """Yield the label, the time and the response status of each command sent to a worker."""
     for command in commands:
         if command.answered_at is not None:
-            answer: SafeString | str = format_html(
-                _("answered {}"), relative_time_html(command.answered_at, worker.now)
+            status: SafeString | str = format_html(
+                _("responded {}"), relative_time_html(command.answered_at, worker.now)
             )
         else:
-            answer = _("no answer yet") if is_present else _("never answered, since the worker was gone")
-        yield LABELS[Command.Verb(command.verb)], relative_time_html(command.created_at, worker.now), answer
+            status = _("no response yet") if is_present else _("no response, because the worker is no longer running")
+        yield LABELS[Command.Verb(command.verb)], relative_time_html(command.created_at, worker.now), status

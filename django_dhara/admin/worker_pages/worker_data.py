@@ -1,4 +1,4 @@
-"""Data for the pages of workers: running tasks, statistics, commands and stacks."""
+"""Data for the worker pages: running tasks, statistics, commands and stacks."""
 
 from __future__ import annotations
 
@@ -19,26 +19,29 @@ from django_dhara.stats import RANGES, Point, Tally
 
 #: The maximum number of running tasks shown for a worker, in the list and on its page.
 MAX_TASKS_IN_LIST, MAX_TASKS_ON_PAGE = 5, 50
-#: How many of the most recent commands are searched, and how many are shown.
+#: How many of the newest rows in the command table are searched for a worker's commands, and how many are shown.
 MAX_COMMANDS_SEARCHED, MAX_COMMANDS_SHOWN = 10_000, 10
-#: The maximum number of threads to show, and of characters per stack, counted from the innermost call.
+#: The maximum number of threads to show, and the maximum length of a stack trace. Truncation keeps the innermost calls.
 MAX_THREADS, MAX_STACK_LENGTH = 300, 6000
 
 
 def running_tasks(alias: str, workers: Iterable[UUID], named: int = MAX_TASKS_IN_LIST) -> dict[UUID, list[Task]]:
-    """The running tasks of these workers, oldest run first, at most `named` for each. `number` has the full count."""
+    """Return the running tasks of each worker, oldest first. `named` is the maximum number of tasks per worker.
+
+    Each task is annotated with `number`, the total number of tasks that its worker is running.
+    """
     tasks: QuerySet[Any] = Task.objects.using(alias).running().filter(worker_id__in=list(workers))
-    by_worker: Any = {"partition_by": F("worker_id")}
-    place = Window(RowNumber(), order_by=F("attempted_at").asc(), **by_worker)
-    found: dict[Any, list[Task]] = defaultdict(list)
-    shown = tasks.only("id", "function", "worker_id", "attempted_at").alias(place=place)
-    for task in shown.annotate(number=Window(Count("*"), **by_worker)).filter(place__lte=named):
-        found[task.worker_id].append(task)
-    return found
+    partition: Any = {"partition_by": F("worker_id")}
+    position = Window(RowNumber(), order_by=F("attempted_at").asc(), **partition)
+    tasks_by_worker: dict[Any, list[Task]] = defaultdict(list)
+    ranked = tasks.only("id", "function", "worker_id", "attempted_at").alias(position=position)
+    for task in ranked.annotate(number=Window(Count("*"), **partition)).filter(position__lte=named):
+        tasks_by_worker[task.worker_id].append(task)
+    return tasks_by_worker
 
 
 def recent_totals(alias: str) -> Mapping[str, Tally]:
-    """The statistics of the last five minutes, by worker id."""
+    """Return the statistics of the last five minutes, by worker id."""
     try:
         return stats.totals(alias, None, RANGES["5m"], "worker")
     except stats.TooSlow:
@@ -46,7 +49,7 @@ def recent_totals(alias: str) -> Mapping[str, Tally]:
 
 
 def last_hour_series(alias: str, worker: UUID) -> Sequence[Point]:
-    """The statistics of a worker for each minute of the last hour."""
+    """Return a worker's statistics for each minute of the last hour."""
     try:
         return stats.series(alias, None, RANGES["1h"], worker=worker)[""]
     except stats.TooSlow:
@@ -54,30 +57,30 @@ def last_hour_series(alias: str, worker: UUID) -> Sequence[Point]:
 
 
 def recent_commands(alias: str, worker: UUID) -> Sequence[Command]:
-    """The last commands to this worker, newest first, without those for a single task."""
-    all_ = Command.objects.using(alias)
+    """Return the latest commands sent to this worker, newest first. Commands about a single task are excluded."""
+    commands = Command.objects.using(alias)
     oldest = (
-        all_.order_by("-pk").values_list("pk", flat=True)[MAX_COMMANDS_SEARCHED : MAX_COMMANDS_SEARCHED + 1].first()
+        commands.order_by("-pk").values_list("pk", flat=True)[MAX_COMMANDS_SEARCHED : MAX_COMMANDS_SEARCHED + 1].first()
     )
-    whole = (Command.Verb.DRAIN, Command.Verb.STACKS)
-    asked = all_.filter(worker_id=worker, verb__in=whole, argument__isnull=True, pk__gt=oldest or 0)
-    return list(asked.defer("answer").order_by("-pk")[:MAX_COMMANDS_SHOWN])
+    worker_verbs = (Command.Verb.DRAIN, Command.Verb.STACKS)
+    matching = commands.filter(worker_id=worker, verb__in=worker_verbs, argument__isnull=True, pk__gt=oldest or 0)
+    return list(matching.defer("answer").order_by("-pk")[:MAX_COMMANDS_SHOWN])
 
 
 class Stack(NamedTuple):
-    """Threads with the same stack."""
+    """A stack trace, and the threads that share it."""
 
     threads: Sequence[str]
     text: str
 
     @property
     def names(self) -> str:
-        """The names of the first threads."""
+        """The names of the first three threads."""
         return visible(", ".join(self.threads[:3]) + (" …" if len(self.threads) > 3 else ""))
 
     @property
     def where(self) -> str:
-        """The innermost call in the project's own code, or else the innermost of all."""
+        """The innermost frame in the project's own code, or the innermost frame overall if there is none."""
         return tracebacks.error_location(self.text, "")
 
     @property
@@ -85,7 +88,7 @@ class Stack(NamedTuple):
         return visible_lines(self.text)
 
 
-# The answer can be megabytes long, so only the part that is shown is read.
+# A worker's response (the `answer` column) can be megabytes long, so only the part that is displayed is fetched.
 _STACKS = f"""/* dhara:stacks */
 SELECT thread, right(text, {MAX_STACK_LENGTH}) FROM (
     SELECT answer FROM dhara_command WHERE id = %(id)s AND jsonb_typeof(answer) = 'object') AS command
@@ -94,17 +97,17 @@ CROSS JOIN LATERAL jsonb_each_text(answer) AS stack(thread, text) ORDER BY threa
 
 
 def stacks(alias: str, command: Command) -> list[Stack]:
-    """Return the stacks from the answer to a STACKS command. Those most likely to show a problem come first.
+    """Return the stacks from the response to a STACKS command. Those most likely to show a problem come first.
 
-    Stacks in the project's code come first, since such a function may hang. Longer stacks come next, since idle threads
-    have short ones. The main thread is last: it runs the control loop.
+    Stacks in the project's code come first, since they may show a hanging task. Longer stacks come next, since idle
+    threads have short ones. The main thread is last, because it only runs the worker's control loop.
     """
-    same: dict[str, list[str]] = defaultdict(list)
+    threads_by_stack: dict[str, list[str]] = defaultdict(list)
     for thread, text in sql.on(alias)(_STACKS, {"id": command.pk}):
-        same[text or ""].append(thread)
-    return sorted((Stack(threads, text) for text, threads in same.items()), key=_stack_sort_key)
+        threads_by_stack[text or ""].append(thread)
+    return sorted((Stack(threads, text) for text, threads in threads_by_stack.items()), key=_stack_sort_key)
 
 
 def _stack_sort_key(stack: Stack) -> tuple[bool, bool, int]:
-    is_loop = any(thread.startswith("MainThread") for thread in stack.threads)
-    return is_loop, not tracebacks.has_project_frame(stack.text), -stack.text.count("\n")
+    is_main_thread = any(thread.startswith("MainThread") for thread in stack.threads)
+    return is_main_thread, not tracebacks.has_project_frame(stack.text), -stack.text.count("\n")
