@@ -1,4 +1,4 @@
-"""Log formatters: text that cannot contain forged lines, and JSON with one object per line.
+"""Log formatters for plain text, which is protected against log injection, and for JSON with one object per line.
 
 Use them in `LOGGING` or with `dhara_worker --log-format`. They format any record, not only ours. They work before
 Django is set up, because logging is configured first.
@@ -19,8 +19,11 @@ _STANDARD_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", 
 
 
 class LineFormatter(logging.Formatter):
-    """Format records as text. Control characters are escaped, and further lines, such as a traceback, are indented, so
-    that only a record can start a line."""
+    """Format records as text.
+
+    Control characters are escaped, and continuation lines such as a traceback are indented, so that logged data cannot
+    be mistaken for the start of a new record.
+    """
 
     def __init__(self, fmt: str = "%(asctime)s %(levelname)s %(name)s: %(message)s", **options: Any) -> None:
         super().__init__(fmt, **options)
@@ -35,11 +38,14 @@ class LineFormatter(logging.Formatter):
         return _indent_lines(super().formatStack(stack_info))
 
     def format(self, record: logging.LogRecord) -> str:
-        known, record.exc_text = record.exc_text, None  # another handler's formatter may have cached its text here
+        cached_text, record.exc_text = (
+            record.exc_text,
+            None,
+        )  # another handler's formatter may have cached its text here
         try:
             return super().format(record)
         finally:
-            record.exc_text = known
+            record.exc_text = cached_text
 
 
 def _indent_lines(text: str) -> str:
@@ -75,8 +81,8 @@ class JSONFormatter(logging.Formatter):
 def _safe_message(record: logging.LogRecord) -> str:
     try:
         return record.getMessage()
-    except Exception as error:  # noqa: BLE001 - arguments that do not fit the message must not lose the record
-        return f"{record.msg} ({type(error).__name__} in its arguments)"
+    except Exception as error:  # noqa: BLE001 - still log the record if its arguments do not match the format
+        return f"{record.msg} (formatting its arguments raised {type(error).__name__})"
 
 
 def _to_json_value(value: Any) -> Any:

@@ -1,1 +1,1 @@
-"""Integrations with other systems. Each is an app for INSTALLED_APPS and needs the package of that system."""
+"""Integrations with other systems. Each is an app for INSTALLED_APPS and requires that system's Python package."""

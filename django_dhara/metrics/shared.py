@@ -35,9 +35,9 @@ def install() -> None:
 
 
 def _share_counter(name: str, text: str, counts: counters.Counts) -> None:
-    if counts.also is None:
+    if counts.on_add is None:
         counter = Counter(name, text, counts.labels, registry=CollectorRegistry())
-        counts.also = lambda values, amount: counter.labels(*values).inc(amount)
+        counts.on_add = lambda values, amount: counter.labels(*values).inc(amount)
 
 
 class SharedFamilies(Collector):

@@ -1,7 +1,7 @@
 """In-memory counters for the metrics of this process.
 
 Individual runs are not counted here, because a worker's `stats.Recorder` aggregates settled runs. These counters are
-for enqueued tasks, and for rare or batched events: statements, lost leases, rescues and new sessions.
+for enqueued tasks, and for rare or batched events: SQL statements, lost leases, rescued tasks and new connections.
 """
 
 from __future__ import annotations
@@ -33,15 +33,16 @@ class Counts:
         self.labels = labels
         self._lock = threading.Lock()
         self._counts: dict[tuple[str, ...], int] = {}
-        #: Called with each addition; see `metrics/shared.py`.
-        self.also: Callable[[tuple[str, ...], int], None] | None = None
+        #: An optional callback that receives the label values and the amount of each increment; see
+        #: `metrics/shared.py`.
+        self.on_add: Callable[[tuple[str, ...], int], None] | None = None
 
     def add(self, *values: str, amount: int = 1) -> None:
         with self._lock:
             key = values if values in self._counts or len(self._counts) < most_series else overflow_labels(values)
             self._counts[key] = self._counts.get(key, 0) + amount
-        if self.also is not None:
-            self.also(key, amount)
+        if self.on_add is not None:
+            self.on_add(key, amount)
 
     def all(self) -> dict[tuple[str, ...], int]:
         with self._lock:
@@ -50,8 +51,8 @@ class Counts:
     def take(self) -> dict[tuple[str, ...], int]:
         """Return the counts and reset them, so that a child process can pass them to its parent."""
         with self._lock:
-            taken, self._counts = self._counts, {}
-        return taken
+            counts, self._counts = self._counts, {}
+        return counts
 
     def add_all(self, counts: Mapping[tuple[str, ...], int]) -> None:
         for key, amount in counts.items():
@@ -59,7 +60,7 @@ class Counts:
 
 
 def overflow_labels(values: tuple[str, ...]) -> tuple[str, ...]:
-    """The labels for a combination that gets no time series of its own. Only the first label, the backend, is kept."""
+    """Return the labels to use once the series limit is reached. Only the first label, the backend, is kept."""
     return (*values[:1], *[OTHER] * (len(values) - 1))
 
 
@@ -108,7 +109,7 @@ LEASES_LOST = Counts("backend", "queue")
 #: A worker's database errors. `kind` is `lost` (the connection was lost), `busy` (the statement is retried), `refused`
 #: (the statement was rejected) or `connect` (an attempt to connect failed).
 DATABASE_ERRORS = Counts("session", "kind")
-#: Sessions that a worker has opened, by purpose.
+#: Database sessions that a worker has opened, labeled by their purpose.
 CONNECTS = Counts("session")
 #: The number of tasks in each claim, and the claim's duration.
 CLAIM_TASKS, CLAIM_SECONDS = Histogram(*_NUMBERS), Histogram(*_SECONDS)

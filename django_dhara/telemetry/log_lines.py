@@ -35,51 +35,56 @@ class LogThrottle:
     Args:
         pause: the seconds to wait before a message is logged for the second time.
         longest: the maximum pause. The pause doubles each time the message is logged.
-        clock: for tests.
+        clock: returns the current time in seconds. Tests replace it.
     """
 
     def __init__(self, pause: float, longest: float, clock: Callable[[], float] = monotonic) -> None:
-        self._pause, self._longest, self._clock = pause, longest, clock
+        self._pause, self._max_pause, self._clock = pause, longest, clock
         self._lock = threading.Lock()
-        self._known: dict[Hashable, _ThrottleState] = {}
+        self._states: dict[Hashable, _ThrottleState] = {}
 
     def due(self, reason: Hashable) -> int | None:
-        """Return None if the message should be suppressed, or else the number suppressed since it was last logged."""
+        """Return None to suppress the message, or else the number of repeats suppressed since it was last logged.
+
+        `reason` is the key that identifies repeats of the same message.
+        """
         now = self._clock()
         with self._lock:
-            known = self._known.get(reason)
-            if known is None or now > known.newest + 2 * known.pause:
+            state = self._states.get(reason)
+            if state is None or now > state.last_seen + 2 * state.pause:
                 self._remember(reason, _ThrottleState(now + self._pause, self._pause, now))
                 return 0
-            known.newest = now
-            if now < known.silent_until:
-                known.left_out += 1
+            state.last_seen = now
+            if now < state.silent_until:
+                state.suppressed += 1
                 return None
-            known.pause = min(known.pause * 2, self._longest)
-            known.silent_until = now + known.pause
-            left_out, known.left_out = known.left_out, 0
-            return left_out
+            state.pause = min(state.pause * 2, self._max_pause)
+            state.silent_until = now + state.pause
+            suppressed, state.suppressed = state.suppressed, 0
+            return suppressed
 
-    def _remember(self, key: Hashable, reason: _ThrottleState) -> None:
-        self._known.pop(key, None)
-        if len(self._known) >= MAX_THROTTLED_MESSAGES:
-            del self._known[next(iter(self._known))]
-        self._known[key] = reason
+    def _remember(self, key: Hashable, state: _ThrottleState) -> None:
+        self._states.pop(key, None)
+        if len(self._states) >= MAX_THROTTLED_MESSAGES:
+            del self._states[next(iter(self._states))]
+        self._states[key] = state
 
-    def sum_up(self) -> Iterator[tuple[Any, int]]:
-        """Yield each suppressed message's key and count, and reset the throttle so that the next one is logged
-        again."""
+    def flush(self) -> Iterator[tuple[Any, int]]:
+        """Yield the key and count of each suppressed message, and reset the throttle."""
         with self._lock:
-            known, self._known = self._known, {}
-        yield from ((reason, each.left_out) for reason, each in known.items() if each.left_out)
+            states, self._states = self._states, {}
+        yield from ((key, state.suppressed) for key, state in states.items() if state.suppressed)
+
+    # Released under this name.
+    sum_up = flush
 
 
 @dataclass(slots=True)
 class _ThrottleState:
     silent_until: float
     pause: float
-    newest: float
-    left_out: int = 0
+    last_seen: float
+    suppressed: int = 0
 
 
 _throttle = LogThrottle(PAUSE_SECONDS, MAX_PAUSE_SECONDS)
@@ -87,13 +92,13 @@ _throttle = LogThrottle(PAUSE_SECONDS, MAX_PAUSE_SECONDS)
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One kind of log record: its name, its level, and its text with the names of its fields."""
+    """A type of log record, with a name, a level, and a message template that contains its fields."""
 
     name: str
     level: int
     text: str
     logger: logging.Logger
-    #: Fields that the text does not contain.
+    #: Additional fields that are set on the record but do not appear in the message.
     more: tuple[str, ...] = ()
 
     @property
@@ -102,29 +107,32 @@ class Event:
         return tuple(dict.fromkeys((*re.findall(r"%\((\w+)\)", self.text), *self.more)))
 
     @property
-    def is_heard(self) -> bool:
+    def is_enabled(self) -> bool:
         return self.logger.isEnabledFor(self.level)
+
+    # Released under this name.
+    is_heard = is_enabled
 
     def log(self, *, exc_info: Any = None, stacklevel: int = 1, **values: Any) -> None:
         """Log the event. Fields that are not in the message text become attributes of the record only."""
-        if self.is_heard:
+        if self.is_enabled:
             self._write(self.text, values, exc_info, stacklevel)
 
     def log_throttled(self, about: Hashable, /, *, exc_info: Any = None, **values: Any) -> bool:
-        """Log the event, but increasingly rarely while it repeats with the same `about` key.
+        """Log the event, but less and less often while it keeps repeating with the same `about` key.
 
-        A message that follows suppressed ones includes their number.
+        The next message that is logged says how many were suppressed.
 
         Returns:
-            Whether it was logged this time.
+            True if the event was logged, and False if it was suppressed.
         """
-        left_out = _throttle.due((self.name, about)) if self.is_heard else None
-        if left_out:
+        suppressed = _throttle.due((self.name, about)) if self.is_enabled else None
+        if suppressed:
             text = f"{self.text} (%(left_out)d similar messages were suppressed)"
-            self._write(text, {**values, "left_out": left_out}, exc_info, 1)
-        elif left_out is not None:
+            self._write(text, {**values, "left_out": suppressed}, exc_info, 1)
+        elif suppressed is not None:
             self._write(self.text, values, exc_info, 1)
-        return left_out is not None
+        return suppressed is not None
 
     #: The names of these methods in the first release.
     tell, murmur = log, log_throttled
@@ -132,8 +140,8 @@ class Event:
     def _write(self, text: str, values: dict[str, Any], exc_info: Any, stacklevel: int) -> None:
         fields = {name: to_log_value(value) for name, value in values.items()}
         extra = {"dhara_event": self.name, **{f"dhara_{name}": value for name, value in fields.items()}}
-        given = [fields] if fields else []
-        self.logger.log(self.level, text, *given, exc_info=exc_info, extra=extra, stacklevel=stacklevel + 2)
+        args = [fields] if fields else []
+        self.logger.log(self.level, text, *args, exc_info=exc_info, extra=extra, stacklevel=stacklevel + 2)
 
 
 def to_log_value(value: Any) -> Any:
@@ -145,7 +153,7 @@ def to_log_value(value: Any) -> Any:
 
 
 def one_line(error: object) -> str:
-    """The text of an exception without line breaks. Its `str()` may be user code and may raise."""
+    """Return an exception's message on a single line, or its class name if the message is empty or `str()` raises."""
     try:
         return " ".join(str(error).split()) or type(error).__name__
     except Exception:  # noqa: BLE001
@@ -157,7 +165,7 @@ _django, _api = logging.getLogger("django.tasks"), logging.getLogger("django_dha
 _redaction = logging.getLogger("django_dhara.redaction")
 
 
-#: The fields of every event about the end of a run.
+#: The fields that are included in every event about a finished run.
 _RUN = ("task_id", "function", "queue", "attempt", "worker_id", "duration", "outcome", "state")
 _ERROR = ("error_class", "fingerprint")
 
@@ -200,7 +208,7 @@ LEASE_LOST = _task_event(
     "run will not be saved",
     "queue",
 )
-#: Records of Django's own receivers, which get a name and fields from `log_receivers.py`.
+#: These records are logged by Django's own signal receivers. `log_receivers.py` adds the event name and fields.
 TASK_ENQUEUED = Event("task.enqueued", DEBUG, "Task id=… path=… enqueued backend=…", _django, ("task_id", "function"))
 TASK_STARTED = Event("task.started", INFO, "Task id=… path=… state=RUNNING", _django, ("task_id", "function"))
 TASK_COMPLETED = Event("task.completed", INFO, "Task id=… path=… state=SUCCESSFUL", _django, _RUN)
@@ -245,14 +253,14 @@ LOOP_BLOCKED = _worker_event(
     "queue",
 )
 LOOP_STOPPED = _worker_event(
-    "loop.stopped", ERROR, "An asyncio task that a function started has stopped the event loop; the loop was restarted"
+    "loop.stopped", ERROR, "An asyncio task started by a task function stopped the event loop; the loop was restarted"
 )
 FUNCTION_UNKNOWN = _worker_event(
     "function.unknown", ERROR, "%(reason)s It is left to other workers for %(seconds)g s.", "function"
 )
 OUTCOME_REFUSED = _worker_event("outcome.refused", ERROR, "Could not store the outcome of task %(task_id)s: %(reason)s")
 OUTCOME_MINIMAL = _worker_event(
-    "outcome.minimal", ERROR, "Could not store the outcome of task %(task_id)s; storing a minimal one instead"
+    "outcome.minimal", ERROR, "Could not store the outcome of task %(task_id)s; storing it without its details instead"
 )
 REPORT_REFUSED = _worker_event(
     "report.refused", ERROR, "Could not store the progress or checkpoint of task %(task_id)s"
@@ -261,17 +269,17 @@ TOKEN_LOST = _worker_event("rate.token_lost", WARNING, "Could not return a token
 TASK_UNREADABLE = _worker_event(
     "task.unreadable", ERROR, "Task %(task_id)s (%(function)s) cannot be read from the database: %(reason)s"
 )
-STRAYS_RETURNED = _worker_event("claim.strays", INFO, "Requeued %(count)d tasks after a claim got no response")
+STRAYS_RETURNED = _worker_event("claim.strays", INFO, "Requeued %(count)d task(s) after a claim got no response")
 RECEIVER_FAILED = _worker_event("receiver.failed", ERROR, "A receiver of task_started raised an exception")
 CELERY_RECEIVER_FAILED = _task_event("celery.receiver_failed", ERROR, "The receiver %(receiver)s of %(signal)s failed")
 CELERY_HOOK_FAILED = _task_event("celery.hook_failed", ERROR, "A hook of task %(task_id)s (%(function)s) failed")
 CELERY_EAGER_FAILED = _task_event("celery.eager_failed", ERROR, "The eager task %(task_id)s (%(function)s) failed")
-CELERY_LEFT_OUT = _task_event("celery.left_out", ERROR, "Skipped a Celery task or schedule: %(reason)s")
+CELERY_LEFT_OUT = _task_event("celery.suppressed", ERROR, "Skipped a Celery task or schedule: %(reason)s")
 CELERY_STARTED_UNTRACKED = _task_event(
     "celery.started_untracked",
     WARNING,
-    "The state of a running task was read. It is STARTED here, but PENDING in Celery without track_started. If your "
-    "code handles STARTED, set CELERY_TASK_TRACK_STARTED = True.",
+    "AsyncResult.state returned STARTED for a running task, but Celery returns PENDING unless track_started is set. "
+    "If your code handles STARTED, set CELERY_TASK_TRACK_STARTED = True.",
 )
 CELERY_LIMITS_ON_THREADS = _worker_event(
     "celery.limits_on_threads",
@@ -310,7 +318,9 @@ WORKER_DRAINS = _worker_event(
     "Worker %(worker)s is draining: %(running)d running function(s) have %(seconds)g s to finish; a second signal "
     "interrupts them at once",
 )
-WORKER_RELEASES = _worker_event("worker.releases", WARNING, "Worker %(worker)s is releasing %(running)d running tasks")
+WORKER_RELEASES = _worker_event(
+    "worker.releases", WARNING, "Worker %(worker)s is releasing %(running)d running task(s)"
+)
 CHILDREN_LATE = _worker_event(
     "worker.children_late",
     WARNING,
@@ -318,9 +328,11 @@ CHILDREN_LATE = _worker_event(
     "starting after several seconds, and may be stuck importing the settings, an app or its tasks",
 )
 WORKER_FAILS = _worker_event("worker.fails", ERROR, "Worker %(worker)s is stopping: %(reason)s")
-WORKER_DIED = _worker_event("worker.died", ERROR, "The control loop of worker %(worker)s has died")
-THREAD_DIED = _worker_event("worker.thread_died", ERROR, "Thread %(thread)s has died")
-WORKER_SUMMARY = _worker_event("worker.summary", INFO, "Worker %(worker)s settled %(settled)d runs, %(failed)d failed")
+WORKER_DIED = _worker_event("worker.died", ERROR, "The control loop of worker %(worker)s has crashed")
+THREAD_DIED = _worker_event("worker.thread_died", ERROR, "Thread %(thread)s has crashed")
+WORKER_SUMMARY = _worker_event(
+    "worker.summary", INFO, "Worker %(worker)s settled %(settled)d run(s), %(failed)d failed"
+)
 METRICS_FAILED = _task_event(
     "metrics.failed", WARNING, "Could not collect metrics for the %(part)s in database '%(database)s': %(reason)s"
 )
@@ -342,7 +354,7 @@ LEAVE_FAILED = _worker_event(
     "worker.leave_failed", WARNING, "Worker %(worker)s could not record its shutdown: %(reason)s"
 )
 OUTCOMES_UNWRITTEN = _worker_event(
-    "worker.outcomes_unwritten", ERROR, "Worker %(worker)s could not write %(count)d outcomes"
+    "worker.outcomes_unwritten", ERROR, "Worker %(worker)s could not write %(count)d outcome(s)"
 )
 
 # ----------------------------------------------------------------------------------------------------------- database
@@ -405,7 +417,7 @@ API_TOKENS_UNCOUNTED = Event(
 ARGUMENTS_HIDDEN = Event(
     "arguments.hidden",
     ERROR,
-    'The arguments of %(function)s are hidden: the hook DHARA["REDACT"] does not work',
+    'The arguments of %(function)s are hidden: the DHARA["REDACT"] hook failed',
     _redaction,
 )
 

@@ -2,8 +2,8 @@
 
 Workers log their own events to `django_dhara.worker`. docs/reference/events.md lists all events.
 
-Successful runs are not logged here: at thousands of tasks a second that would cost more than the tasks. Runs that fail
-in the same way are logged once, and then counted until the worker's next summary.
+Successful runs are not logged here: at thousands of tasks a second, logging would cost more than running them. Runs
+that fail in the same way are logged once, and then counted until the worker's next summary.
 
 Django's own receiver of `task_finished` logs DEAD tasks at ERROR to `django.tasks`. A filter adds our event name and
 fields to its records. If several tasks die with the same error, only the first in each minute is logged with a
@@ -23,18 +23,18 @@ from django_dhara.telemetry.log_lines import Event, LogThrottle
 
 #: Identical failures of a function are logged in full only once in this many seconds.
 SAME_FAILURE_SECONDS = 60.0
-_failures = LogThrottle(SAME_FAILURE_SECONDS, SAME_FAILURE_SECONDS)
-_deaths = LogThrottle(SAME_FAILURE_SECONDS, SAME_FAILURE_SECONDS)
+_failure_throttle = LogThrottle(SAME_FAILURE_SECONDS, SAME_FAILURE_SECONDS)
+_dead_task_throttle = LogThrottle(SAME_FAILURE_SECONDS, SAME_FAILURE_SECONDS)
 
 
 @receiver(signals.attempt_failed)
 def log_attempt_failed(sender: type, *, task_result: Any, error: Any, delay: float | None, **kwargs: Any) -> None:
     function = task_result.task.module_path
-    left_out = _check_throttle(_failures, function, error.class_path, error.fingerprint)
-    if left_out is None:
+    suppressed = _check_throttle(_failure_throttle, function, error.class_path, error.fingerprint)
+    if suppressed is None:
         return
-    if left_out:
-        _log_repeated(function, error.class_path, error.fingerprint, left_out)
+    if suppressed:
+        _log_repeated(function, error.class_path, error.fingerprint, suppressed)
     fields = {
         "task_id": task_result.id,
         "function": function,
@@ -49,14 +49,14 @@ def log_attempt_failed(sender: type, *, task_result: Any, error: Any, delay: flo
     log_lines.RUN_FAILED.log(**{**signals.current_log_fields.get(), **fields})
 
 
-def _check_throttle(repeats: LogThrottle, *alike: str) -> int | None:
-    return repeats.due(alike) if signals.summaries_enabled.is_set() else 0
+def _check_throttle(throttle: LogThrottle, *key: str) -> int | None:
+    return throttle.due(key) if signals.summaries_enabled.is_set() else 0
 
 
 @receiver(signals.summed_up)
 def log_repeated_failures(sender: type, **kwargs: Any) -> None:
-    """With each summary of a worker, log the number of failures that were not logged one by one."""
-    for (function, error_class, fingerprint), count in _failures.sum_up():
+    """Whenever a worker logs its summary, also log the number of failures that were not logged individually."""
+    for (function, error_class, fingerprint), count in _failure_throttle.flush():
         _log_repeated(function, error_class, fingerprint, count)
 
 
@@ -80,7 +80,8 @@ def log_lease_lost(sender: type, *, task_id: str, function: str, queue: str, lea
     log_lines.LEASE_LOST.log(task_id=task_id, function=function, queue=queue, lease=lease)
 
 
-#: The events that Django's receivers log, by the receiver's name. `task_finished` at ERROR means DEAD, else COMPLETED.
+#: Maps the name of each of Django's receivers to the event that it logs. A record from `log_task_finished` at level
+#: ERROR is treated as TASK_DEAD instead.
 _EVENTS = {
     "log_task_enqueued": log_lines.TASK_ENQUEUED,
     "log_task_started": log_lines.TASK_STARTED,
@@ -98,12 +99,16 @@ class EventFieldsFilter(logging.Filter):
         return True
 
     def _add_fields(self, record: logging.LogRecord, event: Event, args: tuple[Any, ...]) -> None:
-        facts = {**signals.current_log_fields.get(), "task_id": args[0], "function": args[1]}
+        fields = {**signals.current_log_fields.get(), "task_id": args[0], "function": args[1]}
         record.dhara_event = event.name
-        for name, value in facts.items():
+        for name, value in fields.items():
             setattr(record, f"dhara_{name}", log_lines.to_log_value(value))
-        fingerprint = facts.get("fingerprint")
-        if event is log_lines.TASK_DEAD and fingerprint and _check_throttle(_deaths, args[1], fingerprint) is None:
+        fingerprint = fields.get("fingerprint")
+        if (
+            event is log_lines.TASK_DEAD
+            and fingerprint
+            and _check_throttle(_dead_task_throttle, args[1], fingerprint) is None
+        ):
             record.exc_info = None
             record.msg = f"{record.msg} (same traceback as in an earlier record with fingerprint {fingerprint})"
 
@@ -112,6 +117,6 @@ _event_fields_filter = EventFieldsFilter()
 
 
 def install() -> None:
-    """Add the filter to Django's logger and to that of the backport. Further calls have no effect."""
+    """Add the filter to the loggers of `django.tasks` and the django-tasks backport. Repeated calls have no effect."""
     for name in ("django.tasks", "django_tasks"):
         logging.getLogger(name).addFilter(_event_fields_filter)

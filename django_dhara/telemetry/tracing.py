@@ -20,7 +20,7 @@ from django_dhara.telemetry import log_lines
 if TYPE_CHECKING:
     from django_dhara.run.execution import Run
 
-#: Data that is passed from the enqueue to the run: headers such as `traceparent`.
+#: The trace context that is passed from the enqueue to the run, as headers such as `traceparent`.
 Carrier = Mapping[str, str]
 
 
@@ -48,7 +48,7 @@ class Tracer(Protocol):
         """
 
 
-#: The tracer, set while apps load.
+#: The active tracer, or None if tracing is off. It is set while Django loads its apps.
 tracer: Tracer | None = None
 
 
@@ -60,11 +60,10 @@ def use(new: Tracer | None) -> None:
 
 @contextmanager
 def trace_run(run: Run) -> Iterator[Callable[[Outcome], None]]:
-    """Call `Tracer.running` of the current tracer. Its exceptions are logged and do not affect the run or the
-    worker."""
+    """Trace a run with the active tracer. The tracer's exceptions are logged, and do not affect the run or worker."""
     assert tracer is not None
-    follow, spans = tracer.running, ExitStack()
-    record_outcome = _call_safely(lambda: spans.enter_context(follow(run)))
+    start_span, spans = tracer.running, ExitStack()
+    record_outcome = _call_safely(lambda: spans.enter_context(start_span(run)))
     try:
         yield lambda outcome: _call_safely(lambda: record_outcome(outcome)) if record_outcome else None
     finally:
@@ -79,25 +78,25 @@ def _call_safely(call: Callable[[], Any]) -> Any:
 
 
 def with_carrier(metadata: str | None, carrier: Carrier) -> str | None:
-    """The JSON text of a task's metadata with the tracer's data added."""
+    """Add the trace context to a task's metadata, which is passed and returned as JSON text."""
     if not carrier:
         return metadata
     trace = f"{json.dumps(TRACE_KEY)}: {json.dumps(dict(carrier))}"
-    rest = (metadata or "{}").removeprefix("{").removesuffix("}")
-    return f"{{{trace}{', ' if rest.strip() else ''}{rest}}}"
+    other_items = (metadata or "{}").removeprefix("{").removesuffix("}")
+    return f"{{{trace}{', ' if other_items.strip() else ''}{other_items}}}"
 
 
 def read_carrier(metadata: str | None) -> dict[str, str]:
-    """The tracer's data in a task's metadata; empty if it was enqueued without a tracer, or the value is malformed."""
-    found: Any = json.loads(metadata or "null")
-    carrier = found.get(TRACE_KEY) if isinstance(found, dict) else None
+    """Return the trace context from a task's metadata, or {} if it is missing or malformed."""
+    decoded: Any = json.loads(metadata or "null")
+    carrier = decoded.get(TRACE_KEY) if isinstance(decoded, dict) else None
     if not isinstance(carrier, dict):
         return {}
     return {str(name): value for name, value in carrier.items() if isinstance(value, str)}
 
 
 def without_carrier(metadata: Any) -> Any:
-    """The metadata that the caller set, without the reserved keys that django_dhara has added."""
+    """Return the metadata that the caller set, without the reserved keys that django_dhara has added."""
     if not isinstance(metadata, dict) or OWN_KEYS.keys().isdisjoint(metadata):
         return metadata
     return {name: value for name, value in metadata.items() if name not in OWN_KEYS} or None

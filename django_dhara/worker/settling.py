@@ -121,7 +121,7 @@ class Settler:
         if not endings or now < self.due_at(at_once=at_once):
             return
         self._settle_at = now + RETRY_SECONDS
-        self._logs_runs = log_lines.RUN_ENDED.is_heard
+        self._logs_runs = log_lines.RUN_ENDED.is_enabled
         runs = select_batch(endings, now, without=self._in_settle_thread, most=self._batch_size.size)
         if self._reports.concern(runs):
             self._reports.write(execute)

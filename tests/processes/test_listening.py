@@ -55,7 +55,7 @@ def test_the_worker_exits_if_one_of_its_threads_crashes(crew, database, breaks, 
     breaks(part)
     task = database.add(name, *args)
     assert worker.ends(15) == 1
-    worker.says("has died", f"tests.app.vandal.Broken: {part}", "is stopping: its thread")
+    worker.says("has crashed", f"tests.app.vandal.Broken: {part}", "is stopping: its thread")
     crew.start()
     until(lambda: database.states(task) == ["COMPLETED"])
     assert database.value("SELECT sum(lost + failures) FROM dhara_task") == 0

@@ -325,7 +325,7 @@ def test_the_event_loop_survives_functions_that_stop_it(crew, database):  # D06
         until(lambda task=task: database.states(task) == ["COMPLETED"])
         after = database.add("acount", f"after {name}")
         until(lambda after=after: database.states(after) == ["COMPLETED"], 5)
-    worker.says("has stopped the event loop; the loop was restarted")
+    worker.says("stopped the event loop; the loop was restarted")
 
 
 @pytest.mark.parametrize(

@@ -220,7 +220,7 @@ def test_a_worker_with_a_frozen_network_exits_in_time_and_logs_unsaved_outcomes(
     begun = time.monotonic()
     assert worker.stop(20) == 1
     assert time.monotonic() - begun < 1 + 5 + 5
-    assert "could not write 1 outcomes" in worker.log
+    assert "could not write 1 outcome(s)" in worker.log
     assert database.states(task) == ["RUNNING"]
 
 

@@ -37,7 +37,7 @@ class Clock:
 
 @pytest.fixture(autouse=True)
 def _nothing_was_said_before(monkeypatch):
-    for module, name in ((log_receivers, "_failures"), (log_receivers, "_deaths")):
+    for module, name in ((log_receivers, "_failure_throttle"), (log_receivers, "_dead_task_throttle")):
         monkeypatch.setattr(module, name, LogThrottle(60, 60))
     signals.summaries_enabled.set()
     yield
@@ -184,7 +184,7 @@ def test_json_records_logged_by_a_task_include_its_id():
 
 def test_json_format_keeps_a_record_with_mismatched_arguments():
     told = json.loads(written(JSONFormatter(), logging.makeLogRecord({"msg": "%d", "args": ("x",)})))
-    assert told["message"] == "%d (TypeError in its arguments)"
+    assert told["message"] == "%d (formatting its arguments raised TypeError)"
 
 
 def test_python_json_logger_sees_the_fields_too(caplog):
@@ -307,7 +307,7 @@ def test_the_throttle_remembers_a_bounded_number_of_reasons():
     repeats = LogThrottle(10, 600)
     for number in range(3 * log_lines.MAX_THROTTLED_MESSAGES):
         repeats.due(number)
-    assert len(repeats._known) == log_lines.MAX_THROTTLED_MESSAGES
+    assert len(repeats._states) == log_lines.MAX_THROTTLED_MESSAGES
     assert repeats.due(0) == 0
 
 

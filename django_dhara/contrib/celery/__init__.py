@@ -1,6 +1,7 @@
-"""Celery's API on django_dhara: replace `from celery` by `from django_dhara.contrib.celery`.
+"""Celery's API on top of django_dhara: replace `from celery` with `from django_dhara.contrib.celery`.
 
-The public modules have the names of Celery's. The private ones translate, in the order of a call:
+The public modules are named after Celery's modules. The private modules translate between the two APIs, and a call
+passes through them in this order:
 
     Task.apply_async -> _sending -> [task row] -> _native -> _running -> [task row] -> _lookup -> AsyncResult
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from inspect import Parameter, Signature, signature
 from typing import TYPE_CHECKING, Any
 
-from django_dhara.contrib.celery import _facts, _lookup, _order, _values
+from django_dhara.contrib.celery import _lookup, _metadata, _order, _values
 
 if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task
@@ -18,31 +18,38 @@ _ANY_SIGNATURE = signature(lambda *args, **kwargs: None)
 
 
 def accepted_signature(task: Task) -> Signature:
-    """The signature that calls are checked against. Wrapped functions are ignored: a decorator may add arguments."""
+    """Return the signature that calls are checked against.
+
+    `__wrapped__` is not followed past the task's function, because a decorator may supply some of the arguments.
+    """
     is_checked = task.app.strict_typing if task.typing is None else task.typing
     try:
         return signature(task.__wrapped__, follow_wrapped=False) if is_checked else _ANY_SIGNATURE
-    except (AttributeError, NameError, ValueError):  # a class, a lazy annotation, a builtin
+    except (AttributeError, NameError, ValueError):  # a class-based task, a lazy annotation or a builtin
         return _ANY_SIGNATURE
 
 
 def worker_signature(task: Task) -> Signature:
-    """The signature of the function that workers call."""
-    plain = Parameter.POSITIONAL_OR_KEYWORD
-    own = accepted_signature(task).parameters.items()
-    stored = [each.replace(name=_STORED_NAMES.get(name, name), kind=max(each.kind, plain)) for name, each in own]
-    return Signature([Parameter("context", plain), *stored])
+    """Return the signature of the wrapper function that workers call."""
+    default_kind = Parameter.POSITIONAL_OR_KEYWORD
+    parameters = accepted_signature(task).parameters.items()
+    stored = [
+        each.replace(name=_STORED_NAMES.get(name, name), kind=max(each.kind, default_kind)) for name, each in parameters
+    ]
+    return Signature([Parameter("context", default_kind), *stored])
 
 
 def encode(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
     if not (isinstance(args, (list, tuple)) and issubclass(type(kwargs), Mapping)):
         raise TypeError(f"{task.name}: args must be a list or a tuple and kwargs a dict, not {args!r} and {kwargs!r}.")
-    named = {_STORED_NAMES.get(key, key): _values.encode(each, f"{task.name}: {key}") for key, each in kwargs.items()}
-    return _values.encode(args, f"{task.name}: args"), named
+    encoded_kwargs = {
+        _STORED_NAMES.get(key, key): _values.encode(each, f"{task.name}: {key}") for key, each in kwargs.items()
+    }
+    return _values.encode(args, f"{task.name}: args"), encoded_kwargs
 
 
 def build_order_note(task: Task, args: list[Any], kwargs: dict[str, Any]) -> list[Any]:
-    """The `_order` note for encoded arguments.
+    """Return the data that restores the key order and large floats of encoded arguments; see `_order`.
 
     Positional arguments are listed last to first, so that prepending the result of an earlier step does not shift their
     entries.
@@ -50,7 +57,7 @@ def build_order_note(task: Task, args: list[Any], kwargs: dict[str, Any]) -> lis
     if len(kwargs) > 1 and not any(
         each.kind == each.VAR_KEYWORD for each in accepted_signature(task).parameters.values()
     ):
-        kwargs = _order.in_jsonb_order(kwargs)  # the function cannot see the order of its named arguments
+        kwargs = _order.in_jsonb_order(kwargs)  # without **kwargs, the order of keyword arguments is irrelevant
     return _order.build_note([kwargs, *reversed(args)])
 
 
@@ -58,11 +65,13 @@ def decode(
     args: Sequence[Any], kwargs: Mapping[str, Any], metadata: Mapping[str, Any] | None = None
 ) -> tuple[list[Any], dict[str, Any]]:
     """Decode a row's stored arguments into those that the function receives."""
-    named, *backwards = _order.apply_note([dict(kwargs), *reversed(args)], (metadata or {}).get(_facts.ORDER))
-    return _lookup.decode(backwards[::-1]), {
-        _RECEIVED_NAMES.get(key, key): _lookup.decode(x) for key, x in named.items()
+    restored_kwargs, *reversed_args = _order.apply_note(
+        [dict(kwargs), *reversed(args)], (metadata or {}).get(_metadata.ORDER)
+    )
+    return _lookup.decode(reversed_args[::-1]), {
+        _RECEIVED_NAMES.get(key, key): _lookup.decode(value) for key, value in restored_kwargs.items()
     }
 
 
 def decode_from_result(result: TaskResult) -> tuple[list[Any], dict[str, Any]]:
-    return decode(result.args, result.kwargs, _facts.get_metadata(result))
+    return decode(result.args, result.kwargs, _metadata.get_metadata(result))

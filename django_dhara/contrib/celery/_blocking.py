@@ -1,4 +1,4 @@
-"""Lets `async def` code make Celery's blocking calls, although Django refuses queries on an event loop."""
+"""Lets `async def` code make Celery's blocking calls, although Django does not allow queries on an event loop."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ def blocking(function: Callable[P, R]) -> Callable[P, R]:
         if not _is_on_loop():
             return function(*args, **kwargs)
         context = copy_context()
-        with ThreadPoolExecutor(1, "dhara-celery") as thread:
-            answer = thread.submit(lambda: context.run(function, *args, **kwargs))
-            thread.submit(context.run, connections.close_all)
-        return answer.result()
+        with ThreadPoolExecutor(1, "dhara-celery") as executor:
+            future = executor.submit(lambda: context.run(function, *args, **kwargs))
+            executor.submit(context.run, connections.close_all)
+        return future.result()
 
     return call
 

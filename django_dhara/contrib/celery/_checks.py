@@ -26,7 +26,7 @@ def install() -> None:
     register(check_celery)
 
 
-def check_celery(**named: Any) -> list[CheckMessage]:
+def check_celery(**kwargs: Any) -> list[CheckMessage]:
     try:
         registry.discover()
         if not _loading.is_used():
@@ -34,7 +34,7 @@ def check_celery(**named: Any) -> list[CheckMessage]:
         _lookup.get_backend()
         problems = _loading.load()
     except Exception as error:  # noqa: BLE001 - importing a module can raise anything
-        message = f"Celery's tasks cannot be loaded: {type(error).__name__}: {error}"
+        message = f"The Celery tasks cannot be loaded: {type(error).__name__}: {error}"
         hint = "Workers cannot run them until this is corrected."
         return [Error(message, hint=hint, id="dhara.E101")] if _loading.is_used() else []
     return [
@@ -53,13 +53,13 @@ def check_celery(**named: Any) -> list[CheckMessage]:
     ]
 
 
-def _suggest_name(name: str, known: Iterable[str]) -> str | None:
-    return next((f"Did you mean {each!r}?" for each in get_close_matches(name, list(known), cutoff=0.8)), None)
+def _suggest_name(name: str, valid_names: Iterable[str]) -> str | None:
+    return next((f"Did you mean {each!r}?" for each in get_close_matches(name, list(valid_names), cutoff=0.8)), None)
 
 
 def _check_task(task: Task) -> Iterator[CheckMessage]:
-    own = {name for cls in type(task).__mro__ for name, value in vars(cls).items() if not callable(value)}
-    for name in sorted(name for name in own - {*dir(Task)} if not name.startswith("_")):
+    attributes = {name for cls in type(task).__mro__ for name, value in vars(cls).items() if not callable(value)}
+    for name in sorted(name for name in attributes - {*dir(Task)} if not name.startswith("_")):
         if hint := _suggest_name(name, _OPTIONS):
             yield Warning(f"{task.name} has the unknown option {name!r}.", hint=hint, id="dhara.W101")
     for name in _UNMAPPED_OPTIONS:
@@ -72,7 +72,7 @@ def _check_task(task: Task) -> Iterator[CheckMessage]:
 def _check_time_limits(task: Task) -> Iterator[CheckMessage]:
     soft, hard = _options.get_option(task, "soft_time_limit"), _options.get_option(task, "time_limit")
     if isinstance(soft, (int, float)) and isinstance(hard, (int, float)) and soft > hard > 0:
-        message = f"The soft_time_limit of {task.name} ({soft}) is above its time_limit ({hard}). Celery refuses that."
+        message = f"The soft_time_limit of {task.name} ({soft}) exceeds its time_limit ({hard}). Celery rejects that."
         yield Warning(
             message, hint="Lower soft_time_limit. Until then, both limits fire at time_limit.", id="dhara.W131"
         )
@@ -105,7 +105,7 @@ def _check_settings(app: Celery) -> Iterator[CheckMessage]:
     for old, new in app.conf.outdated().items():
         message = f"The setting {old} is honored here and in Celery 5.7, but Celery 5.6 ignores it."
         yield Warning(message, hint=f"Rename it to {new}, or remove it.", id="dhara.W110")
-    unread = []
+    unused_settings = []
     for name, spelling in sorted(app.conf.given().items()):
         value = app.conf.get(name)
         is_effective = name in SUPPORTED_SETTINGS and (name != "task_serializer" or value == "json")
@@ -115,41 +115,44 @@ def _check_settings(app: Celery) -> Iterator[CheckMessage]:
         if hint := remedy or (name != "task_queues" and _suggest_name(name, SUPPORTED_SETTINGS)):
             yield Warning(f"The setting {spelling} has no effect.", hint=hint, id="dhara.W103")
         else:
-            unread.append(spelling)
-    if unread:
+            unused_settings.append(spelling)
+    if unused_settings:
         yield Warning(
-            f"django_dhara does not read these settings: {', '.join(unread)}.",
-            hint="Remove those that only Celery reads, once you are sure that you will not switch back.",
+            f"django_dhara does not read these settings: {', '.join(unused_settings)}.",
+            hint="Remove the settings that only Celery uses once you are sure that you will not switch back.",
             id="dhara.W104",
         )
 
 
 def _check_entry(app: Celery, name: str, entry: Mapping[str, Any]) -> Iterator[CheckMessage]:
-    where, task, times = f"The entry {name!r} of beat_schedule", str(entry.get("task")), entry.get("schedule")
+    label, task, schedule = f"The entry {name!r} of beat_schedule", str(entry.get("task")), entry.get("schedule")
     if task not in _state.declared.tasks:
-        remedy = "Name its module in CELERY_IMPORTS. A task of django_dhara takes @task(schedule=...) instead."
+        remedy = "Add its module to CELERY_IMPORTS. For a native django_dhara task, use @task(schedule=...) instead."
         hint = f"{_suggest_name(task, _state.declared.tasks) or ''} {remedy}".strip()
-        yield Warning(f"{where} never runs: no Celery task is called {task!r}.", hint=hint, id="dhara.W105")
-    if len(getattr(times, "minute", ())) == 60 and len(getattr(times, "hour", ())) < 24:
-        hint = "For one run in each of these hours, add minute=0."
-        yield Warning(f"{where} runs every minute of its hours, as in Celery: {times!r}.", hint=hint, id="dhara.W106")
-    for problem, hint in find_timing_differences(times, app) if name in running_entries() else ():
-        yield Warning(f"{where} {problem}.", hint=hint, id="dhara.W120")
+        yield Warning(f"{label} never runs: no Celery task is called {task!r}.", hint=hint, id="dhara.W105")
+    if len(getattr(schedule, "minute", ())) == 60 and len(getattr(schedule, "hour", ())) < 24:
+        hint = "To run it only once in each of these hours, add minute=0."
+        message = f"{label} runs every minute during the selected hours, as in Celery: {schedule!r}."
+        yield Warning(message, hint=hint, id="dhara.W106")
+    for problem, hint in find_timing_differences(schedule, app) if name in running_entries() else ():
+        yield Warning(f"{label} {problem}.", hint=hint, id="dhara.W120")
     for option in sorted({*(entry.get("options") or ())} - _ENTRY_OPTIONS):
-        hint = REMEDIES.get(option) or _suggest_name(option, _ENTRY_OPTIONS) or "Leave it out."
-        yield Warning(f"{where} has the option {option!r}, which has no effect.", hint=hint, id="dhara.W102")
+        hint = REMEDIES.get(option) or _suggest_name(option, _ENTRY_OPTIONS) or "Remove the option."
+        yield Warning(f"{label} has the option {option!r}, which has no effect.", hint=hint, id="dhara.W102")
 
 
 def _check_extensions() -> Iterator[CheckMessage]:
-    unsent = [each for name, each in vars(signals).items() if isinstance(each, signals.Signal) and name in REMEDIES]
-    unused = [(signal.name, receiver) for signal in unsent for receiver in signal.receivers.values()]
+    unsupported_signals = [
+        each for name, each in vars(signals).items() if isinstance(each, signals.Signal) and name in REMEDIES
+    ]
+    unused = [(signal.name, receiver) for signal in unsupported_signals for receiver in signal.receivers.values()]
     unused += [("steps", step) for step in _relay.boot_steps() if not _relay.is_supported_step(step)]
-    for name, code in unused:
-        message = f"{getattr(code, '__qualname__', code)} is never called: workers have no {name}."
+    for name, extension in unused:
+        message = f"{getattr(extension, '__qualname__', extension)} is never called: workers do not support {name}."
         yield Warning(message, hint=REMEDIES[name], id="dhara.W107")
 
 
 def _check_duplicate_names() -> Iterator[CheckMessage]:
     for path, name in _state.declared.shadowed.items():
-        message = f"{path} never runs: another function is the task {name!r}."
-        yield Warning(message, hint="Give each task a name of its own.", id="dhara.W108")
+        message = f"{path} never runs: another function is already registered as {name!r}."
+        yield Warning(message, hint="Give each task a unique name.", id="dhara.W108")

@@ -1,4 +1,4 @@
-"""Follows the links between the tasks of a flow, in the table or in the memory of a test backend."""
+"""Follows the dependencies between the tasks of a flow, in the database or in a test backend's in-memory store."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
-from django_dhara.contrib.celery import _facts, _lookup
+from django_dhara.contrib.celery import _lookup, _metadata
 from django_dhara.database.link_sql import CANCELED, DEAD, OPEN
 from django_dhara.states import State
 
@@ -17,7 +17,7 @@ _FAILED = (State.DEAD, State.CANCELED)
 
 
 def find_dead_upstream(task: str) -> TaskResult | None:
-    """The nearest DEAD task that this one waits for, directly or through others."""
+    """Return the nearest DEAD task that the given task depends on, directly or indirectly."""
     for edges in _unmet_dependencies(UUID(task)):
         states = _get_states({upstream for _, upstream in edges})
         if dead := [id_ for id_, state in states.items() if state == State.DEAD]:
@@ -26,14 +26,20 @@ def find_dead_upstream(task: str) -> TaskResult | None:
 
 
 def has_runnable_upstream(task: str) -> bool:
-    """Whether any task that this one waits for can still run. A task that waits for a failed task cannot."""
+    """Return whether any dependency of the given task can still run.
+
+    A dependency that is itself waiting for a failed task cannot run.
+    """
     edges = [edge for level in _unmet_dependencies(UUID(task)) for edge in level]
-    unheld = {upstream for _, upstream in edges} - {owner for owner, _ in edges}
-    return any(state not in _FAILED for state in _get_states(unheld).values())
+    unblocked = {upstream for _, upstream in edges} - {owner for owner, _ in edges}
+    return any(state not in _FAILED for state in _get_states(unblocked).values())
 
 
 def _unmet_dependencies(task: UUID) -> Iterator[list[tuple[UUID, UUID]]]:
-    """Yield (task, dependency) pairs, nearest level first, for the upstream tasks and parts that have not succeeded."""
+    """Yield lists of (task, dependency) pairs for the dependencies that have not succeeded, nearest level first.
+
+    Dependencies are the tasks that a task waits for, and the subtasks ("parts") that it has added.
+    """
     seen = owners = {task}
     while edges := _direct_unmet_dependencies(owners):
         yield edges
@@ -63,35 +69,42 @@ def _get_states(ids: Collection[UUID]) -> dict[UUID, str]:
 
 
 def find_followers(task: str, celery_id: str, roles: Collection[str]) -> dict[UUID, dict[str, Any]]:
-    """The metadata of the steps or links that wait for a task, or for the tasks that it continues."""
-    found = _load_metadata(_find_waiters(UUID(task)))
-    return {id_: each for id_, each in found.items() if _get_parent_id(each) == celery_id and _get_role(each) in roles}
+    """Return the metadata of the chain steps or callbacks that wait for a task, keyed by their ids.
+
+    This includes those that wait for an earlier row which this task retries or replaces.
+    """
+    candidates = _load_metadata(_find_waiters(UUID(task)))
+    return {
+        id_: each for id_, each in candidates.items() if _get_parent_id(each) == celery_id and _get_role(each) in roles
+    }
 
 
 def find_children(task: str, celery_id: str) -> dict[UUID, dict[str, Any]]:
-    """The metadata of the tasks that this task's function enqueued, excluding the later steps of their flows."""
+    """Return the metadata of the tasks that this task's function enqueued, excluding later steps of their flows."""
     if _lookup.uses_database():
-        found = _load_metadata(_lookup.task_queryset().filter(parent_id=task).values_list("id", flat=True))
+        candidates = _load_metadata(_lookup.task_queryset().filter(parent_id=task).values_list("id", flat=True))
     else:
-        found = _load_metadata([entry.id for entry in _lookup.memory_store().entries])
-    return {id_: each for id_, each in found.items() if _get_parent_id(each) == celery_id and _get_role(each) is None}
+        candidates = _load_metadata([entry.id for entry in _lookup.memory_store().entries])
+    return {
+        id_: each for id_, each in candidates.items() if _get_parent_id(each) == celery_id and _get_role(each) is None
+    }
 
 
 def _get_parent_id(metadata: dict[str, Any]) -> Any:
-    return _facts.get_section(metadata, _facts.REQUEST).get("parent_id")
+    return _metadata.get_section(metadata, _metadata.REQUEST).get("parent_id")
 
 
 def _get_role(metadata: dict[str, Any]) -> Any:
-    return _facts.get_section(metadata, _facts.FLOW).get("role")
+    return _metadata.get_section(metadata, _metadata.FLOW).get("role")
 
 
 def _find_waiters(task: UUID) -> set[UUID]:
-    """The tasks that wait for this one, or for any task or set that contains it."""
-    waiters, wholes = set(), {task}
-    while wholes:
-        owners = _find_link_owners(wholes)
+    """Return the ids of the tasks that wait for the given task, or for any task or set that contains it."""
+    waiters, containers = set(), {task}
+    while containers:
+        owners = _find_link_owners(containers)
         waiters |= {owner for owner, kind in owners if kind == "AFTER"}
-        wholes = {owner for owner, kind in owners if kind == "PART"}
+        containers = {owner for owner, kind in owners if kind == "PART"}
     return waiters
 
 
@@ -99,15 +112,19 @@ def _find_link_owners(ids: Collection[UUID]) -> list[tuple[UUID, str]]:
     if _lookup.uses_database():
         return list(_link_queryset().filter(upstream_id__in=ids).values_list("owner_id", "kind"))
     entries = _lookup.memory_store().entries
-    linked = [(each.id, kind, to) for each in entries for kind, to in (("AFTER", each.after), ("PART", each.parts))]
+    linked = [
+        (each.id, kind, upstreams_of_kind)
+        for each in entries
+        for kind, upstreams_of_kind in (("AFTER", each.after), ("PART", each.parts))
+    ]
     return [(owner, kind) for owner, kind, upstreams in linked if any(each.id in ids for each in upstreams)]
 
 
 def _load_metadata(ids: Any) -> dict[UUID, dict[str, Any]]:
     if _lookup.uses_database():
-        found = _lookup.task_queryset().filter(id__in=ids).order_by("id").values_list("id", "metadata")
-        return {id_: metadata or {} for id_, metadata in found}
-    return {id_: _facts.get_metadata(_lookup.memory_store().find(id_).result) for id_ in sorted(ids)}
+        rows = _lookup.task_queryset().filter(id__in=ids).order_by("id").values_list("id", "metadata")
+        return {id_: metadata or {} for id_, metadata in rows}
+    return {id_: _metadata.get_metadata(_lookup.memory_store().find(id_).result) for id_ in sorted(ids)}
 
 
 def _link_queryset() -> Any:

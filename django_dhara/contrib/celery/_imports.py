@@ -31,37 +31,43 @@ def install() -> None:
 
 
 def _get_missing_name(module: ModuleType, get_old_name: Callable[[str], Any] | None, name: str) -> Any:
-    """Return a name from an earlier release (see `_moved`), or raise an error with advice."""
+    """Resolve a name that was renamed since an earlier release (see `_moved`), or raise an error with advice."""
     if get_old_name:
         with suppress(AttributeError):
             return get_old_name(name)
     path = "celery" + module.__name__.removeprefix(__package__)
-    rest = format_advice(name, _remedy_for_module(module.__name__, name) or remedy_for(name, [path]), vars(module))
-    is_loading = f"{module.__name__}.{name}" in sys.modules  # after an AttributeError, `from` looks there
-    if not is_loading and _is_from_import(sys._getframe(1)):  # noqa: SLF001 - documented, despite the underscore
+    advice = format_advice(name, _remedy_for_module(module.__name__, name) or remedy_for(name, [path]), vars(module))
+    # If the submodule is still loading, raise AttributeError so that `from` falls back to `sys.modules`.
+    is_loading = f"{module.__name__}.{name}" in sys.modules
+    if not is_loading and _is_from_import(sys._getframe(1)):  # noqa: SLF001 - a documented function
         message = f"cannot import name {name!r} from {module.__name__!r}."
-        raise ImportError(message + rest, name=module.__name__, path=module.__file__)
-    raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}.{rest}", name=name)
+        raise ImportError(message + advice, name=module.__name__, path=module.__file__)
+    raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}.{advice}", name=name)
 
 
 def _is_from_import(caller: FrameType) -> bool:
-    """`from module import name` replaces an AttributeError by an ImportError, and drops its message."""
+    """Return whether the caller is executing `from module import name`.
+
+    That statement replaces an AttributeError with its own ImportError, which would discard the advice.
+    """
     return opname[caller.f_code.co_code[caller.f_lasti]] == "IMPORT_FROM"
 
 
 class MissingModuleFinder(MetaPathFinder):
-    """Raises for a missing module of this package. Python consults it only after the regular finders have failed."""
+    """Raises an error with advice for a missing module of this package. It runs after all the regular finders."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> None:
-        parent, _, last = name.rpartition(".")
+        parent, _, module_name = name.rpartition(".")
         package = getattr(sys.modules.get(parent), "__name__", "")  # "celery" may be an alias of this package
         if f"{package}.".startswith(f"{__package__}.") and _is_import(sys._getframe(1)):  # noqa: SLF001
-            rest = format_advice(last, _remedy_for_module(package, last), (each.name for each in iter_modules(path)))
-            raise ModuleNotFoundError(f"No module named {name!r}.{rest}", name=name)
+            advice = format_advice(
+                module_name, _remedy_for_module(package, module_name), (each.name for each in iter_modules(path))
+            )
+            raise ModuleNotFoundError(f"No module named {name!r}.{advice}", name=name)
 
 
 def _is_import(caller: FrameType) -> bool:
-    """False for `importlib.util.find_spec()`, which must return None for a missing module."""
+    """Return False if the caller is `importlib.util.find_spec()`, which must return None for a missing module."""
     return caller.f_back is not None and caller.f_back.f_code.co_name == "_find_and_load_unlocked"
 
 

@@ -33,22 +33,22 @@ def check_libraries() -> Iterator[CheckMessage]:
 
 
 def _real_celery() -> Any:
-    found = sys.modules.get("celery")
-    return None if found is sys.modules[__package__] else found
+    module = sys.modules.get("celery")
+    return None if module is sys.modules[__package__] else module
 
 
 def _check_unmigrated_tasks() -> Iterator[CheckMessage]:
     """Tasks declared with Celery's own `shared_task` are sent to its default broker if there is no real Celery app."""
-    theirs = _real_celery().current_app
-    if theirs.main != "default":
+    celery_app = _real_celery().current_app
+    if celery_app.main != "default":
         return
-    if names := sorted(name for name in theirs.tasks if not name.startswith("celery.")):
+    if names := sorted(name for name in celery_app.tasks if not name.startswith("celery.")):
         yield Warning(
             f"These tasks still belong to Celery, which has no app: {', '.join(names)}.",
             hint=(
-                "Change their imports. For those of libraries, call adopt_shared_tasks() of "
+                "Change their imports. For tasks defined by libraries, call adopt_shared_tasks() from "
                 "django_dhara.contrib.celery at the top of the project's __init__.py, before they are imported. "
-                "It replaces an assignment to celery.shared_task, which Celery can undo."
+                "Use it instead of assigning to celery.shared_task, because Celery can undo that assignment."
             ),
             id="dhara.W109",
         )
@@ -76,7 +76,7 @@ def _check_unmigrated_receivers() -> Iterator[CheckMessage]:
 
 
 def _iter_receivers(signal: object) -> Iterator[Any]:
-    """The receivers of one of Celery's signals, or of one of ours."""
+    """Yield the receivers of a signal, which may belong to Celery or to this package."""
     entries = getattr(signal, "receivers", None) or ()
     for _, entry in entries.items() if isinstance(entries, Mapping) else entries:
         receiver = entry() if isinstance(entry, ReferenceType) else entry
@@ -94,8 +94,8 @@ def _check_celery_clients() -> Iterator[CheckMessage]:
     has_urls = apps.is_installed("health_check") and getattr(settings, "ROOT_URLCONF", None)
     if has_urls and any(map(_pings_celery, _iter_health_checks(get_resolver().url_patterns))):
         yield Warning(
-            "The Ping of django-health-check uses Celery's broker, so it cannot reach django_dhara's workers.",
-            hint=f"Give it your app: ({_PING!r}, {{'app': app}}). Or: {_STAND_IN_HINT}.",
+            "The Ping check of django-health-check uses Celery's broker, so it cannot reach django_dhara's workers.",
+            hint=f"Pass your app to it: ({_PING!r}, {{'app': app}}). Or: {_STAND_IN_HINT}.",
             id="dhara.W112",
         )
 
@@ -119,7 +119,7 @@ def _pings_celery(entry: Any) -> bool:
 def _check_unused_tables() -> Iterator[CheckMessage]:
     if apps.is_installed("django_celery_beat"):
         yield Warning(
-            "Workers of django_dhara do not run the periodic tasks of django-celery-beat.",
+            "django_dhara's workers do not run the periodic tasks of django-celery-beat.",
             hint=(
                 "Move its rows with `manage.py dhara_import celery-beat`, and create new ones with "
                 "django_dhara.schedules.set(). Remove the app once you are sure that you will not switch back."
@@ -130,7 +130,7 @@ def _check_unused_tables() -> Iterator[CheckMessage]:
         yield Warning(
             "django_dhara's results do not appear in the tables or the admin of django-celery-results.",
             hint=(
-                "Read results with AsyncResult, django_dhara.models.Task or the admin of django_dhara. "
+                "Read results with AsyncResult, django_dhara.models.Task or django_dhara's admin pages. "
                 "Remove the app once you no longer need its old rows."
             ),
             id="dhara.W113",
@@ -142,8 +142,8 @@ def _check_sentry() -> Iterator[CheckMessage]:
         names = getattr(getattr(receiver, "__code__", None), "co_names", ())
         if {"sentry_sdk", "init"} <= {*names} and receiver not in signals.celeryd_init.receivers.values():
             yield Warning(
-                f"{receiver.__qualname__} sets up Sentry in worker_process_init. With --processes, errors of tasks "
-                "are reported by the worker itself, which does not get that signal.",
+                f"{receiver.__qualname__} sets up Sentry in worker_process_init. With --processes, task errors "
+                "are reported by the main worker process, which does not receive that signal.",
                 hint="Call sentry_sdk.init() in the settings, or also in a receiver of celeryd_init.",
                 id="dhara.W114",
             )
@@ -152,8 +152,8 @@ def _check_sentry() -> Iterator[CheckMessage]:
 def _check_tenants() -> Iterator[CheckMessage]:
     if "django_dhara" in getattr(settings, "TENANT_APPS", ()):
         yield Warning(
-            "django_dhara is in TENANT_APPS, so tasks of tenants go to tables that no worker reads.",
-            hint="List it in SHARED_APPS only, and drop its tables from the schemas of the tenants.",
+            "django_dhara is in TENANT_APPS, so tenants' tasks are stored in tables that no worker reads.",
+            hint="List it in SHARED_APPS only, and drop its tables from the tenant schemas.",
             id="dhara.W115",
         )
     if "tenant_schemas_celery" not in sys.modules and find_spec("tenant_schemas_celery") is None:

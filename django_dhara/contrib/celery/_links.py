@@ -1,7 +1,7 @@
 """Implements `link` and `link_error`: callbacks are enqueued together with the task that they wait for.
 
 A callback waits for the task to succeed, like the next step of a chain. An errback's arguments are only known after the
-failure, so the built-in task `celery.errback` waits with `when="dead"` and then calls the errback.
+failure, so the built-in task `celery.errback` is enqueued with `when="dead"`, and calls the errback when it runs.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from inspect import Parameter, ismethod
 from inspect import signature as signature_of
 from typing import TYPE_CHECKING, Any
 
-from django_dhara.contrib.celery import _arguments, _facts, _graph, _loading, _lookup, _options, _sending, _status
+from django_dhara.contrib.celery import _arguments, _graph, _loading, _lookup, _metadata, _options, _sending, _status
 from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._request import Context, ExceptionInfo
 from django_dhara.contrib.celery.canvas import Signature, chain, group, signature
@@ -34,7 +34,7 @@ MAX_PAUSE_SECONDS = 30
 
 @blocking
 def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> AsyncResult:
-    """Enqueue a call and its links atomically."""
+    """Enqueue a call together with its callbacks and errbacks in one transaction."""
     callbacks, errbacks = (_to_signatures(options.get(name)) for name in ("link", "link_error"))
     if not (callbacks or errbacks):
         return _sending.send(task, args, kwargs, options)
@@ -43,11 +43,11 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options: Ma
         result = _sending.send(task, args, kwargs, options)
         for each in callbacks:
             each.enqueue(_sending.FlowPosition().following(result, "callbacks"))
-        row, place = native_result_of(result), _sending.FlowPosition().following(result, "errbacks")
+        row, position = native_result_of(result), _sending.FlowPosition().following(result, "errbacks")
         for each in errbacks:
             relay = _loading.task_named(ERRBACK).si(each, row.id)
             relay.set(queue=row.task.queue_name, headers=options.get("headers"))
-            relay.enqueue(replace(place, after=to_after([row, *header]), when="dead"))
+            relay.enqueue(replace(position, after=to_after([row, *header]), when="dead"))
     return result
 
 
@@ -56,40 +56,43 @@ def _to_signatures(links: Any) -> list[Signature]:
 
 
 def relay_failure(self: Task, errback: Mapping[str, Any], row_id: str) -> None:
-    """Call the errback of a task that is dead, or of a chord's body whose header has a dead task."""
+    """Call the errback of a DEAD task, or the errback of a chord's body if a task in the chord's header is DEAD."""
     context = self.request.dhara
     assert context is not None
-    own, dead = _lookup.find(row_id), _graph.find_dead_upstream(context.task_result.id)
-    is_header = own is not None and _failed_as_chord_body(own, dead)
-    if is_header and _graph.has_runnable_upstream(row_id):  # Celery reports only after the whole header has ended
+    linked_task, dead_task = _lookup.find(row_id), _graph.find_dead_upstream(context.task_result.id)
+    is_header = linked_task is not None and _failed_as_chord_body(linked_task, dead_task)
+    # Celery calls the errback only after every task in the header has finished.
+    if is_header and _graph.has_runnable_upstream(row_id):
         raise Snooze(min(context.lease / 2, MAX_PAUSE_SECONDS))
     request = Context(id=self.request.parent_id, root_id=self.request.root_id, args=(), kwargs={})
-    if failed := own if is_header else dead or own:
-        request = _facts.build_request(failed, _facts.get_metadata(failed))
+    if failed := linked_task if is_header else dead_task or linked_task:
+        request = _metadata.build_request(failed, _metadata.get_metadata(failed))
         request.args, request.kwargs = _arguments.decode_from_result(failed)
     call = signature(errback)
     if _takes_exception(call):
-        call(request, *_build_failure(dead, is_header=is_header))
+        call(request, *_build_failure(dead_task, is_header=is_header))
     else:
         call.apply_async((request.id,), parent_id=request.id)
 
 
-def _failed_as_chord_body(own: TaskResult, dead: TaskResult | None) -> bool:
-    """Whether the task failed as the body of a chord, or was replaced by a group in which a member died."""
-    if dead is None or own.started_at is None:
-        return own.started_at is None and (dead is None or dead.id != own.id)
-    own_group, group_id = (_facts.get_metadata(each).get(_facts.REQUEST, {}).get("group") for each in (own, dead))
-    return group_id not in (None, own_group)
+def _failed_as_chord_body(linked_task: TaskResult, dead_task: TaskResult | None) -> bool:
+    """Return whether the task failed as a chord's body, or was replaced by a group that has a DEAD member."""
+    if dead_task is None or linked_task.started_at is None:
+        return linked_task.started_at is None and (dead_task is None or dead_task.id != linked_task.id)
+    linked_group, dead_group = (
+        _metadata.get_metadata(each).get(_metadata.REQUEST, {}).get("group") for each in (linked_task, dead_task)
+    )
+    return dead_group not in (None, linked_group)
 
 
 def _build_failure(dead: TaskResult | None, *, is_header: bool) -> tuple[Exception, str | None]:
-    """The exception and the traceback for an errback."""
+    """Return the exception and the traceback to pass to an errback."""
     if dead is None or not dead.errors:
-        return TaskError("The task has failed, and was retried or deleted since."), None
+        return TaskError("The task failed, but has since been retried or deleted."), None
     cause = _status.rebuild_exception(dead)
     if not is_header:
         return cause, dead.errors[-1].traceback
-    error = ChordError(f"Dependency {_facts.get_celery_id(dead)} raised {cause!r}")
+    error = ChordError(f"Dependency {_metadata.get_celery_id(dead)} raised {cause!r}")
     error.__cause__ = cause
     return error, None
 
@@ -111,7 +114,10 @@ def run_eager_errbacks(request: Context, error: Exception) -> None:
 
 
 def _takes_exception(errback: Signature) -> bool:
-    """Celery's rule: an errback gets the exception if it is unbound and accepts several positional arguments."""
+    """Return whether the errback should receive the exception rather than just the task id.
+
+    As in Celery, it does if it is not a bound task and accepts more than one positional argument.
+    """
     if errback.immutable or isinstance(errback, (chain, group)):
         return False
     function = getattr(errback.type, "__wrapped__", None)
@@ -119,7 +125,7 @@ def _takes_exception(errback: Signature) -> bool:
         return False
     try:
         parameters = signature_of(partial(function, *errback.args, **errback.kwargs)).parameters.values()
-    except ValueError:  # the arguments do not fit, which the call will report
+    except ValueError:  # the arguments do not match the signature; calling the errback will report that
         return False
     kinds = [each.kind for each in parameters if each.kind <= Parameter.VAR_POSITIONAL]
     return len(kinds) > 1 or Parameter.VAR_POSITIONAL in kinds

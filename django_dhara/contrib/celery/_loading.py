@@ -28,7 +28,7 @@ def install() -> None:
     setting_changed.connect(_count_setting_change)
 
 
-def _count_setting_change(**named: Any) -> None:
+def _count_setting_change(**kwargs: Any) -> None:
     _state.declared.changes += 1
 
 
@@ -39,12 +39,12 @@ def _reload_if_changed() -> None:
 
 
 def is_used() -> bool:
-    """Whether the project has declared a Celery app or task, rather than just importing this package."""
+    """Return whether the project has declared a Celery app or task, rather than just importing this package."""
     return bool(_state.declared.tasks) or not all(app.is_implicit for app in _state.declared.apps)
 
 
 def task_named(name: str) -> Task:
-    """The task with this name, or a placeholder that can only be enqueued if the project does not define it."""
+    """Return the task with this name. If the project does not define it, return an enqueue-only placeholder."""
     if name in BUILT_IN_TASKS:
         return _state.get_current_app().built_in_task(name)
     if name not in _state.declared.tasks:
@@ -76,42 +76,44 @@ def load() -> list[str]:
 
 
 @contextmanager
-def _collect_errors(problems: list[str], what: str) -> Iterator[None]:
+def _collect_errors(problems: list[str], label: str) -> Iterator[None]:
     try:
         yield
-    except Exception as error:  # noqa: BLE001 - options may be anything, and routers are the project's code
-        problems.append(f"{what} cannot run: {error}")
+    except Exception as error:  # noqa: BLE001 - invalid options and custom routers can raise anything
+        problems.append(f"{label} cannot run: {error}")
 
 
 def beat_entries() -> list[tuple[Celery, str, Any]]:
-    """The app, name and value of each beat entry. An entry that several apps share is listed once."""
-    found = {}
+    """Return (app, name, entry) for each beat entry. An entry that several apps share is listed once."""
+    entries = {}
     for app in _state.apps() if is_used() else ():
         for name, entry in {**(app.conf.beat_schedule or {}), **app.periodic_tasks}.items():
-            found[name] = app, name, entry
-    return list(found.values())
+            entries[name] = app, name, entry
+    return list(entries.values())
 
 
 def _build_recurrence(app: Celery, name: str, entry: Mapping[str, Any]) -> Recurrence:
     task, options = _state.declared.tasks[entry["task"]], _options.without_none(entry.get("options") or {})
-    given = entry.get("args") or (), entry.get("kwargs") or {}
-    args, kwargs = _arguments.encode(task, *given)
+    arguments = entry.get("args") or (), entry.get("kwargs") or {}
+    args, kwargs = _arguments.encode(task, *arguments)
     metadata = _build_entry_metadata(task, options, _arguments.build_order_note(task, args, kwargs))
-    using = _options.without_none(_options.call_options(task, *given, options) | {"metadata": metadata})
-    times = recurrence_of(entry.get("schedule"), timezone=app.timezone, name=name)
+    using = _options.without_none(_options.call_options(task, *arguments, options) | {"metadata": metadata})
+    recurrence = recurrence_of(entry.get("schedule"), timezone=app.timezone, name=name)
     # Validate now, so that a mistake disables only this entry and not its task or the other schedules.
-    build_definition(f"{task.name} {name}", "CODE", times, Call(task.native.using(**using), tuple(args), kwargs))
-    return replace(times, args=args, kwargs=kwargs, using=using)
+    build_definition(f"{task.name} {name}", "CODE", recurrence, Call(task.native.using(**using), tuple(args), kwargs))
+    return replace(recurrence, args=args, kwargs=kwargs, using=using)
 
 
 def _build_entry_metadata(task: Task, options: Mapping[str, Any], order: list[Any]) -> Any:
     if links := [name for name in ("link", "link_error") if options.get(name)]:
-        raise ScheduleError(f"it cannot have {links[0]}: schedule a task that makes the call with that option.")
-    if fixed := options.keys() & {"eta", "task_id"}:
-        raise ScheduleError(f"each of its tasks has its own {min(fixed)}: leave that option out.")
+        raise ScheduleError(f"{links[0]} is not supported here. Schedule a task that makes the call with that option.")
+    if per_task_options := options.keys() & {"eta", "task_id"}:
+        raise ScheduleError(f"each scheduled task gets its own {min(per_task_options)}. Remove that option.")
     expires = options.get("expires") or options.get("expire_seconds") or task.expires
-    lasts, pause = (
+    lifetime, countdown = (
         _options.to_timedelta(expires or 0, "expires"),
         _options.to_timedelta(options.get("countdown", 0), "countdown"),
     )
-    return _sending.beat_metadata(options, order, lasts=lasts.total_seconds(), pause=pause.total_seconds())
+    return _sending.beat_metadata(
+        options, order, lifetime=lifetime.total_seconds(), countdown=countdown.total_seconds()
+    )

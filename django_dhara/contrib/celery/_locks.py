@@ -24,7 +24,8 @@ if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task
     from django_dhara.results import TaskResult
 
-#: A lock without an expiry gets this temporary one, in case the process dies before its transaction commits.
+#: The temporary timeout for a lock that would otherwise never expire. It releases the lock if the process crashes
+#: before its transaction commits.
 UNCOMMITTED_SECONDS = 600
 
 
@@ -37,15 +38,16 @@ class _OnceLock:
         self.backend, self.key = task.once_backend, task.get_key(args, kwargs)
 
     def free(self, task_id: str | None) -> None:
-        with suppress(FileNotFoundError):  # the file backend, if the lock is free already
+        with suppress(FileNotFoundError):  # raised by the file backend if the lock was already released
             self.backend.clear_lock(self.key)
 
-    def free_if_abandoned(self, ended: TaskResult | None = None) -> None:
-        # If the task ended in any other way, the library may have freed the lock, and a later call may now hold it.
-        if ended is not None and (ended.started_at is None or ended.reason == EXPIRED):
-            self.free(ended.id)
+    def free_if_abandoned(self, finished_task: TaskResult | None = None) -> None:
+        # Release the lock only if the task never started or has expired. Otherwise the library may already have
+        # released it, and a later call may hold it by now.
+        if finished_task is not None and (finished_task.started_at is None or finished_task.reason == EXPIRED):
+            self.free(finished_task.id)
 
-    def await_commit(self) -> None:
+    def expire_unless_confirmed(self) -> None:
         pass
 
     def confirm(self, task_id: str) -> None:
@@ -53,7 +55,7 @@ class _OnceLock:
 
 
 class _SingletonLock:
-    """A lock of celery-singleton. Its value is the id of its task, and by default it never expires."""
+    """A celery-singleton lock. Its value is the id of the task that holds it, and by default it never expires."""
 
     key: str
 
@@ -66,12 +68,13 @@ class _SingletonLock:
         if task_id is not None and self.backend.get(self.key) == task_id:
             self.backend.unlock(self.key)
 
-    def free_if_abandoned(self, ended: TaskResult | None = None) -> None:
-        # An unknown holder keeps its lock: its transaction may be open, or Celery may be running it.
+    def free_if_abandoned(self, finished_task: TaskResult | None = None) -> None:
+        # Keep the lock if the task that holds it cannot be found: its transaction may still be open, or Celery may be
+        # running it.
         if (holder := self.backend.get(self.key)) and AsyncResult(holder).ready():
             self.free(holder)
 
-    def await_commit(self) -> None:
+    def expire_unless_confirmed(self) -> None:
         if self.redis is not None:
             self.redis.expire(self.key, UNCOMMITTED_SECONDS)
 
@@ -88,42 +91,48 @@ _LOCK_CLASSES: dict[str, type[_Lock]] = {
 
 
 def install_lock_guard(task: Task) -> None:
-    """If the task inherits from a class of these libraries, insert `_LockGuardMixin` just before that class in its
-    MRO."""
-    own: Any = type(task)
-    for library in () if issubclass(own, _LockGuardMixin) else own.__mro__:
+    """Insert `_LockGuardMixin` into the task's MRO, just before a celery-once or celery-singleton base class."""
+    task_class: Any = type(task)
+    for library in () if issubclass(task_class, _LockGuardMixin) else task_class.__mro__:
         if lock := _LOCK_CLASSES.get(f"{library.__module__}.{library.__name__}"):
             guarded = type("Guarded", (_LockGuardMixin, library), {"_library": library, "_lock_class": lock})
-            task.__class__ = type(own.__name__, (own, guarded), {"__module__": own.__module__, "__doc__": own.__doc__})
+            task.__class__ = type(
+                task_class.__name__,
+                (task_class, guarded),
+                {"__module__": task_class.__module__, "__doc__": task_class.__doc__},
+            )
             signals.task_canceled.connect(_free_lock_of_ended_task)
             signals.task_dead.connect(_free_lock_of_ended_task)
             return
 
 
 class _LockGuardMixin:
-    """Wraps the library's `apply_async`, so it sees the arguments that form the lock key after any subclass edits."""
+    """Wraps the library's `apply_async` to release the lock if the enqueue fails or is rolled back.
+
+    It comes after the project's subclasses in the MRO, so it computes the lock key from the final arguments.
+    """
 
     _library: Any
     _lock_class: type[_Lock]
     name: str
     app: Any
 
-    def apply_async(self, args: Any = None, kwargs: Any = None, *more: Any, **options: Any) -> Any:
-        locking: Any = super()
+    def apply_async(self, args: Any = None, kwargs: Any = None, *extra_args: Any, **options: Any) -> Any:
+        with_lock: Any = super()
         if self.app.conf.task_always_eager or options.get("retries"):
-            return locking.apply_async(args, kwargs, *more, **options)
+            return with_lock.apply_async(args, kwargs, *extra_args, **options)
         if self._key_needs_inputs(args or (), kwargs or {}, _sending.get_position(cast("Task", self), options).inputs):
             warn(
                 f"{self.name} runs without its lock, because the key depends on the result of an earlier step. "
-                "Use .si(), or replace the lock by dhara={'limits': Limit(1, per=...)}."
+                "Use .si(), or replace the lock with dhara={'limits': Limit(1, per=...)}."
             )
-            behind: Any = super(self._library, self)
-            return behind.apply_async(args, kwargs, *more, **options)
+            without_lock: Any = super(self._library, self)
+            return without_lock.apply_async(args, kwargs, *extra_args, **options)
         lock = self._lock_class(self, args or (), kwargs or {})
         lock.free_if_abandoned()
         try:
-            result = locking.apply_async(args, kwargs, *more, **options)
-        except (db.Error, DharaError):  # raised by the enqueue, so the lock is already held
+            result = with_lock.apply_async(args, kwargs, *extra_args, **options)
+        except (db.Error, DharaError):  # these errors come from the enqueue, so the library has already taken the lock
             lock.free(None)
             raise
         if getattr(result, "enqueued", None) is not None and _lookup.uses_database():
@@ -147,24 +156,24 @@ def _free_unless_committed(lock: _Lock, task_id: str) -> None:
     """
     connection = db.connections[_lookup.get_backend().settings.database]
     if connection.in_atomic_block or (connection.connection is not None and not connection.autocommit):
-        lock.await_commit()
+        lock.expire_unless_confirmed()
     if not connection.in_atomic_block:
         return
 
-    def committed() -> None:
+    def on_commit() -> None:
         finalizer.detach()
-        if _lookup.find(task_id) is None:  # a manual `savepoint_rollback()` keeps the callbacks
+        if _lookup.find(task_id) is None:  # the row was removed by `savepoint_rollback()`, which keeps the callbacks
             lock.free(task_id)
         else:
             lock.confirm(task_id)
 
-    finalizer = weakref.finalize(committed, lock.free, task_id)
-    connection.on_commit(committed, robust=True)
+    finalizer = weakref.finalize(on_commit, lock.free, task_id)
+    connection.on_commit(on_commit, robust=True)
 
 
-def _free_lock_of_ended_task(task_result: TaskResult, **named: Any) -> None:
+def _free_lock_of_ended_task(task_result: TaskResult, **signal_kwargs: Any) -> None:
     """Free the lock of a CANCELED or DEAD task, because the library's own hooks may not have run."""
     task = cast("object", _state.declared.tasks.get(task_result.task.module_path))
     if isinstance(task, _LockGuardMixin):
         args, kwargs = _arguments.decode_from_result(task_result)
-        task._lock_class(task, args, kwargs).free_if_abandoned(task_result)  # noqa: SLF001 - a class of this module
+        task._lock_class(task, args, kwargs).free_if_abandoned(task_result)  # noqa: SLF001 - the mixin is defined in this module

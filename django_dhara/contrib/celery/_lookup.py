@@ -25,25 +25,25 @@ if TYPE_CHECKING:
 
 
 def get_backend() -> QueueBackend:
-    """The backend that all Celery tasks use.
+    """Return the backend that all Celery tasks use.
 
     Raises:
-        ImproperlyConfigured: it is not a django_dhara backend.
+        ImproperlyConfigured: the configured backend is not a django_dhara backend.
     """
     from django_dhara.backend import QueueBackend  # importing it reads the settings
 
     alias = _state.get_current_app().conf.dhara_backend
-    found = task_backends[alias]
-    if not isinstance(found, QueueBackend):
+    backend = task_backends[alias]
+    if not isinstance(backend, QueueBackend):
         raise ImproperlyConfigured(
-            f"TASKS[{alias!r}] is {type(found).__name__}, and Celery's tasks need django_dhara.backend.DharaBackend. "
-            "Change it, or name another alias in CELERY_DHARA_BACKEND."
+            f"TASKS[{alias!r}] is {type(backend).__name__}, but Celery tasks need django_dhara.backend.DharaBackend. "
+            "Change it, or set CELERY_DHARA_BACKEND to another alias."
         )
-    return found
+    return backend
 
 
 def uses_database() -> bool:
-    """Whether tasks are stored in the database. The test backends keep them in memory."""
+    """Return whether tasks are stored in the database. The test backends keep them in memory."""
     return not hasattr(get_backend(), "memory")
 
 
@@ -54,12 +54,12 @@ def task_queryset() -> TaskQuerySet:
 
 
 def memory_store() -> Any:
-    in_memory: Any = get_backend()
-    return in_memory.memory
+    backend: Any = get_backend()
+    return backend.memory
 
 
 def make_idempotency_key(task_id: object) -> str:
-    """The idempotency key that stores a task id chosen by the caller."""
+    """Return the idempotency key under which a caller-chosen task id is stored."""
     return f"celery:{payload.plain(task_id)}"
 
 
@@ -67,17 +67,17 @@ def find(task_id: object) -> TaskResult | None:
     with suppress(TaskResultDoesNotExist):
         return get_backend().get_result(str(task_id))
     with suppress(TaskResultDoesNotExist):
-        for holder in _find_key_holders(task_id):
-            return get_backend().get_result(str(holder.id))
+        for row in _find_by_custom_id(task_id):
+            return get_backend().get_result(str(row.id))
     return None
 
 
 def release_task_id(task_id: object) -> None:
     """Let a caller-chosen id be used again, as Celery does, unless its task is still queued."""
     if uses_database():
-        _find_key_holders(task_id).exclude(state__in=QUEUED).update(idempotency_key=None)
+        _find_by_custom_id(task_id).exclude(state__in=QUEUED).update(idempotency_key=None)
         return
-    for entry in _find_key_holders(task_id):
+    for entry in _find_by_custom_id(task_id):
         if entry.state not in QUEUED:
             entry.claim.idempotency_key = None
 
@@ -91,25 +91,25 @@ def cancel(ids: Collection[Any]) -> None:
             entry.state, entry.finished_at = State.CANCELED, timezone.now()
 
 
-def _find_key_holders(task_id: object) -> Any:
+def _find_by_custom_id(task_id: object) -> Any:
     if not uses_database():
         return [
             entry for entry in memory_store().entries if entry.claim.idempotency_key == make_idempotency_key(task_id)
         ]
-    functions = list(registry.paths())  # the index on idempotency keys starts with the function
+    functions = list(registry.paths())  # filter by function too, since it is the first column of the index
     return task_queryset().filter(function__in=functions, idempotency_key=make_idempotency_key(task_id)).only("id")
 
 
 def iter_successors(result: TaskResult) -> Iterator[TaskResult]:
     """Yield the task itself or, if it was replaced, the tasks that replaced it."""
-    open_ = [result]
-    for each in open_:  # the list grows during the loop
+    pending = [result]
+    for each in pending:  # the list grows during the loop
         if (
             each.state == State.COMPLETED
             and not each.reason
             and _values.get_kind(each.return_value) == _values.REPLACED
         ):
-            map_nested(each.return_value[_values.VALUE], lambda id_: open_.append(get_backend().get_result(id_)))
+            map_nested(each.return_value[_values.VALUE], lambda id_: pending.append(get_backend().get_result(id_)))
         else:
             yield each
 
@@ -127,16 +127,16 @@ def _load_result_value(id_: str) -> Any:
 
 
 def stored_value(result: TaskResult) -> Any:
-    """The encoded result of a task, with dict keys in the order in which its function returned them."""
+    """Return the encoded result of a task, with dict keys in the order in which its function returned them."""
     return _order.apply_note(result.return_value, _notes.get_note(result).get("order"))
 
 
 def get_expiry(task: UUID) -> datetime | None:
-    """The task's expiry time. A revived or copied task has none, even if the original call set one."""
-    found: datetime | None = (
+    """Return the task's expiry time. This is None for a revived or copied task, even if the original call set one."""
+    expires_at: datetime | None = (
         task_queryset().only("expires_at").get(id=task) if uses_database() else memory_store().find(task)
     ).expires_at
-    return found
+    return expires_at
 
 
 def map_nested(nested: Any, convert: Callable[[Any], Any]) -> Any:

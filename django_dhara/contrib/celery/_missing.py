@@ -6,35 +6,35 @@ Each key is a space-separated list of names. A test compares these tables with t
 from __future__ import annotations
 
 _BROKER = (
-    "It belongs to Celery's broker. Here the queue is a table: enqueue with delay(), and query "
+    "It is part of Celery's broker. In django_dhara the queue is a table: enqueue with delay(), and query "
     "django_dhara.models.Task."
 )
-_BACKEND = "It belongs to Celery's result backend. Here a result is in the row of its task: read it with AsyncResult."
+_BACKEND = "It is part of Celery's result backend. Results are stored in the task's row: read them with AsyncResult."
 _WORKER = (
-    "It belongs to Celery's worker. Here `manage.py dhara_worker` does that job: see its --help, and extend it with "
+    "It is part of Celery's worker. Use `manage.py dhara_worker` instead: see its --help, and extend it with "
     "signals such as worker_ready."
 )
 _BEAT = (
-    "It belongs to Celery's beat. Here each worker runs beat_schedule, and django_dhara.schedules.set() changes "
+    "It is part of Celery beat. Each worker runs beat_schedule, and django_dhara.schedules.set() changes "
     "schedules at run time. `manage.py dhara_import` moves the rows of django-celery-beat."
 )
-_EVENTS = "It belongs to Celery's events. Use the signals in django_dhara.signals, the admin or `manage.py dhara_top`."
-_COMMANDS = "It belongs to the command `celery`. Use `manage.py dhara_worker`, dhara_top, dhara_stats or the admin."
-_LOADER = "It belongs to Celery's startup. Here Django loads the project: use config_from_object() and CELERY_IMPORTS."
-_LOGGING = "Workers log as Django's LOGGING says. Use Python's logging, and current_task for the id of a task."
+_EVENTS = "It is part of Celery's events. Use the signals in django_dhara.signals, the admin or `manage.py dhara_top`."
+_COMMANDS = "It is part of the `celery` command. Use `manage.py dhara_worker`, dhara_top, dhara_stats or the admin."
+_LOADER = "It is part of Celery's startup. Django loads the project: use config_from_object() and CELERY_IMPORTS."
+_LOGGING = "Workers use the LOGGING setting. Use Python's logging module, and current_task for the task id."
 _SIGNING = "There are no messages to sign. Protect the database with its roles and TLS."
 _REPORT = "Use `manage.py dhara_doctor`, and `manage.py diffsettings` for the settings."
-_VERSION = "This package is not Celery, and has none of its versions. Use django_dhara.__version__."
+_VERSION = "This package is not Celery, so it has no Celery version. Use django_dhara.__version__."
 _STAMPS = "Pass the value in headers={...}, and read it from self.request.headers."
 _BY_STAMP = "Keep the ids of the tasks, and pass them to app.control.revoke()."
 _CURRENT = "Use current_app and current_task. app.set_current() changes the app, and task.push_request() the request."
 _HELPER = "It is a helper for Celery's own code. Use Python's standard library or django.utils."
 _TESTS = (
-    "Tests need no worker: set task_always_eager, or call django_dhara.testing.run_all(), which is also the fixture "
-    "dhara_run_all."
+    "Tests need no worker: set task_always_eager, or call django_dhara.testing.run_all(), which is also available "
+    "as the dhara_run_all fixture."
 )
-_DECORATOR = "Celery 5 has removed it, too. Use @shared_task, and beat_schedule for periodic tasks."
-_LINK = "Give the call a link, or use a chain or a chord."
+_DECORATOR = "It was also removed in Celery 5. Use @shared_task, and beat_schedule for periodic tasks."
+_LINK = "Pass link= to the call, or use a chain or a chord."
 _SUBCLASS = "Write a subclass of Task, and pass it as base= or task_cls=."
 
 
@@ -42,7 +42,8 @@ def _index_by_name(groups: dict[str, str]) -> dict[str, str]:
     return {name: remedy for names, remedy in groups.items() for name in names.split()}
 
 
-#: Modules, by their path below `celery`. An import stops at the first package that is missing.
+#: Missing modules, keyed by their path relative to `celery`. Submodules of a missing package need no entry, because the
+#: import fails at the package.
 MODULES = _index_by_name(
     {
         "app.amqp contrib.migrate messaging utils.quorum_queues": _BROKER,
@@ -62,7 +63,7 @@ MODULES = _index_by_name(
         "decorators task": _DECORATOR,
         "execute": "Use app.send_task().",
         "app.annotations": _SUBCLASS,
-        "app.autoretry": "Give the task autoretry_for=[...]. It also works as an attribute of a task class.",
+        "app.autoretry": "Set autoretry_for=[...] on the task. It also works as an attribute of a task class.",
         "app.base": "Import Celery from the package itself.",
         "app.builtins": "Use chain, group and chord, which need no tasks of their own. Workers prune old results.",
         "app.defaults app.utils": "Read the settings from app.conf.",
@@ -75,7 +76,7 @@ MODULES = _index_by_name(
         "utils.annotations utils.collections utils.deprecated utils.graph utils.iso8601 utils.objects utils.saferepr "
         "utils.static utils.sysinfo utils.term utils.text utils.threads utils.timer2": _HELPER,
         "utils.abstract": "Use the classes Task and Signature.",
-        "utils.debug": "The admin shows the memory and the threads of each worker. For more, use tracemalloc.",
+        "utils.debug": "The admin shows the memory and the threads of each worker. For details, use tracemalloc.",
         "utils.dispatch.signal": "Import Signal from utils.dispatch.",
         "utils.imports": "Use django.utils.module_loading.import_string or pkgutil.resolve_name.",
         "utils.nodenames": "Use socket.gethostname(). The name of the worker is self.request.hostname.",
@@ -98,7 +99,7 @@ _NAMES = {
         "bugreport": _REPORT,
         "AppPickler": "Import the app where it is needed, or use current_app.",
     },
-    "celery.app.control": {"flatten_reply": "Use app.control.inspect(), whose answers are dicts by worker."},
+    "celery.app.control": {"flatten_reply": "Use app.control.inspect(), which returns dicts keyed by worker."},
     "celery.backends.base": {
         "Backend BaseBackend BaseDictBackend BaseKeyValueStoreBackend KeyValueStoreBackend": _BACKEND,
     },
@@ -113,7 +114,7 @@ _NAMES = {
     "celery.schedules": {"crontab_parser": "Use crontab(minute=text).minute, and likewise for the other fields."},
     "celery.signals": {
         "beat_embedded_init": "Use beat_init.",
-        "worker_before_create_process": "Use worker_process_init. Children are not forked, so they inherit nothing.",
+        "worker_before_create_process": "Use worker_process_init. Child processes are not forked and inherit nothing.",
         "eventlet_pool_apply eventlet_pool_postshutdown eventlet_pool_preshutdown eventlet_pool_started": (
             "Workers do not use eventlet. Use task_prerun, worker_ready and worker_shutdown."
         ),
@@ -122,7 +123,7 @@ _NAMES = {
         "gen_task_name": "Use app.gen_task_name(name, module).",
         "get_cls_by_name import_from_cwd instantiate": MODULES["utils.imports"],
         "nodename nodesplit": MODULES["utils.nodenames"],
-        "worker_direct": "Give the worker a queue of its own with dhara_worker --queues.",
+        "worker_direct": "Assign the worker a dedicated queue with dhara_worker --queues.",
         "LRUCache memoize": "Use functools.lru_cache.",
         "lazy maybe_evaluate mlazy": MODULES["local"],
         "fun_accepts_kwargs head_from_fun": "Use inspect.signature.",
@@ -152,8 +153,8 @@ _NAMES = {
         "bugreport": _REPORT,
         "create_task_cls subclass_with_self": _SUBCLASS,
         "add_defaults config_from_cmdline config_from_envvar namespace": "Use config_from_object() or conf.update().",
-        "close": "Leave the call out: the app has no connections besides Django's.",
-        "on_after_fork": "Use the signal worker_process_init.",
+        "close": "Remove the call: the app has no connections besides Django's.",
+        "on_after_fork": "Use the worker_process_init signal.",
         "on_init": "Override __init__.",
         "select_queues": "Use dhara_worker --queues.",
         "set_as_current": _CURRENT,
@@ -180,7 +181,7 @@ _NAMES = {
         "add_trail trail": "result.children lists the calls that a task has made.",
         "from_config": _SUBCLASS,
         "OperationalError": "Use django.db.OperationalError: the database is the broker.",
-        "shadow_name": "Logs and the admin show the name of the task. Put other labels into headers={...}.",
+        "shadow_name": "Logs and the admin show the task's name. Put other labels into headers={...}.",
         "signature_from_request subtask_from_request": "Use self.signature(self.request.args, self.request.kwargs).",
     },
     "Context": {
@@ -189,7 +190,7 @@ _NAMES = {
         "clear": "Use task.push_request() and pop_request().",
         "logfile loglevel": _LOGGING,
         "stamped_headers stamps": _STAMPS,
-        "utc": "Use request.eta and request.expires, which have their offset.",
+        "utc": "Use request.eta and request.expires, which include a UTC offset.",
     },
     "Signature": {
         "stamp stamp_links": _STAMPS,
@@ -221,7 +222,7 @@ _NAMES = {
         "Mailbox mailbox election heartbeat": _WORKER,
         "disable_events enable_events": _EVENTS,
         "revoke_by_stamped_headers": _BY_STAMP,
-        "time_limit": "Give time_limit= to the task, or to apply_async().",
+        "time_limit": "Pass time_limit= to the task, or to apply_async().",
     },
     "Inspect": {
         "connection": _BROKER,
@@ -233,7 +234,8 @@ _NAMES = {
 }
 NAMES = {owner: _index_by_name(groups) for owners, groups in _NAMES.items() for owner in owners.split()}
 
-#: Advice for reading an unset setting, by the first word of its name. Celery's other unset settings read as None.
+#: Advice for code that reads an unset setting, keyed by the first word of the setting's name. Celery's other settings
+#: are None when unset.
 SETTINGS = _index_by_name(
     {
         "arangodb azureblockblob cache cassandra cosmosdbsql couchbase database elasticsearch gcs mongodb redis s3": (

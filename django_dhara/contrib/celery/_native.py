@@ -23,7 +23,7 @@ def get_native_task(task: Task) -> tasks.Task:
     """Create and register the native task, or reuse the existing one if its options have not changed.
 
     Raises:
-        InvalidTask: (Django's) an option is not valid.
+        InvalidTask: an option is not valid. This is Django's exception.
     """
     options = {"schedule": _state.declared.schedules.get(task.name, []), **_options.task_options(task)}
     with _creation_lock:
@@ -35,14 +35,14 @@ def get_native_task(task: Task) -> tasks.Task:
 
 
 def using(task: Task, **options: Any) -> DjangoTask:
-    """The native task with the options of one call applied."""
+    """Return the native task with the options of one call applied."""
     from django_dhara import results
 
     if not task.is_foreign:
         return get_native_task(task).using(**options)
     options = _options.without_none(options)
-    if known := registry.known(task.name):
-        return known.using(**options)
+    if registered := registry.known(task.name):
+        return registered.using(**options)
     # `using()` would register the name, and this project's workers would then claim tasks that they cannot run.
     if isinstance(options.get("run_after"), timedelta):
         options["delay"] = options.pop("run_after")

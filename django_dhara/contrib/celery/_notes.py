@@ -20,11 +20,11 @@ _KEY = "celery"
 
 
 def get_run(context: Context) -> Run:
-    return context._run  # noqa: SLF001 - a request needs claim fields that the public context does not expose
+    return context._run  # noqa: SLF001 - Celery's request needs fields that the public context does not expose
 
 
 def save_note(context: Context, **note: Any) -> None:
-    """Add a note to the run's progress. A note that cannot be stored is dropped, so that it cannot fail the run."""
+    """Save extra details in the run's progress. If they cannot be stored, they are dropped and the run continues."""
     progress = json.loads(get_run(context).last_progress or "{}")
     if isinstance(progress, dict):
         with suppress(PayloadError, SoftTimeout):
@@ -32,6 +32,6 @@ def save_note(context: Context, **note: Any) -> None:
 
 
 def get_note(result: TaskResult) -> dict[str, Any]:
-    """The note of the task's last run."""
+    """Return the note that was saved during the task's last run, or {} if there is none."""
     note = result.progress.get(_KEY) if isinstance(result.progress, dict) else None
     return note if isinstance(note, dict) and note.get("attempt") == result.attempts else {}

@@ -28,7 +28,7 @@ _RATE_UNITS = {"s": 1, "m": 60, "h": 3600}
 
 
 def task_options(task: Task) -> dict[str, Any]:
-    """The options for `@task`."""
+    """Translate the Celery task's options into arguments for `@task`."""
     conf, backend = task.app.conf, _lookup.get_backend()
     defaults = {"queue": conf.task_default_queue, "priority": conf.task_default_priority}
     return {
@@ -44,18 +44,18 @@ def task_options(task: Task) -> dict[str, Any]:
 
 
 def call_options(
-    task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], given: Mapping[str, Any]
+    task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """The queue, priority and time limits for `using()`, if the call overrides those of the task."""
-    routed = _find_route(task, (args, kwargs, given))
+    """Return the queue, priority and time limits for `using()`, where the call overrides the task's defaults."""
+    routed = _find_route(task, (args, kwargs, options))
     routed = {} if routed == _find_route(task, None) else routed | _own_routing_options(task)
-    has_limits = given.get("time_limit") or given.get("soft_time_limit")
-    return _routing_options(task, routed | without_none(given)) | (_time_limits(task, given) if has_limits else {})
+    has_limits = options.get("time_limit") or options.get("soft_time_limit")
+    return _routing_options(task, routed | without_none(options)) | (_time_limits(task, options) if has_limits else {})
 
 
-def timing_options(task: Task, given: Mapping[str, Any]) -> dict[str, Any]:
-    """`run_after` and `expires` for `using()`. As in Celery, a call that expires before it is due is dropped."""
-    countdown, eta, expires = given.get("countdown"), given.get("eta"), given.get("expires", task.expires)
+def timing_options(task: Task, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `run_after` and `expires` for `using()`. As in Celery, a call that expires before it is due never runs."""
+    countdown, eta, expires = options.get("countdown"), options.get("eta"), options.get("expires", task.expires)
     delay = max(to_timedelta(countdown or 0, "countdown"), timedelta())
     if expires is not None and not isinstance(expires, (datetime, str)):
         expires = to_timedelta(expires, "expires")
@@ -63,31 +63,34 @@ def timing_options(task: Task, given: Mapping[str, Any]) -> dict[str, Any]:
     return {"run_after": delay or to_datetime(eta), "expires": to_datetime(expires)}
 
 
-def to_timedelta(given: object, option: str) -> timedelta:
-    if not isinstance(given, (int, float, timedelta)):
-        raise TypeError(f"{option} must be a number of seconds, not {given!r}.")
-    return given if isinstance(given, timedelta) else timedelta(seconds=given)
+def to_timedelta(value: object, option: str) -> timedelta:
+    if not isinstance(value, (int, float, timedelta)):
+        raise TypeError(f"{option} must be a number of seconds, not {value!r}.")
+    return value if isinstance(value, timedelta) else timedelta(seconds=value)
 
 
-def to_datetime(given: Any) -> Any:
-    """Make a time aware or naive according to USE_TZ. A naive input is taken to be UTC, as in Celery."""
-    when = datetime.fromisoformat(given) if isinstance(given, str) else given
+def to_datetime(value: Any) -> Any:
+    """Make a datetime aware or naive according to USE_TZ. A naive input is assumed to be UTC, as in Celery."""
+    when = datetime.fromisoformat(value) if isinstance(value, str) else value
     if not isinstance(when, datetime):
         return when
-    zoned = when if when.tzinfo else when.replace(tzinfo=UTC)
-    return zoned if settings.USE_TZ else timezone.make_naive(zoned, timezone.get_default_timezone())
+    aware = when if when.tzinfo else when.replace(tzinfo=UTC)
+    return aware if settings.USE_TZ else timezone.make_naive(aware, timezone.get_default_timezone())
 
 
 def ensure_aware(when: datetime) -> datetime:
-    """The reverse of `to_datetime`: make a time from Django aware."""
+    """Make a datetime from Django aware. It is naive if USE_TZ is False."""
     return when if when.tzinfo else timezone.make_aware(when, timezone.get_default_timezone())
 
 
 def get_option(task: Task, name: str) -> Any:
-    """The task's option, or else the app's setting. All apps are checked, as Celery's worker may have used any."""
-    own = getattr(task, name)
+    """Return the task's option, falling back to the corresponding app setting.
+
+    The settings of all apps are checked, because the project's Celery worker may have been started with any of them.
+    """
+    value = getattr(task, name)
     configured = (app.conf[f"task_{name}"] for app in (task.app, *_state.apps()))
-    return next(filter(None, configured), None) if own is None else own
+    return next(filter(None, configured), None) if value is None else value
 
 
 def without_none(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -98,9 +101,9 @@ def without_keys(options: Mapping[str, Any], *names: str) -> dict[str, Any]:
     return {name: value for name, value in options.items() if name not in names}
 
 
-def as_list(given: Any) -> list[Any]:
+def as_list(value: Any) -> list[Any]:
     """Normalize an option such as `link`, which may be None, one value or several, to a list."""
-    return [] if given is None else list(given) if isinstance(given, (list, tuple)) else [given]
+    return [] if value is None else list(value) if isinstance(value, (list, tuple)) else [value]
 
 
 def get_rate_limit(task: Task) -> Any:
@@ -109,7 +112,7 @@ def get_rate_limit(task: Task) -> Any:
 
 @cache
 def parse_rate_limit(limit: str) -> Rate | None:
-    """Translate a `get_rate_limit` such as "10/m". Zero is no limit.
+    """Convert a Celery `rate_limit` such as "10/m" to a `Rate`. Return None for zero, which means no limit.
 
     Raises:
         ValueError: the value is not in Celery's format.
@@ -127,8 +130,10 @@ def parse_rate_limit(limit: str) -> Rate | None:
 
 
 def _limit_options(task: Task) -> dict[str, Any]:
-    """Add `get_rate_limit` to the limits, unless the `dhara` option has a rate. A system check reports invalid
-    values."""
+    """Add the task's `rate_limit` to its limits, unless its `dhara` option already includes a `Rate`.
+
+    An invalid value is ignored here, and reported by a system check.
+    """
     rate = None
     with suppress(ValueError):
         rate = parse_rate_limit(str(get_rate_limit(task) or 0))
@@ -153,28 +158,33 @@ def priority_sign(task: Task) -> int:
 
 
 def _retry_options(task: Task, max_lost: int) -> dict[str, Any]:
-    attempts, is_late = _retries.max_attempts(task), get_option(task, "acks_late")
-    if is_late and get_option(task, "reject_on_worker_lost"):  # a child process that dies uses up an attempt
-        return {"backoff": _retries.backoff_or_death, "max_attempts": max(attempts, max_lost), "max_lost": max_lost}
-    return {"backoff": _retries.backoff, "max_attempts": attempts, "max_lost": max_lost if is_late else 1}
+    attempts, acks_late = _retries.max_attempts(task), get_option(task, "acks_late")
+    if acks_late and get_option(task, "reject_on_worker_lost"):  # a crashed child process uses up an attempt
+        return {
+            "backoff": _retries.backoff_with_crash_retry,
+            "max_attempts": max(attempts, max_lost),
+            "max_lost": max_lost,
+        }
+    return {"backoff": _retries.backoff, "max_attempts": attempts, "max_lost": max_lost if acks_late else 1}
 
 
 def _own_routing_options(task: Task) -> dict[str, Any]:
     return without_none({"queue": task.queue, "priority": task.priority})
 
 
-def _routing_options(task: Task, given: Mapping[str, Any]) -> dict[str, Any]:
-    found: dict[str, Any] = {}
-    if queue := given.get("queue"):
-        name = str.__str__(queue) if isinstance(queue, str) else getattr(queue, "name", queue)  # an enum, kombu's Queue
-        found["queue_name"] = "default" if name == "celery" else name
-    if (priority := given.get("priority")) is not None:
-        found["priority"] = priority_sign(task) * min(priority, 100) if isinstance(priority, int) else priority
-    return found
+def _routing_options(task: Task, options: Mapping[str, Any]) -> dict[str, Any]:
+    routing: dict[str, Any] = {}
+    if queue := options.get("queue"):
+        # The queue may also be an enum member or a kombu Queue.
+        name = str.__str__(queue) if isinstance(queue, str) else getattr(queue, "name", queue)
+        routing["queue_name"] = "default" if name == "celery" else name
+    if (priority := options.get("priority")) is not None:
+        routing["priority"] = priority_sign(task) * min(priority, 100) if isinstance(priority, int) else priority
+    return routing
 
 
-def _time_limits(task: Task, given: Mapping[str, Any]) -> dict[str, Any]:
-    hard, soft = (given.get(name) or get_option(task, name) for name in ("time_limit", "soft_time_limit"))
+def _time_limits(task: Task, options: Mapping[str, Any]) -> dict[str, Any]:
+    hard, soft = (options.get(name) or get_option(task, name) for name in ("time_limit", "soft_time_limit"))
     hard, soft = float(hard) if hard else None, float(soft) if soft else None
     if soft and not hard:
         hard = max(soft + GRACE_SECONDS, _lookup.get_backend().settings.timeout_seconds)
@@ -182,7 +192,10 @@ def _time_limits(task: Task, given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _find_route(task: Task, call: tuple[Any, ...] | None) -> dict[str, Any]:
-    """The first matching route in `task_routes`. Router functions are only used for a call: (args, kwargs, options)."""
+    """Return the first matching route in `task_routes`.
+
+    Router functions are called only if `call` is provided. It is a tuple of (args, kwargs, options).
+    """
     routers = task.app.conf.task_routes or ()
     for router in routers if isinstance(routers, (list, tuple)) else [routers]:
         if isinstance(router, (Mapping, list, tuple)):

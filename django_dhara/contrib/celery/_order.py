@@ -11,12 +11,12 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-#: From this size on, a float comes back from `jsonb` as an integer.
+#: PostgreSQL returns a float of at least this size from `jsonb` as an integer.
 _LARGE_NUMBER = 1e16
 
 
 def build_note(value: Any) -> list[Any]:
-    """The note for a JSON value. It is empty if `jsonb` returns the value unchanged."""
+    """Return the data needed to restore a JSON value's key order and large floats, or [] if `jsonb` preserves both."""
     entries = list(_iter_note_entries(value))
     while entries and not entries[-1]:
         entries.pop()
@@ -24,7 +24,7 @@ def build_note(value: Any) -> list[Any]:
 
 
 def may_need_note(stored: Any) -> bool:
-    """Whether a note could change this value."""
+    """Return whether the value contains a dict with several keys or a large number, which `jsonb` may have changed."""
     return next(_iter_note_entries(stored), None) is not None
 
 
@@ -43,7 +43,10 @@ def _iter_note_entries(value: Any) -> Iterator[Any]:
 
 
 def apply_note(stored: Any, note: Any) -> Any:
-    """Restore the value that was passed to `build_note`. Mismatched entries are skipped: the value may have changed."""
+    """Restore the key order and large floats of the value that was passed to `build_note`.
+
+    Entries that do not match the stored value are skipped, because the value may have been edited since.
+    """
     return _apply_entries(stored, iter(note)) if note and isinstance(note, list) else stored
 
 
@@ -65,12 +68,12 @@ def _apply_entries(value: Any, entries: Iterator[Any]) -> Any:
 
 
 def in_jsonb_order(value: dict[str, Any]) -> dict[str, Any]:
-    """A copy of a dict with its keys in the order that `jsonb` uses."""
+    """Return a copy of a dict with its keys in the order that `jsonb` uses."""
     return {key: value[key] for key in _jsonb_key_order(value)}
 
 
 def _jsonb_key_order(value: dict[str, Any]) -> list[str]:
-    """`jsonb` puts short keys first, and compares the others as bytes."""
+    """Sort the keys as `jsonb` does: by length first, and then bytewise."""
     return sorted(value, key=lambda key: (len(key.encode(errors="replace")), key))
 
 

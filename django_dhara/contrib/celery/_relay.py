@@ -7,8 +7,8 @@ import sys
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-from django_dhara import signals as ours
-from django_dhara.contrib.celery import _facts, _loading, _lookup, _options, _state, _status, bootsteps, signals
+from django_dhara import signals as dhara_signals
+from django_dhara.contrib.celery import _loading, _lookup, _metadata, _options, _state, _status, bootsteps, signals
 from django_dhara.states import EXPIRED
 from django_dhara.telemetry import log_lines
 
@@ -17,15 +17,15 @@ if TYPE_CHECKING:
 
 
 def install() -> None:
-    ours.worker_started.connect(_on_worker_started)
-    ours.worker_stopping.connect(_on_worker_stopping)
-    ours.worker_stopped.connect(_on_worker_stopped)
-    ours.child_started.connect(_on_process_started)
-    ours.child_stopping.connect(_on_process_stopping)
-    signals.task_revoked.on_connect = lambda: ours.task_canceled.connect(_on_task_canceled)
+    dhara_signals.worker_started.connect(_on_worker_started)
+    dhara_signals.worker_stopping.connect(_on_worker_stopping)
+    dhara_signals.worker_stopped.connect(_on_worker_stopped)
+    dhara_signals.child_started.connect(_on_process_started)
+    dhara_signals.child_stopping.connect(_on_process_stopping)
+    signals.task_revoked.on_connect = lambda: dhara_signals.task_canceled.connect(_on_task_canceled)
 
 
-def _on_worker_started(worker: str, processes: int = 0, **named: Any) -> None:
+def _on_worker_started(worker: str, processes: int = 0, **kwargs: Any) -> None:
     instance = _worker_instance(worker)
     signals.celeryd_init.send(worker, instance=instance, conf=instance.app.conf, options={})
     signals.worker_init.send(instance)
@@ -52,16 +52,16 @@ def _enable_sentry() -> None:
     """
     version = getattr(sys.modules.get("sentry_sdk"), "VERSION", "0.0")
     if _loading.is_used() and tuple(map(int, version.split(".")[:2])) >= (2, 20):
-        from django_dhara.contrib.sentry import listener  # it imports the SDK
+        from django_dhara.contrib.sentry import listener  # imported here because it requires the SDK
 
         listener.install()
 
 
-def _on_worker_stopping(worker: str, **named: Any) -> None:
+def _on_worker_stopping(worker: str, **kwargs: Any) -> None:
     signals.worker_shutting_down.send(worker, sig="SIGTERM", how="Warm", exitcode=0)
 
 
-def _on_worker_stopped(worker: str, processes: int = 0, **named: Any) -> None:
+def _on_worker_stopped(worker: str, processes: int = 0, **kwargs: Any) -> None:
     if not processes:
         _on_process_stopping()
     signals.worker_shutdown.send(_worker_instance(worker))
@@ -71,7 +71,7 @@ def _worker_instance(worker: str) -> SimpleNamespace:
     return SimpleNamespace(hostname=worker, app=_state.get_current_app())
 
 
-def _on_process_started(**named: Any) -> None:
+def _on_process_started(**kwargs: Any) -> None:
     for step in filter(is_supported_step, boot_steps()):
         step(None)
     signals.worker_process_init.send(None)
@@ -82,22 +82,22 @@ def boot_steps() -> list[Any]:
 
 
 def is_supported_step(step: Any) -> bool:
-    """Whether workers run this boot step. They only run django-structlog's, which just connects signal receivers."""
-    is_ours = isinstance(step, type) and issubclass(step, bootsteps.Step)
-    return is_ours and step.__module__ == "django_structlog.celery.steps"
+    """Return whether workers run this boot step. They run only django-structlog's, which just connects receivers."""
+    is_step_class = isinstance(step, type) and issubclass(step, bootsteps.Step)
+    return is_step_class and step.__module__ == "django_structlog.celery.steps"
 
 
-def _on_process_stopping(**named: Any) -> None:
+def _on_process_stopping(**kwargs: Any) -> None:
     signals.worker_process_shutdown.send(None, pid=os.getpid(), exitcode=0)
 
 
-def _on_task_canceled(task_result: TaskResult, **named: Any) -> None:
+def _on_task_canceled(task_result: TaskResult, **kwargs: Any) -> None:
     task = _state.declared.tasks.get(task_result.task.module_path)
     if task is None:
         return
-    stored = _lookup.get_backend().get_result(task_result.id)  # the result of a run lacks the metadata
+    stored = _lookup.get_backend().get_result(task_result.id)  # reload, since `task_result` may lack the metadata
     if stored.reason != _status.IGNORED_REASON:
-        request = _facts.build_request(stored, _facts.get_metadata(stored))
+        request = _metadata.build_request(stored, _metadata.get_metadata(stored))
         expired = stored.reason == EXPIRED
         terminated = stored.started_at is not None and not expired
         signals.task_revoked.send(task, request=request, terminated=terminated, signum=None, expired=expired)

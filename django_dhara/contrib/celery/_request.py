@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class Context:
-    """`task.request`. In a worker, each header is also an attribute."""
+    """The class of `task.request`. In a worker, each header is also available as an attribute."""
 
     id: Any = None
     task: str | None = None
@@ -41,7 +41,8 @@ class Context:
     ignore_result = False
     is_eager = False
     called_directly = True
-    #: The tasks that wait for this one. If the function sets a list to None or empties it, they are canceled.
+    #: The tasks that wait for this one. If the task's function empties one of these lists or sets it to None, the tasks
+    #: in it are canceled.
     chain: Any = None
     callbacks: Any = None
     errbacks: Any = None
@@ -51,7 +52,8 @@ class Context:
 
     #: django_dhara's own task context. None outside a worker.
     dhara: context.Context | None = None
-    #: Set by `retry()` and `replace()`, which take effect even if the function catches their exceptions.
+    #: The latest retry, and all retries, that this run has requested. `retry()` and `replace()` record their requests
+    #: here and in `replaced_by`, so that they take effect even if the function catches their exceptions.
     next_try: Retry | None = None
     next_tries: list[Retry] | None = None
     #: The last `max_retries` that the function passed to `retry()`. It also applies to `autoretry_for`.
@@ -81,7 +83,7 @@ class FollowerPlaceholder(dict[str, Any]):
         super().__init__(task=None, args=(), kwargs={}, options={})
         self._message = (
             f"request.{attribute} can be counted, emptied or set to None, but its tasks cannot be read or changed: "
-            "they are enqueued already. To decide what runs next, use self.replace()."
+            "they are already enqueued. To decide what runs next, use self.replace()."
         )
 
     def __getitem__(self, key: str) -> Any:
@@ -91,14 +93,14 @@ class FollowerPlaceholder(dict[str, Any]):
         warn(self._message)
         return super().get(key, default)
 
-    def refuse(self, *args: Any) -> Never:
+    def raise_read_only(self, *args: Any) -> Never:
         raise NotSupported(self._message)
 
-    __setitem__ = refuse
+    __setitem__ = raise_read_only
 
 
 class ExceptionInfo:
-    """The `einfo` of hooks and signals."""
+    """The `einfo` argument that hooks and signal receivers are called with."""
 
     def __init__(self, exception: BaseException) -> None:
         self.exc_info = self.type, self.exception, self.tb = type(exception), exception, exception.__traceback__

@@ -1,4 +1,7 @@
-"""Celery-style retries. The function requests each retry, and the exception carries the delay to the backoff policy."""
+"""Celery-style retries.
+
+The task's function requests each retry. The delay is attached to the exception, where the backoff policy reads it.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ if TYPE_CHECKING:
     from django_dhara.contrib.celery._request import Context
     from django_dhara.contrib.celery.app.task import Task
 
-#: The largest `max_attempts`.
+#: The largest value that `max_attempts` accepts.
 MAX_ATTEMPTS = 10_000
 #: The delay before a rejected task runs again.
 REQUEUE_SECONDS = 1.0
@@ -23,7 +26,7 @@ _DELAY_ATTRIBUTE = "_dhara_retry_delay"
 
 
 def max_attempts(task: Task) -> int:
-    """The number of attempts that the task's options allow for. Any further retries continue in a new row."""
+    """Return the number of attempts that the task's options allow. Any further retries use a new row."""
     if not (task.autoretry_for or ismethod(task.run)):
         return 1
     retries = (task.retry_kwargs or {}).get("max_retries")
@@ -53,58 +56,58 @@ def wrap_with_autoretry(task: Task) -> Callable[..., Any]:
 def _backoff_countdown(task: Task) -> dict[str, int]:
     if not task.retry_backoff:
         return {}
-    first, longest = max(int(task.retry_backoff), 1), int(task.retry_backoff_max)
-    return {"countdown": get_exponential_backoff_interval(first, task.request.retries, longest, task.retry_jitter)}
+    factor, maximum = max(int(task.retry_backoff), 1), int(task.retry_backoff_max)
+    return {"countdown": get_exponential_backoff_interval(factor, task.request.retries, maximum, task.retry_jitter)}
 
 
 def check_allowed(task: Task, error: BaseException | None, max_retries: int | None) -> None:
     """Raise the same exception as Celery's `Task.retry` if the task cannot be retried."""
     request = task.request
     if request.called_directly:
-        raise error or Retry(f"{task.name} was called directly, so nothing retries it.")
+        raise error or Retry(f"{task.name} was called directly, so it cannot be retried.")
     if max_retries is None:
         max_retries = task.max_retries
     else:
         request.own_max_retries = max_retries
     if max_retries is not None and request.retries >= max_retries:
-        message = f"{task.name}[{request.id}] has used its {max_retries} retries."
+        message = f"{task.name}[{request.id}] has reached max_retries ({max_retries})."
         raise error or task.MaxRetriesExceededError(message, task_args=request.args, task_kwargs=request.kwargs)
 
 
 def merge_arguments(task: Task, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> tuple[Any, Any]:
-    """The arguments of a retry. A new value replaces the old one, whether that was passed by position or by name."""
+    """Return the arguments for a retry. A new value replaces the old one, whether it was positional or a keyword."""
     old_args, old_kwargs = task.request.args or (), task.request.kwargs or {}
     if args is not None and kwargs is None:
         replaced = _positional_names(task)[: len(args)]
         return args, {name: value for name, value in old_kwargs.items() if name not in replaced}
     if args is None and kwargs is not None:
-        named = dict(kwargs)
-        merged = [named.pop(name, old) for name, old in zip(_positional_names(task), old_args, strict=False)]
-        return [*merged, *old_args[len(merged) :]], named
+        new_kwargs = dict(kwargs)
+        merged = [new_kwargs.pop(name, old) for name, old in zip(_positional_names(task), old_args, strict=False)]
+        return [*merged, *old_args[len(merged) :]], new_kwargs
     return (old_args, old_kwargs) if args is None else (args, kwargs)
 
 
 def _positional_names(task: Task) -> list[Any]:
-    """The name of each positional parameter, or None if it cannot be passed by name."""
+    """Return the names of the positional parameters, with None for each positional-only parameter."""
     try:
         parameters = signature(task.run).parameters.values()
-    except (NameError, ValueError):  # a lazy annotation, a builtin
+    except (NameError, ValueError):  # the function has a lazy annotation, or is a builtin
         return []
     by_name = Parameter.POSITIONAL_OR_KEYWORD
     return [each.name if each.kind == by_name else None for each in parameters if each.kind <= by_name]
 
 
 def record_retry(request: Context, retry: Retry) -> None:
-    """Remember a retry until the run ends.
+    """Record a retry on the request, so that it can be scheduled when the run ends.
 
     If a function catches its own `Retry` with `except Exception` and calls `retry()` again, that counts as one retry.
     """
-    request.next_try, known = retry, request.next_tries
-    if known is None:
+    request.next_try, retries = retry, request.next_tries
+    if retries is None:
         return
-    if known and known[-1].__traceback__ and _retry_arguments(known[-1]) == _retry_arguments(retry):
-        known.pop()
-    known.append(retry)
+    if retries and retries[-1].__traceback__ and _retry_arguments(retries[-1]) == _retry_arguments(retry):
+        retries.pop()
+    retries.append(retry)
 
 
 def _retry_arguments(retry: Retry) -> tuple[Any, Any]:
@@ -122,6 +125,6 @@ def backoff(exception: BaseException, task_result: object) -> float | None:
     return seconds
 
 
-def backoff_or_death(exception: BaseException, task_result: object) -> float | None:
-    """The policy for `reject_on_worker_lost`."""
+def backoff_with_crash_retry(exception: BaseException, task_result: object) -> float | None:
+    """The backoff policy for `reject_on_worker_lost`, which also retries if the child process crashed."""
     return REQUEUE_SECONDS if isinstance(exception, ChildDied) else backoff(exception, task_result)

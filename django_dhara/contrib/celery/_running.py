@@ -13,10 +13,10 @@ from django.utils import timezone
 
 from django_dhara.contrib.celery import (
     _arguments,
-    _facts,
     _graph,
     _links,
     _lookup,
+    _metadata,
     _notes,
     _options,
     _order,
@@ -28,7 +28,7 @@ from django_dhara.contrib.celery import (
     signals,
     states,
 )
-from django_dhara.contrib.celery._facts import build_request
+from django_dhara.contrib.celery._metadata import build_request
 from django_dhara.contrib.celery._request import Context, ExceptionInfo, FollowerPlaceholder
 from django_dhara.contrib.celery._status import IGNORED_REASON
 from django_dhara.contrib.celery._unmapped import REMEDIES
@@ -59,7 +59,7 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
     request.args, request.kwargs = _arguments.decode(args, kwargs, metadata)
 
     def finish(state: str, value: Any) -> Any:
-        _cancel_dropped_followers(request, context, _facts.get_section(metadata, _facts.FLOW))
+        _cancel_dropped_followers(request, context, _metadata.get_section(metadata, _metadata.FLOW))
         try:
             return _outcome(task, request, state, value, lambda: _arguments.decode(args, kwargs, metadata))
         except Exception as error:
@@ -76,24 +76,28 @@ def _build_worker_request(task: Task, context: RunContext, metadata: Mapping[str
     request.ignore_result = request.ignore_result or _sending.ignores_result(task, {})
     if context.failures:
         request.eta = _options.ensure_aware(claim.run_at).astimezone(UTC).isoformat()
-    pauses = int(request.get("pause") is not None and context.checkpoint is not None)
-    request.delivery_info["redelivered"] = bool(claim.lost or claim.interrupted or claim.snoozed > pauses)
+    countdown_snoozes = int(request.get("pause") is not None and context.checkpoint is not None)
+    request.delivery_info["redelivered"] = bool(claim.lost or claim.interrupted or claim.snoozed > countdown_snoozes)
     request.delivery_info["priority"] *= _options.priority_sign(task)
     request.properties["priority"] = request.delivery_info["priority"]
     return request
 
 
 def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, Any]) -> None:
-    """Enforce timing that no column covers: a later step's countdown, and the expiry of a beat task or a retry."""
-    facts, result = _facts.get_section(metadata, _facts.REQUEST), context.task_result
-    if "pause" in facts and context.checkpoint is None:
+    """Apply the timing options that are stored in the metadata rather than in a column.
+
+    These are the countdown of a later step in a flow (stored as "pause"), and the expiry of a beat task (stored as
+    "lasts") or of a retry.
+    """
+    attributes, result = _metadata.get_section(metadata, _metadata.REQUEST), context.task_result
+    if "pause" in attributes and context.checkpoint is None:
         context.save_checkpoint("paused")
-        raise Snooze(facts["pause"])
-    is_retry = context.failures and _facts.get_section(metadata, _facts.FLOW).get("retries_expire")
+        raise Snooze(attributes["pause"])
+    is_retry = context.failures and _metadata.get_section(metadata, _metadata.FLOW).get("retries_expire")
     due, started = result.enqueued_at, result.last_attempted_at if is_retry else result.started_at
-    if "lasts" in facts and due and started and started - due > timedelta(seconds=facts["lasts"]):
+    if "lasts" in attributes and due and started and started - due > timedelta(seconds=attributes["lasts"]):
         raise Cancel(EXPIRED)
-    if request.expires and context.lease > 1:  # claiming checks the expiry only on the first run
+    if request.expires and context.lease > 1:  # the claim query checks the expiry only before the first run
         expiry = _lookup.get_expiry(UUID(result.id))
         if expiry is None:
             request.expires = None
@@ -102,31 +106,35 @@ def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, An
 
 
 def _with_ordered_inputs(context: RunContext, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    """The stored arguments. Results of earlier steps are read again if their key order or floats may need restoring."""
+    """Return the stored arguments, reloading results of earlier steps if their key order or floats need restoring."""
     run = _notes.get_run(context)
     if run.inputs != "values" or not (args and _order.may_need_note(args[0])):
         return args, kwargs
-    read = _lookup.get_backend().read_inputs(run.claim.id)
-    values = {id_: each and SimpleNamespace(return_value=_lookup.stored_value(each)) for id_, each in read.items()}
+    input_results = _lookup.get_backend().read_inputs(run.claim.id)
+    values = {
+        id_: each and SimpleNamespace(return_value=_lookup.stored_value(each)) for id_, each in input_results.items()
+    }
     return inputs.filled(payload.decode(run.claim.payload), values, run.inputs)
 
 
 def _cancel_dropped_followers(request: Context, context: RunContext, flow: Mapping[str, Any]) -> None:
     """Cancel the tasks that the function has removed from its request, as in `self.request.chain = None`."""
-    for name in _facts.FOLLOWERS:
-        now = request.get(name) or ()
-        if now and not (len(now) == flow.get(name) and all(isinstance(each, FollowerPlaceholder) for each in now)):
-            FollowerPlaceholder(name).refuse()
+    for name in _metadata.FOLLOWERS:
+        followers = request.get(name) or ()
+        if followers and not (
+            len(followers) == flow.get(name) and all(isinstance(each, FollowerPlaceholder) for each in followers)
+        ):
+            FollowerPlaceholder(name).raise_read_only()
     # A unique task can have more followers than its metadata counts, because duplicate calls add theirs to it.
-    if dropped := [name for name in _facts.FOLLOWERS if name in vars(request) and not request.get(name)]:
+    if dropped := [name for name in _metadata.FOLLOWERS if name in vars(request) and not request.get(name)]:
         _lookup.cancel(list(_graph.find_followers(context.task_result.id, request.id, dropped)))
 
 
-def _outcome(task: Task, request: Context, state: str, value: Any, received: Callable[[], tuple[Any, Any]]) -> Any:
+def _outcome(task: Task, request: Context, state: str, value: Any, get_arguments: Callable[[], tuple[Any, Any]]) -> Any:
     if request.replaced_by is not None:
         return enqueue_replacement(request, request.replaced_by)
     if request.next_tries or state == states.RETRY:
-        return _retry(task, request, request.next_tries or [value], received())
+        return _retry(task, request, request.next_tries or [value], get_arguments())
     if state == states.SUCCESS:
         return _encode_result(request, value)
     if isinstance(value, Ignore):
@@ -140,31 +148,35 @@ def _encode_result(request: Context, value: Any) -> Any:
     try:
         stored = _values.encode(value.as_tuple() if isinstance(value, (AsyncResult, GroupResult)) else value, "result")
     except PayloadError:
-        return value  # the worker stores what it can, with a warning
+        return value  # the worker stores as much of it as it can, and logs a warning
     if request.dhara is not None and (order := _order.build_note(stored)):
         _notes.save_note(request.dhara, order=order)
     return stored
 
 
-def _retry(task: Task, request: Context, retries: list[Retry], received: tuple[Any, Any]) -> Any:
+def _retry(task: Task, request: Context, retries: list[Retry], arguments: tuple[Any, Any]) -> Any:
     """Retry in the same row if possible. Otherwise (e.g. changed arguments or no attempts left) enqueue new rows."""
     context, last = request.dhara, retries[-1]
     assert context is not None
-    calls = [(each.sig or task.signature(*received), _retry_delay_seconds(each)) for each in retries]
+    calls = [(each.sig or task.signature(*arguments), _retry_delay_seconds(each)) for each in retries]
     call, seconds = calls[-1]
-    is_same = (list(call.args), call.kwargs) == received and call.options.keys().isdisjoint(_sending.OPTIONS)
-    if len(calls) == 1 and is_same and seconds <= MAX_DELAY and not context.is_last_attempt:
+    is_unchanged = (list(call.args), call.kwargs) == arguments and call.options.keys().isdisjoint(_sending.OPTIONS)
+    if len(calls) == 1 and is_unchanged and seconds <= MAX_DELAY and not context.is_last_attempt:
         raise _retries.set_retry_delay(last.exc if isinstance(last.exc, Exception) else last, seconds)
     delivery = request.delivery_info
     options = {"queue": delivery["routing_key"], "priority": delivery["priority"]}
     options |= {name: request.get(name) for name in ("headers", "time_limit", "soft_time_limit", "expires")}
     options |= {name: value for name, value in request.properties.items() if name != "priority"}
-    place = _successor_position(request)
+    position = _successor_position(request)
     with _lookup.get_backend().atomic():
         for call, seconds in calls:
-            own = call.options | {"countdown": seconds, "retries": request.retries + 1, "dhara_place": place}
-            added = _links.send(task, call.args, call.kwargs, options | own)
-    return _replacement_marker(added)
+            retry_options = call.options | {
+                "countdown": seconds,
+                "retries": request.retries + 1,
+                "dhara_place": position,
+            }
+            result = _links.send(task, call.args, call.kwargs, options | retry_options)
+    return _replacement_marker(result)
 
 
 def _retry_delay_seconds(retry: Retry) -> float:
@@ -173,19 +185,19 @@ def _retry_delay_seconds(retry: Retry) -> float:
 
 
 def enqueue_replacement(request: Context, replacement: Signature) -> dict[str, Any]:
-    """Enqueue a replacement as part of this run. Returns this run's result, which points to the new tasks."""
-    facts = {"parent_id": request.id, "replaced_task_nesting": request.replaced_task_nesting + 1}
-    return _replacement_marker(enqueue_whole(replacement, _successor_position(request, **facts)))
+    """Enqueue a replacement as part of this run. Return a marker with the new tasks' ids, which becomes the result."""
+    attributes = {"parent_id": request.id, "replaced_task_nesting": request.replaced_task_nesting + 1}
+    return _replacement_marker(enqueue_whole(replacement, _successor_position(request, **attributes)))
 
 
-def _successor_position(request: Context, **facts: Any) -> _sending.FlowPosition:
-    """The flow position for a call that retries or replaces this run."""
-    kept = ("parent_id", "root_id", "group", "group_index", "replaced_task_nesting")
+def _successor_position(request: Context, **attributes: Any) -> _sending.FlowPosition:
+    """Return the flow position for a call that retries or replaces this run."""
+    inherited = ("parent_id", "root_id", "group", "group_index", "replaced_task_nesting")
     return _sending.FlowPosition(
         part_of=request.dhara,
         continues=request.id,
-        followers={name: len(request.get(name) or ()) for name in _facts.FOLLOWERS},
-        facts={name: request.get(name) for name in kept} | facts,
+        followers={name: len(request.get(name) or ()) for name in _metadata.FOLLOWERS},
+        attributes={name: request.get(name) for name in inherited} | attributes,
     )
 
 
@@ -197,15 +209,17 @@ def _replacement_marker(result: object) -> dict[str, Any]:
 
 
 def run_eagerly(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> EagerResult:
-    """Run a task and its retries now, without a row."""
+    """Run a task and its retries immediately, without storing anything in the database."""
     id_, retries, throw = options.get("task_id") or uuid(), options.get("retries") or 0, options.get("throw")
     delivery = {"is_eager": True, **{name: options.get(name) for name in ("exchange", "routing_key", "priority")}}
-    facts = {"id": id_, "root_id": id_, "task": task.name, "is_eager": True, **_sending.ancestor_ids()}
-    facts |= {name: options[name] for name in ("parent_id", "root_id") if options.get(name)}
+    attributes = {"id": id_, "root_id": id_, "task": task.name, "is_eager": True, **_sending.ancestor_ids()}
+    attributes |= {name: options[name] for name in ("parent_id", "root_id") if options.get(name)}
     while True:
-        request = Context(facts, args=args, kwargs=kwargs, retries=retries)
+        request = Context(attributes, args=args, kwargs=kwargs, retries=retries)
         request.update(headers=options.get("headers"), delivery_info=delivery)
-        request.callbacks, request.errbacks = (_options.as_list(options.get(x)) or None for x in ("link", "link_error"))
+        request.callbacks, request.errbacks = (
+            _options.as_list(options.get(key)) or None for key in ("link", "link_error")
+        )
         propagates = task.app.conf.task_eager_propagates if throw is None else throw
         state, value = _run_with_signals(task, request, lambda *outcome: outcome, propagates=propagates)
         if not (isinstance(value, Retry) and value.sig):
@@ -230,21 +244,21 @@ def _run_with_signals(
 
     Args:
         finish: called with Celery's state and the function's return value or exception. It runs before `task_postrun`,
-            because the tasks that it enqueues need what receivers have set up for the run, such as a tenant.
+            because the tasks that it enqueues need the state that receivers set up for the run, such as the tenant.
     """
     limits = {name: request.get(name) or _options.get_option(task, name) for name in ("time_limit", "soft_time_limit")}
     request.update(limits, called_directly=False, hostname=gethostname(), timelimit=list(limits.values()))
-    named = {"task_id": request.id, "task": task, "args": request.args, "kwargs": request.kwargs}
+    signal_kwargs = {"task_id": request.id, "task": task, "args": request.args, "kwargs": request.kwargs}
     token = _state.calls.set((*_state.calls.get(), (task, request)))
     state = value = None
     try:
-        signals.task_prerun.send(task, **named)
+        signals.task_prerun.send(task, **signal_kwargs)
         state, value = _call(task, request, propagates)
         if state in states.READY_STATES:
             _hook(request, task.after_return, state, value, request.id, request.args, request.kwargs, None)
         return finish(state, value)
     finally:
-        signals.task_postrun.send(task, **named, retval=value, state=state)
+        signals.task_postrun.send(task, **signal_kwargs, retval=value, state=state)
         _state.calls.reset(token)
 
 
@@ -279,8 +293,8 @@ def _report_error(task: Task, request: Context, error: Exception) -> str:
         signals.task_retry.send(task, request=request, reason=error, einfo=einfo)
         return states.RETRY
     _hook(request, task.on_failure, error, request.id, request.args, request.kwargs, einfo)
-    named = {"task_id": request.id, "args": request.args, "kwargs": request.kwargs}
-    signals.task_failure.send(task, **named, exception=error, traceback=einfo.tb, einfo=einfo)
+    signal_kwargs = {"task_id": request.id, "args": request.args, "kwargs": request.kwargs}
+    signals.task_failure.send(task, **signal_kwargs, exception=error, traceback=einfo.tb, einfo=einfo)
     return states.FAILURE
 
 

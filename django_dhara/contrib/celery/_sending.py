@@ -1,4 +1,4 @@
-"""Turns `apply_async` into an enqueue."""
+"""Implements `apply_async` by enqueuing a django_dhara task."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from django_dhara.contrib.celery import _arguments, _facts, _lookup, _native, _options, _state, signals
+from django_dhara.contrib.celery import _arguments, _lookup, _metadata, _native, _options, _state, signals
 from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._unmapped import REMEDIES
 from django_dhara.contrib.celery._warnings import warn
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task
     from django_dhara.run.context import Context
 
-#: The options of a call that have an effect.
+#: The `apply_async` options that are supported.
 OPTIONS = ("countdown", "eta", "expires", "queue", "priority", "task_id", "headers", "time_limit", "soft_time_limit")
-#: Options that can be ignored: they concern the broker, or data that is always stored.
+#: Options that are safe to ignore, because they configure the broker or control data that is always stored anyway.
 IGNORED_OPTIONS = {"add_to_parent", "compression", "connection", "ignore_result", "retry", "retry_policy", "serializer"}
-#: Options that only appear in the request. Celery sets most of them itself, including in serialized signatures.
+#: Options that are copied to the task's request. Celery sets most of them itself, including in serialized signatures.
 _REQUEST_OPTIONS = (
     "headers",
     "retries",
@@ -55,7 +55,10 @@ _KNOWN_OPTIONS = {
 
 @dataclass(frozen=True, slots=True)
 class FlowPosition:
-    """A call's position in a flow. It is passed as an option, because projects override `apply_async`."""
+    """A call's position in a flow.
+
+    It is passed as the `dhara_place` option, so that it survives a project's override of `apply_async`.
+    """
 
     after: After | None = None
     #: Arguments to prepend to the call's own: the result of the previous step.
@@ -65,32 +68,41 @@ class FlowPosition:
     #: The Celery id that this call inherits from the task that it retries or replaces.
     continues: str | None = None
     when: When | None = None
-    #: The attribute of the parent's request that lists this call, or "body" if the call follows a group.
+    #: The attribute of the parent's request that lists this call ("chain", "callbacks" or "errbacks"), or "body" if the
+    #: call follows a group.
     role: str | None = None
     #: The lengths of `chain`, `callbacks` and `errbacks` in this call's request.
     followers: Mapping[str, int] = field(default_factory=dict)
-    #: Attributes of its request, such as `parent_id`.
-    facts: Mapping[str, Any] = field(default_factory=dict)
+    #: Extra attributes for this call's request, such as `parent_id`.
+    attributes: Mapping[str, Any] = field(default_factory=dict)
     #: For the body of a chord: the header tasks. Their failures trigger the body's errbacks.
     header: tuple[After, ...] = ()
 
     @property
-    def is_binding(self) -> bool:
-        """Whether the call would run too early, or with the wrong arguments, if this position were dropped."""
+    def is_required(self) -> bool:
+        """Whether the call needs this position. Without it, the call would run too early or with wrong arguments."""
         return bool(self.after or self.inputs or self.part_of)
 
     def following(self, result: Any, role: str) -> FlowPosition:
-        """The position of the next step. `result` is what enqueuing the step at this position returned."""
-        before = native_result_of(result)
-        after, parent, facts = to_after(before) if before else self.after, before, dict(self.facts)
+        """Return the position of the next step. `result` is the result of enqueuing the step at this position."""
+        previous = native_result_of(result)
+        after, parent, attributes = to_after(previous) if previous else self.after, previous, dict(self.attributes)
         while parent and isinstance(parent, list):
             parent = parent[-1]
         if parent:
-            root_id = _facts.get_section(_facts.get_metadata(parent), _facts.REQUEST).get("root_id")
-            facts |= {"parent_id": _facts.get_celery_id(parent), "root_id": root_id or _facts.get_celery_id(parent)}
+            root_id = _metadata.get_section(_metadata.get_metadata(parent), _metadata.REQUEST).get("root_id")
+            attributes |= {
+                "parent_id": _metadata.get_celery_id(parent),
+                "root_id": root_id or _metadata.get_celery_id(parent),
+            }
         header, role = (result.header, "body") if isinstance(result, GroupResult) else ((), role)
         return replace(
-            self, after=after, inputs=(before,), role=role if parent else self.role, facts=facts, header=header
+            self,
+            after=after,
+            inputs=(previous,),
+            role=role if parent else self.role,
+            attributes=attributes,
+            header=header,
         )
 
 
@@ -98,9 +110,9 @@ _pending_position: ContextVar[tuple[str, FlowPosition] | None] = ContextVar("dha
 
 
 @contextmanager
-def use_position(name: str, place: FlowPosition) -> Iterator[None]:
-    """Pass a non-binding position through a context variable, since a custom `apply_async` may reject extra options."""
-    token = _pending_position.set((name, place))
+def use_position(name: str, position: FlowPosition) -> Iterator[None]:
+    """Pass an optional position through a context variable, since a custom `apply_async` may reject extra options."""
+    token = _pending_position.set((name, position))
     try:
         yield
     finally:
@@ -108,23 +120,24 @@ def use_position(name: str, place: FlowPosition) -> Iterator[None]:
 
 
 def get_position(task: Task, options: Mapping[str, Any]) -> FlowPosition:
-    name, place = _pending_position.get() or ("", FlowPosition())
-    found: FlowPosition = options.get("dhara_place") or (place if name == task.name else FlowPosition())
-    return found
+    name, pending = _pending_position.get() or ("", FlowPosition())
+    position: FlowPosition = options.get("dhara_place") or (pending if name == task.name else FlowPosition())
+    return position
 
 
 @blocking
-def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], given: Mapping[str, Any]) -> AsyncResult:
-    """Enqueue a call with Celery's options. Its links are only counted here; see `_links`."""
-    place, options = get_position(task, given), _options.without_none(_options.without_keys(given, "dhara_place"))
-    _warn_about_options(task, options, place)
-    message = _send_before_publish(task, args, kwargs, options, place)
-    call = _build_call(task, args, kwargs, options, place)
+def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], raw_options: Mapping[str, Any]) -> AsyncResult:
+    """Enqueue a call with Celery's options. Its callbacks and errbacks are counted here, but enqueued by `_links`."""
+    position = get_position(task, raw_options)
+    options = _options.without_none(_options.without_keys(raw_options, "dhara_place"))
+    _warn_about_options(task, options, position)
+    message = _send_before_publish(task, args, kwargs, options, position)
+    call = _build_call(task, args, kwargs, options, position)
     if "task_id" in options:
         _lookup.release_task_id(options["task_id"])
-    [enqueued] = _lookup.get_backend().enqueue_many([call]) if place.part_of is None else place.part_of.add(call)
+    [enqueued] = _lookup.get_backend().enqueue_many([call]) if position.part_of is None else position.part_of.add(call)
     result = AsyncResult(str(options.get("task_id", enqueued.id)))
-    result.enqueued, result.is_placed = enqueued, "dhara_place" in given
+    result.enqueued, result.is_placed = enqueued, "dhara_place" in raw_options
     result.ignored = not result.is_placed and ignores_result(task, options)
     message["headers"]["id"] = result.id
     signals.after_task_publish.send(task.name, **message)
@@ -138,7 +151,7 @@ def ignores_result(task: Task, options: Mapping[str, Any]) -> bool:
 def prepare_eager_arguments(
     task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> tuple[Sequence[Any], Mapping[str, Any]]:
-    """Check an eager call, and return its arguments as a worker would get them."""
+    """Validate an eager call, and return its arguments as a worker would receive them."""
     try:
         _arguments.accepted_signature(task).bind(*args, **kwargs)
     except TypeError as error:
@@ -148,12 +161,12 @@ def prepare_eager_arguments(
     return _arguments.decode(*_arguments.encode(task, tuple(args), kwargs))
 
 
-def _warn_about_options(task: Task, options: Mapping[str, Any], place: FlowPosition) -> None:
-    """Warn about options that behave differently here. Unknown ones must not raise, because Celery accepts them."""
+def _warn_about_options(task: Task, options: Mapping[str, Any], position: FlowPosition) -> None:
+    """Warn about options that behave differently here. Unknown options do not raise, because Celery accepts them."""
     for name in sorted(options.keys() - _KNOWN_OPTIONS):
-        remedy = REMEDIES.get(name, f"The options are {', '.join(OPTIONS)}, link and link_error.")
-        warn(f"The option {name!r} of a call of {task.name} has no effect. {remedy}")
-    if place.after and isinstance(options.get("expires", task.expires), (int, float, timedelta)):
+        remedy = REMEDIES.get(name, f"The supported options are {', '.join(OPTIONS)}, link and link_error.")
+        warn(f"The option {name!r} in a call to {task.name} has no effect. {remedy}")
+    if position.after and isinstance(options.get("expires", task.expires), (int, float, timedelta)):
         warn(
             f"{task.name} waits for another task. Its `expires` counts from now, whereas Celery counts from the end "
             "of that task. Pass a datetime as `expires` to set a fixed deadline."
@@ -161,68 +174,69 @@ def _warn_about_options(task: Task, options: Mapping[str, Any], place: FlowPosit
 
 
 def _send_before_publish(
-    task: Task, args: Any, kwargs: Any, options: dict[str, Any], place: FlowPosition
+    task: Task, args: Any, kwargs: Any, options: dict[str, Any], position: FlowPosition
 ) -> dict[str, Any]:
     """Send `before_task_publish`, whose receivers read the id and add headers. Returns the signal's arguments."""
     headers = {**options.get("headers", {}), "task": task.name}
     queue = options.get("queue") or task.queue or task.app.conf.task_default_queue
     message = {"body": (args, kwargs, {}), "headers": headers, "exchange": "", "routing_key": queue}
     if signals.before_task_publish.receivers:
-        is_keyless = task.is_foreign or "unique" in (task.dhara or {})
-        headers["id"] = place.continues or (None if is_keyless else options.setdefault("task_id", uuid()))
+        disallows_custom_id = task.is_foreign or "unique" in (task.dhara or {})
+        headers["id"] = position.continues or (None if disallows_custom_id else options.setdefault("task_id", uuid()))
         signals.before_task_publish.send(task.name, **message, properties={}, declare=[], retry_policy=None)
         options["headers"] = {name: value for name, value in headers.items() if name not in ("id", "task")}
     return message
 
 
-def _build_call(task: Task, args: Any, kwargs: Any, options: dict[str, Any], place: FlowPosition) -> Call:
-    stored, named = _arguments.encode(task, args, kwargs)
-    # The countdown of a later step begins when the steps before it have ended.
-    pause = _options.to_timedelta(options.pop("countdown", 0), "countdown").total_seconds() if place.after else 0
-    chosen, times = str(options["task_id"]) if "task_id" in options else None, _options.timing_options(task, options)
-    facts = {
+def _build_call(task: Task, args: Any, kwargs: Any, options: dict[str, Any], position: FlowPosition) -> Call:
+    stored_args, stored_kwargs = _arguments.encode(task, args, kwargs)
+    # For a later step of a flow, the countdown starts when the previous steps have finished, so the worker applies it.
+    countdown = _options.to_timedelta(options.pop("countdown", 0), "countdown").total_seconds() if position.after else 0
+    custom_id = str(options["task_id"]) if "task_id" in options else None
+    timing = _options.timing_options(task, options)
+    attributes = {
         **ancestor_ids(),
-        **place.facts,
+        **position.attributes,
         **_request_attributes(options),
-        "id": chosen or place.continues,
-        "pause": max(pause, 0),
+        "id": custom_id or position.continues,
+        "pause": max(countdown, 0),
     }
-    facts |= {"eta": _to_iso_time(times["run_after"]), "expires": _to_iso_time(times["expires"])}
+    attributes |= {"eta": _to_iso_time(timing["run_after"]), "expires": _to_iso_time(timing["expires"])}
     native = _native.using(
         task,
         **_options.call_options(task, args, kwargs, options),
-        **times,
-        after=place.after,
-        when=place.when,
-        idempotency_key=chosen and _lookup.make_idempotency_key(chosen),
-        metadata=_facts.build_metadata(
-            facts, _flow_metadata(options, place), _arguments.build_order_note(task, stored, named)
+        **timing,
+        after=position.after,
+        when=position.when,
+        idempotency_key=custom_id and _lookup.make_idempotency_key(custom_id),
+        metadata=_metadata.build_metadata(
+            attributes, _flow_metadata(options, position), _arguments.build_order_note(task, stored_args, stored_kwargs)
         ),
     )
-    if place.continues and options.get("retries") and isinstance(native, NativeTask):
-        native = replace(native, unique=None)  # it would be a duplicate of the run that it retries
-    return Call(native, (*place.inputs, *stored), named)
+    if position.continues and options.get("retries") and isinstance(native, NativeTask):
+        native = replace(native, unique=None)  # otherwise the retry would count as a duplicate of the running task
+    return Call(native, (*position.inputs, *stored_args), stored_kwargs)
 
 
-def beat_metadata(options: Mapping[str, Any], order: list[Any], *, lasts: Any, pause: float = 0) -> Any:
-    """The metadata for the tasks of a beat entry. They expire `lasts` seconds after their scheduled time."""
-    facts = _request_attributes(options) | {"lasts": lasts, "pause": pause}
-    return _facts.build_metadata(facts, {"retries_expire": bool(lasts)}, order)
+def beat_metadata(options: Mapping[str, Any], order: list[Any], *, lifetime: Any, countdown: float = 0) -> Any:
+    """Build the metadata for the tasks of a beat entry. They expire `lifetime` seconds after their scheduled time."""
+    attributes = _request_attributes(options) | {"lasts": lifetime, "pause": countdown}
+    return _metadata.build_metadata(attributes, {"retries_expire": bool(lifetime)}, order)
 
 
 def _request_attributes(options: Mapping[str, Any]) -> dict[str, Any]:
-    """The options that become attributes of the request."""
-    facts = {name: options.get(name) for name in (*_REQUEST_OPTIONS, "ignore_result")} | {
+    """Return the options that become attributes of the request."""
+    attributes = {name: options.get(name) for name in (*_REQUEST_OPTIONS, "ignore_result")} | {
         "group": options.get("group_id")
     }
     properties = {name: options[name] for name in _PROPERTIES if name in options}
-    return _options.without_none(facts) | {"properties": properties}
+    return _options.without_none(attributes) | {"properties": properties}
 
 
-def _flow_metadata(options: Mapping[str, Any], place: FlowPosition) -> dict[str, Any]:
-    flow = {"role": place.role, **place.followers}
+def _flow_metadata(options: Mapping[str, Any], position: FlowPosition) -> dict[str, Any]:
+    flow = {"role": position.role, **position.followers}
     for name, option in (("callbacks", "link"), ("errbacks", "link_error")):
-        flow[name] = place.followers.get(name, 0) + len(_options.as_list(options.get(option)))
+        flow[name] = position.followers.get(name, 0) + len(_options.as_list(options.get(option)))
     return flow
 
 
@@ -232,7 +246,7 @@ def _to_iso_time(time: object) -> str | None:
 
 
 def ancestor_ids() -> dict[str, Any]:
-    """The `parent_id` and `root_id` for a call made by the current task, or {} outside a task."""
+    """Return the `parent_id` and `root_id` for a call made by the current task, or {} outside a task."""
     caller = _state.get_current_task()
     return (
         {}

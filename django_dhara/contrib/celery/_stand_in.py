@@ -19,7 +19,7 @@ _BLOCKED_MODULES = {
         "Remove CeleryInstrumentor and its import, and add 'django_dhara.contrib.otel' to INSTALLED_APPS."
     ),
     "sentry_sdk.integrations.celery": (
-        "Remove CeleryIntegration and its import: workers report the errors of tasks to Sentry without it."
+        "Remove CeleryIntegration and its import: workers report task errors to Sentry without it."
     ),
 }
 
@@ -58,8 +58,8 @@ class _ImportBlocker(MetaPathFinder, Loader):
     """Blocks imports of the modules in `_BLOCKED_MODULES`, whose own errors would not tell the user what to do."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        is_refused = name in _BLOCKED_MODULES and PathFinder.find_spec(name, path) is not None
-        return ModuleSpec(name, self) if is_refused else None
+        is_blocked = name in _BLOCKED_MODULES and PathFinder.find_spec(name, path) is not None
+        return ModuleSpec(name, self) if is_blocked else None
 
     def exec_module(self, module: ModuleType) -> None:
         name = module.__name__

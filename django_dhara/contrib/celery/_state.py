@@ -1,4 +1,4 @@
-"""The apps and tasks of this process, and which of them are current."""
+"""Tracks the Celery apps and tasks declared in this process, and the current app and task."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 
 
 class Tasks(dict[str, "Task"]):
-    """Tasks by name."""
+    """A registry that maps task names to tasks."""
 
     def __missing__(self, name: str) -> Never:
-        raise NotRegistered(f"No Celery task is called {name}. Name its module in CELERY_IMPORTS.")
+        raise NotRegistered(f"No Celery task is called {name}. Add its module to CELERY_IMPORTS.")
 
     def __setitem__(self, name: str, task: Task) -> None:
         super().__setitem__(name, task)
@@ -45,11 +45,11 @@ class Declarations:
     built_in: dict[str, Task] = field(default_factory=dict)
     #: Maps each extra name under which the project registered a task to the task's real name.
     aliases: dict[str, str] = field(default_factory=dict)
-    #: Maps the path of each function whose task name was already taken to that name.
+    #: Functions that were not registered because their task name was already taken, as {function path: task name}.
     shadowed: dict[str, str] = field(default_factory=dict)
-    #: The entries of `beat_schedule`, by the name of their task.
+    #: The entries of `beat_schedule`, keyed by task name.
     schedules: dict[str, list[Recurrence]] = field(default_factory=dict)
-    #: The number of changes to tasks and settings, and how many of them the registry has seen.
+    #: `changes` counts changes to tasks and settings. `loaded` is its value when the tasks were last registered.
     changes: int = 0
     loaded: int = 0
 
@@ -57,12 +57,12 @@ class Declarations:
 declared = Declarations()
 #: The `Celery` class. The package sets it, because importing it here would be circular.
 app_class: Any = None
-#: The tasks that are being called in this thread, the innermost last.
+#: The stack of (task, request) pairs for the calls in progress in this thread, with the innermost call last.
 calls: ContextVar[tuple[tuple[Task, Context], ...]] = ContextVar("dhara_celery_calls", default=())
 
 
 def get_current_app() -> Celery:
-    """The most recently created app. If the project has none, a default app reads the `CELERY_*` settings."""
+    """Return the current app, usually the last one created. If there is none, create one from `CELERY_*` settings."""
     if declared.current is None:
         declared.current = app_class("default", config_source="django.conf:settings", namespace="CELERY")
         declared.current.is_implicit = True
@@ -74,12 +74,12 @@ def get_current_task() -> Task | None:
 
 
 def apps() -> list[Celery]:
-    """The apps whose settings apply."""
+    """Return the apps that the project has created, or the default app if it has created none."""
     return [app for app in declared.apps if not app.is_implicit] or [get_current_app()]
 
 
 class Proxy:
-    """Forwards to the object that `find()` returns, calling it again on each access."""
+    """Forwards attribute access to the object that `find()` returns. `find()` is called again on each access."""
 
     _get_current_object: Callable[[], Any]
 

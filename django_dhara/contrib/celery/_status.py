@@ -55,7 +55,7 @@ def revoked_status(source: TaskResult) -> Status:
 
 
 def _reported_status(source: TaskResult, default: str | None = None) -> Status | None:
-    """The status that the function last reported with `update_state`."""
+    """Return the status that the function last reported with `update_state`."""
     progress = source.progress if isinstance(source.progress, dict) else {}
     state = progress.get("state") or default
     meta = _order.apply_note(progress.get("meta"), progress.get("order"))
@@ -70,12 +70,14 @@ def _decode_result(result: TaskResult) -> Any:
 
 
 def build_error_note(error: BaseException) -> dict[str, Any] | None:
-    """The note that `rebuild_exception` needs to rebuild an exception, or None if the message is its only argument."""
+    """Return the data that `rebuild_exception` needs to restore `args`, or None if the message is the only argument."""
     if is_redacting():  # `args` can reveal more of the task's arguments than the message does
         return None
-    with suppress(Exception):  # `str()` and `repr()` are the project's code; the message is stored anyway
+    with suppress(Exception):  # a custom `__str__` or `__repr__` may raise; the message is stored separately
         text = str(error)
-        is_plain = text == text.strip() and not hasattr(error, "__notes__") and all(type(x) is str for x in error.args)
+        is_plain = (
+            text == text.strip() and not hasattr(error, "__notes__") and all(type(arg) is str for arg in error.args)
+        )
         if not (is_plain and error.args == ((text,) if text else ())):
             args = [*map(_encode_or_repr, error.args)]
             return {"error": type(error).__qualname__, "args": args, "order": _order.build_note(args)}
@@ -92,21 +94,21 @@ def _encode_or_repr(value: object) -> Any:
 def rebuild_exception(result: TaskResult) -> Exception:
     """Rebuild a task's last exception from its class and arguments. Stored class paths are never imported."""
     error, note = result.errors[-1], _notes.get_note(result)
-    shown = error.exception_class_path.removeprefix("builtins.")
-    message = f"\n{error.traceback}".rpartition(f"\n{shown}")[2].removeprefix(": ").strip()
-    choices = [[message] if message else []]
+    class_name = error.exception_class_path.removeprefix("builtins.")
+    message = f"\n{error.traceback}".rpartition(f"\n{class_name}")[2].removeprefix(": ").strip()
+    candidate_args = [[message] if message else []]
     if error.exception_class_path.endswith(f".{note.get('error')}") and isinstance(note.get("args"), list):
-        choices.insert(0, _values.decode(_order.apply_note(note["args"], note.get("order"))))
-    kind = _find_imported_object(error.exception_class_path)
-    for args in choices if isinstance(kind, type) and issubclass(kind, Exception) else ():
+        candidate_args.insert(0, _values.decode(_order.apply_note(note["args"], note.get("order"))))
+    exception_class = _find_imported_object(error.exception_class_path)
+    for args in candidate_args if isinstance(exception_class, type) and issubclass(exception_class, Exception) else ():
         with suppress(Exception):  # the constructor may need different arguments
-            built: Exception = kind(*args)
-            return built
-    return TaskError(f"{shown}: {message}")
+            exception: Exception = exception_class(*args)
+            return exception
+    return TaskError(f"{class_name}: {message}")
 
 
 def _find_imported_object(path: str) -> Any:
-    parts, found = path.split("."), None
+    parts, obj = path.split("."), None
     for count, name in enumerate(parts, 1):
-        found = sys.modules.get(".".join(parts[:count])) or getattr(found, name, None)
-    return found
+        obj = sys.modules.get(".".join(parts[:count])) or getattr(obj, name, None)
+    return obj

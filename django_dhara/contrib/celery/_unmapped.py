@@ -14,13 +14,13 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 _REMEDIES = {
     "then": "Use a chain: first.s() | second.s().",
-    "rate_limit": "Give the task rate_limit='10/m'. You can change its Rate in the admin while workers run.",
-    "serializer": "Arguments are JSON, times, Decimals, UUIDs and bytes. Pass the id of any other object.",
+    "rate_limit": "Set rate_limit='10/m' on the task. You can change its Rate in the admin while workers run.",
+    "serializer": "Use JSON values, dates, times, Decimals, UUIDs or bytes. Pass the id of any other object.",
     "pydantic": "Pass model.model_dump(), and validate it in the function.",
-    "bind": "Use app.register_task() and on_bound(). For a call of Dhara's own API, use task.native.bind(...).",
-    "annotations annotate add_around": "Give these options to the decorator, or to a task class.",
-    "broadcast": "A task runs in one worker. To reach all, give each a queue of its own and enqueue a task in each.",
-    "exchange routing_key": "Name the queue: queue='mail'.",
+    "bind": "Use app.register_task() and on_bound(). With Dhara's own API, use task.native.bind(...).",
+    "annotations annotate add_around": "Pass these options to the decorator, or set them on a task class.",
+    "broadcast": "A task runs in one worker. To reach all workers, give each its own queue and enqueue a task in each.",
+    "exchange routing_key": "Pass the queue name instead, such as queue='mail'.",
     "purge discard_all": "Cancel the tasks in the admin, or with django_dhara.cancel(ids).",
     "add_consumer cancel_consumer": "Use django_dhara.pause(queue) and resume(queue), or dhara_worker --queues.",
     "shutdown pool_restart": "Drain the worker in the admin, or send it SIGTERM.",
@@ -31,10 +31,10 @@ _REMEDIES = {
     "result_expires": "Use OPTIONS['RETAIN_COMPLETED_SECONDS'].",
     "beat_scheduler": "Move the rows of django-celery-beat with `manage.py dhara_import`.",
     "save restore": "Store the ids of the members, and build GroupResult(results=[AsyncResult(id), ...]).",
-    "solar": "Let a daily task compute the time, and enqueue the work with eta=.",
-    "steps heartbeat_sent": "Use the signal worker_ready, or for a probe dhara_worker --heartbeat-file.",
+    "solar": "Have a daily task compute the time, and enqueue the work with eta=.",
+    "steps heartbeat_sent": "Use the worker_ready signal, or dhara_worker --heartbeat-file for a liveness probe.",
     "Request": "To be notified of timeouts and lost workers, use a task with @django_dhara.on(task.native, 'dead').",
-    "setup_logging after_setup_logger after_setup_task_logger log": "Workers log as Django's LOGGING says.",
+    "setup_logging after_setup_logger after_setup_task_logger log": "Workers use Django's LOGGING setting.",
     "task_received": "Use task_prerun.",
     "task_unknown task_rejected task_internal_error": "Workers log such problems to the logger 'django_dhara'.",
 }
@@ -48,7 +48,7 @@ def raise_unsupported(name: str) -> Never:
 
 
 def unsupported_stub(name: str) -> Callable[..., Never]:
-    """A stub for an unsupported Celery function. It can be imported and patched, but raises when called."""
+    """Return a stub for an unsupported Celery function. It can be imported and patched, but raises when called."""
 
     def function(*args: Any, **kwargs: Any) -> Never:
         raise_unsupported(name)
@@ -56,44 +56,44 @@ def unsupported_stub(name: str) -> Callable[..., Never]:
     return function
 
 
-def map_keywords(**ours: str | None) -> Callable[[F], F]:
+def map_keywords(**renamed: str | None) -> Callable[[F], F]:
     """Map Celery's keyword arguments to the decorated function's own names. A keyword mapped to None is rejected."""
 
     def decorate(function: F) -> F:
         @wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
             for name in kwargs:
-                if ours.get(name, name) is None:
+                if renamed.get(name, name) is None:
                     message = f"{function.__qualname__}() got an unexpected keyword argument {name!r}."
-                    raise TypeError(f"{message} {UNSUPPORTED} It is meant for Celery's own code: leave it out.")
-            return function(*args, **{ours.get(name) or name: value for name, value in kwargs.items()})
+                    raise TypeError(f"{message} {UNSUPPORTED} The argument is internal to Celery, so remove it.")
+            return function(*args, **{renamed.get(name) or name: value for name, value in kwargs.items()})
 
-        vars(call)["celery_keywords"] = ours
+        vars(call)["celery_keywords"] = renamed
         return cast("F", call)
 
     return decorate
 
 
-def missing_attribute(thing: object, name: str) -> Any:
-    """A `__getattr__` for classes, which adds advice to the AttributeError."""
-    owners = [cls.__name__ for cls in type(thing).__mro__]
+def missing_attribute(instance: object, name: str) -> Any:
+    """Raise an AttributeError that includes advice. Classes use this function as their `__getattr__`."""
+    owners = [cls.__name__ for cls in type(instance).__mro__]
     message = f"{owners[0]!r} object has no attribute {name!r}."
-    raise AttributeError(message + format_advice(name, remedy_for(name, owners), dir(thing)), name=name)
+    raise AttributeError(message + format_advice(name, remedy_for(name, owners), dir(instance)), name=name)
 
 
 def remedy_for(name: str, owners: Iterable[str]) -> str | None:
-    """The advice for a missing name in one of these classes or modules, or None."""
+    """Return the advice for a name that is missing from one of these classes or modules, or None."""
     return next((NAMES[owner][name] for owner in owners if name in NAMES.get(owner, ())), REMEDIES.get(name))
 
 
-def format_advice(name: str, remedy: str | None, known: Iterable[str]) -> str:
-    """The end of the error message for a missing name: the remedy, or else a "Did you mean" suggestion."""
+def format_advice(name: str, remedy: str | None, valid_names: Iterable[str]) -> str:
+    """Return the end of the error message for a missing name: the remedy, or else a "Did you mean" suggestion."""
     if remedy:
         return f" {UNSUPPORTED} {remedy}"
-    return "" if name.startswith("_") else _did_you_mean(name, tuple(known))
+    return "" if name.startswith("_") else _did_you_mean(name, tuple(valid_names))
 
 
-@lru_cache(maxsize=256)  # libraries call `hasattr` for each task that runs
-def _did_you_mean(name: str, known: tuple[str, ...]) -> str:
-    others = [each for each in known if each != name and not each.startswith("_")]
+@lru_cache(maxsize=256)  # cached because some libraries call `hasattr` on every task run
+def _did_you_mean(name: str, valid_names: tuple[str, ...]) -> str:
+    others = [each for each in valid_names if each != name and not each.startswith("_")]
     return "".join(f" Did you mean {each!r}?" for each in get_close_matches(name, others, n=1, cutoff=0.75))

@@ -19,7 +19,7 @@ KIND, VALUE = "__type__", "__value__"
 #: Marks the result of a task that was replaced. The value is the replacement's id, or nested lists of ids.
 REPLACED = "replaced"
 
-#: The class of each kind, and how to write and read it. A datetime is also a date, so it comes first.
+#: Maps each type tag to its class, encoder and decoder. `datetime` comes first because it is a subclass of `date`.
 _KINDS: dict[str, tuple[type, Callable[[Any], str], Callable[[str], Any]]] = {
     "datetime": (datetime, datetime.isoformat, datetime.fromisoformat),
     "date": (date, date.isoformat, date.fromisoformat),
@@ -38,59 +38,61 @@ def get_kind(stored: Any) -> str | None:
     return str(stored[KIND]) if isinstance(stored, dict) and stored.keys() == {KIND, VALUE} else None
 
 
-def encode(value: Any, place: str) -> Any:
-    """A copy of the value that has only JSON's types.
+def encode(value: Any, path: str) -> Any:
+    """Return a copy of the value that contains only JSON types.
 
     Raises:
-        PayloadError: the value cannot be encoded. The message gives the path to the invalid part, starting at `place`.
+        PayloadError: the value cannot be encoded. The message locates the invalid part, starting at `path`.
     """
     try:
-        return json.loads(json.dumps(_encode_value(value, place)))
+        return json.loads(json.dumps(_encode_value(value, path)))
     except RecursionError:
-        raise PayloadError(f"{place} contains itself, or is nested too deeply.") from None
+        raise PayloadError(f"{path} contains itself, or is nested too deeply.") from None
 
 
-def _encode_value(value: Any, place: str) -> Any:
+def _encode_value(value: Any, path: str) -> Any:
     if value is None or issubclass(type(value), (str, int, float)):
         return value
     if isinstance(value, (list, tuple)):
-        return [_encode_value(each, f"{place}[{index}]") for index, each in enumerate(value)]
+        return [_encode_value(each, f"{path}[{index}]") for index, each in enumerate(value)]
     if isinstance(value, dict):
-        items = {_validate_key(key, place): _encode_value(each, f"{place}[{key!r}]") for key, each in value.items()}
+        items = {_validate_key(key, path): _encode_value(each, f"{path}[{key!r}]") for key, each in value.items()}
         return items if get_kind(items) is None else tag_value("dict", [items[KIND], items[VALUE]])
-    return _encode_object(value, place)
+    return _encode_object(value, path)
 
 
-def _validate_key(key: object, place: str) -> object:
+def _validate_key(key: object, path: str) -> object:
     if key is None or isinstance(key, (str, int, float)):
         return key
-    raise PayloadTypeError(f"{place} has the key {key!r}, which JSON cannot hold. Use str(key).")
+    raise PayloadTypeError(f"{path} has the key {key!r}, which cannot be stored as JSON. Use str(key).")
 
 
-def _encode_object(value: Any, place: str) -> Any:
+def _encode_object(value: Any, path: str) -> Any:
     if isinstance(value, Promise):
         return str(value)
     if hasattr(value, "__json__"):
-        return _encode_value(value.__json__(), place)
-    for kind, (cls, write, _) in _KINDS.items():
+        return _encode_value(value.__json__(), path)
+    for kind, (cls, to_text, _) in _KINDS.items():
         if isinstance(value, cls):
-            return tag_value(kind, write(value))
-    raise PayloadTypeError(f"{place} is a {type(value).__name__}, which JSON cannot hold. {REMEDIES['serializer']}")
+            return tag_value(kind, to_text(value))
+    raise PayloadTypeError(
+        f"{path} is a {type(value).__name__}, which cannot be stored as JSON. {REMEDIES['serializer']}"
+    )
 
 
-def decode(stored: Any, replaced: Callable[[Any], Any] = lambda ids: ids) -> Any:
-    """The value that `encode` was given.
+def decode(stored: Any, load_replaced: Callable[[Any], Any] = lambda ids: ids) -> Any:
+    """Convert a stored value back to the value that was passed to `encode`.
 
     Args:
-        replaced: called with the ids of replacement tasks; returns their results.
+        load_replaced: called with the ids of replacement tasks; returns their results.
     """
     kind = get_kind(stored)
     if kind in _KINDS:
         return _KINDS[kind][2](stored[VALUE])
     if kind == REPLACED:
-        return replaced(stored[VALUE])
+        return load_replaced(stored[VALUE])
     if kind == "dict":
-        return tag_value(*decode(stored[VALUE], replaced))
+        return tag_value(*decode(stored[VALUE], load_replaced))
     if isinstance(stored, dict):
-        return {key: decode(each, replaced) for key, each in stored.items()}
-    return [decode(each, replaced) for each in stored] if isinstance(stored, list) else stored
+        return {key: decode(each, load_replaced) for key, each in stored.items()}
+    return [decode(each, load_replaced) for each in stored] if isinstance(stored, list) else stored

@@ -1,4 +1,4 @@
-"""Warnings about differences from Celery that only a call can reveal."""
+"""Warnings about differences from Celery that can only be detected when a task is called, not by a system check."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def warn(message: str) -> None:
 
 
 def is_called_by_project() -> bool:
-    """Whether the calling function was itself called from outside this package."""
+    """Return whether the calling function was itself called from outside this package."""
     frame = currentframe()
     caller = frame and frame.f_back and frame.f_back.f_back
     return caller is not None and not caller.f_code.co_filename.startswith(_PACKAGE)

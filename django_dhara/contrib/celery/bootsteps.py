@@ -2,7 +2,7 @@
 
 
 class Step:
-    """Workers do not run boot steps. A system check reports those in `app.steps`, and says what to use instead."""
+    """A placeholder, since workers do not run boot steps. A system check reports steps and suggests an alternative."""
 
     def __init__(self, parent: object = None, **options: object) -> None:
         pass

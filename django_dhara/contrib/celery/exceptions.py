@@ -1,4 +1,4 @@
-"""Celery's exceptions. Where django_dhara has one with the same meaning, both names are the same class."""
+"""Celery's exceptions. Where django_dhara has an equivalent exception, Celery's name is an alias for it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ TaskRevokedError = Terminated = errors.TaskCanceled
 TimeoutError = errors.WaitTimeout  # noqa: A001 - Celery's name
 EncodeError = errors.PayloadError
 ImproperlyConfigured = exceptions.ImproperlyConfigured
-#: The database is the broker.
+#: Celery raises this for broker errors. In django_dhara, the database takes the place of the broker.
 OperationalError = utils.OperationalError
 
 
@@ -26,7 +26,7 @@ class CeleryError(errors.DharaError):
 
 
 class NotSupported(CeleryError, NotImplementedError):
-    """A feature of Celery has no translation. The message says what to write instead."""
+    """A Celery feature has no equivalent in django_dhara. The message suggests an alternative."""
 
 
 class TaskError(CeleryError):
@@ -54,7 +54,7 @@ class TaskPredicate(CeleryError):
 
 
 class Retry(TaskPredicate):
-    """Raised by `Task.retry`: the call `sig` runs at `when`, a datetime or seconds from now."""
+    """Raised by `Task.retry`. The signature `sig` runs at `when`, which is a datetime or a delay in seconds."""
 
     def __init__(
         self,
@@ -70,11 +70,11 @@ class Retry(TaskPredicate):
 
 
 class Ignore(TaskPredicate):
-    """Raise it to end a task without a result. It is CANCELED, and so is the rest of its chain."""
+    """Raise this to end a task without a result. The task and the rest of its chain become CANCELED."""
 
 
 class Reject(TaskPredicate):
-    """Raise it to refuse a task. It is DEAD, or with `requeue` and `acks_late` it runs again."""
+    """Raise this to reject a task. The task becomes DEAD, or runs again if both `requeue` and `acks_late` are set."""
 
     def __init__(self, reason: object = None, requeue: bool = False) -> None:
         super().__init__(reason)

@@ -1,4 +1,4 @@
-"""Results with Celery's states, read from the rows of their tasks."""
+"""Celery's result classes, which read their state from the task's row."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from time import monotonic, sleep
 from typing import TYPE_CHECKING, Any
 
 from django_dhara.compat import TaskResultDoesNotExist
-from django_dhara.contrib.celery import _arguments, _facts, _graph, _lookup, _state, states
+from django_dhara.contrib.celery import _arguments, _graph, _lookup, _metadata, _state, states
 from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._status import MissingValue, Status, get_status, revoked_status
 from django_dhara.contrib.celery._unmapped import map_keywords, missing_attribute, unsupported_stub
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 __all__ = ["AsyncResult", "EagerResult", "GroupResult", "ResultSet", "allow_join_result", "result_from_tuple"]
 
-#: A task may always wait for another one.
+#: This does nothing, because a task is always allowed to wait for another task's result.
 allow_join_result = nullcontext
 #: How often `get()` polls for changes that send no notification: an earlier step failing, or the task being created.
 POLL_SECONDS = 0.5
@@ -43,7 +43,7 @@ class AsyncResult:
     TimeoutError = WaitTimeout
     #: The native result, if this object was returned by an enqueue.
     enqueued: TaskResult | None = None
-    #: Whether that enqueue received its position in a flow.
+    #: Whether the `dhara_place` option, the task's position in a flow, was passed through to the enqueue.
     is_placed = False
     #: Whether the call had `ignore_result`. The result is stored anyway.
     ignored = False
@@ -88,7 +88,7 @@ class AsyncResult:
 
     @property
     def result(self) -> Any:
-        """What the function has returned or raised, or its progress."""
+        """The function's return value or exception, or the progress that it last reported."""
         value = self._get_task_meta()["result"]
         if isinstance(value, MissingValue):
             raise value.error
@@ -106,40 +106,40 @@ class AsyncResult:
 
     @property
     def name(self) -> str | None:
-        return found.task.module_path if (found := self.native) else None
+        return native.task.module_path if (native := self.native) else None
 
     @property
     def args(self) -> list[Any] | None:
-        return _arguments.decode_from_result(found)[0] if (found := self.native) else None
+        return _arguments.decode_from_result(native)[0] if (native := self.native) else None
 
     @property
     def kwargs(self) -> dict[str, Any] | None:
-        return _arguments.decode_from_result(found)[1] if (found := self.native) else None
+        return _arguments.decode_from_result(native)[1] if (native := self.native) else None
 
     def as_list(self) -> list[str]:
-        """Its id, and those of the steps before it."""
+        """Return the id of this task and the ids of the steps before it."""
         return _collect_ids(self)
 
     def as_tuple(self) -> tuple[Any, Any]:
-        """Its id and those of the steps before it, in a form that JSON can hold. See `result_from_tuple`."""
+        """Return the ids of this task and its earlier steps in a JSON-serializable form. See `result_from_tuple`."""
         return (self.id, self.parent and self.parent.as_tuple()), None
 
     @property
     @blocking
     def children(self) -> list[Any] | None:
-        """The results of the calls that the task has made, and of the steps and callbacks that its success starts."""
-        found = self.native
-        if found is None or not found.is_finished:
+        """The results of the tasks that this task enqueued, and of the steps and callbacks that follow its success."""
+        native = self.native
+        if native is None or not native.is_finished:
             return None
-        started = _graph.find_children(found.id, str(self.id))
-        if found.state == State.COMPLETED:
-            started |= _graph.find_followers(found.id, str(self.id), ("chain", "body", "callbacks"))
+        children = _graph.find_children(native.id, str(self.id))
+        if native.state == State.COMPLETED:
+            children |= _graph.find_followers(native.id, str(self.id), ("chain", "body", "callbacks"))
         return _build_child_results(
-            {str(id_): _facts.get_section(each, _facts.REQUEST) for id_, each in started.items()}, str(self.id)
+            {str(id_): _metadata.get_section(each, _metadata.REQUEST) for id_, each in children.items()}, str(self.id)
         )
 
     def collect(self, intermediate: bool = False, **options: Any) -> Iterator[tuple[Any, Any]]:
-        """This result and those of all its descendants, each with its value. It waits for each of them."""
+        """Yield (result, value) for this task and all its descendants, waiting for each to finish."""
         results = [self]
         for each in results:  # the list grows during the loop
             yield each, each.get(**options)
@@ -155,7 +155,7 @@ class AsyncResult:
         return self.state == states.FAILURE
 
     @map_keywords(EXCEPTION_STATES=None, PROPAGATE_STATES=None)
-    def get(  # noqa: PLR0917 - Celery's order
+    def get(  # noqa: PLR0917 - same parameters as in Celery
         self,
         timeout: float | None = None,
         propagate: bool = True,
@@ -167,7 +167,7 @@ class AsyncResult:
         on_interval: Callable[[], object] | None = None,
         disable_sync_subtasks: bool = True,
     ) -> Any:
-        """Wait for the end of the task, and return its value or raise its exception.
+        """Wait for the task to finish, and return its value or raise its exception.
 
         Args:
             callback: called with the task's id and value.
@@ -175,9 +175,9 @@ class AsyncResult:
             on_interval: called once per `interval`.
 
         Raises:
-            TimeoutError: it has not ended within `timeout` seconds.
-            ResultMissing: it has succeeded, but its value could not be stored.
-            NotCommitted: it was enqueued in the transaction that is still open.
+            TimeoutError: the task did not finish within `timeout` seconds.
+            ResultMissing: the task succeeded, but its value could not be stored.
+            NotCommitted: the task was enqueued in a transaction that is still open.
         """
         if self.ignored:
             warn("get() waits for the result here, but returns None at once in Celery. Remove ignore_result or get().")
@@ -195,7 +195,7 @@ class AsyncResult:
     wait = get
 
     def maybe_throw(self, propagate: bool = True, callback: Callable[[str, Any], object] | None = None) -> Any:
-        """Like `get()`, but it returns None at once if the task has not ended."""
+        """Like `get()`, but return None immediately if the task has not finished."""
         return self.get(propagate=propagate, callback=callback) if self.ready() else None
 
     @blocking
@@ -205,20 +205,22 @@ class AsyncResult:
         Args:
             delivery: Celery's options for reaching its workers, such as `signal`. They are ignored.
         """
-        found = self.native
-        chosen = [each for each in _lookup.iter_successors(found) if terminate or each.state in QUEUED] if found else []
-        if chosen:
-            _lookup.cancel([each.id for each in chosen])
+        native = self.native
+        to_cancel = (
+            [each for each in _lookup.iter_successors(native) if terminate or each.state in QUEUED] if native else []
+        )
+        if to_cancel:
+            _lookup.cancel([each.id for each in to_cancel])
 
     @blocking
     def forget(self) -> None:
-        """Delete the task if it has ended."""
-        if (found := self.native) and found.is_finished:
-            database = get_dhara_backend(found.backend).settings.database
-            operations.change("delete", [to_task_id(found)], database=database)
+        """Delete the task if it has finished."""
+        if (native := self.native) and native.is_finished:
+            database = get_dhara_backend(native.backend).settings.database
+            operations.change("delete", [to_task_id(native)], database=database)
 
     def _get_task_meta(self) -> dict[str, Any]:
-        """Private in Celery too, but projects patch it in their tests."""
+        """Return the task's state as a dict. This method is private in Celery too, but projects patch it in tests."""
         return self._build_meta(self._status())
 
     def _build_meta(self, status: Status) -> dict[str, Any]:
@@ -226,36 +228,39 @@ class AsyncResult:
 
     @blocking
     def _status(self) -> Status:
-        with suppress(TaskResultDoesNotExist):  # a successor was pruned
-            if found := self.native:
-                return get_status(found)
+        with suppress(TaskResultDoesNotExist):  # a task that replaced this one was pruned
+            if native := self.native:
+                return get_status(native)
         return Status(states.PENDING)
 
     @blocking
     def _final_status(self, timeout: float, interval: float, observe: Observer | None) -> Status:
-        began = monotonic()  # `timeout` is only used when waiting, because celery-progress passes a string
+        # Don't compute a deadline up front: celery-progress passes a string as `timeout` for finished tasks.
+        started_at = monotonic()
         while True:
             status = self._status()
             if observe:
                 observe(status)
             if status.state in states.READY_STATES:
                 return status
-            if status.source and status.source.is_canceled:  # canceled with a custom state, which will never change
+            # A canceled task keeps its custom state, which never becomes ready.
+            if status.source and status.source.is_canceled:
                 return revoked_status(status.source)
-            if (left := began + timeout - monotonic()) <= 0:
-                found = status.state if status.source else "unknown"
-                raise WaitTimeout(f"Task {self.id} has not ended within {timeout:g} s: it is {found}.")
-            _wait_for_change(status.source, min(left, interval) if observe else left, interval)
+            if (remaining := started_at + timeout - monotonic()) <= 0:
+                state = status.state if status.source else "unknown"
+                raise WaitTimeout(f"Task {self.id} did not finish within {timeout:g} s: its state is {state}.")
+            _wait_for_change(status.source, min(remaining, interval) if observe else remaining, interval)
 
     def _make_observer(
         self, on_message: Callable[..., object] | None, on_interval: Callable[..., object] | None
     ) -> Observer:
-        seen = repr((states.PENDING, None))
+        current = repr((states.PENDING, None))
 
         def observe(status: Status) -> None:
-            nonlocal seen
-            before, seen = seen, repr((status.state, status.value))  # exceptions are never equal
-            if on_message and seen != before:
+            nonlocal current
+            # Compare reprs, since exceptions compare by identity.
+            previous, current = current, repr((status.state, status.value))
+            if on_message and current != previous:
                 on_message(self._build_meta(status))
             if on_interval and status.state not in states.READY_STATES:
                 on_interval()
@@ -274,13 +279,13 @@ def _wait_for_change(source: TaskResult | None, seconds: float, interval: float)
 
 
 class EagerResult(AsyncResult):
-    """The result of a task that has run in the caller. It has no row."""
+    """The result of a task that ran eagerly in the calling process, and so has no row in the database."""
 
     def __init__(
         self, id: str, ret_value: Any, state: str, traceback: str | None = None, name: str | None = None
     ) -> None:
         super().__init__(id)
-        self._known, self._name = Status(state, ret_value, traceback), name
+        self._eager_status, self._name = Status(state, ret_value, traceback), name
 
     @property
     def native(self) -> None:
@@ -294,14 +299,14 @@ class EagerResult(AsyncResult):
         return True
 
     def _status(self) -> Status:
-        return self._known
+        return self._eager_status
 
     def _final_status(self, timeout: float, interval: float, observe: Observer | None) -> Status:
-        return self._known
+        return self._eager_status
 
 
 class ResultSet:
-    """Several results as one."""
+    """A collection of results that can be waited for and inspected together."""
 
     __getattr__ = missing_attribute
 
@@ -372,7 +377,7 @@ class GroupResult(ResultSet):
         return bool(self.id or self.results)
 
     def as_list(self) -> list[str]:
-        """The ids of its members, and of the steps before it."""
+        """Return the ids of the group's members and of the steps before the group."""
         return _collect_ids(self)
 
     def as_tuple(self) -> tuple[Any, Any]:
@@ -384,9 +389,9 @@ def result_from_tuple(r: Any, app: Any = None) -> Any:
     """Rebuild a result from the output of its `as_tuple()`."""
     if isinstance(r, (AsyncResult, ResultSet)):
         return r
-    own, members = r
-    id_, before = own if isinstance(own, (list, tuple)) else (own, None)
-    parent = result_from_tuple(before) if before else None
+    head, members = r
+    id_, parent_tuple = head if isinstance(head, (list, tuple)) else (head, None)
+    parent = result_from_tuple(parent_tuple) if parent_tuple else None
     if members is None:
         return AsyncResult(id_, parent=parent)
     return GroupResult(id_, map(result_from_tuple, members), parent)
@@ -406,16 +411,16 @@ def _collect_ids(result: AsyncResult | GroupResult) -> list[str]:
     return ids
 
 
-def _build_child_results(requests: dict[str, dict[str, Any]], without: str) -> list[Any]:
+def _build_child_results(requests: dict[str, dict[str, Any]], exclude_id: str) -> list[Any]:
     """Build results from the request metadata of rows: one for each group, and one for each task outside a group."""
-    found: dict[str, Any] = {}
-    for row_id, facts in requests.items():
-        result, group = AsyncResult(facts.get("id", row_id)), facts.get("group")
+    results: dict[str, Any] = {}
+    for row_id, attributes in requests.items():
+        result, group = AsyncResult(attributes.get("id", row_id)), attributes.get("group")
         if group:
-            found.setdefault(group, GroupResult(group)).results.append(result)
-        elif result.id != without:
-            found[result.id] = result
-    return list(found.values())
+            results.setdefault(group, GroupResult(group)).results.append(result)
+        elif result.id != exclude_id:
+            results[result.id] = result
+    return list(results.values())
 
 
 def _tracks_starts() -> bool:
@@ -427,9 +432,9 @@ def native_result_of(result: object) -> Any:
     """Extract the native result from the return value of `apply_async`; for a group, a list of them."""
     if isinstance(result, ResultSet):
         return [native_result_of(each) for each in result]
-    if isinstance(result, AsyncResult) and (found := result.enqueued or result.native):
-        return found
+    if isinstance(result, AsyncResult) and (native := result.enqueued or result.native):
+        return native
     raise NotSupported(
-        f"A step has to wait for a task whose apply_async() has returned {result!r}. "
-        "Let it return super().apply_async(...) at once: the task commits with the transaction anyway."
+        f"Cannot make a step wait for a task whose apply_async() returned {result!r}. "
+        "Return super().apply_async(...) directly, without on_commit(): the task is already part of the transaction."
     )

@@ -33,7 +33,7 @@ solar = unsupported_stub("solar")
 
 Field = str | int | Iterable[int]
 
-#: The values of each field, in the order of a cron line.
+#: The allowed values of each field, in the order of a cron expression.
 _FIELDS = {
     "minute": range(60),
     "hour": range(24),
@@ -49,17 +49,17 @@ _PART = re.compile(r"(?P<single>\w+)|(?:\*|(?P<first>\w+)-(?P<last>\w+))(?:/(?P<
 
 
 class schedstate(NamedTuple):  # noqa: N801 - Celery's name
-    """The answer of `is_due()`."""
+    """The return value of `is_due()`."""
 
     is_due: bool
-    #: Seconds until the next time.
+    #: The number of seconds until the next run.
     next: float
 
 
 class BaseSchedule:
-    """Calculates times for the project's own code. Workers do not call these methods; see `recurrence_of`."""
+    """The base class of schedules. Its methods are for project code only; workers use `recurrence_of` instead."""
 
-    #: Returns the current time.
+    #: An optional callable that returns the current time.
     nowfun: Any = None
     _app: Any = None
     _tz: tzinfo | None = None
@@ -82,8 +82,8 @@ class BaseSchedule:
 
     @property
     def tz(self) -> tzinfo:
-        found: tzinfo = self._tz or self.app.timezone
-        return found
+        zone: tzinfo = self._tz or self.app.timezone
+        return zone
 
     @tz.setter
     def tz(self, tz: tzinfo) -> None:
@@ -98,25 +98,29 @@ class BaseSchedule:
 
     @map_keywords(ffwd=None)
     def remaining_estimate(self, last_run_at: datetime) -> timedelta:
-        """The time left until the first run after `last_run_at`. It is negative if that run is overdue."""
-        then, now = self._after(self.maybe_make_aware(last_run_at)), self.maybe_make_aware(self.now())
-        return then.astimezone(UTC) - now.astimezone(UTC)
+        """Return the time left until the first run after `last_run_at`. It is negative if that run is overdue."""
+        next_run, now = self._next_run_after(self.maybe_make_aware(last_run_at)), self.maybe_make_aware(self.now())
+        return next_run.astimezone(UTC) - now.astimezone(UTC)
 
     def is_due(self, last_run_at: datetime) -> schedstate:
-        """Whether a run has become due since `last_run_at`, and the seconds until the next run."""
-        left = self.remaining_estimate(last_run_at).total_seconds()
-        if left > 0:
-            return schedstate(False, left)
+        """Return whether a run has become due since `last_run_at`, and the seconds until the next run."""
+        remaining = self.remaining_estimate(last_run_at).total_seconds()
+        if remaining > 0:
+            return schedstate(False, remaining)
         now = self.maybe_make_aware(self.now())
-        return schedstate(True, self._after(now).timestamp() - now.timestamp())
+        return schedstate(True, self._next_run_after(now).timestamp() - now.timestamp())
 
-    def _after(self, moment: datetime) -> datetime:
-        raise NotImplementedError(f"{type(self).__name__} has no times. Inherit from crontab or schedule.")
+    def _next_run_after(self, moment: datetime) -> datetime:
+        raise NotImplementedError(
+            f"{type(self).__name__} does not define when it runs. Inherit from crontab or schedule."
+        )
 
 
 @dataclass(init=False, repr=False, unsafe_hash=True)
 class crontab(BaseSchedule):  # noqa: N801 - Celery's name
-    """The times that match all five fields. An omitted field matches anything: `crontab(hour=4)` runs 60 times a day.
+    """A schedule that runs when all five fields match.
+
+    An omitted field matches any value, so `crontab(hour=4)` runs 60 times a day.
 
     Raises:
         ScheduleError: a field is not valid.
@@ -140,8 +144,8 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
         app: Any = None,
     ) -> None:
         self.nowfun, self._app = nowfun, app
-        for name, given in zip(_FIELDS, (minute, hour, day_of_month, month_of_year, day_of_week), strict=True):
-            setattr(self, name, _parse_field(name, given))
+        for name, spec in zip(_FIELDS, (minute, hour, day_of_month, month_of_year, day_of_week), strict=True):
+            setattr(self, name, _parse_field(name, spec))
 
     @classmethod
     @map_keywords(crontab="line")
@@ -153,23 +157,28 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
     def __repr__(self) -> str:
         return f"<crontab: {' '.join(_format_field(name, getattr(self, name)) for name in _FIELDS)}>"
 
-    def _after(self, moment: datetime) -> datetime:
-        """Celery requires both the day of the month and the weekday to match. Cron does not, so filter here."""
-        times = cron(
+    def _next_run_after(self, moment: datetime) -> datetime:
+        """Return the first run time after `moment`.
+
+        Celery requires both the day of the month and the weekday to match, but cron does not, so the weekday is checked
+        separately.
+        """
+        recurrence = cron(
             " ".join(_format_field(name, getattr(self, name)) for name in list(_FIELDS)[:-1]) + " *", tz=self.tz
         )
-        while slot := times.after(moment):
+        while slot := recurrence.after(moment):
             local = slot.astimezone(self.tz)
             if local.isoweekday() % 7 in self.day_of_week:
                 return local
             moment = max(slot, local.replace(hour=23, minute=59))
-        raise ScheduleError(f"{self!r} has no time after {moment}.")
+        raise ScheduleError(f"{self!r} never runs after {moment}.")
 
 
 class schedule(BaseSchedule):  # noqa: N801 - Celery's name
     """A fixed interval. Workers always align it to the clock, whereas `is_due()` counts from the last run."""
 
-    #: For `is_due()`: round down to a whole day, hour or minute, whichever is the largest that fits into the interval.
+    #: If True, `is_due()` rounds down to a whole day, hour or minute, whichever is the largest that fits in the
+    #: interval.
     relative = False
 
     def __init__(
@@ -195,7 +204,7 @@ class schedule(BaseSchedule):  # noqa: N801 - Celery's name
     def human_seconds(self) -> str:
         return humanize_seconds(self.seconds)
 
-    def _after(self, moment: datetime) -> datetime:
+    def _next_run_after(self, moment: datetime) -> datetime:
         if self.relative and self.run_every.days > 0:
             return (moment + self.run_every).replace(hour=0, minute=0, second=0, microsecond=0)
         end = (moment.astimezone(UTC) + self.run_every).astimezone(moment.tzinfo)
@@ -209,32 +218,32 @@ def maybe_schedule(s: Any, relative: bool = False, app: Any = None) -> Any:
     return schedule(s, relative, app=app) if isinstance(maybe_timedelta(s), timedelta) else s
 
 
-def _parse_field(name: str, given: Field) -> frozenset[int]:
+def _parse_field(name: str, spec: Field) -> frozenset[int]:
     allowed = _FIELDS[name]
     try:
-        if isinstance(given, str):
-            values = frozenset(value for part in given.split(",") for value in _parse_field_part(name, part.strip()))
+        if isinstance(spec, str):
+            values = frozenset(value for part in spec.split(",") for value in _parse_field_part(name, part.strip()))
         else:
-            values = frozenset([given] if isinstance(given, int) else given)
+            values = frozenset([spec] if isinstance(spec, int) else spec)
     except (ValueError, TypeError):
         values = frozenset()
     if not values or not values.issubset(allowed):
         raise ScheduleError(
-            f"crontab({name}={given!r}): use numbers from {allowed[0]} to {allowed[-1]}, as in '1,3', '1-5' or '*/2'."
+            f"crontab({name}={spec!r}): use numbers from {allowed[0]} to {allowed[-1]}, as in '1,3', '1-5' or '*/2'."
         )
     return values
 
 
 def _parse_field_part(name: str, part: str) -> list[int]:
-    found, values = _PART.fullmatch(part), list(_FIELDS[name])
-    if found is None:
+    match, values = _PART.fullmatch(part), list(_FIELDS[name])
+    if match is None:
         raise ValueError(part)
-    if found["single"]:
-        return [_parse_number(name, found["single"])]
-    if found["first"]:
-        first, last = (values.index(_parse_number(name, found[end])) for end in ("first", "last"))
-        values = (values * 2)[first : first + (last - first) % len(values) + 1]  # "22-2" passes midnight
-    return values[:: int(found["step"] or 1)]
+    if match["single"]:
+        return [_parse_number(name, match["single"])]
+    if match["first"]:
+        first, last = (values.index(_parse_number(name, match[end])) for end in ("first", "last"))
+        values = (values * 2)[first : first + (last - first) % len(values) + 1]  # "22-2" wraps around
+    return values[:: int(match["step"] or 1)]
 
 
 def _parse_number(name: str, word: str) -> int:
@@ -242,20 +251,22 @@ def _parse_number(name: str, word: str) -> int:
 
 
 def recurrence_of(schedule: Any, *, timezone: str | tzinfo | None = None, **options: Unpack[Options]) -> Recurrence:
-    """Translate the "schedule" value of a beat entry.
+    """Convert the "schedule" value of a beat entry to a `Recurrence`.
 
     Args:
-        schedule: a `crontab` or a `schedule`, of this module or of Celery; a timedelta; or seconds.
+        schedule: a `crontab` or `schedule` (from this module or from Celery), a timedelta, or a number of seconds.
         timezone: the time zone of a crontab. Default: the TIME_ZONE setting.
         options: as in `cron()`. By default, runs may overlap, as in Celery beat.
 
     Raises:
-        ScheduleError: it has no translation; the message says why.
+        ScheduleError: the schedule cannot be converted; the message explains why.
     """
     options.setdefault("overlap", "allow")
-    kind = type(schedule)
+    schedule_class = type(schedule)
     if _overrides_method(schedule, "is_due"):
-        raise ScheduleError(f"{kind.__name__} has its own is_due(): use an interval, and let the task decide.")
+        raise ScheduleError(
+            f"{schedule_class.__name__} overrides is_due(): use an interval, and check the condition in the task."
+        )
     if all(hasattr(schedule, name) for name in _FIELDS):
         return cron(_to_cron_line(schedule), tz=_nowfun_timezone(schedule) or timezone, **options)
     interval = getattr(schedule, "run_every", schedule)
@@ -263,7 +274,7 @@ def recurrence_of(schedule: Any, *, timezone: str | tzinfo | None = None, **opti
         return every(interval, **options)
     if isinstance(interval, (int, float)):
         return every(seconds=interval, **options)
-    remedy = REMEDIES.get(kind.__name__, "")
+    remedy = REMEDIES.get(schedule_class.__name__, "")
     raise ScheduleError(f"{schedule!r} is not a crontab, timedelta or number. {remedy}".strip())
 
 
@@ -274,14 +285,14 @@ def find_timing_differences(schedule: Any, app: Any) -> Iterator[tuple[str, str]
     """
     if _overrides_method(schedule, "remaining_estimate"):
         problem = f"ignores the method remaining_estimate() of {type(schedule).__name__}"
-        yield problem, "Use an interval, and let the task decide."
+        yield problem, "Use an interval, and check the condition in the task."
     if isinstance(schedule, crontab):
         bound = copy(schedule)
-        vars(bound)["_app"] = app  # beat gives each schedule its app
-        if (used := str(_nowfun_timezone(schedule) or app.timezone)) != str(bound.tz):
+        vars(bound)["_app"] = app  # Celery beat also sets the app on each schedule
+        if (actual_zone := str(_nowfun_timezone(schedule) or app.timezone)) != str(bound.tz):
             yield (
-                f"runs in the time zone {used}, as in Celery 5.6. Celery 5.7 runs it in {bound.tz}",
-                "Give the crontab a nowfun and an attribute tz with the same zone, or neither of them.",
+                f"runs in the time zone {actual_zone}, as in Celery 5.6. Celery 5.7 runs it in {bound.tz}",
+                "Use the same time zone for the crontab's nowfun and its tz attribute, or set neither.",
             )
 
 
@@ -290,33 +301,33 @@ def _overrides_method(schedule: object, method: str) -> bool:
     return module != __name__ and module.split(".")[0] not in ("celery", "django_celery_beat")
 
 
-def _nowfun_timezone(times: Any) -> tzinfo | None:
-    return getattr(times.nowfun(), "tzinfo", None) if getattr(times, "nowfun", None) else None
+def _nowfun_timezone(schedule: Any) -> tzinfo | None:
+    return getattr(schedule.nowfun(), "tzinfo", None) if getattr(schedule, "nowfun", None) else None
 
 
-def _to_cron_line(times: Any) -> str:
-    minute, hour, day, month, weekday = (_format_field(name, getattr(times, name)) for name in _FIELDS)
+def _to_cron_line(schedule: Any) -> str:
+    minute, hour, day, month, weekday = (_format_field(name, getattr(schedule, name)) for name in _FIELDS)
     if "*" not in (day, weekday):
-        day, weekday = "*", _numbered_weekdays(times)
+        day, weekday = "*", _numbered_weekdays(schedule)
     return f"{minute} {hour} {day} {month} {weekday}"
 
 
-def _numbered_weekdays(times: Any) -> str:
+def _numbered_weekdays(schedule: Any) -> str:
     """Express a day of the month plus a weekday in cron's "nth weekday" syntax, such as 1#2 for the second Monday.
 
     Celery requires both fields to match, but cron runs when either does, so no other combination can be translated.
     """
-    weeks = {(day + 6) // 7 for day in times.day_of_month}
-    if {day for day in _FIELDS["day_of_month"] if (day + 6) // 7 in weeks} != set(times.day_of_month):
+    weeks = {(day + 6) // 7 for day in schedule.day_of_month}
+    if {day for day in _FIELDS["day_of_month"] if (day + 6) // 7 in weeks} != set(schedule.day_of_month):
         raise ScheduleError(
-            f"{times!r} needs both day_of_month and day_of_week to match, but cron runs when either does: "
+            f"{schedule!r} needs both day_of_month and day_of_week to match, but cron runs when either does: "
             "keep one of them, and test the other in the task."
         )
-    return ",".join(f"{weekday}#{week}" for weekday in sorted(times.day_of_week) for week in sorted(weeks))
+    return ",".join(f"{weekday}#{week}" for weekday in sorted(schedule.day_of_week) for week in sorted(weeks))
 
 
-def _format_field(name: str, given: Iterable[int]) -> str:
-    values, allowed = sorted(given), list(_FIELDS[name])
+def _format_field(name: str, field_values: Iterable[int]) -> str:
+    values, allowed = sorted(field_values), list(_FIELDS[name])
     if values == allowed:
         return "*"
     if len(values) > 2 and values == allowed[:: values[1] - values[0]]:
@@ -326,7 +337,7 @@ def _format_field(name: str, given: Iterable[int]) -> str:
 
 
 def running_entries() -> set[str]:
-    """The names of the `beat_schedule` entries that workers already run, so `dhara_import` need not import them."""
+    """Return the names of the `beat_schedule` entries that workers already run, so `dhara_import` can skip them."""
     from django_dhara.tasks import registry
 
     registry.discover()

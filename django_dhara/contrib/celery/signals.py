@@ -12,7 +12,10 @@ Receiver = Callable[..., Any]
 
 
 class Signal:
-    """Unlike in Django, `connect` works as a decorator, and senders are compared by value, since some are strings."""
+    """A Celery signal.
+
+    Unlike in Django, `connect` works as a decorator, and senders are compared by value, since some are strings.
+    """
 
     __getattr__ = missing_attribute
 
@@ -21,7 +24,7 @@ class Signal:
     ) -> None:
         self.name, self.providing_args = name, set(providing_args or ())
         self.receivers: dict[tuple[Hashable, Hashable], Receiver] = {}
-        #: Called on each `connect`, so that a signal that costs queries is only enabled once it has a receiver.
+        #: Called on each `connect`. This lets a signal that needs extra queries stay disabled until it has a receiver.
         self.on_connect: Callable[[], object] = lambda: None
 
     def connect(
@@ -32,7 +35,7 @@ class Signal:
         dispatch_uid: Any = None,
         retry: bool = False,
     ) -> Any:
-        """Call `receiver` for this sender, or for all, until `disconnect`.
+        """Connect `receiver` for the given sender, or for all senders if `sender` is None.
 
         `weak` and `retry` are ignored: the reference is always strong, and a call that raises is not retried.
         """
@@ -57,7 +60,11 @@ class Signal:
     send_robust = send
 
     def _receivers_for(self, sender: Any) -> list[Receiver]:
-        return [receiver for (_, wanted), receiver in list(self.receivers.items()) if wanted in (None, sender)]
+        return [
+            receiver
+            for (_, expected_sender), receiver in list(self.receivers.items())
+            if expected_sender in (None, sender)
+        ]
 
     def _call_receiver(self, receiver: Receiver, sender: Any, named: dict[str, Any]) -> Any:
         try:
@@ -98,7 +105,7 @@ worker_shutdown = Signal("worker_shutdown")
 worker_process_init = Signal("worker_process_init")
 worker_process_shutdown = Signal("worker_process_shutdown")
 
-# Never sent. A system check reports their receivers, and says what to use instead.
+# These signals are never sent. A system check reports their receivers and suggests an alternative.
 setup_logging = Signal("setup_logging")
 after_setup_logger = Signal("after_setup_logger")
 after_setup_task_logger = Signal("after_setup_task_logger")

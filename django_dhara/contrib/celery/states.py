@@ -17,12 +17,12 @@ READY_STATES = PROPAGATE_STATES | {SUCCESS}
 ALL_STATES = READY_STATES | {PENDING, RECEIVED, STARTED, RETRY}
 UNREADY_STATES = (ALL_STATES - READY_STATES) | {REJECTED}
 
-#: From the most final state to the least. None stands for the project's own states.
+#: The states from highest to lowest precedence. None stands for any custom state.
 PRECEDENCE = [SUCCESS, FAILURE, None, REVOKED, STARTED, RECEIVED, REJECTED, RETRY, PENDING]
 
 
 def precedence(state: str | None) -> int:
-    """The position of a state in `PRECEDENCE`."""
+    """Return the index of a state in `PRECEDENCE`. A lower index means a higher precedence."""
     return PRECEDENCE.index(state if state in PRECEDENCE else None)
 
 

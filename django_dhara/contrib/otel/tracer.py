@@ -32,7 +32,7 @@ class OtelTracer:
     """A tracer for `tracing.use`.
 
     Args:
-        runs_are_children: make runs children of the enqueue's span; they are linked to it in any case.
+        runs_are_children: whether a run's span is a child of the enqueue's span. The two are always linked.
         provider: the tracer provider; None for the global one, which may be set later.
     """
 
@@ -65,8 +65,8 @@ class OtelTracer:
     def running(self, run: Run) -> Iterator[Callable[[Outcome], None]]:
         """Trace one run. The span is current while the function runs."""
         claim = run.claim
-        created = propagate.extract(tracing.read_carrier(claim.metadata), context=Context())
-        source = trace.get_current_span(created).get_span_context()
+        enqueue_context = propagate.extract(tracing.read_carrier(claim.metadata), context=Context())
+        enqueue_span = trace.get_current_span(enqueue_context).get_span_context()
         attributes: dict[str, AttributeValue] = _base_attributes("run", "process", run.alias) | {
             "messaging.destination.name": claim.queue,
             "messaging.message.id": str(claim.id),
@@ -76,19 +76,19 @@ class OtelTracer:
         }
         with self._tracer.start_as_current_span(
             f"run {claim.queue}",
-            context=created if self._runs_are_children else Context(),
+            context=enqueue_context if self._runs_are_children else Context(),
             kind=SpanKind.CONSUMER,
             attributes=attributes,
-            links=[Link(source)] if source.is_valid else [],
+            links=[Link(enqueue_span)] if enqueue_span.is_valid else [],
         ) as span:
             yield lambda outcome: _set_outcome(span, run, outcome)
 
 
-def _base_attributes(operation: str, kind: str, backend: str) -> dict[str, AttributeValue]:
+def _base_attributes(operation: str, operation_type: str, backend: str) -> dict[str, AttributeValue]:
     return {
         "messaging.system": SYSTEM,
         "messaging.operation.name": operation,
-        "messaging.operation.type": kind,
+        "messaging.operation.type": operation_type,
         f"{_ATTRIBUTE_PREFIX}.backend": backend,
     }
 
@@ -119,7 +119,7 @@ def _set_error(span: Span, run: Run, class_path: str, fingerprint: str) -> None:
 
 
 def _record_exception(span: Span, error: BaseException) -> None:
-    """Record a user's exception. Its `str()` may raise."""
+    """Record a task's exception on the span. Fall back to its class name if its `__str__` raises."""
     try:
         span.record_exception(error)
     except Exception:  # noqa: BLE001
@@ -127,5 +127,5 @@ def _record_exception(span: Span, error: BaseException) -> None:
 
 
 def _error_class_path(error: Any) -> str:
-    kind = type(error)
-    return f"{kind.__module__}.{kind.__qualname__}"
+    error_class = type(error)
+    return f"{error_class.__module__}.{error_class.__qualname__}"

@@ -1,6 +1,6 @@
-"""Removal of task arguments from Sentry events.
+"""Removes task arguments from Sentry events.
 
-The SDK's defaults differ between its major versions. So arguments are sent only with our own setting, or with
+The SDK's defaults differ between its major versions, so arguments are sent only with `SENTRY_ARGUMENTS`, or with
 `send_default_pii=True` in an SDK that supports it.
 """
 
@@ -18,12 +18,12 @@ _TABLE_PREFIX = "dhara_"
 
 
 def may_send_arguments(options: Mapping[str, Any]) -> bool:
-    """Whether the project allows sending arguments; `options` are those of Sentry's client."""
+    """Return whether the project allows sending task arguments. `options` are the Sentry client's options."""
     if project.read_with_fallbacks().sentry_arguments:
         return True
     categories = options.get("data_collection")
-    refused = isinstance(categories, Mapping) and not categories.get("queues", True)
-    return options.get("send_default_pii") is True and not refused
+    is_disabled = isinstance(categories, Mapping) and not categories.get("queues", True)
+    return options.get("send_default_pii") is True and not is_disabled
 
 
 def without_arguments(event: Event, hint: Hint) -> Event:
@@ -54,9 +54,9 @@ def _breadcrumbs(event: Any) -> list[dict[str, Any]]:
 
 
 def _get_event_items(event: Any, part: str) -> list[dict[str, Any]]:
-    """The items of a part of an event. The SDK stores them as a list, or as a dict with `values`."""
-    found = event.get(part) or []
-    return list((found.get("values") or []) if isinstance(found, Mapping) else found)
+    """Return the items in one section of an event. The SDK stores them as a list, or as a dict with `values`."""
+    section = event.get(part) or []
+    return list((section.get("values") or []) if isinstance(section, Mapping) else section)
 
 
 def _drop_query_params(crumb: dict[str, Any]) -> None:

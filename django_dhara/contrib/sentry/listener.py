@@ -1,4 +1,4 @@
-"""A Sentry event for each DEAD task, and with `DHARA["SENTRY_ATTEMPTS"]` for each failed run that will be retried.
+"""Reports DEAD tasks to Sentry. With `DHARA["SENTRY_ATTEMPTS"]`, it also reports failed runs that will be retried.
 
 Events are grouped by function and error fingerprint, as in the admin and the log, so that a thousand tasks with the
 same error are one issue. Arguments are sent only with `DHARA["SENTRY_ARGUMENTS"]`; see `arguments`.
@@ -23,7 +23,7 @@ _UID = "django_dhara.contrib.sentry"
 
 
 def install() -> None:
-    """Start to send events. The project sets up Sentry's client, before or after this call."""
+    """Start sending events. The project may initialize Sentry's client before or after this call."""
     signals.task_dead.connect(report_dead, dispatch_uid=_UID)
     if project.read_with_fallbacks().sentry_attempts:
         signals.attempt_failed.connect(report_failed, dispatch_uid=_UID)
@@ -36,7 +36,7 @@ _installed_processors: list[Any] = []
 
 
 def _filter_event(event: Event, hint: Hint) -> Event | None:
-    """Filter every event of this process before it is sent. None drops the event."""
+    """Filter every Sentry event in this process before it is sent. Returning None drops the event."""
     if _is_dead_task_log_record(hint):
         return None
     may_send = arguments.may_send_arguments(sentry_sdk.get_client().options)
@@ -44,18 +44,18 @@ def _filter_event(event: Event, hint: Hint) -> Event | None:
 
 
 def _is_dead_task_log_record(hint: Hint) -> bool:
-    """Whether the event comes from the log record about a DEAD task. It would duplicate the event that we send."""
+    """Return whether the event was created from a DEAD task's log record, and would duplicate `report_dead`."""
     record = hint.get("log_record")
     return getattr(record, "dhara_event", "") == log_lines.TASK_DEAD.name and hasattr(record, "dhara_outcome")
 
 
 def report_dead(sender: type, *, task_result: Any, **kwargs: Any) -> None:
-    """Receiver of `task_dead`."""
+    """Report a DEAD task to Sentry. This is a receiver for `task_dead`."""
     _send_event(task_result, "error")
 
 
 def report_failed(sender: type, *, task_result: Any, delay: float | None, **kwargs: Any) -> None:
-    """Receiver of `attempt_failed`. The last attempt is skipped, because `report_dead` reports it."""
+    """Report a failed attempt to Sentry. The last attempt is skipped, because `report_dead` reports it."""
     if delay is not None:
         _send_event(task_result, "warning")
 
@@ -64,18 +64,18 @@ def _send_event(result: Any, level: str) -> None:
     client = sentry_sdk.get_client()
     if not client.is_active():
         return
-    facts, function = signals.current_log_fields.get(), result.task.module_path
-    last = result.errors[-1] if result.errors else None
-    class_path = last.exception_class_path if last else "unknown"
+    log_fields, function = signals.current_log_fields.get(), result.task.module_path
+    last_error = result.errors[-1] if result.errors else None
+    class_path = last_error.exception_class_path if last_error else "unknown"
     with sentry_sdk.new_scope() as scope:
         scope.set_level(level)  # type: ignore[arg-type]
         scope.set_transaction_name(function, source="task")
-        scope.fingerprint = ["django_dhara", function, str(facts.get("fingerprint", class_path))]
-        for name, value in _build_tags(result, facts, class_path).items():
+        scope.fingerprint = ["django_dhara", function, str(log_fields.get("fingerprint", class_path))]
+        for name, value in _build_tags(result, log_fields, class_path).items():
             scope.set_tag(f"dhara.{name}", value)
-        shows_arguments = arguments.may_send_arguments(client.options)
-        scope.set_context("dhara", _build_context(result, facts, shows_arguments=shows_arguments))
-        if not shows_arguments:
+        include_arguments = arguments.may_send_arguments(client.options)
+        scope.set_context("dhara", _build_context(result, log_fields, include_arguments=include_arguments))
+        if not include_arguments:
             scope.add_event_processor(arguments.without_arguments)
         error = sys.exc_info()[1]
         if error is not None:
@@ -84,26 +84,26 @@ def _send_event(result: Any, level: str) -> None:
             scope.capture_message(f"{function}: {class_path}")
 
 
-def _build_tags(result: Any, facts: Any, class_path: str) -> dict[str, str]:
+def _build_tags(result: Any, log_fields: Any, class_path: str) -> dict[str, str]:
     return {
         "function": result.task.module_path,
         "queue": result.task.queue_name,
         "backend": result.backend,
-        "outcome": str(facts.get("outcome", "lost")),
+        "outcome": str(log_fields.get("outcome", "lost")),
         "error": class_path,
     }
 
 
-def _build_context(result: Any, facts: Any, *, shows_arguments: bool) -> dict[str, Any]:
+def _build_context(result: Any, log_fields: Any, *, include_arguments: bool) -> dict[str, Any]:
     context = {
         "task id": result.id,
         "attempt": result.attempts,
-        "worker": str(facts.get("worker_id", "")),
+        "worker": str(log_fields.get("worker_id", "")),
         "enqueued at": str(result.enqueued_at),
-        "run seconds": facts.get("duration"),
-        # For a lost run, and for one in a child process, there is no other traceback.
+        "run seconds": log_fields.get("duration"),
+        # The stored traceback is the only one available if the worker was lost or the task ran in a child process.
         "traceback": result.errors[-1].traceback if result.errors else "",
     }
-    if shows_arguments:
+    if include_arguments:
         context |= {"args": result.args, "kwargs": result.kwargs}
     return context

@@ -50,7 +50,7 @@ def test_the_runs_of_an_interval_may_overlap_as_in_beat(given):
         (lambda: crontab(day_of_month=13, day_of_week="fri"), "cron runs when either does"),
         (lambda: crontab(hour=24), "hour=24.*from 0 to 23"),
         (lambda: crontab("*/0"), "minute="),
-        (lambda: type("Holidays", (crontab,), {"is_due": lambda *_: True})(), "its own is_due"),
+        (lambda: type("Holidays", (crontab,), {"is_due": lambda *_: True})(), "overrides is_due"),
         (lambda: "daily", "'daily' is not a crontab"),
     ],
 )
@@ -162,7 +162,7 @@ def test_a_retry_of_an_entry_expires_and_its_dicts_keep_their_order(app, db):
 
 def test_an_entry_cannot_have_links(app, echo):
     app.add_periodic_task(60, echo.s(), link=echo.s())
-    assert "cannot have link: schedule a task that makes the call" in _loading.load()[0]
+    assert "link is not supported here. Schedule a task that makes the call" in _loading.load()[0]
 
 
 def test_djangos_time_zone_counts_only_for_an_app_that_reads_djangos_settings(app, settings):

@@ -175,7 +175,7 @@ def test_send_task_with_an_unknown_name_waits_for_a_worker_that_has_the_task(app
 @pytest.mark.parametrize(
     ("use", "remedy"),
     [
-        (lambda task: task.app.control.broadcast("x"), "a queue of its own"),
+        (lambda task: task.app.control.broadcast("x"), "its own queue"),
         (lambda task: task.app.control.rate_limit("echo", "1/s"), "Rate"),
         (lambda task: task.update_state(state="FAILURE"), "raise an exception"),
         (lambda task: task.app.worker_main(), "dhara_worker"),
@@ -188,7 +188,7 @@ def test_an_unsupported_feature_raises_with_an_alternative(echo, use, remedy):
 
 
 def test_an_unknown_option_of_a_call_warns_at_the_call(echo):
-    with pytest.warns(UserWarning, match="'count_down' of a call of echo has no effect") as caught:
+    with pytest.warns(UserWarning, match="'count_down' in a call to echo has no effect") as caught:
         echo.apply_async(count_down=1)
     assert caught[0].filename == __file__
 

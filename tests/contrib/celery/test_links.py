@@ -173,7 +173,7 @@ def test_an_errback_runs_although_its_task_was_revived_in_the_meantime(app, fail
     Row.objects.filter(function="fail").update(run_at=result.native.enqueued_at + timedelta(days=1))
     run_all()
     [(request, error, _)] = heard
-    assert (request.id, "was retried or deleted" in str(error)) == (result.id, True)
+    assert (request.id, "retried or deleted" in str(error)) == (result.id, True)
 
 
 def test_an_errback_is_called_in_the_queue_and_with_the_headers_of_its_task(app, fail, heard):

@@ -119,7 +119,7 @@ def test_an_exception_that_cannot_be_rebuilt_becomes_a_task_error_with_its_name(
 def test_an_unknown_id_is_pending(app, unknown):
     app.control.revoke(unknown)
     assert (AsyncResult(unknown).state, AsyncResult(unknown).result) == ("PENDING", None)
-    with pytest.raises(exceptions.TimeoutError, match="it is unknown"):
+    with pytest.raises(exceptions.TimeoutError, match="its state is unknown"):
         AsyncResult(unknown).get(timeout=0.001)
 
 

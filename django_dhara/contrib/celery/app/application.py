@@ -1,4 +1,4 @@
-"""`Celery`, which holds settings and makes tasks, and `shared_task`."""
+"""The `Celery` app class, which holds settings and creates tasks, and the `shared_task` decorator."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from django_dhara.contrib.celery import _links, _loading, _locks, _lookup, _retr
 from django_dhara.contrib.celery._unmapped import missing_attribute
 from django_dhara.contrib.celery.app.control import Control
 from django_dhara.contrib.celery.app.settings import Settings
-from django_dhara.contrib.celery.app.task import Task as AnyTask
+from django_dhara.contrib.celery.app.task import Task as BaseTask
 from django_dhara.contrib.celery.canvas import _maps
 from django_dhara.contrib.celery.signals import Signal
 from django_dhara.schedules.options import get_time_zone
@@ -35,10 +35,10 @@ _BUILT_IN = {
 
 
 class Celery:
-    """An app. It reads no setting and imports nothing until it is used.
+    """A Celery app. It does not read settings or import task modules until it is first used.
 
     Args:
-        task_cls: the class of its tasks, or the path of the class.
+        task_cls: the base class for the app's tasks, or its dotted path.
         settings: Celery settings, such as `include`, which lists the modules that define tasks.
     """
 
@@ -46,7 +46,7 @@ class Celery:
     GroupResult = result.GroupResult
     ResultSet = result.ResultSet
     signature = staticmethod(canvas.signature)
-    task_cls: Any = AnyTask
+    task_cls: Any = BaseTask
     #: True for the default app that is created when the project has none.
     is_implicit = False
 
@@ -73,9 +73,9 @@ class Celery:
         self.on_after_configure, self.on_after_finalize = Signal("on_after_configure"), Signal("on_after_finalize")
         self.loader = SimpleNamespace(import_default_modules=self.import_modules)
         self.finalized = False
-        #: The entries from `add_periodic_task`.
+        #: The beat entries that were added with `add_periodic_task`.
         self.periodic_tasks: dict[str, dict[str, Any]] = {}
-        self._searches: list[tuple[Packages, str | None]] = []
+        self._autodiscover_requests: list[tuple[Packages, str | None]] = []
         _state.declared.apps.append(self)
         if set_as_current:
             self.set_current()
@@ -91,30 +91,30 @@ class Celery:
     def config_from_object(
         self, obj: Any, silent: bool = False, force: bool = False, namespace: str | None = None
     ) -> None:
-        """Read settings from an object or its path, such as "django.conf:settings", when they are needed."""
+        """Read settings lazily from an object or its import path, such as "django.conf:settings"."""
         self.conf.read_from(obj, namespace)
 
     def autodiscover_tasks(
         self, packages: Packages = None, related_name: str | None = "tasks", force: bool = False
     ) -> None:
         """Import `related_name` from each package (default: each installed app) once the tasks are needed."""
-        self._searches.append((packages, related_name))
+        self._autodiscover_requests.append((packages, related_name))
         _state.declared.changes += 1
         if force:
             self.import_modules()
 
     def import_modules(self) -> None:
-        """Import the modules that have tasks."""
+        """Import the modules that define tasks."""
         for names in (self.conf.imports, self.conf.include):
             for name in [names] if isinstance(names, str) else names:
                 import_module(name)
-        for packages, module in self._searches:
-            given = packages() if callable(packages) else packages
-            for package in given or [config.name for config in apps.get_app_configs()]:
+        for packages, module in self._autodiscover_requests:
+            package_names = packages() if callable(packages) else packages
+            for package in package_names or [config.name for config in apps.get_app_configs()]:
                 _import_if_present(f"{package}.{module}" if module else package)
 
     def finalize(self, auto: bool = False) -> None:
-        """Send the signals of the app, once. Their receivers usually add periodic tasks."""
+        """Send the app's configuration signals, unless they were already sent. Receivers often add periodic tasks."""
         if not self.finalized:
             self.finalized = True
             self.on_configure() if callable(self.on_configure) else self.on_configure.send(self)
@@ -122,18 +122,18 @@ class Celery:
             self.on_after_finalize.send(self)
 
     @cached_property
-    def Task(self) -> type[AnyTask]:  # noqa: N802 - Celery's name
+    def Task(self) -> type[BaseTask]:  # noqa: N802 - Celery's name
         """The base class for tasks that do not pass `base=`."""
-        found: type[AnyTask] = resolve_name(self.task_cls) if isinstance(self.task_cls, str) else self.task_cls
-        return found
+        task_class: type[BaseTask] = resolve_name(self.task_cls) if isinstance(self.task_cls, str) else self.task_cls
+        return task_class
 
     @property
     def tasks(self) -> _state.Tasks:
-        """The tasks whose modules are imported, by name."""
+        """The tasks that have been imported so far, keyed by name."""
         return _state.declared.tasks
 
     @property
-    def current_task(self) -> AnyTask | None:
+    def current_task(self) -> BaseTask | None:
         return _state.get_current_task()
 
     current_worker_task = current_task
@@ -152,7 +152,7 @@ class Celery:
         return datetime.now(self.timezone)
 
     def task(self, function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
-        """Make a function a task. All options but `base` and `bind` become attributes of the task; see `Task`."""
+        """Turn a function into a task. All options except `base` and `bind` become task attributes; see `Task`."""
         if function is None:
             return partial(self.task, **options)
         return _create_task(self, function, **{"_app": self, **options})
@@ -160,7 +160,7 @@ class Celery:
     def gen_task_name(self, name: str, module: str) -> str:
         return f"{module}.{name}"
 
-    def register_task(self, task: AnyTask | type[AnyTask], **options: Any) -> AnyTask:
+    def register_task(self, task: BaseTask | type[BaseTask], **options: Any) -> BaseTask:
         """Register a class-based task, which defines a `run` method."""
         instance = task() if isinstance(task, type) else task
         vars(instance).update(options)
@@ -172,14 +172,18 @@ class Celery:
         instance.on_bound(self)
         return instance
 
-    def built_in_task(self, name: str) -> AnyTask:
-        """A built-in task. It uses the app's task class, which may set up each run, but not that class's options."""
+    def built_in_task(self, name: str) -> BaseTask:
+        """Return a built-in task such as `celery.map`.
+
+        It inherits from the app's task class, which may prepare each run, but overrides that class's queue, rate limit,
+        expiry and `dhara` options.
+        """
         built_in, backend = _state.declared.built_in, _lookup.get_backend()
         if name not in built_in:
-            # Each call names its queue. The default only has to be one that the project has.
-            used = backend.queues or {queue for alias, queue, _ in registry.loaded() if alias == backend.alias}
+            # Every call passes its own queue, so the default is only a formality. It just has to be a valid queue.
+            queues = backend.queues or {queue for alias, queue, _ in registry.loaded() if alias == backend.alias}
             options = {
-                "queue": min(used or ["default"]),
+                "queue": min(queues or ["default"]),
                 "rate_limit": 0,
                 "expires": None,
                 "dhara": None,
@@ -189,17 +193,17 @@ class Celery:
             )()
         return built_in[name]
 
-    def foreign_task(self, name: str) -> AnyTask:
-        """A task that can only be enqueued, because this project does not have its function."""
-        task: AnyTask = type("Foreign", (AnyTask,), {"name": name, "is_foreign": True})()
+    def foreign_task(self, name: str) -> BaseTask:
+        """Return a placeholder for a task that this project does not define. It can be enqueued, but not run."""
+        task: BaseTask = type("Foreign", (BaseTask,), {"name": name, "is_foreign": True})()
         return task
 
     def send_task(
         self, name: str, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> result.AsyncResult:
-        """Enqueue a task by its name, even if tasks are eager. It waits for a worker that has the function.
+        """Enqueue a task by name, even in eager mode. It stays queued until a worker that has its function claims it.
 
-        `Task.apply_async` calls it, too, so a subclass can add options or headers to all calls.
+        `Task.apply_async` also calls this method, so a subclass can add options or headers to all calls.
         """
         task = options.pop("task_type", None)
         if task is None or task.name != name:
@@ -215,7 +219,7 @@ class Celery:
         name: str | None = None,
         **options: Any,
     ) -> str:
-        """Add an entry like those of `beat_schedule`. Returns its name."""
+        """Add a periodic task, equivalent to an entry in `beat_schedule`, and return its name."""
         call = canvas.signature(sig).clone(args, dict(kwargs), **options)
         name = name or repr(call)
         self.periodic_tasks[name] = {
@@ -231,7 +235,7 @@ def app_or_default(app: Celery | None = None) -> Celery:
 
 
 def shared_task(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
-    """Like `Celery.task`, for whichever app is current when the task is used."""
+    """Like `Celery.task`, but the task belongs to whichever app is current when it is used."""
     if function is None:
         return partial(shared_task, **options)
     return _create_task(_state.get_current_app(), function, **options)
@@ -239,27 +243,27 @@ def shared_task(function: Callable[..., Any] | None = None, /, **options: Any) -
 
 def _create_task(
     app: Celery, function: Any, /, *, name: str | None = None, base: Any = None, bind: bool = False, **options: Any
-) -> AnyTask:
+) -> BaseTask:
     if not callable(function):
-        raise TypeError(f"A task needs a function, not {function!r}. Give options by name, such as name=...")
+        raise TypeError(f"A task needs a function, not {function!r}. Pass options as keywords, such as name=...")
     name = name or app.gen_task_name(function.__name__, function.__module__)
-    if known := app.tasks.get(name):  # as in Celery, the first registration wins
-        if (known.__module__, known.__name__) != (function.__module__, function.__name__):
+    if existing := app.tasks.get(name):  # as in Celery, the first registration wins
+        if (existing.__module__, existing.__name__) != (function.__module__, function.__name__):
             _state.declared.shadowed[f"{function.__module__}.{function.__name__}"] = name
-        return known
+        return existing
     base = base or app.Task
-    if not (isinstance(base, type) and issubclass(base, AnyTask)):
+    if not (isinstance(base, type) and issubclass(base, BaseTask)):
         raise TypeError(
-            f"The base of {name} must inherit from django_dhara.contrib.celery.Task, and {base!r} does not. "
+            f"The base of {name} must inherit from django_dhara.contrib.celery.Task, but {base!r} does not. "
             "Change its import. If it belongs to a library, such as celery-once, call stand_in_for_celery() at the top "
-            "of the project's __init__.py, or replace its lock by dhara={'limits': Limit(1, per=...)}."
+            "of the project's __init__.py, or replace its lock with dhara={'limits': Limit(1, per=...)}."
         )
     task = _build_task_class(function, base, name, bind=bind, options=options)()
     task.__qualname__ = function.__qualname__
     return app.register_task(task)
 
 
-def _build_task_class(function: Any, base: type[AnyTask], name: str, *, bind: bool, options: Mapping[str, Any]) -> Any:
+def _build_task_class(function: Any, base: type[BaseTask], name: str, *, bind: bool, options: Mapping[str, Any]) -> Any:
     run = function if bind else staticmethod(function)
     attributes = {"__module__": function.__module__, "__doc__": function.__doc__, "__wrapped__": run}
     return type(function.__name__, (base,), {"name": name, "run": run, **attributes, **options})

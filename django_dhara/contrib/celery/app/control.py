@@ -1,4 +1,4 @@
-"""`app.control`. It reads and changes database rows instead of sending messages to workers."""
+"""Implements `app.control` by reading and updating database rows instead of sending messages to workers."""
 
 from __future__ import annotations
 
@@ -25,13 +25,14 @@ from django_dhara.tasks import registry
 
 #: The replies by worker name, or None if there are no workers.
 Replies = dict[str, Any] | None
-#: The most entries that `scheduled()` and `revoked()` return.
+#: The maximum number of entries that `scheduled()` and `revoked()` return.
 MAX_SCHEDULED = 10_000
-#: How far back `revoked()` looks. Celery's workers remember revoked ids for the same time.
+#: `revoked()` lists the tasks revoked within this period. Celery's workers keep revoked ids for the same time.
 REVOKED_PERIOD = timedelta(hours=3)
 #: Shown instead of a value that may be secret.
 HIDDEN = "********"
-#: `conf()` shows only the values of these settings. URLs and the arguments of beat entries may contain passwords.
+#: The only settings whose values `conf()` shows. The broker URL and the arguments of beat entries may contain
+#: passwords.
 _SHOWN_SETTINGS = SUPPORTED_SETTINGS.keys() - {"beat_schedule", "broker_url", "task_routes"}
 
 
@@ -41,8 +42,8 @@ class Inspect:
     Args:
         destination: the names of the workers. Default: all.
         limit: the maximum number of workers to include.
-        callback: is called with the answer of each worker.
-        pattern: only workers whose name matches. It is a glob, or with `matcher="pcre"` a regular expression.
+        callback: called with each worker's reply.
+        pattern: a glob that worker names must match, or a regular expression if `matcher="pcre"`.
     """
 
     __getattr__ = missing_attribute
@@ -75,14 +76,14 @@ class Inspect:
         return self._collect_replies(lambda worker: {"ok": _worker_report(worker)})
 
     def conf(self, with_defaults: bool = False) -> Replies:
-        """The settings as this process reads them. The values of those that may hold a secret are hidden."""
+        """Return the settings as this process sees them. Values that may contain a secret are hidden."""
         conf = self.app.conf
         names = sorted(conf if with_defaults else conf.given())
-        shown = {name: conf.get(name) if name in _SHOWN_SETTINGS else HIDDEN for name in names}
-        return self._collect_replies(lambda worker: _Conf(shown, worker_concurrency=worker.concurrency))
+        values = {name: conf.get(name) if name in _SHOWN_SETTINGS else HIDDEN for name in names}
+        return self._collect_replies(lambda worker: _Conf(values, worker_concurrency=worker.concurrency))
 
     def registered(self, *taskinfoitems: str) -> Replies:
-        """The tasks that this process knows, each with the values of the requested attributes."""
+        """List the tasks registered in this process, each with the values of the requested attributes."""
         return self._collect_replies(
             lambda worker: [_format_task_info(name, taskinfoitems) for name in registry.paths()]
         )
@@ -93,42 +94,42 @@ class Inspect:
         return self._collect_replies(_worker_queues)
 
     def active(self, safe: bool | None = None) -> Replies:
-        """The running tasks. With `safe`, their arguments are text, redacted as in the admin."""
+        """List the running tasks. With `safe`, their arguments are converted to text and redacted as in the admin."""
         return self._collect_replies(
             lambda worker: [_describe_task(row, worker, safe) for row in _lookup.task_queryset().owned_by(worker.id)]
         )
 
     def reserved(self, safe: bool | None = None) -> Replies:
-        """Always empty: claimed tasks are `active`, and all others are still in their queue."""
+        """Return an empty list for each worker: claimed tasks are `active`, and all others are still in their queue."""
         return self._collect_replies(lambda worker: [])
 
     def scheduled(self, safe: bool | None = None) -> Replies:
-        """The tasks that are not due yet. They belong to no worker, so all are listed under the first one."""
+        """List the tasks that are not due yet. They belong to no worker, so all are listed under the first worker."""
         return self._collect_replies(lambda worker: _scheduled_tasks(worker, safe) if worker.is_first else [])
 
     def query_task(self, *ids: Any) -> Replies:
         """Look up tasks by id, if they are `active` or `scheduled`. The ids can also be given as one list."""
-        wanted = [str(id_) for each in ids for id_ in maybe_list(each) or ()]
-        return self._collect_replies_with(lambda: _map_row_ids(wanted), _query_tasks)
+        task_ids = [str(id_) for each in ids for id_ in maybe_list(each) or ()]
+        return self._collect_replies_with(lambda: _map_row_ids(task_ids), _query_tasks)
 
     def revoked(self) -> Replies:
-        """The ids of recently revoked or expired tasks, newest first. Every worker lists all of them."""
+        """List the ids of recently revoked or expired tasks, newest first. The list is the same for every worker."""
         return self._collect_replies_with(_revoked_ids, lambda worker, ids: ids)
 
-    def _collect_replies(self, question: Callable[[Any], Any]) -> Replies:
-        return self._collect_replies_with(lambda: None, lambda worker, facts: question(worker))
+    def _collect_replies(self, build_reply: Callable[[Any], Any]) -> Replies:
+        return self._collect_replies_with(lambda: None, lambda worker, data: build_reply(worker))
 
     @blocking
-    def _collect_replies_with(self, read: Callable[[], Any], question: Callable[[Any, Any], Any]) -> Replies:
-        """Call `read` once to load shared data, then call `question` with each worker and that data."""
+    def _collect_replies_with(self, load: Callable[[], Any], build_reply: Callable[[Any, Any], Any]) -> Replies:
+        """Call `load` once to load shared data, then call `build_reply` with each worker and that data."""
         if not (workers := self._workers()):
             return None
-        facts = read()
-        answers = {worker.name: question(worker, facts) for worker in workers}
+        data = load()
+        replies = {worker.name: build_reply(worker, data) for worker in workers}
         if self.callback:
-            for name, answer in answers.items():
-                self.callback({name: answer})
-        return answers
+            for name, reply in replies.items():
+                self.callback({name: reply})
+        return replies
 
     def _workers(self) -> list[Any]:
         if not _lookup.uses_database():
@@ -136,10 +137,10 @@ class Inspect:
         from django_dhara.operate import fleet
 
         backend, alive = _lookup.get_backend(), (fleet.Status.ALIVE, fleet.Status.DRAINING)
-        found = fleet.workers(backend.settings.database).filter(backend=backend.alias, status__in=alive)
-        found = found.filter(name__in=maybe_list(self.destination)) if self.destination else found
+        queryset = fleet.workers(backend.settings.database).filter(backend=backend.alias, status__in=alive)
+        queryset = queryset.filter(name__in=maybe_list(self.destination)) if self.destination else queryset
         pattern = self.pattern if self.matcher == "pcre" else translate(self.pattern or "*")
-        workers = [worker for worker in found.order_by("name") if re.match(pattern or "", worker.name)][: self.limit]
+        workers = [worker for worker in queryset.order_by("name") if re.match(pattern or "", worker.name)][: self.limit]
         for worker in workers:
             worker.is_first = worker is workers[0]
         return workers
@@ -149,7 +150,7 @@ class _Stats(dict[str, Any]):
     def __missing__(self, key: str) -> Never:
         raise KeyError(
             f"stats() has no {key!r}, only {', '.join(self)}. "
-            "For more, use `manage.py dhara_stats`, the admin or dhara_worker --metrics-port."
+            "For other figures, use `manage.py dhara_stats`, the admin or dhara_worker --metrics-port."
         )
 
 
@@ -177,16 +178,16 @@ def _worker_report(worker: Any) -> str:
 def _format_task_info(name: str, attributes: Iterable[str]) -> str:
     task = _state.declared.tasks.get(name) or SimpleNamespace(name=name)
     values = {each: getattr(task, each, None) for each in attributes if not each.startswith("_")}
-    shown = " ".join(f"{each}={value}" for each, value in values.items() if value is not None)
-    return f"{name} [{shown}]" if shown else name
+    text = " ".join(f"{each}={value}" for each, value in values.items() if value is not None)
+    return f"{name} [{text}]" if text else name
 
 
 def _worker_queues(worker: Any) -> list[dict[str, str]]:
     """List a worker's queues. "default" also appears as "celery", since health checks look for the configured names."""
     conf = _state.get_current_app().conf
     configured = {getattr(queue, "name", queue) for queue in (conf.task_default_queue, *(conf.task_queues or ()))}
-    known = registry.queues(worker.backend) | {"default" if name == "celery" else name for name in configured}
-    names = {*(worker.queues or known)} - {*worker.exclude_queues}
+    all_queues = registry.queues(worker.backend) | {"default" if name == "celery" else name for name in configured}
+    names = {*(worker.queues or all_queues)} - {*worker.exclude_queues}
     if "default" in names and "celery" in configured:
         names.add("celery")
     return [{"name": name, "routing_key": name} for name in sorted(names)]
@@ -194,27 +195,32 @@ def _worker_queues(worker: Any) -> list[dict[str, str]]:
 
 def _scheduled_tasks(worker: Any, safe: bool | None) -> list[dict[str, Any]]:
     rows = _lookup.task_queryset().scheduled().filter(backend=worker.backend)
-    found = [*rows.trusted()[:MAX_SCHEDULED], *rows.suspects()[:MAX_SCHEDULED]][:MAX_SCHEDULED]  # each has an index
+    # Two queries, so that each can use its own index.
+    scheduled = [*rows.trusted()[:MAX_SCHEDULED], *rows.suspects()[:MAX_SCHEDULED]][:MAX_SCHEDULED]
     return [
         {"eta": row.run_at.isoformat(), "priority": row.priority, "request": _describe_task(row, worker, safe)}
-        for row in found
+        for row in scheduled
     ]
 
 
 def _map_row_ids(ids: Iterable[str]) -> dict[str, str]:
-    """Map the ids of these tasks' current rows to the Celery ids that were asked for."""
-    found = {id_: result for id_ in ids if (result := _lookup.find(id_))}
-    return {str(each.id): id_ for id_, result in found.items() for each in _lookup.iter_successors(result)}
+    """Map the id of each task's current row to the Celery id that the caller passed."""
+    results = {id_: result for id_ in ids if (result := _lookup.find(id_))}
+    return {str(each.id): id_ for id_, result in results.items() for each in _lookup.iter_successors(result)}
 
 
 def _query_tasks(worker: Any, ids: dict[str, str]) -> dict[str, list[Any]]:
     rows = _lookup.task_queryset().filter(id__in=list(ids))
-    found = {"active": rows.owned_by(worker.id), "scheduled": rows.scheduled() if worker.is_first else ()}
-    return {ids[str(row.id)]: [state, _describe_task(row, worker)] for state in found for row in found[state]}
+    rows_by_state = {"active": rows.owned_by(worker.id), "scheduled": rows.scheduled() if worker.is_first else ()}
+    return {
+        ids[str(row.id)]: [state, _describe_task(row, worker)]
+        for state in rows_by_state
+        for row in rows_by_state[state]
+    }
 
 
 def _revoked_ids() -> list[str]:
-    """The ids of revoked tasks, including those that are still running after `revoke(terminate=True)`."""
+    """Return the ids of revoked tasks, including those that are still running after `revoke(terminate=True)`."""
     rows = _lookup.task_queryset().filter(backend=_lookup.get_backend().alias).only("id", "metadata")
     stopping = rows.running().filter(cancel_requested_at__isnull=False)
     ended = rows.filter(state=State.CANCELED, finished_at__gt=Now() - REVOKED_PERIOD).order_by("-finished_at")
@@ -277,5 +283,5 @@ class Control:
     def ping(
         self, destination: Iterable[str] | None = None, timeout: float = 1, **options: Any
     ) -> list[dict[str, Any]]:
-        answers = self.inspect(destination, timeout, **options).ping() or {}
-        return [{name: answer} for name, answer in answers.items()]
+        replies = self.inspect(destination, timeout, **options).ping() or {}
+        return [{name: reply} for name, reply in replies.items()]

@@ -1,4 +1,8 @@
-"""`app.conf`. It reads its source on every access, so it can be created while settings load, and sees overrides."""
+"""Implements `app.conf`.
+
+The source is read on every access, so the object can be created while Django's settings are still loading, and it
+reflects `override_settings`.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from django_dhara.contrib.celery import _state
 from django_dhara.contrib.celery._missing import NAMES, SETTINGS
 from django_dhara.contrib.celery._unmapped import format_advice
 
-#: The settings that have an effect: the default of each, and its name before Celery 4.
+#: The supported settings. Each maps to its default value and its name before Celery 4.
 SUPPORTED_SETTINGS: dict[str, tuple[Any, str]] = {
     "beat_schedule": (None, "CELERYBEAT_SCHEDULE"),
     "broker_url": (None, "BROKER_URL"),
@@ -35,15 +39,15 @@ SUPPORTED_SETTINGS: dict[str, tuple[Any, str]] = {
 }
 _OLD_NAMES = {name: old for name, (_, old) in SUPPORTED_SETTINGS.items()}
 _NEW_NAMES = {old: name for name, old in _OLD_NAMES.items()}
-#: The prefixes of Celery's other settings, which read as None unless they are set.
+#: The prefixes of Celery's other settings, whose value is None unless the project sets them.
 _CELERY_PREFIXES = ("accept_", "beat_", "broker_", "enable_", "result_", "task_", "worker_")
-#: The prefixes of the settings of django-celery-email, celery-once, celery-singleton and tenant-schemas-celery.
+#: The setting prefixes used by django-celery-email, celery-once, celery-singleton and tenant-schemas-celery.
 LIBRARY_PREFIXES = ("email_", "once", "singleton_", "task_tenant_")
 _MISSING = object()
 
 
 class Settings(MutableMapping[str, Any]):
-    """The settings of an app, as items and as attributes."""
+    """The settings of an app, accessible both as items and as attributes."""
 
     _source: Any
     _prefix: str
@@ -52,12 +56,12 @@ class Settings(MutableMapping[str, Any]):
 
     def __init__(self) -> None:
         defaults = {name: default for name, (default, _) in SUPPORTED_SETTINGS.items()}
-        defaults |= {"beat_schedule": {}, "broker_transport_options": {}}  # projects add to these
-        defaults |= {"task_protocol": 2}  # libraries check it to see whether calls have headers
+        defaults |= {"beat_schedule": {}, "broker_transport_options": {}}  # projects modify these dicts in place
+        defaults |= {"task_protocol": 2}  # libraries check this to detect support for headers
         vars(self).update(_source={}, _prefix="", _changes={}, _defaults=defaults)
 
     def read_from(self, source: Any, namespace: str | None) -> None:
-        """Read settings from a mapping, an object or a dotted path. `namespace` is the prefix of their names there."""
+        """Read settings from a mapping, an object or a dotted path. `namespace` is the prefix of the setting names."""
         vars(self).update(_source=source, _prefix=f"{namespace.rstrip('_')}_" if namespace else self._prefix)
         _state.declared.changes += 1
 
@@ -92,8 +96,8 @@ class Settings(MutableMapping[str, Any]):
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
-        is_celerys = name.startswith(_CELERY_PREFIXES) and not name.startswith(LIBRARY_PREFIXES)
-        value = self.get(name, None if is_celerys else _MISSING)
+        is_celery_setting = name.startswith(_CELERY_PREFIXES) and not name.startswith(LIBRARY_PREFIXES)
+        value = self.get(name, None if is_celery_setting else _MISSING)
         if value is _MISSING:
             remedy = NAMES["Settings"].get(name) or SETTINGS.get(name.partition("_")[0])
             raise AttributeError(
@@ -108,18 +112,18 @@ class Settings(MutableMapping[str, Any]):
         """Map the name of each setting that the project has set to the spelling that the project used."""
         source = self._load_source()
         keys = source if isinstance(source, Mapping) else dir(source)
-        found = {
+        spellings = {
             self._normalize_name(key): key
             for key in keys
             if key.startswith((self._prefix or "CELERY", *_CELERY_PREFIXES))
         }
-        return found | {name: name for name in self._changes}
+        return spellings | {name: name for name in self._changes}
 
     def outdated(self) -> dict[str, str]:
-        """Map the pre-Celery 4 names that are still read, although there is a namespace, to their new names."""
-        source, new = self._load_source(), {old: self._prefix + name.upper() for name, old in _OLD_NAMES.items()}
+        """Map each pre-Celery 4 setting name in use to its new name. This applies only if the app has a namespace."""
+        source, new_names = self._load_source(), {old: self._prefix + name.upper() for name, old in _OLD_NAMES.items()}
         keys = set(source if isinstance(source, Mapping) else dir(source)) if self._prefix else set()
-        return {old: new[old] for old in sorted(keys & new.keys()) if new[old] not in keys}
+        return {old: new_names[old] for old in sorted(keys & new_names.keys()) if new_names[old] not in keys}
 
     def _load_source(self) -> Any:
         if isinstance(self._source, str):

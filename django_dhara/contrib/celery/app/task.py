@@ -1,4 +1,4 @@
-"""`Task`, an ordinary object whose attributes are its options, and `Context`, its `request`."""
+"""The `Task` class, whose attributes are the task's options, and `Context`, the class of `Task.request`."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ Kwargs = Mapping[str, Any] | None
 
 
 class _AppProperty(property):
-    """The app of a task, which class methods can read, too."""
+    """A property that returns the task's app. It also works on the class, so that class methods can use it."""
 
-    def __get__(self, task: Any, owner: Any = None) -> Celery:  # type: ignore[override]  # also on the class
+    def __get__(self, task: Any, owner: Any = None) -> Celery:  # type: ignore[override]  # also for the class
         return (owner if task is None else task)._app or _state.get_current_app()  # noqa: SLF001
 
     def __set__(self, task: Task, app: Celery) -> None:
@@ -60,11 +60,11 @@ class Task:
     expires: float | datetime | None = None
     time_limit: float | None = None
     soft_time_limit: float | None = None
-    #: Run again if the worker is lost.
+    #: If True, the task runs again when its worker is lost.
     acks_late: bool | None = None
-    #: With `acks_late`: also run again if only the child process dies.
+    #: If True together with `acks_late`, the task also runs again when only its child process crashes.
     reject_on_worker_lost: bool | None = None
-    #: Check the arguments against the signature of the function before the enqueue.
+    #: Whether to check the arguments against the function's signature before enqueuing.
     typing: bool | None = None
     #: The maximum number of runs after the first one, or None for no limit.
     max_retries: int | None = 3
@@ -78,19 +78,20 @@ class Task:
     #: Further options for `django_dhara.task`, such as `limits`, `unique` and `aliases`.
     dhara: Kwargs = None
 
-    # Results, starts and failures are always stored, regardless of these options.
+    # These options are only accepted for compatibility: results, start times and failures are always stored.
     ignore_result = False
     track_started = False
     throws: Sequence[type[BaseException]] = ()
-    #: For example, "10/m". All workers share this limit.
+    #: A rate such as "10/m". The limit is shared by all workers.
     rate_limit: str | float | None = None
-    # Has no effect. A system check says what to use instead.
+    # This option has no effect. A system check suggests an alternative.
     serializer: str | None = None
 
-    #: True for a task that `send_task` knows only by name: it belongs to another project, or is not a Celery task.
+    #: True for a placeholder that `send_task` creates from a name, when the task belongs to another project or is not a
+    #: Celery task.
     is_foreign = False
     _app: Celery | None = None
-    #: The decorated function. A task that is written as a class has none.
+    #: The decorated function. Class-based tasks do not have this attribute.
     __wrapped__: Callable[..., Any]
 
     # These are class methods in Celery, so `__getattr__` would not catch them.
@@ -114,7 +115,7 @@ class Task:
 
     @classmethod
     def _get_app(cls) -> Celery:
-        """Third-party task classes call this private method of Celery's."""
+        """Return the app. This method is private in Celery, but third-party task classes call it."""
         return cls.app
 
     @property
@@ -123,7 +124,7 @@ class Task:
         return _native.get_native_task(self)
 
     def run_in_worker(self, context: RunContext, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """The function that the `native` task runs. Only workers call it."""
+        """Run the task in a worker. The `native` task's function calls this method."""
         return _running.in_worker(self, context, args, kwargs)
 
     def run(self, *args: Any, **kwargs: Any) -> Any:
@@ -144,7 +145,7 @@ class Task:
     def delay(self, /, *args: Any, **kwargs: Any) -> result.AsyncResult:
         return self.apply_async(args, kwargs)
 
-    def apply_async(  # noqa: PLR0917 - Celery's order
+    def apply_async(  # noqa: PLR0917 - same parameters as in Celery
         self,
         args: Args = None,
         kwargs: Kwargs = None,
@@ -161,8 +162,8 @@ class Task:
             options: countdown, eta, expires, queue, priority, headers, time_limit and soft_time_limit.
 
         Raises:
-            TypeError: the arguments do not fit the function, or cannot be stored.
-            NotSupported: an option has no translation.
+            TypeError: the arguments do not match the function's signature, or cannot be stored.
+            NotSupported: an option has no equivalent in django_dhara.
         """
         options |= {"task_id": task_id, "link": link, "link_error": link_error, "shadow": shadow}
         if self.is_foreign or not self.app.conf.task_always_eager:
@@ -225,7 +226,7 @@ class Task:
         last = next((call for call in reversed(calls) if call[0] is self), None)
         _state.calls.set(tuple(call for call in calls if call is not last))
 
-    def retry(  # noqa: PLR0917 - Celery's order
+    def retry(  # noqa: PLR0917 - same parameters as in Celery
         self,
         args: Args = None,
         kwargs: Kwargs = None,
@@ -236,7 +237,9 @@ class Task:
         max_retries: int | None = None,
         **options: Any,
     ) -> Retry:
-        """End this run by raising `Retry`, and run again later. With `throw=False`, each call adds one further run.
+        """End this run by raising `Retry`, and schedule the task to run again.
+
+        With `throw=False`, the exception is returned instead, and each call schedules one more run.
 
         Raises:
             BaseException: `exc`, if no retry is left or the task was called directly.
@@ -244,9 +247,9 @@ class Task:
         """
         request = self.request
         _retries.check_allowed(self, exc, max_retries)
-        again = self.signature(*_retries.merge_arguments(self, args, kwargs), options)
+        next_call = self.signature(*_retries.merge_arguments(self, args, kwargs), options)
         when = eta or (self.default_retry_delay if countdown is None else countdown)
-        retry = Retry(exc=exc, when=when, is_eager=request.is_eager, sig=again)
+        retry = Retry(exc=exc, when=when, is_eager=request.is_eager, sig=next_call)
         _retries.record_retry(request, retry)
         if throw:
             raise retry
@@ -255,24 +258,25 @@ class Task:
     def replace(self, sig: Signature) -> Any:
         """End this run and replace the task with `sig`. Anything that waits for the task gets the result of `sig`."""
         if type(sig) is chain and not sig.tasks:
-            raise ImproperlyConfigured(f"Cannot replace with an empty chain: let {self.name} return a value instead.")
+            raise ImproperlyConfigured(f"Cannot replace with an empty chain: return a value from {self.name} instead.")
         return self.on_replace(sig)
 
     def on_replace(self, sig: Signature) -> Any:
-        """Do the replacement. A task class can override it to change the signature first."""
+        """Replace the task with `sig`. A task class can override this method to modify the signature first."""
         if self.request.is_eager:
             return sig.apply().get()
         if self.request.dhara is None:
             sig.delay()
         else:
-            self.request.replaced_by = sig  # enqueued after the run: `Ignore` rolls back an open transaction
+            # Enqueue it after the run, because raising `Ignore` would roll back an open transaction.
+            self.request.replaced_by = sig
         raise Ignore(f"Replaced by {sig!r}.")
 
     @map_keywords(request=None, traceback=None)
     def update_state(self, task_id: str | None = None, state: str | None = None, meta: Any = None) -> None:
-        """Report progress: `AsyncResult` has this `state`, and `meta` as its `info`, until the run ends.
+        """Report progress. Until the run ends, `AsyncResult.state` is `state` and `AsyncResult.info` is `meta`.
 
-        If the function then raises `Ignore`, the state stays.
+        If the function then raises `Ignore`, the reported state is kept.
 
         Raises:
             NotSupported: `state` is a final state, or `task_id` names another task.
@@ -280,7 +284,7 @@ class Task:
         if state in states.READY_STATES or task_id not in (None, self.request.id):
             raise NotSupported(
                 f"update_state(state={state!r}) of {self.name}: a task can only report its own progress. "
-                "Return a value or raise an exception to end it, and keep lasting states in a model."
+                "Return a value or raise an exception to end it, and store permanent state in a model."
             )
         if self.request.dhara is not None:
             progress = {"state": state, "meta": _values.encode(meta, "meta")}
@@ -300,10 +304,10 @@ class Task:
         """Called when the function has returned."""
 
     def on_retry(self, exc: Any, task_id: str, args: Any, kwargs: Any, einfo: Any) -> None:
-        """Called when the function has asked for a retry."""
+        """Called when the function has requested a retry."""
 
     def on_failure(self, exc: Any, task_id: str, args: Any, kwargs: Any, einfo: Any) -> None:
-        """Called when the function has raised, and is not retried."""
+        """Called when the function has raised an exception and will not be retried."""
 
     def after_return(self, status: str, retval: Any, task_id: str, args: Any, kwargs: Any, einfo: Any) -> None:
-        """Called after `on_success` and `on_failure`."""
+        """Called after `on_success` or `on_failure`."""

@@ -1,1 +1,1 @@
-"""There is no result backend: a result is in the row of its task."""
+"""There is no separate result backend, because each result is stored in its task's row."""

@@ -2,4 +2,4 @@
 
 
 class DisabledBackend:
-    """Only a marker. No task and no result uses it."""
+    """A placeholder for `isinstance` checks. It is never instantiated by this package."""

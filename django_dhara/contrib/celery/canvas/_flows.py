@@ -27,7 +27,7 @@ _TIMING_OPTIONS = ("countdown", "eta", "expires")
 
 
 class _Flow(Signature):
-    """A signature that consists of others. It passes its arguments and options on to them."""
+    """A signature that is made up of other signatures, and passes its arguments and options on to them."""
 
     _kind: str
     tasks = item_property("tasks")
@@ -45,18 +45,18 @@ class _Flow(Signature):
 
     @classmethod
     def from_dict(cls, d: Mapping[str, Any], app: Any = None) -> Signature:
-        """Accept both formats: Celery stores a flow's parts in `kwargs`, and this package stores them under `tasks`."""
+        """Rebuild a flow from a dict. Celery stores the flow's tasks in `kwargs`, and this package under `tasks`."""
         kwargs = dict(d.get("kwargs") or {})
         if "tasks" in d:
-            flow = cls._of_parts(d["tasks"])
+            flow = cls._from_parts(d["tasks"])
         elif "header" in kwargs:
-            flow, kwargs = cls._of_parts([kwargs["header"], kwargs.get("body")]), kwargs.get("kwargs") or {}
+            flow, kwargs = cls._from_parts([kwargs["header"], kwargs.get("body")]), kwargs.get("kwargs") or {}
         else:
-            flow = cls._of_parts(kwargs.pop("tasks"))
+            flow = cls._from_parts(kwargs.pop("tasks"))
         return flow.clone(d.get("args"), kwargs, **d.get("options") or {}).set(immutable=d.get("immutable") or None)
 
     @classmethod
-    def _of_parts(cls, parts: list[Any]) -> Signature:
+    def _from_parts(cls, parts: list[Any]) -> Signature:
         return cls(parts)
 
     @property
@@ -96,8 +96,8 @@ class group(_Flow):  # noqa: N801 - Celery's name
 
     def __init__(self, *tasks: Any, **options: Any) -> None:
         super().__init__(*tasks, **options)
-        given = [each for each in self.tasks if not _is_empty(each)]
-        self.tasks = [inner for each in given for inner in (each.members() if isinstance(each, group) else [each])]
+        non_empty = [each for each in self.tasks if not _is_empty(each)]
+        self.tasks = [inner for each in non_empty for inner in (each.members() if isinstance(each, group) else [each])]
 
     def __call__(self, /, *args: Any, **options: Any) -> Any:
         return self.apply_async(args, **options)
@@ -123,16 +123,16 @@ class group(_Flow):  # noqa: N801 - Celery's name
     def skew(self, start: float = 1.0, stop: float | None = None, step: float = 1.0) -> Self:
         """Stagger the members with countdowns that increase by `step` but do not exceed `stop`."""
         countdown = start
-        for each, later in zip(self.tasks, count(start, step), strict=False):
-            countdown = later if not stop or later <= stop else countdown
+        for each, next_countdown in zip(self.tasks, count(start, step), strict=False):
+            countdown = next_countdown if not stop or next_countdown <= stop else countdown
             each.set(countdown=countdown)
         return self
 
     @map_keywords(sig="callback")
     def link(self, callback: Signature) -> Any:
-        """As in Celery, the callback follows the first member and gets no result. To follow all, use a chord."""
+        """Add a callback to the first member, as Celery does. It receives no result. To wait for all, use a chord."""
         if not self.tasks:
-            raise ValueError("An empty group has no member that a callback could follow. Use chord(header, callback).")
+            raise ValueError("Cannot link a callback to an empty group. Use chord(header, callback).")
         return self.tasks[0].link(signature(callback).set(immutable=True))
 
     @map_keywords(sig="errback")
@@ -145,7 +145,7 @@ class group(_Flow):  # noqa: N801 - Celery's name
 
     def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         result = super().apply_async(args, kwargs, **options)
-        # Celery returns the inner group here, but not for eager tasks.
+        # If the only member is itself a group, Celery returns that group's result, except in eager mode.
         is_wrapper = len(result) == 1 and isinstance(result[0], GroupResult)
         return result[0] if is_wrapper and not _state.get_current_app().conf.task_always_eager else result
 
@@ -157,11 +157,11 @@ class group(_Flow):  # noqa: N801 - Celery's name
         result = GroupResult(self.id or uuid())
         # If another step follows, failures in earlier groups trigger that step's errbacks and not those of the members.
         header = () if place.followers.get("chain") else place.header
-        shared = replace(place, continues=None, followers={}, header=header)
-        shared = replace(shared, inputs=()) if self.immutable else shared
+        member_position = replace(place, continues=None, followers={}, header=header)
+        member_position = replace(member_position, inputs=()) if self.immutable else member_position
         for index, each in enumerate(self.members()):
-            facts = {**place.facts, "group": result.id, "group_index": index}
-            result.results.append(each.enqueue(replace(shared, facts=facts)))
+            attributes = {**place.attributes, "group": result.id, "group_index": index}
+            result.results.append(each.enqueue(replace(member_position, attributes=attributes)))
         result.header = (*place.header, to_after(list(_iter_native_results(result))))
         return result
 
@@ -178,8 +178,8 @@ class chain(_Flow):  # noqa: N801 - Celery's name
         self["tasks"] = _without_empty(steps)
 
     def __or__(self, other: Signature) -> Any:  # type: ignore[override]
-        *before, last = self.tasks or [None]
-        if before and _is_empty(last) and not isinstance(other, group):
+        *earlier_steps, last = self.tasks or [None]
+        if earlier_steps and _is_empty(last) and not isinstance(other, group):
             return chain(self, chord([], other))
         return chain(self, other)
 
@@ -198,7 +198,7 @@ class chain(_Flow):  # noqa: N801 - Celery's name
             step = each.clone(**options) if index else each.clone(self.args, self.kwargs, **options)
             is_last, is_header = index == len(tasks) - 1, _is_all_groups(each)
             if is_last:
-                self._close(step)
+                self._configure_last_step(step)
             elif not is_header:
                 step.extend_list_option("link_error", self._links("link_error"))
             elif _state.get_current_app().conf.task_allow_error_cb_on_chord_header:
@@ -209,14 +209,14 @@ class chain(_Flow):  # noqa: N801 - Celery's name
     def unchain_tasks(self) -> list[Signature]:
         return list(self.steps())
 
-    def _close(self, last: Signature) -> None:
+    def _configure_last_step(self, last: Signature) -> None:
         if self.id and not last.id:
             last.id = self.id
         for name in _LINK_OPTIONS:
             last.extend_list_option(name, self._links(name))
 
     def _steps_to_run(self, *, has_inputs: bool = False) -> list[Signature]:
-        """The steps. An empty group at the start passes on the arguments of the chain, if there are any."""
+        """Return the steps to run. A leading empty group is dropped if the chain has arguments for the next step."""
         call = self
         if len(self.tasks) > 1 and _is_empty(self.tasks[0]) and (has_inputs or self.args):
             call = self.clone()
@@ -226,7 +226,7 @@ class chain(_Flow):  # noqa: N801 - Celery's name
             if isinstance(step, group) and len(step) == 1 and not (following is not None and following.immutable):
                 warn(
                     f"{step!r} has one member and is part of a chain. Its result here is a list of one value, but in "
-                    "Celery it is the value itself. Write the member without group(), or chord([...], body) for a list."
+                    "Celery it is the value itself. Remove group(), or use chord([...], body) if you need a list."
                 )
         return steps
 
@@ -241,9 +241,10 @@ class chain(_Flow):  # noqa: N801 - Celery's name
 
     def apply(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         call, last = self.clone(args, kwargs, **options), None
-        shared = call._options_without()  # noqa: SLF001 - Celery's eager chain gives its options to all steps
+        # As in Celery, an eager chain passes its options to all steps.
+        step_options = call._options_without()  # noqa: SLF001
         for step in call._steps_to_run():  # noqa: SLF001
-            last = _attach_parent(step.apply(() if last is None else (last.get(),), **shared), last)
+            last = _attach_parent(step.apply(() if last is None else (last.get(),), **step_options), last)
             if _ends_chain(last):
                 break
         return last
@@ -251,23 +252,27 @@ class chain(_Flow):  # noqa: N801 - Celery's name
     def enqueue(self, place: FlowPosition) -> Any:
         place = replace(place, inputs=()) if self.immutable else place
         steps, last = self._steps_to_run(has_inputs=bool(place.inputs)), None
-        current = replace(place, continues=None, facts=_options.without_keys(place.facts, "group", "group_index"))
+        current = replace(
+            place, continues=None, attributes=_options.without_keys(place.attributes, "group", "group_index")
+        )
         for index, step in enumerate(steps):
             if _ends_chain(last):
                 break
             current = current.following(last, "chain") if index else current
             if remaining := len(steps) - index - 1:
-                own = replace(current, followers={"chain": remaining + place.followers.get("chain", 0)})
+                step_position = replace(current, followers={"chain": remaining + place.followers.get("chain", 0)})
             else:
-                facts = {**place.facts, **current.facts}
-                own = replace(current, continues=place.continues, followers=place.followers, facts=facts)
-            last = _attach_parent(step.enqueue(own), last)
+                attributes = {**place.attributes, **current.attributes}
+                step_position = replace(
+                    current, continues=place.continues, followers=place.followers, attributes=attributes
+                )
+            last = _attach_parent(step.enqueue(step_position), last)
         return last
 
 
 @Signature.register_type("celery.chord")
 class chord(chain):  # noqa: N801 - Celery's name
-    """A group, and a call that gets the list of its results."""
+    """A group (the header), followed by a call (the body) that receives the list of the group's results."""
 
     _kind = "chord"
 
@@ -277,16 +282,16 @@ class chord(chain):  # noqa: N801 - Celery's name
     def __call__(self, body: Any = None, *args: Any, **options: Any) -> Any:
         if body is not None and not (isinstance(body, Signature) or self.body is None):
             return self.apply_async((body, *args), options)  # `header | body` is called like a chain
-        whole = self.clone()
+        cloned = self.clone()
         if body is not None:
-            whole.body = body
-        return whole.apply_async(**options)
+            cloned.body = body
+        return cloned.apply_async(**options)
 
     def __or__(self, other: Signature) -> Any:  # type: ignore[override]
         return chain.from_pair(self, other)
 
     @classmethod
-    def _of_parts(cls, parts: list[Any]) -> Signature:
+    def _from_parts(cls, parts: list[Any]) -> Signature:
         header, *body = parts
         return cls(header, chain(body) if len(body) > 1 else next(iter(body), None))
 
@@ -312,14 +317,17 @@ class chord(chain):  # noqa: N801 - Celery's name
         self["tasks"][0].set_immutable(immutable)
 
     def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
-        """Add the call's links to the chord's own links. Other signatures replace theirs instead."""
+        """Enqueue the chord. `link` and `link_error` add to its existing links instead of replacing them."""
         call = self.clone()
         for name in _LINK_OPTIONS:
             call.extend_list_option(name, options.pop(name, None))
         return chain.apply_async(call, args, kwargs, **options)
 
-    def _close(self, last: Signature) -> None:
-        """Unlike a chain, a chord calls `link()` on its body, so a group body runs each callback only once."""
+    def _configure_last_step(self, last: Signature) -> None:
+        """Pass the chord's id and links to its body.
+
+        Unlike a chain, a chord uses `link()` for this, so that each callback runs only once if the body is a group.
+        """
         if self.id and not last.id:
             last.id = self.id
         for each in self._links("link"):
@@ -332,7 +340,7 @@ class chord(chain):  # noqa: N801 - Celery's name
 
 @blocking
 def enqueue_whole(flow: Signature, place: FlowPosition) -> Any:
-    """Enqueue all tasks of a signature atomically."""
+    """Enqueue all tasks of a signature in one transaction. `place` is its position in an enclosing flow."""
     with _lookup.get_backend().atomic():
         return flow.enqueue(place)
 
@@ -342,12 +350,12 @@ def _is_empty(step: object) -> bool:
 
 
 def _without_empty(steps: list[Signature]) -> list[Signature]:
-    """An empty group after another step is skipped."""
+    """Remove empty groups from a list of steps, except in the first position."""
     return [each for index, each in enumerate(steps) if not (index and _is_empty(each))]
 
 
 def _is_all_groups(step: Signature) -> bool:
-    """Whether the whole step becomes the chord header of the next step."""
+    """Return whether the step consists only of groups, so that all of it is the chord header of the next step."""
     return isinstance(step, group) or (isinstance(step, _Flow) and all(map(_is_all_groups, step["tasks"])))
 
 
@@ -356,7 +364,7 @@ def _make_immutable(links: list[Any]) -> list[Signature]:
 
 
 def _iter_native_results(result: GroupResult) -> Iterator[Any]:
-    """Dhara's results for all tasks of a group, including the earlier steps of its members."""
+    """Yield the native results of all tasks in a group, including the earlier steps of members that are chains."""
     for member in result:
         for each in with_parents(member):
             if isinstance(each, GroupResult):
@@ -366,7 +374,7 @@ def _iter_native_results(result: GroupResult) -> Iterator[Any]:
 
 
 def _ends_chain(result: object) -> bool:
-    """Whether the chain stops here: an eager step was ignored, or a locking task class rejected the call."""
+    """Return whether the chain stops here, because an eager step was ignored or a locking task class rejected it."""
     return isinstance(result, EagerResult) and result.state in (states.IGNORED, states.REJECTED)
 
 

@@ -12,7 +12,7 @@ from django_dhara.contrib.celery.canvas._signature import Signature, signature
 
 
 class _Map(Signature):
-    """A call of a built-in task, which goes to the queue of the task that it calls."""
+    """A call to a built-in task that calls another task for each item. It uses that other task's queue."""
 
     _built_in: str
 
@@ -25,9 +25,11 @@ class _Map(Signature):
         return cls(d["kwargs"]["task"], d["kwargs"]["it"], **d.get("options") or {})
 
     def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
-        called = self.kwargs["task"].type
-        is_eager = called.app.conf.task_always_eager
-        routed = {} if is_eager or "queue" in self.options else {"queue": _options.task_options(called)["queue_name"]}
+        mapped_task = self.kwargs["task"].type
+        is_eager = mapped_task.app.conf.task_always_eager
+        routed = (
+            {} if is_eager or "queue" in self.options else {"queue": _options.task_options(mapped_task)["queue_name"]}
+        )
         return super().apply_async(args, kwargs, **routed | _options.without_none(options))
 
 

@@ -28,7 +28,7 @@ def _option_property(key: str) -> Any:
 class Signature(dict[str, Any]):
     """A deferred call. It is a dict, so it can be passed to a task; `signature()` converts the dict back."""
 
-    #: The subclasses that `from_dict` can make: by `subtask_type`, or by their `task` if they are Celery's own.
+    #: The subclasses that `from_dict` can create, keyed by `subtask_type`, or by task name for Celery's built-in types.
     TYPES: ClassVar[dict[str, Any]] = {}
 
     task = name = item_property("task")
@@ -42,7 +42,7 @@ class Signature(dict[str, Any]):
     AsyncResult = AsyncResult
     __getattr__ = missing_attribute
 
-    def __init__(  # noqa: PLR0917 - Celery's order
+    def __init__(  # noqa: PLR0917 - same parameters as in Celery
         self,
         task: Any,
         args: Any = None,
@@ -66,7 +66,7 @@ class Signature(dict[str, Any]):
     def __repr__(self) -> str:
         return self.reprcall()
 
-    def __or__(self, other: Signature) -> Any:  # type: ignore[override]  # not the union of dicts
+    def __or__(self, other: Signature) -> Any:  # type: ignore[override]  # builds a chain, unlike dict
         return self.TYPES["celery.chain"].from_pair(self, other)
 
     def __ior__(self, other: Signature) -> Any:  # type: ignore[override]
@@ -94,10 +94,10 @@ class Signature(dict[str, Any]):
         """Rebuild a signature from its dict form, as written by this package or by Celery."""
         if "task" not in d:
             raise TypeError(f"Expected a signature such as task.s(...), not a dict with the keys {list(d)}.")
-        kind = cls.TYPES.get(d.get("subtask_type") or "") or cls.TYPES.get(d["task"])
-        if kind is None and "tasks" in d:  # earlier releases named a flow after its subclass
-            kind = cls.TYPES["celery.chain"]
-        rebuilt: Signature = (kind or Signature)(d) if kind in (None, cls) else kind.from_dict(d, app=app)
+        subclass = cls.TYPES.get(d.get("subtask_type") or "") or cls.TYPES.get(d["task"])
+        if subclass is None and "tasks" in d:  # earlier releases stored the subclass's name as the task name
+            subclass = cls.TYPES["celery.chain"]
+        rebuilt: Signature = (subclass or Signature)(d) if subclass in (None, cls) else subclass.from_dict(d, app=app)
         return rebuilt
 
     @property
@@ -117,8 +117,8 @@ class Signature(dict[str, Any]):
         return self._task or _loading.task_named(self.task)
 
     def reprcall(self, *args: Any, **kwargs: Any) -> str:
-        named = (f"{name}={value!r}" for name, value in (self.kwargs | kwargs).items())
-        return f"{self.task}({', '.join([*map(repr, (*args, *self.args)), *named])})"
+        keywords = (f"{name}={value!r}" for name, value in (self.kwargs | kwargs).items())
+        return f"{self.task}({', '.join([*map(repr, (*args, *self.args)), *keywords])})"
 
     # ---------------------------------------------------------------------------------------------------------- changes
 
@@ -132,7 +132,7 @@ class Signature(dict[str, Any]):
     partial = clone
 
     def replace(self, args: Any = None, kwargs: Any = None, options: Any = None) -> Self:
-        """A copy with these arguments or options in place of its own."""
+        """Return a copy in which the given arguments or options replace the existing ones."""
         cloned = self.clone()
         cloned.update(_options.without_none({"args": args, "kwargs": kwargs, "options": options}))
         return cloned
@@ -147,7 +147,7 @@ class Signature(dict[str, Any]):
         self.immutable = immutable
 
     def freeze(self, _id: str | None = None, **ids: Any) -> Any:
-        """Choose the id before the enqueue, and return the result."""
+        """Assign the task id before the task is enqueued, and return an `AsyncResult` for that id."""
         self.set(**_options.without_none(ids), task_id=self.id or _id or uuid())
         return AsyncResult(self.id)
 
@@ -163,7 +163,10 @@ class Signature(dict[str, Any]):
         return self.append_to_list_option("link", callback)
 
     def link_error(self, errback: Signature) -> Any:
-        """Call `errback` if the task fails. It gets the id, or `request, exc, traceback` if it takes several values."""
+        """Call `errback` if the task fails.
+
+        The errback receives the task id, or `request, exc, traceback` if it accepts several positional arguments.
+        """
         return self.append_to_list_option("link_error", errback)
 
     def on_error(self, errback: Signature) -> Self:
@@ -180,7 +183,7 @@ class Signature(dict[str, Any]):
             self.options = self.options | {key: [*_options.as_list(self.options.get(key)), *added]}
 
     def flatten_links(self) -> list[Signature]:
-        """This signature, its callbacks, and theirs."""
+        """Return this signature and all its callbacks, recursively."""
         links = _options.as_list(self.options.get("link"))
         return [self, *(inner for each in links for inner in signature(each).flatten_links())]
 
@@ -198,8 +201,8 @@ class Signature(dict[str, Any]):
         return self.type.apply(call.args, call.kwargs, **call.options)
 
     def enqueue(self, place: _sending.FlowPosition) -> Any:
-        """Enqueue it as a step of a flow."""
-        if not place.is_binding:
+        """Enqueue this signature as a step of a flow. `place` is its position in the flow."""
+        if not place.is_required:
             with _sending.use_position(self.task, place):
                 return self.apply_async()
         result = self.apply_async(dhara_place=replace(place, inputs=()) if self.immutable else place)

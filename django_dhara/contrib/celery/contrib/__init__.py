@@ -1,1 +1,1 @@
-"""What projects import from `celery.contrib`."""
+"""The parts of `celery.contrib` that projects commonly import."""

@@ -1,4 +1,4 @@
-"""What projects import from `celery.utils`."""
+"""The parts of `celery.utils` that projects commonly import."""
 
 from functools import cached_property
 from uuid import uuid4
@@ -9,7 +9,7 @@ __all__ = ["cached_property", "chunks", "gen_unique_id", "noop", "uuid"]
 
 
 def uuid() -> str:
-    """A new value for `task_id`."""
+    """Return a new random task id."""
     return str(uuid4())
 
 

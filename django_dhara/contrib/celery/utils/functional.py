@@ -1,4 +1,4 @@
-"""What projects import from `celery.utils.functional`."""
+"""The parts of `celery.utils.functional` that projects commonly import."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
@@ -10,21 +10,21 @@ T = TypeVar("T")
 
 
 def chunks(it: Iterable[T], n: int) -> Iterator[list[T]]:
-    """The items in lists of `n`. The last list may be shorter."""
-    rest = iter(it)
-    while part := list(islice(rest, n)):
-        yield part
+    """Yield the items in lists of length `n`. The last list may be shorter."""
+    iterator = iter(it)
+    while chunk := list(islice(iterator, n)):
+        yield chunk
 
 
 @map_keywords(scalars=None, iters=None)
 def is_list(obj: object) -> bool:
-    """True for any iterable except strings and mappings."""
+    """Return True for any iterable except strings and mappings."""
     return isinstance(obj, Iterable) and not isinstance(obj, (str, Mapping))
 
 
 @map_keywords(scalars=None)
 def maybe_list(obj: Any) -> Any:
-    """Put a single value into a list. None stays None."""
+    """Wrap a single value in a list. Lists and None are returned unchanged."""
     return obj if obj is None or is_list(obj) else [obj]
 
 

@@ -1,4 +1,4 @@
-"""Loggers. Django's LOGGING decides where they write."""
+"""Celery's logger functions. The loggers are configured by Django's LOGGING setting."""
 
 import logging
 
@@ -6,7 +6,7 @@ get_logger = logging.getLogger
 
 
 def get_task_logger(name: str) -> logging.Logger:
-    """The logger with this name. Its records go to the handlers of "celery.task", as a project's LOGGING expects."""
+    """Return the named logger as a child of "celery.task", so that handlers configured for Celery tasks still apply."""
     logger, parent = get_logger(name), get_logger("celery.task")
     if logger not in (parent, get_logger("celery"), logging.root):
         logger.parent = parent

@@ -1,1 +1,1 @@
-"""What projects import from `celery.worker`."""
+"""The parts of `celery.worker` that projects commonly import."""

@@ -2,4 +2,4 @@
 
 
 class Request:
-    """Workers do not use request classes. A system check reports the tasks that have one, and says what to use."""
+    """A placeholder, since workers do not use request classes. A system check reports tasks that set one."""

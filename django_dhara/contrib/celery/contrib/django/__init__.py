@@ -1,1 +1,1 @@
-"""What projects import from `celery.contrib.django`."""
+"""The parts of `celery.contrib.django` that projects commonly import."""

@@ -1,4 +1,4 @@
-"""Projects import `Signal` from here, for signals of their own."""
+"""Provides `Signal` for projects that define their own Celery signals."""
 
 from django_dhara.contrib.celery.signals import Signal
 
