@@ -176,4 +176,4 @@ def _free_lock_of_ended_task(task_result: TaskResult, **signal_kwargs: Any) -> N
     task = cast("object", _state.declared.tasks.get(task_result.task.module_path))
     if isinstance(task, _LockGuardMixin):
         args, kwargs = _arguments.decode_from_result(task_result)
-        task._lock_class(task, args, kwargs).free_if_abandoned(task_result)  # noqa: SLF001 - the mixin is defined in this module
+        task._lock_class(task, args, kwargs).free_if_abandoned(task_result)  # noqa: SLF001 - defined in this module
