@@ -110,7 +110,10 @@ def test_bad_input_is_explained_and_changes_nothing(client):
         (page_of("pdf", "number"), {"number": 3, "key": "7"}, "has no keys"),
         (page_of("api", "pause"), {"key": "\0"}, "Null characters"),
         (page_of("api", "pause"), {"reason": "a\x1bb"}, "control character"),
-        *((page_of("api", "pause"), {"until": end}, f"{end} is not valid") for end in ("0s", "2001-01-01", "999999999w")),
+        *(
+            (page_of("api", "pause"), {"until": end}, f"{end} is not valid")
+            for end in ("0s", "2001-01-01", "999999999w")
+        ),
         (page_of("ledger", "reset"), {"override": Override.objects.get(name="api").pk}, "no longer has an override"),
         (page_of("pfd", "pause"), {}, "Limit default:pfd does not exist"),
         (f"{LIST}pause/", {"function": "default:os.system"}, "Select a valid choice"),
