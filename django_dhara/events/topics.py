@@ -1,4 +1,4 @@
-"""Events: one publisher, any number of subscribers, each with a task of its own.
+"""Publish/subscribe events. Publishing an event enqueues a separate task for each subscriber.
 
     @on("order.placed")
     def reserve_stock(order_id): ...
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from django_dhara.models import Event
     from django_dhara.results import TaskResult
 
-#: In characters. The length is limited because the name is indexed.
+#: The maximum length of a topic's name, in characters. There is a limit because the column is indexed.
 MAX_TOPIC_LENGTH = 255
 #: How long an event stays visible if its topic has no `keep`.
 MIN_RETENTION = timedelta(days=1)
@@ -63,7 +63,7 @@ ENDS: dict[str, tuple[State, ...]] = {
 
 
 #: The topics declared with `keep`, by name, so that `keep` also applies when `publish()` is given only the name.
-_kept: dict[str, Topic] = {}
+_retained_topics: dict[str, Topic] = {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,22 +87,22 @@ class Topic:
         if not timedelta() <= self.keep <= MAX_RETENTION:
             raise ValueError(f"topic {self.name!r}: keep must be a timedelta of up to ten years, not {self.keep!r}.")
         if self.keep:
-            _kept[self.name] = self
+            _retained_topics[self.name] = self
 
 
-#: The subscribers of each topic, by their paths.
+#: Maps each topic name to its subscribers, which are keyed by their dotted paths.
 _subscribers: dict[str, dict[str, Task]] = {}
 
 
 def on(what: str | Topic | DjangoTask, when: End = "ended") -> Callable[[Callable[..., Any] | Task], Task]:
     """Subscribe a function to a topic, or to the end of another task.
 
-    The decorated function becomes a task, unless it already is one, with its own options. It receives the event's
+    The decorated function becomes a task. If it already is one, it keeps its options. It receives either the event's
     arguments as keyword arguments, or the result of the task that has ended.
 
     Args:
-        what: the topic, or the task whose calls it follows.
-        when: for a task: "succeeded", "dead", "canceled", or "ended" for all three.
+        what: the topic to subscribe to, or the task whose end triggers the function.
+        when: if `what` is a task, how it must end: "succeeded", "dead", "canceled", or "ended" for all three.
     """
 
     def decorate(function: Callable[..., Any] | Task) -> Task:
@@ -128,21 +128,21 @@ def on(what: str | Topic | DjangoTask, when: End = "ended") -> Callable[[Callabl
 
 
 def subscribers(topic: str | Topic) -> list[Task]:
-    """The subscribers of a topic in this project, sorted by their paths."""
+    """Return the subscribers of a topic in this project, sorted by their paths."""
     _discover()
     return [subscriber for _, subscriber in sorted(_subscribers.get(_resolve_topic(topic).name, {}).items())]
 
 
 def names() -> list[str]:
-    """The names of all topics that have subscribers."""
+    """Return the names of all topics that have subscribers."""
     _discover()
     return sorted(_subscribers)
 
 
 def get_declared_topic(name: str) -> Topic | None:
-    """The topic with this name, if the project declares it with `keep`."""
+    """Return the topic with this name, if the project declares it with `keep`."""
     _discover()
-    return _kept.get(name)
+    return _retained_topics.get(name)
 
 
 def _discover() -> None:
@@ -167,9 +167,9 @@ def publish(topic: str | Topic, /, **arguments: Any) -> Sequence[TaskResult]:
 
     Raises:
         ArgumentsError: a subscriber does not take these arguments. Nothing was published.
-        PayloadError: they cannot be stored.
+        PayloadError: the arguments cannot be stored.
     """
-    receivers = subscribers(topic)  # first, because it imports the modules that declare topics
+    receivers = subscribers(topic)  # call this first, because it imports the modules that declare topics
     topic = _resolve_topic(topic)
     backend = task_backends[topic.backend]
     if hasattr(backend, "publish"):  # a test backend, which has no tables
@@ -177,8 +177,8 @@ def publish(topic: str | Topic, /, **arguments: Any) -> Sequence[TaskResult]:
     return write_event(topic.name, receivers, arguments, alias=topic.backend, keep=topic.keep)
 
 
-def _resolve_topic(given: str | Topic) -> Topic:
-    return given if isinstance(given, Topic) else _kept.get(given) or Topic(given)
+def _resolve_topic(topic: str | Topic) -> Topic:
+    return topic if isinstance(topic, Topic) else _retained_topics.get(topic) or Topic(topic)
 
 
 def write_event(
@@ -187,14 +187,14 @@ def write_event(
     """Store one event in the backend `alias`, and enqueue its tasks. `keep` applies to this event only."""
     backend = get_dhara_backend(alias)
     database = backend.settings.database
-    is_kept = keep or not receivers  # otherwise only the tasks store the arguments
-    text = payload.encode((), arguments, max_bytes=backend.settings.max_payload_bytes).text if is_kept else None
+    stores_payload = keep or not receivers  # otherwise only the tasks store the arguments
+    text = payload.encode((), arguments, max_bytes=backend.settings.max_payload_bytes).text if stores_payload else None
     with transaction.atomic(using=database):
         results = [result for calls in _calls_by_backend(receivers, arguments) for result in enqueue_many(calls)]
         tasks = {result.task.module_path: result.id for result in results}
-        given = {"backend": alias, "topic": topic, "payload": text, "parent": current_task.get()}
-        kept = {"id": new_id(), "seconds": max(keep, MIN_RETENTION).total_seconds(), "tasks": json.dumps(tasks)}
-        sql.on(database)(_INSERT_EVENT, {**given, **kept})
+        params = {"backend": alias, "topic": topic, "payload": text, "parent": current_task.get()}
+        event_params = {"id": new_id(), "seconds": max(keep, MIN_RETENTION).total_seconds(), "tasks": json.dumps(tasks)}
+        sql.on(database)(_INSERT_EVENT, {**params, **event_params})
     has_subscribers = "yes" if results else "no"
     transaction.on_commit(partial(counters.PUBLISHED.add, alias, topic, has_subscribers), using=database)
     return results
@@ -218,8 +218,8 @@ BATCH = 500
 POLL_SECONDS = 0.2
 #: Gets a new transaction id. Every transaction that has already written something has an older one.
 _NEW_TRANSACTION_ID = "/* dhara:replay */ SELECT pg_current_xact_id()::xid::text"
-#: Whether an older transaction is still open. Each holds a lock on its own id until its changes are visible.
-#: Transactions in the server's other databases are ignored.
+#: Whether an older transaction is still open. Every transaction holds a lock on its own id until its changes are
+#: visible. Transactions in the server's other databases are ignored.
 _HAS_OLDER_TRANSACTION = """/* dhara:replay */
 SELECT EXISTS (
     SELECT FROM pg_locks AS lock JOIN pg_stat_activity AS session USING (pid)
@@ -242,7 +242,7 @@ def replay(
         patience: the longest time to wait for open transactions, as seconds or a timedelta.
 
     Returns:
-        The number of tasks.
+        The number of tasks that were enqueued.
 
     Raises:
         TimeoutError: a transaction is still open. Nothing was enqueued.
@@ -256,17 +256,17 @@ def replay(
         raise TransactionManagementError(
             "replay() cannot run inside a transaction: it waits for other transactions to end."
         )
-    _wait_for_others(sql.on(database), monotonic() + seconds)
+    _wait_for_open_transactions(sql.on(database), monotonic() + seconds)
     start = timezone.now() - length if (length := to_timedelta(since)) is not None else since
-    kept = Event.objects.using(database).filter(backend=topic.backend, topic=topic.name, payload__isnull=False)
-    missing = kept.filter(published_at__gte=start).exclude(tasks__has_any_keys=registry.names_of(subscriber))
+    stored_events = Event.objects.using(database).filter(backend=topic.backend, topic=topic.name, payload__isnull=False)
+    missing = stored_events.filter(published_at__gte=start).exclude(tasks__has_any_keys=registry.names_of(subscriber))
     count = 0
-    while missing.exists():  # a batch may be empty, because another replay has just sent it
+    while missing.exists():  # a batch is empty if a concurrent replay has just enqueued its events
         count += _replay_batch(missing, subscriber)
     return count
 
 
-def _wait_for_others(execute: sql.Execute, until: float) -> None:
+def _wait_for_open_transactions(execute: sql.Execute, until: float) -> None:
     [[newest]] = execute(_NEW_TRANSACTION_ID, {})
     while execute(_HAS_OLDER_TRANSACTION, {"newest": newest})[0][0]:
         if monotonic() > until:

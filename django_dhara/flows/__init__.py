@@ -7,8 +7,8 @@
     release.py     the statement that releases or cancels a waiting task
     advance.py     updates links and releases tasks when their upstreams have ended
     follow_up.py   advances flows after an enqueue or an operator's change has committed
-    sweep.py       periodically advances the flows that were missed
-    cycles.py      finds parts that wait for their own step
+    sweep.py       periodically advances any flows that the fast path missed
+    cycles.py      finds subtasks that wait for the task that added them
     wait.py        `result.wait()`
     explain.py     describes what a task waits for
 

@@ -24,13 +24,14 @@ class Advance:
     truthy while there is more to do.
 
     Args:
-        ended: tasks and sets that may have ended.
-        waiters: tasks whose wait may be over.
+        ended: the ids of tasks and task sets that may have ended.
+        waiters: the ids of waiting tasks whose dependencies may now be met.
     """
 
     def __init__(self, ended: Iterable[UUID] = (), waiters: Iterable[UUID] = ()) -> None:
         self.ended, self.waiters = set(ended), set(waiters)
-        #: Sets and tasks that have a newly succeeded part. Their status changes only if it was their last open part.
+        #: The sets and tasks of which a part (a member or subtask) has just succeeded. Their own status changes only if
+        #: that was their last unfinished part.
         self.progressed: set[UUID] = set()
         #: Released and canceled tasks that `run` has not returned yet, for example because a later statement failed.
         self.decided: list[DecidedTask] = []
@@ -58,7 +59,7 @@ class Advance:
         self.waiters.update(marked.waiters)
 
     def break_cycles(self, execute: Execute, ids: list[UUID]) -> None:
-        """Cancel the parts in any cycle that these tasks wait for, and queue the resulting work for the next steps."""
+        """Cancel the subtasks in any dependency cycle that these tasks wait for, and queue the follow-up work."""
         if ids and (parts := parts_in_cycles(execute, ids)):
             canceled = break_cycles(execute, parts)
             self.decided += canceled
@@ -66,8 +67,8 @@ class Advance:
 
     def run(self, execute: Execute, seconds: float = float("inf")) -> list[DecidedTask]:
         """Run statements until nothing is left, or `seconds` have passed."""
-        ends = monotonic() + seconds
-        while (self.ended or self.progressed or self.waiters) and monotonic() < ends:
+        deadline = monotonic() + seconds
+        while (self.ended or self.progressed or self.waiters) and monotonic() < deadline:
             self.decided += self.step(execute)
         decided, self.decided = self.decided, []
         return decided

@@ -1,7 +1,8 @@
-"""Finds parts that wait for their own step.
+"""Finds dependency cycles in which a subtask (a *part*) waits for the task that added it (its *step*).
 
 `context.add()` rejects such a part, but two concurrent transactions can each add one half of a cycle without seeing the
-other half. Each therefore checks again after it commits, and the sweep checks in case the process dies first.
+other half. Each transaction therefore checks again after it commits. The sweep also checks, in case the process
+crashes first.
 """
 
 from __future__ import annotations
@@ -18,12 +19,13 @@ from django_dhara.models import AWAITING
 #: The maximum number of links that one search reads, nearest first.
 MAX_LINKS = 50_000
 
-#: The links that the row `node` is still waiting for.
+#: Selects the links to the dependencies that the row `node` is still waiting for.
 _UNMET_LINKS = f"""LATERAL (
         SELECT upstream_id, kind FROM dhara_link
         WHERE {NOT_COMPLETED} AND owner_id = node.id
           AND (kind = 'PART' OR (SELECT {AWAITING} FROM dhara_task WHERE id = node.id)) OFFSET 0) AS link"""
-#: Everything that the given parts wait for, directly or indirectly. Only parts that are still waiting are followed.
+#: Selects everything that the given subtasks wait for, directly or indirectly. Only subtasks that are still waiting are
+#: followed.
 _EDGES = f"""/* dhara:part_edges */
 WITH RECURSIVE node(id) AS (
     SELECT given.id FROM unnest(%(id)s::uuid[]) AS given(id)
@@ -38,10 +40,10 @@ SELECT node.id, link.upstream_id, link.kind = 'PART' FROM node CROSS JOIN {_UNME
 
 
 def parts_in_cycles(execute: Execute, ids: Sequence[UUID]) -> list[UUID]:
-    """Return the parts in every cycle that these tasks belong to or wait for."""
+    """Return the subtasks in every cycle that these tasks belong to or wait for."""
     rows = execute(_EDGES, {"id": array(ids)})
-    leading_in = _remove_dead_ends([(owner, upstream) for owner, upstream, _ in rows])
-    cycles = set(_remove_dead_ends([(upstream, owner) for owner, upstream in leading_in]))
+    remaining_edges = _remove_dead_ends([(owner, upstream) for owner, upstream, _ in rows])
+    cycles = set(_remove_dead_ends([(upstream, owner) for owner, upstream in remaining_edges]))
     return [upstream for owner, upstream, is_part in rows if is_part and (upstream, owner) in cycles]
 
 

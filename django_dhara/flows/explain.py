@@ -17,7 +17,7 @@ from django_dhara.models import Queue, Task
 #: Counting stops after this many upstreams.
 MAX_COUNTED = 200_000
 
-#: Failed links come first, so that they are among those counted.
+#: Counts a task's upstream tasks. Failed ones are read first, so that they are included even if the count is capped.
 _UPSTREAMS = f"""/* dhara:upstreams */
 WITH RECURSIVE upstream(id, is_set, status) AS (
     SELECT upstream_id, is_set, status FROM dhara_link WHERE {ANY_STATUS} AND owner_id = %(id)s AND kind = 'AFTER'
@@ -48,14 +48,14 @@ def waits_for(database: str, id_: UUID) -> str | None:
         return None
     if task["awaits"]:
         return _describe_upstreams(sql.on(database), id_)
-    found = blocking_reasons(sql.on(database), task["backend"], task["function"], task["line"] or "")
+    reasons = blocking_reasons(sql.on(database), task["backend"], task["function"], task["line"] or "")
     if Queue.objects.using(database).filter(backend=task["backend"], name=task["queue"], paused_at__isnull=False):
-        found.insert(0, _("the queue %(name)s is paused") % {"name": isolate_name(task["queue"])})
+        reasons.insert(0, _("the queue %(name)s is paused") % {"name": isolate_name(task["queue"])})
     if task["run_at"] > task["now"]:
-        found.insert(
+        reasons.insert(
             0, _("due in %(time)s") % {"time": format_duration((task["run_at"] - task["now"]).total_seconds())}
         )
-    return ", ".join(found) or _("waiting for its turn or a free worker")
+    return ", ".join(reasons) or _("waiting for its turn or a free worker")
 
 
 def _describe_upstreams(execute: sql.Execute, id_: UUID) -> str:

@@ -26,8 +26,9 @@ def follow_up(database: str, ended: Iterable[UUID], waiters: Iterable[UUID] = ()
     """Release or cancel waiting tasks.
 
     Args:
-        ended, waiters: as for `Advance`.
-        parts: newly added parts, which are checked for cycles.
+        ended: the ids of tasks and task sets that may have ended.
+        waiters: the ids of waiting tasks whose dependencies may now be met.
+        parts: the ids of newly added subtasks, which are checked for cycles.
     """
     advance = Advance(ended, waiters)
     if (advance or parts) and supports_held_tasks(sql.on(database)):

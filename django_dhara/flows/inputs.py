@@ -21,20 +21,20 @@ if TYPE_CHECKING:
 
 
 def encode(call: Call, options: Options) -> tuple[payload.Encoded, tuple[str, ...]]:
-    """Encode the arguments of a call. Also returns the ids of the results among them.
+    """Encode a call's arguments. Also return the ids of any task results that are passed as arguments.
 
     Raises:
         PayloadError: as in `payload.encode`.
     """
-    most, strict = options.max_payload_bytes, options.strict_json
+    max_bytes, strict = options.max_payload_bytes, options.strict_json
     try:
-        return payload.encode(call.args, call.kwargs, max_bytes=most, strict=strict), ()
+        return payload.encode(call.args, call.kwargs, max_bytes=max_bytes, strict=strict), ()
     except PayloadTypeError:  # search for results only now, so that ordinary calls stay fast
         ids: dict[str, None] = {}
         args, kwargs = _marked([call.args, call.kwargs], ids, {}, MAX_DEPTH + 1)
         if not ids:
             raise
-    encoded = payload.encode(args, kwargs, max_bytes=most, strict=strict)
+    encoded = payload.encode(args, kwargs, max_bytes=max_bytes, strict=strict)
     form = "values" if getattr(call.task, "when", None) in (None, "succeeded") else "results"
     return replace(encoded, text=f'{encoded.text[:-1]},"inputs":"{form}"}}'), tuple(ids)
 
@@ -65,13 +65,13 @@ def filled(arguments: Sequence[Any], results: Mapping[str, Any], form: str) -> A
     """Return a copy of the arguments with each placeholder replaced by its input.
 
     Args:
-        results: the results by the id in the placeholder, with None for a deleted task.
+        results: maps the id in each placeholder to its result, or to None if that task was deleted.
 
     Raises:
         Discard: an input task was deleted, or a return value is needed that could not be stored.
     """
-    if gone := next((id_ for id_, result in results.items() if result is None), None):
-        raise Discard(f"The result of task {gone} is an argument of this task, but that task was deleted.")
+    if deleted_id := next((id_ for id_, result in results.items() if result is None), None):
+        raise Discard(f"The result of task {deleted_id} is an argument of this task, but that task was deleted.")
     try:
         return _filled(list(arguments), results, lambda result: result.return_value if form == "values" else result)
     except ResultMissing as error:
@@ -94,5 +94,5 @@ def read(database: str, task: UUID) -> dict[str, Any]:
 
     links = Link.objects.using(database).filter(status__in=Link.Status.values, owner_id=task, argument__isnull=False)
     ids = dict(links.values_list("argument", "upstream_id"))
-    found = {row.id: result for row, result in read_results(Task.objects.using(database).filter(id__in=ids.values()))}
-    return {str(argument): found.get(id_) for argument, id_ in ids.items()}
+    results = {row.id: result for row, result in read_results(Task.objects.using(database).filter(id__in=ids.values()))}
+    return {str(argument): results.get(id_) for argument, id_ in ids.items()}

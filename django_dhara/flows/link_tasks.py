@@ -1,4 +1,4 @@
-"""Links new tasks to their upstreams, and parts to their step, in the transaction of the enqueue."""
+"""Links new tasks to their dependencies, and subtasks to the task that added them, in the enqueuing transaction."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ if TYPE_CHECKING:
     from django_dhara.tasks.rows import Row
 
 #: Other transactions cannot see the new links until the commit, so both statements lock the rows that could be deleted
-#: in the meantime. Unfinished tasks are not locked, because claims would skip them. A pin protects those instead.
+#: in the meantime. Unfinished tasks are not locked, because claims would skip them. Instead, `pin()` protects them from
+#: deletion.
 _IS_LINKED = "/* dhara:linked_set */ SELECT true FROM dhara_link WHERE upstream_id = %(id)s::uuid LIMIT 1 FOR KEY SHARE"
 _MISSING = """/* dhara:missing */
 SELECT given.id FROM unnest(%(id)s::uuid[]) AS given(id)
@@ -45,17 +46,17 @@ def link_new_tasks(database: str, rows: Sequence[Row | Waiter]) -> None:
     """Insert the links of tasks that were just inserted. Call it in the same transaction.
 
     Raises:
-        TaskResultDoesNotExist: (Django's) an upstream is not in this database.
+        TaskResultDoesNotExist: an upstream task is not in this database.
     """
     execute = sql.on(database)
-    new: list[NewLink] = []
+    new_links: list[NewLink] = []
     sets = {each: each.id for row in rows if row.after for each in row.after.sets if each.members}
     for each, id_ in sets.items():
         if not id_ or not execute(_IS_LINKED, {"id": id_}):
             sets[each] = each.id = str(uuid4())  # use a new id: the sweep may be deleting the old id's links
-            new += [NewLink(sets[each], member, "PART") for member in each.members]
-    new += [link for row in rows for link in _build_links(row, sets)]
-    upstreams = list(dict.fromkeys(link.upstream for link in new if not link.is_set))
+            new_links += [NewLink(sets[each], member, "PART") for member in each.members]
+    new_links += [link for row in rows for link in _build_links(row, sets)]
+    upstreams = list(dict.fromkeys(link.upstream for link in new_links if not link.is_set))
     pin(database, upstreams)
     for chunk in chunks(upstreams):
         for (missing,) in execute(_MISSING, {"id": sql.array(chunk)}):
@@ -63,8 +64,8 @@ def link_new_tasks(database: str, rows: Sequence[Row | Waiter]) -> None:
                 f"Task {missing} cannot be waited for: it is not in the database {database!r}. It was rolled back or "
                 "pruned, or is not committed yet. Nothing was enqueued."
             )
-    links.insert(execute, new)
-    owners = {link.owner for link in new}
+    links.insert(execute, new_links)
+    owners = {link.owner for link in new_links}
     _check_upstreams_on_commit(database, list(owners), [UUID(row.id) for row in rows if row.id not in owners])
 
 
@@ -76,8 +77,9 @@ def _build_links(row: Row | Waiter, sets: dict[TaskSet, str]) -> Iterator[NewLin
         yield from (NewLink(row.id, sets[each], "AFTER", is_set=True) for each in row.after.sets if each.members)
 
 
-#: Checks the lease without locking the row. Claims skip locked rows, so a run that froze before its commit would block
-#: the next run. If such a run does commit later, its parts are added to the others, as after any retry.
+#: Checks the lease without locking the row. Claims skip locked rows, so a run that hangs before its commit would
+#: otherwise block the next run. If the hung run does commit later, its subtasks are added to those of the newer run, as
+#: happens after any retry.
 _FENCE = """/* dhara:fence */
 SELECT cancel_requested_at IS NOT NULL FROM dhara_task
 WHERE id = %(id)s AND lease = %(lease)s AND coalesce(state = 'RUNNING', false)
@@ -95,12 +97,12 @@ CYCLE = "context.add(): a part cannot wait for its own step, or for a task after
 
 
 def add_parts(database: str, step: UUID, lease: int, parts: Sequence[str]) -> None:
-    """Add tasks as parts of a running task. Call this in the transaction that enqueued them; see `Context.add`."""
+    """Add tasks as parts (subtasks) of a running task. Call this in the enqueuing transaction; see `Context.add`."""
     execute = sql.on(database)
-    found = execute(_FENCE, {"id": step, "lease": lease})
-    if not found:
+    rows = execute(_FENCE, {"id": step, "lease": lease})
+    if not rows:
         raise LeaseLost(f"this run of task {step} has lost its lease; nothing was added")
-    if found[0][0]:
+    if rows[0][0]:
         raise TaskCanceled(f"task {step} was canceled; nothing was added")
     if execute(_WAITS_FOR_STEP, {"id": step, "parts": sql.array(parts)}):
         raise InvalidTask(CYCLE)
@@ -122,9 +124,13 @@ def _check_upstreams_on_commit(
 
     An upstream that ends before the commit cannot see the new links, so it does not update them.
     """
-    transaction.on_commit(partial(_look, database, owners, without_links, parts), using=database, robust=True)
+    transaction.on_commit(
+        partial(_follow_up_ended_upstreams, database, owners, without_links, parts), using=database, robust=True
+    )
 
 
-def _look(database: str, owners: list[str], without_links: list[UUID], parts: Sequence[UUID]) -> None:
+def _follow_up_ended_upstreams(
+    database: str, owners: list[str], without_links: list[UUID], parts: Sequence[UUID]
+) -> None:
     ended = [id_ for (id_,) in sql.on(database)(_ENDED_UPSTREAMS, {"id": sql.array(owners)})]
     follow_up(database, ended, without_links, parts)

@@ -1,4 +1,4 @@
-"""The statements on `dhara_link`.
+"""The SQL statements that read and write `dhara_link`, the table of dependencies between tasks.
 
 `OFFSET 0` stops the planner from flattening a lateral subquery. That guarantees one index lookup per row even if the
 statistics are stale, as they are when the table has just grown by a million rows.
@@ -18,8 +18,8 @@ from django_dhara.states import DISCARDED, NOT_NEEDED
 CHANNEL = "dhara ended"
 
 
-#: Usually no link at all records a failure, so this one check saves two lookups per task. After a large revive the
-#: check has to scan many dead index entries, so a statement for only a few tasks skips it.
+#: An SQL condition that checks whether any link has failed. Usually none has, which saves two lookups per task. After
+#: many tasks are revived, the check has to scan many dead index entries, so it is skipped for fewer than 100 tasks.
 ANY_FAILED = f"""(cardinality(%(id)s::uuid[]) < 100 OR (
     SELECT true FROM dhara_link WHERE status IN ({DEAD}, {CANCELED}) ORDER BY status LIMIT 1) IS NOT NULL)"""
 #: An SQL condition that is true if the row `task` was canceled, discarded or deleted.
@@ -54,9 +54,9 @@ class MarkResult(NamedTuple):
     """The result of `mark`: what has to be checked next.
 
     Attributes:
-        wholes: sets and tasks that have a part whose status changed to something other than success.
-        waiters: tasks whose wait may be over.
-        has_more: there were too many links for one statement.
+        wholes: the sets and tasks with a part (a member or subtask) whose new status is anything but success.
+        waiters: the waiting tasks whose dependencies may now be met.
+        has_more: whether there were too many links for one statement.
         progressed: sets and tasks whose changed parts all succeeded. They are not in `wholes`.
     """
 
@@ -66,14 +66,16 @@ class MarkResult(NamedTuple):
     progressed: frozenset[UUID] = frozenset()
 
 
-_NEW_STATUS = f"""CASE WHEN judged.was_not_needed AND link.kind = 'PART'
+_NEW_STATUS = f"""CASE WHEN evaluated.was_not_needed AND link.kind = 'PART'
                              AND EXISTS (SELECT FROM dhara_task WHERE id = link.owner_id OFFSET 0)
-                        THEN {COMPLETED} ELSE judged.status END"""
+                        THEN {COMPLETED} ELSE evaluated.status END"""
 
 #: - `node`: the given tasks and sets that have a link pointing to them.
-#: - `judged`: their status, taking their parts into account. A deleted or discarded task counts as canceled.
-#: - `locked`: the links whose status is out of date. As a part of a task, an unneeded handler counts as done.
-#: - `told`: notifies callers of `result.wait()`. Their link has the smallest possible owner id, so `node` finds it.
+#: - `evaluated`: their status, taking their parts into account. A deleted or discarded task counts as canceled.
+#: - `locked`: the links whose status is out of date. A failure handler that was not needed counts as completed if it is
+#:   a subtask of a task.
+#: - `notified`: notifies callers of `result.wait()`. Their link has the smallest possible owner id, so it is the one
+#:   that `node` reads.
 #:
 #: A set with a dead member keeps its status when its last member ends, so no link changes. The tasks that wait for such
 #: a set are returned anyway.
@@ -88,7 +90,7 @@ WITH node AS MATERIALIZED (
         SELECT is_set, kind FROM dhara_link WHERE upstream_id = given.id ORDER BY owner_id LIMIT 1) AS link
     LEFT JOIN LATERAL (SELECT state, reason FROM dhara_task WHERE id = given.id OFFSET 0) AS task ON true
 ),
-judged AS MATERIALIZED (
+evaluated AS MATERIALIZED (
     SELECT id, has_open, is_watched, was_not_needed,
            CASE WHEN state = 'CANCELED' OR ({ANY_FAILED} AND {has_link("node.id", "PART", CANCELED)}) THEN {CANCELED}
                 WHEN state = 'DEAD' OR ({ANY_FAILED} AND {has_link("node.id", "PART", DEAD)}) THEN {DEAD}
@@ -96,9 +98,9 @@ judged AS MATERIALIZED (
     FROM node WHERE NOT (has_open AND %(if_done)s)
 ),
 locked AS MATERIALIZED (
-    SELECT link.* FROM judged CROSS JOIN LATERAL (
+    SELECT link.* FROM evaluated CROSS JOIN LATERAL (
         SELECT ctid AS place, {_NEW_STATUS} AS status FROM dhara_link AS link
-        WHERE upstream_id = judged.id AND kind <> 'WATCH' AND status NOT IN ({_NEW_STATUS}, {COMPLETED})
+        WHERE upstream_id = evaluated.id AND kind <> 'WATCH' AND status NOT IN ({_NEW_STATUS}, {COMPLETED})
         FOR NO KEY UPDATE SKIP LOCKED) AS link
     LIMIT %(limit)s
 ),
@@ -107,19 +109,20 @@ marked AS (
     FROM locked WHERE link.ctid = locked.place
     RETURNING link.owner_id, link.kind, link.status
 ),
-told AS (
+notified AS (
     DELETE FROM dhara_link WHERE owner_id = '{UUID(int=0)}' AND upstream_id = ANY (ARRAY(
         SELECT upstream_id FROM dhara_link
         WHERE owner_id = '{UUID(int=0)}'
-          AND upstream_id = ANY (ARRAY(SELECT id FROM judged WHERE is_watched AND status <> {OPEN}))
+          AND upstream_id = ANY (ARRAY(SELECT id FROM evaluated WHERE is_watched AND status <> {OPEN}))
         FOR UPDATE SKIP LOCKED))
     RETURNING pg_notify('{CHANNEL}', upstream_id::text)
 )
 SELECT owner_id, kind, count(*), bool_and(status = {COMPLETED}) FROM marked GROUP BY 1, 2
 UNION ALL
-SELECT DISTINCT link.*, 0, false FROM judged CROSS JOIN LATERAL (
-    SELECT owner_id, kind FROM dhara_link WHERE upstream_id = judged.id AND status + 0 = judged.status OFFSET 0) AS link
-WHERE %(just_ended)s AND judged.status IN ({DEAD}, {CANCELED}) AND NOT judged.has_open
+SELECT DISTINCT link.*, 0, false FROM evaluated CROSS JOIN LATERAL (
+    SELECT owner_id, kind FROM dhara_link
+    WHERE upstream_id = evaluated.id AND status + 0 = evaluated.status OFFSET 0) AS link
+WHERE %(just_ended)s AND evaluated.status IN ({DEAD}, {CANCELED}) AND NOT evaluated.has_open
 """
 
 

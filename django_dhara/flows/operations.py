@@ -32,10 +32,10 @@ __all__ = ["Flow", "batch", "chain"]
 
 
 def chain(*steps: Call | Iterable[Call]) -> Any:
-    """Enqueue steps, each of which starts when the one before it has succeeded. All are enqueued, or none.
+    """Atomically enqueue a sequence of steps. Each step starts when the previous one has succeeded.
 
     Args:
-        steps: calls from `task.bind(...)`. A list of calls is one step, whose tasks run side by side.
+        steps: calls created with `task.bind(...)`. A list of calls is one step, whose tasks run in parallel.
 
     Returns:
         The result of the last step, or a list of results if that step is a list.
@@ -45,9 +45,9 @@ def chain(*steps: Call | Iterable[Call]) -> Any:
     if not calls:
         return []
     backend = backend_of(calls[0].task)
-    is_one_bulk = isinstance(backend, backend_class()) and len({call.task.backend for call in calls}) == 1
+    can_bulk_insert = isinstance(backend, backend_class()) and len({call.task.backend for call in calls}) == 1
     with backend.atomic():
-        last = _enqueue_at_once(stages, backend.settings.database) if is_one_bulk else _enqueue_one_by_one(stages)
+        last = _enqueue_at_once(stages, backend.settings.database) if can_bulk_insert else _enqueue_one_by_one(stages)
     return last[0] if isinstance(steps[-1], Call) else last
 
 
@@ -55,10 +55,10 @@ def _enqueue_at_once(stages: list[list[Call]], database: str) -> Sequence[TaskRe
     """Insert all tasks first and their links afterward, because a call with a key may resolve to an existing task."""
     from django_dhara.flows.link_tasks import Waiter, link_new_tasks
 
-    first, *others = filled = [stage for stage in stages if stage]
-    later = with_upstreams([call for stage in others for call in stage], LINKED_LATER, None)
-    results = enqueue_many(first + later)
-    enqueued = [results[start:end] for start, end in pairwise(accumulate(map(len, filled), initial=0))]
+    first, *others = nonempty_stages = [stage for stage in stages if stage]
+    dependent_calls = with_upstreams([call for stage in others for call in stage], LINKED_LATER, None)
+    results = enqueue_many(first + dependent_calls)
+    enqueued = [results[start:end] for start, end in pairwise(accumulate(map(len, nonempty_stages), initial=0))]
     waiters = [
         Waiter(result.id, upstreams)
         for upstreams, stage in zip(map(to_after, enqueued), enqueued[1:], strict=False)
@@ -78,19 +78,19 @@ def _enqueue_one_by_one(stages: list[list[Call]]) -> Sequence[TaskResult]:
 
 
 def batch(calls: Iterable[Call], *, then: Call, when: When | None = None) -> TaskResult:
-    """Enqueue calls, and a closing task that starts after all of them. All are enqueued, or none.
+    """Atomically enqueue several calls, and a final task (`then`) that starts after all of them.
 
     Args:
-        calls, then: from `task.bind(...)`. Without calls, the closing task starts at once.
+        calls, then: created with `task.bind(...)`. If `calls` is empty, the final task starts immediately.
         when: as in `Task.using`.
 
     Returns:
-        The result of the closing task.
+        The result of the final task.
     """
-    [closing] = validate_calls([then], "batch")
-    with backend_of(closing.task).atomic():
+    [final_call] = validate_calls([then], "batch")
+    with backend_of(final_call.task).atomic():
         members = enqueue_many(validate_calls(calls, "batch"))
-        return enqueue_many([closing], after=members, when=when)[0]
+        return enqueue_many([final_call], after=members, when=when)[0]
 
 
 #: All tasks and sets that are connected to the given task by links, in either direction.
@@ -108,9 +108,10 @@ SELECT {{}} FROM node CROSS JOIN LATERAL (SELECT state, awaits FROM dhara_task W
 """
 _COUNTS = _MEMBERS.format("state, count(*)", "GROUP BY state")
 _STATES = _MEMBERS.format("id, state", "ORDER BY awaits IS NULL, id DESC")
-#: This includes sets, whose state is NULL.
+#: Selects the id and state of every node in the flow, including task sets, whose state is NULL.
 _NODES = f"{_CONNECTED} SELECT id, (SELECT state FROM dhara_task WHERE id = node.id) FROM node"
-#: A task that started waiting for a set after the flow was read is not among the nodes, so it keeps its link.
+#: Deletes the links of the given nodes. A task that started waiting for a set after the flow was read is not among the
+#: nodes, so it keeps its link.
 _UNLINK = f"""/* dhara:unlink */
 DELETE FROM dhara_link WHERE ctid = ANY (ARRAY(
     SELECT link.* FROM unnest(%(id)s::uuid[]) AS given(id) CROSS JOIN LATERAL (
@@ -130,7 +131,7 @@ class Flow:
     Each method reads the flow again, and raises Django's TaskResultDoesNotExist if none of its tasks is left.
 
     Args:
-        member: any of its tasks: the result of `enqueue`, or its id.
+        member: any task in the flow, given as the result of `enqueue` or as its id.
     """
 
     def __init__(self, member: TaskResult | str | UUID, *, backend: str = "default") -> None:
@@ -141,12 +142,12 @@ class Flow:
         return f"<Flow of task {self.id}>"
 
     def counts(self) -> dict[str, int]:
-        """The number of its tasks in each state, such as `{"COMPLETED": 7, "HELD": 1, "DEAD": 0, ...}`."""
+        """Count the flow's tasks in each state, such as `{"COMPLETED": 7, "HELD": 1, "DEAD": 0, ...}`."""
         backend: Any = task_backends[self.backend]
         return dict.fromkeys(State.values, 0) | dict(backend.count_flow(self.id))
 
     def cancel(self) -> int:
-        """Cancel all unfinished tasks, including those with `when="ended"` or `when="dead"`. Returns their number."""
+        """Cancel all unfinished tasks, including those with `when="ended"` or `when="dead"`. Returns the count."""
         if transaction.get_autocommit(using=self._database):
             return self._cancel(keeps_locks=False)
         while True:
@@ -157,7 +158,7 @@ class Flow:
         seen: set[UUID] = set()
         count = 0
         # Cancel waiting tasks first, so that none starts because its upstream was canceled. Repeat, because a running
-        # step may add parts in the meantime.
+        # task may add subtasks in the meantime.
         while ids := [id_ for id_, state in self._states() if state not in FINAL and id_ not in seen]:
             if seen and keeps_locks:
                 lock_more(self._database, ids, "NO KEY UPDATE")
@@ -166,7 +167,10 @@ class Flow:
         return count
 
     def revive(self) -> int:
-        """Retry the dead and canceled tasks, and return their number. Tasks that have not run wait for them again."""
+        """Retry the dead and canceled tasks, and return the count.
+
+        Tasks that depend on them and have not run yet go back to waiting for them.
+        """
         from django_dhara.lifecycle.change import HAS_NO_COPY
         from django_dhara.lifecycle.wait_again import wait_again
 
@@ -180,38 +184,38 @@ class Flow:
         return len(revived)
 
     def delete(self) -> int:
-        """Delete all its tasks. Returns their number.
+        """Delete all of the flow's tasks. Returns the count.
 
         Raises:
-            ValueError: some have not ended, or another task needs one. Nothing was deleted.
+            ValueError: some tasks have not ended, or another task still needs one of them. Nothing was deleted.
         """
         ids = self._require_ended(dict(self._states()))
         with lock_tasks(self._database, ids, "UPDATE"):
-            # The flow may have changed before the lock.
+            # The flow may have changed before the lock was acquired, so read it again.
             nodes: dict[UUID, str] = dict(sql.on(self._database)(_NODES, {"id": self.id}))
             members = self._require_ended({id_: state for id_, state in nodes.items() if state})
             if not members:
                 raise TaskResultDoesNotExist(str(self.id))
             if not (set(members) <= set(ids) and self._unlink(list(nodes)) and self._delete(members)):
                 raise ValueError(
-                    "Another task still needs a task of this flow: a follower that has not completed, or a task that "
+                    "Another task still needs a task of this flow: an @on() task that has not completed, or one that "
                     "is being enqueued. Try again later, or delete that task first."
                 )
         return len(members)
 
     @staticmethod
     def _require_ended(states: dict[UUID, str]) -> list[UUID]:
-        if left := sum(state not in FINAL for state in states.values()):
-            raise ValueError(f"{left} of the {len(states)} tasks of this flow have not ended: cancel it first.")
+        if unfinished := sum(state not in FINAL for state in states.values()):
+            raise ValueError(f"{unfinished} of the {len(states)} tasks of this flow have not ended: cancel it first.")
         return list(states)
 
     def _unlink(self, nodes: list[UUID]) -> bool:
         """Delete the flow's internal links. Returns False if a new task waits for one of its sets, or is about to."""
-        execute, given = sql.on(self._database), {"id": sql.array(nodes)}
+        execute, params = sql.on(self._database), {"id": sql.array(nodes)}
         for seconds in PAUSES:
             sleep(seconds)
-            execute(_UNLINK, given)
-            if not execute(_STILL_LINKED, given):
+            execute(_UNLINK, params)
+            if not execute(_STILL_LINKED, params):
                 return True
         return False
 
@@ -240,7 +244,7 @@ def _query_flow(database: str, statement: str, member: UUID) -> Sequence[Any]:
 
 
 def _change_each(verb: Verb, ids: Sequence[UUID], *, database: str) -> dict[UUID, str]:
-    """Change the tasks of a flow as an operator would."""
+    """Cancel, revive or delete these tasks, with the same code that the admin's actions use."""
     from django_dhara.operate.tasks import change_each  # imported late: that module imports this package
 
     return change_each(verb, ids, database=database)

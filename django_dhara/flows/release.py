@@ -15,8 +15,11 @@ from django_dhara.models import AWAITING
 from django_dhara.states import IN_CYCLE, NOT_NEEDED
 
 
-def _first_match_sql(condition: str, statuses: str, answer: str = "true") -> str:
-    """Return SQL that finds the first match among the row `failed` and its failed parts, using current states."""
+def _first_match_sql(condition: str, statuses: str, expression: str = "true") -> str:
+    """Return SQL that finds the first task that meets `condition`, among the row `failed` and its failed parts.
+
+    The condition is checked against the current task rows rather than the status stored in the links.
+    """
     return f"""(
         WITH RECURSIVE node(id, is_set) AS (
             SELECT failed.upstream_id, failed.is_set
@@ -24,7 +27,7 @@ def _first_match_sql(condition: str, statuses: str, answer: str = "true") -> str
             SELECT part.* FROM node CROSS JOIN LATERAL (
                 SELECT upstream_id, is_set FROM dhara_link
                 WHERE status IN ({statuses}) AND owner_id = node.id AND kind = 'PART' OFFSET 0) AS part)
-        SELECT {answer} FROM node
+        SELECT {expression} FROM node
         LEFT JOIN LATERAL (SELECT state, function, reason FROM dhara_task WHERE id = node.id OFFSET 0) AS task ON true
         WHERE {condition} LIMIT 1)"""
 
@@ -47,7 +50,7 @@ _METADATA_WITH_WHEN = f"""coalesce(metadata, jsonb_build_object()) || jsonb_buil
 
 #: - `failed`: the upstreams whose links say DEAD or CANCELED. They may have been revived since, so `fact` checks
 #:   their task rows, once per upstream rather than once per waiter.
-#: - `judged`: whether each waiter starts, or else the reason why it never will.
+#: - `evaluated`: whether each waiting task can start and, if it never can, the reason.
 #: - `locked`: the state is checked again under the lock, so a task is released only once. The UPDATE finds the row by
 #:   its `ctid`, which saves a lookup. A row that has changed in the meantime is left to the sweep.
 #:
@@ -72,15 +75,15 @@ fact AS MATERIALIZED (
     UNION ALL
     SELECT ARRAY[id], awaits, NULL, false, {has_link("waiter.id", "AFTER", OPEN)} FROM waiter
 ),
-judged AS MATERIALIZED (
+evaluated AS MATERIALIZED (
     SELECT id, CASE WHEN awaits = 'dead' THEN bool_or(has_dead) ELSE NOT bool_or(holds) END AS starts,
            CASE WHEN awaits = 'dead' AND NOT bool_or(has_dead OR holds) THEN '{NOT_NEEDED}'
                 ELSE min(cause) END AS reason
     FROM fact, unnest(waiters) AS id GROUP BY id, awaits
 ),
 locked AS MATERIALIZED (
-    SELECT judged.*, task.place FROM judged CROSS JOIN LATERAL (
-        SELECT ctid AS place FROM dhara_task WHERE id = judged.id AND coalesce({AWAITING}, false)
+    SELECT evaluated.*, task.place FROM evaluated CROSS JOIN LATERAL (
+        SELECT ctid AS place FROM dhara_task WHERE id = evaluated.id AND coalesce({AWAITING}, false)
         FOR NO KEY UPDATE SKIP LOCKED) AS task
     WHERE starts OR reason IS NOT NULL
 ),
@@ -101,7 +104,7 @@ SELECT * FROM decided
 
 
 def release(execute: Execute, ids: Sequence[UUID]) -> list[DecidedTask]:
-    """Release (HELD to PENDING) or cancel each of these tasks whose wait is over.
+    """Release (HELD -> PENDING) each of these tasks whose dependencies are met, and cancel those that can never run.
 
     A released task that has limits stays HELD until they allow it to start.
     """
@@ -122,5 +125,5 @@ SELECT * FROM decided
 
 
 def break_cycles(execute: Execute, parts: Sequence[UUID]) -> list[DecidedTask]:
-    """Cancel these HELD parts, which are waiting for their own step."""
+    """Cancel these HELD subtasks, which can never run because they wait for the task that added them."""
     return execute_decision(execute, _BREAK_CYCLE, id=array(parts))

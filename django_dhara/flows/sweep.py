@@ -1,7 +1,8 @@
 """The sweep checks every link that is not COMPLETED, and then every task that waits for other tasks.
 
-It catches work that a dead worker left unfinished, tasks that a worker of the first release ended, and rows that were
-deleted by hand. It runs in slices: one worker at a time continues where the previous one stopped.
+It catches up on work that a dead worker left unfinished, on tasks that were finished by a worker running the first
+release of this package, and on rows that were deleted manually. It runs in slices: one worker at a time continues where
+the previous one stopped.
 """
 
 from __future__ import annotations
@@ -55,14 +56,14 @@ _WAITERS = f"/* dhara:sweep_waiters */ {_AWAITING.format('AND id > %(owner)s::uu
 
 def sweep_slice(execute: Execute, place: SweepCursor, advance: Advance) -> SweepCursor | None:
     """Check one slice and add the resulting work to `advance`. Returns the next cursor, or None at the end."""
-    given = {**dict(zip(("status", "owner", "upstream"), place, strict=True)), "limit": SLICE}
-    if given["status"] < COMPLETED:
-        rows = execute(_LINKS, given)
+    params = {**dict(zip(("status", "owner", "upstream"), place, strict=True)), "limit": SLICE}
+    if params["status"] < COMPLETED:
+        rows = execute(_LINKS, params)
         advance.mark(execute, list({upstream for _, _, upstream in rows}), just_ended=False)
         if len(rows) == SLICE:
             return [*rows[-1][:2], str(rows[-1][2])]
-        given["owner"] = _NIL_ID
-    waiters = [id_ for (id_,) in execute(_WAITERS, given)]
+        params["owner"] = _NIL_ID
+    waiters = [id_ for (id_,) in execute(_WAITERS, params)]
     advance.waiters.update(waiters)
     advance.break_cycles(execute, waiters)
     return [COMPLETED, str(waiters[-1]), _NIL_ID] if len(waiters) == SLICE else None
@@ -71,13 +72,14 @@ def sweep_slice(execute: Execute, place: SweepCursor, advance: Advance) -> Sweep
 def sweep_all(execute: Execute) -> list[DecidedTask]:
     """Run a complete sweep, and all the releases and cancellations that result from it."""
     advance = Advance()
-    place: SweepCursor | None = START
-    while place:
-        place = sweep_slice(execute, place, advance)
+    cursor: SweepCursor | None = START
+    while cursor:
+        cursor = sweep_slice(execute, cursor, advance)
     return advance.run(execute)
 
 
-#: A `due_at` too far in the future means that the clock was set back, so it counts as due.
+#: Reserves the next slice if it is due. A `due_at` that is too far in the future means that the clock was set back, so
+#: it also counts as due.
 _RESERVE_SLICE = """/* dhara:sweep_turn */
 INSERT INTO dhara_sweep AS sweep (id, due_at) VALUES (1, statement_timestamp() + make_interval(secs => %(seconds)s))
 ON CONFLICT (id) DO UPDATE SET due_at = excluded.due_at

@@ -1,4 +1,4 @@
-"""`result.wait()`: listens for a task's end on a dedicated connection, and polls in case no notification arrives."""
+"""Implements `result.wait()`. It listens for a notification on a dedicated connection, and polls as a fallback."""
 
 from __future__ import annotations
 
@@ -26,14 +26,15 @@ from django_dhara.states import NOT_NEEDED, REVIVABLE, State
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
 
-#: The first pause between two polls. It doubles up to POLL_SECONDS.
+#: The initial delay between polls. The delay doubles after each poll, up to the POLL_SECONDS setting.
 FIRST_POLL_SECONDS = 0.05
-#: The minimum time allowed for a statement, even after the timeout. Also the longest pause during an outage.
+#: The minimum time that a statement may take, even if the wait has already timed out. It is also the longest delay
+#: between attempts to reconnect during an outage.
 MIN_STATEMENT_SECONDS = 0.5
 
 _STATE = "/* dhara:wait */ SELECT state, finished_at IS NOT NULL, queue FROM dhara_task WHERE id = %(id)s::uuid"
 
-#: Finds the first part in the given `states`, following only the given `links`.
+#: A template that finds the first subtask that matches `states`, following only the links that match `links`.
 _FIRST_PART = f"""(
     WITH RECURSIVE part(id) AS (
         SELECT %(id)s::uuid
@@ -50,7 +51,7 @@ _INCOMPLETE_PART = f"/* dhara:wait_parts */ {_FAILED_PART} UNION ALL {_OPEN_PART
 
 
 class Part(NamedTuple):
-    """A part that has failed or has not finished. `state` is None if the part was deleted."""
+    """A subtask (see `context.add()`) that has failed or has not finished. `state` is None if it was deleted."""
 
     id: str
     state: str | None
@@ -65,21 +66,23 @@ class Watch:
 
     def __init__(self, backend: DharaBackend, task: str, seconds: float) -> None:
         self._alias, self._options, self._task = backend.alias, backend.settings, task
-        self._seconds, self._ends = seconds, monotonic() + seconds
+        self._seconds, self._deadline = seconds, monotonic() + seconds
         self.is_in_transaction = connections[self._options.database].in_atomic_block
         self._session = Session(self._options.database, "dhara wait", deadline_seconds=0, dsn=self._options.listen_dsn)
         self._is_abandoned = Event()
-        self._last_seen = ""
+        self._last_status = ""
 
     def wait(self) -> None:
-        """Block until the task and its parts have ended. A database outage does not interrupt the wait."""
-        pause = FIRST_POLL_SECONDS
+        """Block until the task and its subtasks have ended. A database outage does not interrupt the wait."""
+        delay = FIRST_POLL_SECONDS
         with closing(self._session):
             while not self._is_abandoned.is_set() and not self._has_ended():
-                if monotonic() >= self._ends:
-                    raise WaitTimeout(f"Task {self._task} has not ended within {self._seconds:g} s: {self._last_seen}.")
-                self._listen(min(monotonic() + pause, self._ends))
-                pause = min(pause * 2, max(self._options.poll_seconds, FIRST_POLL_SECONDS))
+                if monotonic() >= self._deadline:
+                    raise WaitTimeout(
+                        f"Task {self._task} has not ended within {self._seconds:g} s: {self._last_status}."
+                    )
+                self._listen(min(monotonic() + delay, self._deadline))
+                delay = min(delay * 2, max(self._options.poll_seconds, FIRST_POLL_SECONDS))
 
     async def await_(self) -> None:
         """Wait on a dedicated thread. In a shared pool, long waits would make other waits miss their timeouts."""
@@ -91,13 +94,16 @@ class Watch:
             thread.shutdown(wait=False)
 
     def undone_part(self, execute: sql.Execute | None = None) -> Part | None:
-        """Return a failed part of the task, or else an unfinished one. Uses Django's connection by default."""
+        """Return a failed subtask if there is one, or else an unfinished one, or None.
+
+        By default, the query runs on Django's connection.
+        """
         execute = execute or sql.on(self._options.database)
         rows = execute(_INCOMPLETE_PART, {"id": self._task}) if supports_held_tasks(execute) else ()
         return Part(*rows[0]) if rows else None
 
     def _has_ended(self) -> bool:
-        remaining = max(self._ends - monotonic(), MIN_STATEMENT_SECONDS)
+        remaining = max(self._deadline - monotonic(), MIN_STATEMENT_SECONDS)
         self._session.deadline_seconds = min(self._options.deadline_seconds, remaining)
         try:
             if not self._session.is_open:
@@ -105,14 +111,14 @@ class Watch:
                 self._subscribe()
             return self._read_status()[0]
         except (Busy, Disconnected) as error:
-            self._last_seen = str(error)
+            self._last_status = str(error)
             return False
 
     def _read_status(self) -> tuple[bool, str]:
         """Return whether the task has ended, and the name of its queue."""
         for state, has_ended, queue in self._session.execute(_STATE, {"id": self._task}):
             part = self.undone_part(self._session.execute) if state == State.COMPLETED else None
-            self._last_seen = f"its part {part.id} is {part.state}" if part else f"it is {state}"
+            self._last_status = f"its part {part.id} is {part.state}" if part else f"it is {state}"
             return part.has_failed if part else has_ended, queue
         if self.is_in_transaction:
             raise NotCommitted(
@@ -122,7 +128,10 @@ class Watch:
         raise TaskResultDoesNotExist(self._task)
 
     def _subscribe(self) -> None:
-        """Request a notification. Also wake the workers, because a claim is how they learn that links exist."""
+        """Ask to be notified when the task ends.
+
+        This also wakes the workers, because they only detect that links exist when they claim tasks.
+        """
         execute = self._session.execute
         has_ended, queue = self._read_status()
         if not has_ended and self._options.notify and not self._session.is_pooled and supports_held_tasks(execute):
@@ -131,12 +140,12 @@ class Watch:
             notify.send_on(execute, self._alias, [queue])
 
     def _listen(self, until: float) -> None:
-        """Sleep until this time, or until the end of the task is announced."""
+        """Sleep until the monotonic time `until`, or until a notification reports that the task has ended."""
         if not self._session.is_open:
             self._is_abandoned.wait(min(max(until - monotonic(), 0.0), MIN_STATEMENT_SECONDS))
             return
         connection = self._session.raw.pgconn
-        # If the session is lost, the next poll notices it.
+        # Connection errors are ignored here, because the next poll detects a lost connection.
         with selectors.DefaultSelector() as selector, suppress(psycopg.OperationalError):
             selector.register(connection.socket, selectors.EVENT_READ)
             while monotonic() < until and selector.select(until - monotonic()):

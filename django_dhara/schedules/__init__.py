@@ -2,17 +2,17 @@
 
     options.py      `cron()` and `every()`
     operations.py   `set()`, `get()`, `remove()`, `pause()`, `resume()` and `run_now()`
-    cron_syntax.py  parses cron lines, including common variants
+    cron_syntax.py  parses cron expressions, including common variants
     times.py        calculates when a schedule is due
     define.py       stores schedules that are declared in code, set at run time or created in the admin
     owners.py       distinguishes the schedules of the HTTP API from those of `schedules.set()`
     renames.py      prevents duplicate schedules when a function is renamed
-    change.py       the statements that pause, resume, run and remove a schedule
+    change.py       pauses, resumes, runs and removes schedules
     tick.py         enqueues the tasks of the slots that are due
     slots.py        stores a task's slot in its metadata
 
-A *slot* is one time at which a schedule is due. Any worker can start due slots (a *tick*); there is no leader. One
-statement writes both a slot and its task, and the table of slots allows each slot only once.
+A *slot* is a point in time at which a schedule is due. Starting the due slots is called a *tick*. There is no leader,
+so any worker can do it. A single statement inserts both a slot and its task, and the slots table rejects duplicates.
 """
 
 from django_dhara.schedules.operations import (

@@ -41,7 +41,8 @@ SELECT statement_timestamp(),
        {", ".join(DueSchedule._fields).replace("payload, options", "payload::text, options::text")}
 FROM dhara_schedule WHERE id = %(id)s
 """
-#: `last_task_id` is kept while that task is unfinished, because it must still prevent the next slot from overlapping.
+#: Records a manual run. `last_task_id` is left unchanged while that task is unfinished, because the next slot must not
+#: overlap with it.
 _RECORD_MANUAL_RUN = """/* dhara:run_schedule */
 WITH taken AS (
     INSERT INTO dhara_slot (schedule_id, slot, outcome, task_id, at)
@@ -60,17 +61,17 @@ def pause(execute: Execute, id_: int) -> bool:
 
 def resume(execute: Execute, id_: int) -> bool:
     """Resume a paused schedule, starting with its next future slot."""
-    found = _read(execute, id_)
-    if found is None:
+    loaded = _read(execute, id_)
+    if loaded is None:
         return False
-    now, schedule = found
+    now, schedule = loaded
     next_slot, due_at = next_slot_and_start(load_recurrence(schedule), schedule.name, to_utc(now))
-    given = {"id": id_, "revision": schedule.revision, "next_slot": next_slot, "due_at": due_at}
-    return bool(execute(_RESUME, given))
+    params = {"id": id_, "revision": schedule.revision, "next_slot": next_slot, "due_at": due_at}
+    return bool(execute(_RESUME, params))
 
 
 def remove(execute: Execute, id_: int) -> bool:
-    """Delete a schedule and its history. Its tasks stay."""
+    """Delete a schedule and its history. Its tasks are kept."""
     return bool(execute(_REMOVE, {"id": id_}))
 
 
@@ -81,11 +82,11 @@ def run_now(execute: Execute, backend: str, options: Options, id_: int) -> Start
     affected. If the function is unique and an equal task is waiting, that task is returned instead. Returns None if the
     schedule does not exist. Call this in a transaction.
     """
-    found = _read(execute, id_)
-    if found is None:
+    loaded = _read(execute, id_)
+    if loaded is None:
         return None
-    now, schedule = found
-    with suppress(Exception):  # the task needs the function's options, and a web process may not have imported it
+    now, schedule = loaded
+    with suppress(Exception):  # import the function for its options; a web process may not have loaded it yet
         registry.resolve(schedule.function)
     slot = TaskSlot(schedule.name, to_utc(now), schedule.last_slot)
     try:

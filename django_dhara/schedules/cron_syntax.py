@@ -1,4 +1,4 @@
-"""Parses cron lines, including common variants, and explains lines that are often misread.
+"""Parses cron expressions ("lines"), including common variants, and warns about those that are often misread.
 
 A schedule stores only the syntax that `times.validate_cron_line` accepts, so that workers of the previous release can
 run it. Other forms, such as `22-6`, are rewritten here. A line that needs no rewriting is stored as it was written.
@@ -16,12 +16,12 @@ from cronsim import CronSim
 
 from django_dhara.schedules.times import BEGINNING, validate_cron_line
 
-#: In characters. A line that lists every value of every field has fewer than 400.
+#: The maximum length of a cron expression, in characters. Listing every value of every field takes fewer than 400.
 MAX_LINE_LENGTH = 1000
 
 
 class Field(NamedTuple):
-    """One of the five fields of a line."""
+    """One of the five fields of a cron expression."""
 
     label: str
     #: The field's possible values, in order.
@@ -55,10 +55,10 @@ _UNITS = {"d": "days", "h": "hours", "m": "minutes", "s": "seconds"}
 
 
 def parse_cron_line(text: str) -> tuple[str, str]:
-    """Return the line to store, and the time zone of its `CRON_TZ=`, which is empty if there is none.
+    """Return the cron expression to store, and the time zone from its `CRON_TZ=` prefix (or "" if there is none).
 
     Raises:
-        ValueError: says what is wrong, and what to write instead.
+        ValueError: the expression is invalid. The message explains why, and may suggest a fix.
     """
     if len(text) > MAX_LINE_LENGTH:
         raise ValueError(f"a cron line can have up to {MAX_LINE_LENGTH:,} characters, not {len(text):,}")
@@ -90,25 +90,25 @@ def _abbreviate_name(field: Field, word: str) -> str:
 
 def _split_wrapping_range(field: Field, term: str) -> str:
     """Rewrite a range that wraps around: `22-6` becomes `22-23,0-6`."""
-    found = _RANGE.fullmatch(term)
-    if found is None:
+    match = _RANGE.fullmatch(term)
+    if match is None:
         return term
-    first, last = _parse_value(field, found["first"]), _parse_value(field, found["last"])
+    first, last = _parse_value(field, match["first"]), _parse_value(field, match["last"])
     if first is None or last is None or first <= last:
         return term
     values = [*range(first, field.cycle.stop), *range(field.cycle.start, last + 1)]
-    return _format_values(values[:: int(found["step"] or 1)])
+    return _format_values(values[:: int(match["step"] or 1)])
 
 
 def _parse_value(field: Field, text: str) -> int | None:
-    """The value of a number or a name; None if the field has no such value."""
+    """Convert a number or a name, such as "mon", to its value. Returns None if it is not valid for this field."""
     if text.isdecimal():
         return int(text) if int(text) in field.cycle or (field is _WEEKDAY and int(text) == 7) else None
     return {name[:3]: value for name, value in zip(field.names, field.cycle, strict=False)}.get(text.lower())
 
 
 def _format_values(values: list[int]) -> str:
-    """Write values as a field, with a range for each run of consecutive ones."""
+    """Format values as a cron field, collapsing consecutive values into ranges."""
     runs = ([value for _, value in run] for _, run in groupby(enumerate(values), lambda pair: pair[1] - pair[0]))
     return ",".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
 
@@ -129,42 +129,45 @@ def _suggest_fixes(line: str) -> Iterator[str]:
 
 
 def _suggest_five_fields(parts: list[str]) -> Iterator[str]:
-    """Suggest five-field lines. Other schedulers put seconds before the five fields, or a year or command after."""
+    """Suggest how to shorten an expression that has more than five fields.
+
+    Other schedulers add a seconds field at the start, or a year or a command at the end.
+    """
     if (seconds := re.fullmatch(r"\*|[*0]/([0-9]+)", parts[0])) and {*parts[1:]} <= {"*", "?"}:
         yield f"If the first field is for seconds, use every(seconds={seconds[1] or 1})"
         return
-    readings = {"the first field is for seconds": parts[1:6]}
+    interpretations = {"the first field is for seconds": parts[1:6]}
     if parts[5] != "?":
-        readings["it ends with a year or a command"] = parts[:5]
-    for condition, five in readings.items():
-        with suppress(ValueError):  # this guess does not give a valid line, so do not suggest it
-            yield f"If {condition}, write {validate_cron_line(_normalize_fields(five))!r}"
+        interpretations["it ends with a year or a command"] = parts[:5]
+    for condition, five_fields in interpretations.items():
+        with suppress(ValueError):  # skip a suggestion that is not a valid expression
+            yield f"If {condition}, write {validate_cron_line(_normalize_fields(five_fields))!r}"
     if "?" in parts:
         yield "Monday is day 1 of the week here, and day 2 in Quartz and AWS"
 
 
 def cron_warnings(line: str) -> list[str]:
-    """Return warnings that explain a valid line, if it probably does not do what its author expects."""
+    """Return warnings for a cron expression that is valid but probably does not do what its author intended."""
     parts = validate_cron_line(line).split()
     parsed = CronSim(" ".join(parts), BEGINNING)
-    found = [
+    meanings = [
         *(_long_step_warning(field, part, parsed) for field, part in zip(_FIELDS, parts, strict=True)),
         _every_minute_warning(parts, parsed),
         _either_day_warning(parts, parsed),
     ]
-    return [f"The cron line {line!r} {meaning}." for meaning in found if meaning]
+    return [f"The cron line {line!r} {meaning}." for meaning in meanings if meaning]
 
 
 def _long_step_warning(field: Field, text: str, parsed: CronSim) -> str:
     """Warn about a step that is long enough to give uneven gaps.
 
-    Counting restarts in each cycle. For minutes, `*/7` still gives almost equal gaps, but `*/45` does not.
+    A minute step, for example, restarts every hour. `*/7` still gives almost equal gaps, but `*/45` does not.
     """
-    found = _STEP.fullmatch(text)
-    if found is None:
+    match = _STEP.fullmatch(text)
+    if match is None:
         return ""
-    step, size = int(found["step"]), len(field.cycle)
-    is_uneven = size / 2 < step < size and "-" not in found["start"] and field is not _WEEKDAY
+    step, size = int(match["step"]), len(field.cycle)
+    is_uneven = size / 2 < step < size and "-" not in match["start"] and field is not _WEEKDAY
     if not (step > size or is_uneven):
         return ""
     values = " or ".join(map(str, sorted(getattr(parsed, field.attribute))))

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from django_dhara import models
     from django_dhara.schedules.tick import DueSchedule
 
-#: In characters. The length is limited because the name is indexed.
+#: The maximum length of a schedule's name, in characters. There is a limit because the column is indexed.
 MAX_NAME_LENGTH = 255
 MAX_METADATA_BYTES = 100_000
 
@@ -54,13 +54,13 @@ class Definition(NamedTuple):
 def build_definition(
     name: str, source: str, recurrence: Recurrence, call: Call, *, max_bytes: int = 1_000_000
 ) -> Definition:
-    """The definition of a schedule that enqueues `call`.
+    """Return the definition of a schedule that enqueues `call`.
 
     Raises:
-        ScheduleError, ArgumentsError, PayloadError: it cannot be stored.
+        ScheduleError, ArgumentsError, PayloadError: the schedule cannot be stored.
     """
     if recurrence.args or recurrence.kwargs:
-        raise ScheduleError(f"schedule {name!r}: give the arguments to bind(), not to cron() or every().")
+        raise ScheduleError(f"schedule {name!r}: pass the arguments to bind(), not to cron() or every().")
     try:
         check_text(name, "the name of a schedule", max_length=MAX_NAME_LENGTH)
     except PayloadError as error:
@@ -89,30 +89,33 @@ OPTIONS = ("queue_name", "priority", "max_attempts", "timeout", "metadata", *rar
 
 
 def _overridden_options(task: DjangoTask) -> dict[str, Any]:
-    """Return the options that differ from the function's own. The rest are not stored, so they follow the code."""
-    own = registry.known(task.module_path)
+    """Return the task options that differ from the function's defaults.
+
+    The other options are not stored, so later changes to them in the code also apply to the schedule.
+    """
+    declared_task = registry.known(task.module_path)
     _check_repeatable(task)
-    if getattr(task, "unique", None) is not getattr(own, "unique", None):
+    if getattr(task, "unique", None) is not getattr(declared_task, "unique", None):
         raise ScheduleError("a schedule uses the `unique` option of its function: set it on @task.")
-    given = {name: getattr(task, name, None) for name in OPTIONS}
-    if given["metadata"]:
-        given["metadata"] = json.loads(payload.encode_metadata(given["metadata"], max_bytes=MAX_METADATA_BYTES))
+    options = {name: getattr(task, name, None) for name in OPTIONS}
+    if options["metadata"]:
+        options["metadata"] = json.loads(payload.encode_metadata(options["metadata"], max_bytes=MAX_METADATA_BYTES))
     if isinstance(expires := getattr(task, "expires", None), timedelta):
         # Stored in the metadata, because workers of the previous release reject unknown options but ignore this key.
-        given["metadata"] = {**(given["metadata"] or {}), OPTIONS_KEY: {"expires": expires.total_seconds()}}
-    return {name: value for name, value in given.items() if value != getattr(own, name, None)}
+        options["metadata"] = {**(options["metadata"] or {}), OPTIONS_KEY: {"expires": expires.total_seconds()}}
+    return {name: value for name, value in options.items() if value != getattr(declared_task, name, None)}
 
 
 def _check_repeatable(task: DjangoTask) -> None:
     names = [*one_time_options(task), *["run_after"] * bool(getattr(task, "delay", None))]
     if names == ["expires"]:
-        raise ScheduleError("a schedule starts a new task for each slot: give expires as a timedelta, not a datetime.")
+        raise ScheduleError("a schedule starts a new task for each slot: set expires to a timedelta, not a datetime.")
     if names:
         raise ScheduleError(f"a schedule starts a new task for each slot: leave out {' and '.join(names)}.")
 
 
 def decode_task_options(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert the column `options` of a schedule to arguments for `Task.using`."""
+    """Convert a schedule's `options` column to arguments for `Task.using`."""
     options = {**stored}
     if isinstance(metadata := options.get("metadata"), dict) and isinstance(metadata.get(OPTIONS_KEY), dict):
         del options["metadata"]
@@ -122,7 +125,7 @@ def decode_task_options(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def load_recurrence(row: models.Schedule | Definition | DueSchedule) -> Recurrence:
-    """The recurrence of a stored schedule.
+    """Return the recurrence of a stored schedule.
 
     Raises:
         ValueError: the stored values are invalid, for example because another program wrote them.
@@ -140,12 +143,15 @@ def load_recurrence(row: models.Schedule | Definition | DueSchedule) -> Recurren
 
 
 def declared_schedules(backend: str) -> dict[str, Definition]:
-    """The schedules that the code declares for a backend, by name. It imports nothing."""
+    """Return the schedules that the code declares for a backend, by name. No modules are imported."""
     return {name: declared_definition(task, each) for name, (task, each) in _schedules_in_code(backend).items()}
 
 
 def is_declared(backend: str, name: str) -> bool:
-    """Whether the code declares a schedule with this name. It imports nothing, and does not check the schedule."""
+    """Return whether the code declares a schedule with this name.
+
+    This neither imports modules nor validates the schedule.
+    """
     return name in _schedules_in_code(backend)
 
 
@@ -155,14 +161,14 @@ def _schedules_in_code(backend: str) -> dict[str, tuple[Task, Recurrence]]:
 
 
 def declared_definition(task: Task, recurrence: Recurrence) -> Definition:
-    """The definition of one of a task's own schedules.
+    """Return the definition of a schedule that is declared on a task's decorator.
 
     Raises:
-        DharaError, InvalidTask: it cannot be stored.
+        DharaError, InvalidTask: the schedule cannot be stored.
     """
-    plain = Recurrence(**{name: getattr(recurrence, name) for name in _TIMING_FIELDS})
+    timing = Recurrence(**{name: getattr(recurrence, name) for name in _TIMING_FIELDS})
     call = Call(task.using(**recurrence.using) if recurrence.using else task, tuple(recurrence.args), recurrence.kwargs)
-    return build_definition(declared_name(task.module_path, recurrence), "CODE", plain, call)
+    return build_definition(declared_name(task.module_path, recurrence), "CODE", timing, call)
 
 
 _TIMING_FIELDS = ("line", "interval", "tz", "start", "end", "missed", "overlaps", "jitter")
@@ -209,7 +215,7 @@ SELECT name, source FROM dhara_schedule WHERE backend = %(backend)s AND name = A
 
 
 def define(execute: Execute, backend: str, definitions: Sequence[Definition], *, by_api: bool = False) -> None:
-    """Save schedules that all have the same source. If that is PROGRAM, call this in a transaction.
+    """Save schedules that all have the same source. If the source is PROGRAM, call this in a transaction.
 
     Args:
         by_api: True if the schedules come from the HTTP API rather than from the project's own code.
@@ -231,9 +237,9 @@ def define(execute: Execute, backend: str, definitions: Sequence[Definition], *,
         owners.record_owner(execute, backend, names, by_api=by_api)
 
 
-def _next_slot_times(given: Definition, now: datetime) -> tuple[datetime | None, datetime | None]:
+def _next_slot_times(definition: Definition, now: datetime) -> tuple[datetime | None, datetime | None]:
     """Return the schedule's next slot and its start time, which includes jitter."""
-    return next_slot_and_start(load_recurrence(given), given.name, now)
+    return next_slot_and_start(load_recurrence(definition), definition.name, now)
 
 
 def next_slot_and_start(recurrence: Recurrence, name: str, now: datetime) -> tuple[datetime | None, datetime | None]:
@@ -255,11 +261,11 @@ DELETE FROM dhara_slot WHERE schedule_id IN (SELECT id FROM ended)
 def write_declared(execute: Execute, backend: str) -> None:
     """Save the schedules that the code declares, and delete those that it no longer declares.
 
-    The last process to start wins. Schedules of functions that this process does not know are kept, because a newer or
-    older release may have them.
+    If processes run different code, the one that starts last determines the stored schedules. Schedules of functions
+    that this process has not imported are kept, because they may belong to a newer or older release.
 
     Raises:
-        ScheduleError: some schedules cannot be stored. All others were written.
+        ScheduleError: some schedules cannot be stored. All the others have been saved.
     """
     in_code, definitions, problems = _schedules_in_code(backend), [], []
     for name, (task, recurrence) in in_code.items():

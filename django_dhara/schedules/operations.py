@@ -1,4 +1,4 @@
-"""Manages schedules at run time, such as one per customer. A fixed schedule belongs on the function's decorator.
+"""Manages schedules at run time, such as one per customer. Declare fixed schedules on the task's decorator instead.
 
     schedules.set(f"report-{org.pk}", cron(org.report_at), report.bind(org.pk))
     schedules.remove(f"report-{org.pk}")
@@ -27,16 +27,16 @@ if TYPE_CHECKING:
 __all__ = ["cron", "every", "get", "pause", "remove", "resume", "run_now", "set"]
 
 
-def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - read as `schedules.set`
+def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - called as `schedules.set`
     """Create a schedule, or update the one with this name. This does not start a task.
 
-    A schedule whose times stay the same keeps its next slot. Otherwise it continues with the first slot from now.
-    If the cron line is one that is often misread, a warning in the log says what it means.
+    A schedule whose times stay the same keeps its next slot. Otherwise it continues with the next future slot.
+    If the cron expression is one that is often misread, a warning is logged that explains what it means.
 
     Args:
         name: unique in the backend, up to 255 characters.
-        when: from `cron()` or `every()`; or a plain cron line, seconds or a timedelta.
-        call: from `task.bind(...)`.
+        when: the result of `cron()` or `every()`, a cron expression, a number of seconds or a timedelta.
+        call: the call to enqueue, created with `task.bind(...)`.
 
     Raises:
         ScheduleError: the name belongs to a schedule declared in code or created in the admin, or a value is not valid.
@@ -47,24 +47,25 @@ def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - 
         raise ScheduleError(f"schedule {name!r}: its call must be created with task.bind(...), not {call!r}.")
     backend: DharaBackend = backend_of(call.task)
     backend.validate_task(call.task)
-    wanted = build_definition(name, "PROGRAM", when, call, max_bytes=backend.settings.max_payload_bytes)
+    definition = build_definition(name, "PROGRAM", when, call, max_bytes=backend.settings.max_payload_bytes)
     with transaction.atomic(using=backend.settings.database):
-        define(sql.on(backend.settings.database), backend.alias, [wanted])
+        define(sql.on(backend.settings.database), backend.alias, [definition])
     for warning in when.warnings():
-        # Not a Python warning: the line often comes from a customer, and a filter could turn that into an error.
+        # Log this instead of calling warnings.warn(). The expression often comes from a customer, and a warnings filter
+        # could turn the warning into an exception.
         log_lines.SCHEDULE_MISLEADING.log_throttled(warning, schedule=name, reason=warning)
     return get(name, backend=backend.alias)
 
 
 def get(name: str, *, backend: str = "default") -> models.Schedule:
-    """The schedule with this name: `next_slot`, `last_slot`, `paused_at` and others.
+    """Return the schedule with this name. Its fields include `next_slot`, `last_slot` and `paused_at`.
 
     Raises:
-        Schedule.DoesNotExist: there is none.
+        Schedule.DoesNotExist: there is no such schedule.
     """
     from django_dhara.models import Schedule
 
-    return Schedule.objects.using(_get_backend(backend).settings.database).get(backend=backend, name=name)
+    return Schedule.objects.using(get_dhara_backend(backend).settings.database).get(backend=backend, name=name)
 
 
 def remove(name: str, *, backend: str = "default") -> bool:
@@ -78,12 +79,12 @@ def pause(name: str, *, backend: str = "default") -> bool:
 
 
 def resume(name: str, *, backend: str = "default") -> bool:
-    """Resume a schedule with the first slot from now. Returns False if it does not exist or is not paused."""
+    """Resume a schedule from its next future slot. Returns False if it does not exist or is not paused."""
     return _apply_change("resume", name, backend)
 
 
 def run_now(name: str, *, backend: str = "default") -> str | None:
-    """Start a task of this schedule now. Its slots stay as they are.
+    """Start a task of this schedule now. Its regular slots are not affected.
 
     Returns:
         The id of the task, or None if there is no such schedule. If the function is unique and an equal task is
@@ -91,10 +92,10 @@ def run_now(name: str, *, backend: str = "default") -> str | None:
     """
     from django_dhara.schedules import change
 
-    ours = _get_backend(backend)
-    database = ours.settings.database
+    dhara_backend = get_dhara_backend(backend)
+    database = dhara_backend.settings.database
     with transaction.atomic(using=database):
-        task = change.run_now(sql.on(database), backend, ours.settings, _get_schedule_id(name, ours))
+        task = change.run_now(sql.on(database), backend, dhara_backend.settings, _get_schedule_id(name, dhara_backend))
     if task is None:
         return None
     wake_at_commit(database, backend, task.queue)
@@ -104,7 +105,7 @@ def run_now(name: str, *, backend: str = "default") -> str | None:
 def _apply_change(verb: str, name: str, alias: str) -> bool:
     from django_dhara.schedules import change
 
-    backend = _get_backend(alias)
+    backend = get_dhara_backend(alias)
     return bool(getattr(change, verb)(sql.on(backend.settings.database), _get_schedule_id(name, backend)))
 
 
@@ -114,7 +115,3 @@ def _get_schedule_id(name: str, backend: DharaBackend) -> int:
 
     rows = Schedule.objects.using(backend.settings.database).filter(backend=backend.alias, name=name)
     return rows.values_list("id", flat=True).first() or 0
-
-
-def _get_backend(alias: str) -> DharaBackend:
-    return get_dhara_backend(alias)

@@ -34,7 +34,7 @@ _EPOCH, _MICROSECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=
 class Recurrence:
     """The times at which a task recurs. Create it with `cron()` or `every()`."""
 
-    #: The cron line, or "" for an interval.
+    #: The cron expression, or "" for an interval.
     line: str = ""
     interval: timedelta | None = None
     #: The name of the time zone, or "" for the TIME_ZONE setting.
@@ -47,11 +47,11 @@ class Recurrence:
     #: Whether a slot runs even if the schedule's previous task has not ended.
     overlaps: bool = False
     jitter: timedelta = timedelta()
-    #: Tells several schedules of one function apart.
+    #: Distinguishes the schedules of a function that has more than one.
     name: str = ""
     args: Sequence[Any] = ()
     kwargs: Mapping[str, Any] = field(default_factory=dict)
-    #: Options of its tasks, as in `Task.using`.
+    #: The options for the schedule's tasks, as accepted by `Task.using`.
     using: Mapping[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -64,7 +64,7 @@ class Recurrence:
         return _cached_cron(self.line, get_time_zone(self.tz))
 
     def after(self, moment: datetime) -> datetime | None:
-        """The first slot after `moment`, or None if there is none."""
+        """Return the first slot after `moment`, or None if there is none."""
         moment, start, end = to_utc(moment), _utc_or_none(self.start), _utc_or_none(self.end)
         slot = self._timing.after(moment if start is None else max(moment, start - _MICROSECOND))
         return None if slot is None or (end is not None and slot > end) else slot
@@ -86,7 +86,7 @@ class Recurrence:
             slot = self.after(slot)
 
     def warnings(self) -> list[str]:
-        """Return warnings that explain the cron line, if it probably does not do what its author expects."""
+        """Return warnings if the cron expression probably does not do what its author intended."""
         return cron_warnings(self.line) if self.line else []
 
     def delay(self, name: str, slot: datetime) -> timedelta:
@@ -95,14 +95,16 @@ class Recurrence:
         return self.jitter * (int.from_bytes(digest) / 2**64)
 
 
-#: When a schedule is due. A cron line is short for `cron(line)`, and a length of time for `every(length)`.
+#: The ways to specify when a schedule is due. A string is short for `cron(string)`, and a duration is short for
+#: `every(duration)`.
 Times = Recurrence | str | timedelta | float
 
 
 class Options(TypedDict, total=False):
     """The options that both `cron()` and `every()` accept."""
 
-    #: Nothing runs before this time. `every()` counts from it; otherwise from midnight of 1 January 1970, UTC.
+    #: Nothing runs before this time. `every()` counts its intervals from `start`, or by default from midnight UTC on 1
+    #: January 1970.
     start: datetime | None
     #: Nothing runs after this time.
     end: datetime | None
@@ -122,7 +124,7 @@ class Options(TypedDict, total=False):
 
 
 def cron(line: str, *, tz: str | tzinfo | None = "", **options: Unpack[Options]) -> Recurrence:
-    """Run at the times of a cron line, such as `"0 3 * * *"`: minute, hour, day of month, month, day of week.
+    """Run according to a cron expression, such as `"0 3 * * *"` (minute, hour, day of month, month, day of week).
 
     Args:
         line: up to 1,000 characters. It may start with `CRON_TZ=Europe/Berlin` and end with a comment.
@@ -134,12 +136,12 @@ def cron(line: str, *, tz: str | tzinfo | None = "", **options: Unpack[Options])
         ScheduleError: a value is not valid.
     """
     if not isinstance(line, str):
-        raise ScheduleError(f"cron needs a line such as '0 3 * * *', not {line!r}.")
+        raise ScheduleError(f"cron() needs a line such as '0 3 * * *', not {line!r}.")
     try:
-        stored, own_zone = parse_cron_line(line)
+        stored, inline_zone = parse_cron_line(line)
     except ValueError as error:
         raise ScheduleError(f"{error}.") from None
-    zones = {_zone_name(tz), _zone_name(own_zone)} - {""}
+    zones = {_zone_name(tz), _zone_name(inline_zone)} - {""}
     if len(zones) > 1:
         raise ScheduleError(f"the time zone in {line!r} conflicts with tz={tz!r}: give only one of them.")
     return _build_recurrence(line=stored, tz=next(iter(zones), ""), **_clean_options(**options))
@@ -171,11 +173,11 @@ def every(
     except (TypeError, ValueError, OverflowError):
         length = None
     if length is None or not MIN_INTERVAL <= length <= MAX_INTERVAL:
-        given = [] if interval is None else [repr(interval)]
-        given += [f"{name}={value!r}" for name, value in parts.items() if value != 0]
+        arguments = [] if interval is None else [repr(interval)]
+        arguments += [f"{name}={value!r}" for name, value in parts.items() if value != 0]
         raise ScheduleError(
-            f"every needs an interval between a second and {MAX_INTERVAL.days} days, such as every(minutes=5), not "
-            f"every({', '.join(given)})."
+            f"every() needs an interval between a second and {MAX_INTERVAL.days} days, such as every(minutes=5), "
+            f"not every({', '.join(arguments)})."
         )
     return _build_recurrence(interval=length, **_clean_options(**options))
 
@@ -197,21 +199,21 @@ def to_recurrence(times: object) -> Recurrence:
     )
 
 
-def _build_recurrence(**named: Any) -> Recurrence:
-    recurrence = Recurrence(**named)
+def _build_recurrence(**fields: Any) -> Recurrence:
+    recurrence = Recurrence(**fields)
     if recurrence.jitter and recurrence.missed <= 1:
         _check_jitter(recurrence)
     return recurrence
 
 
-def _check_jitter(made: Recurrence) -> None:
+def _check_jitter(recurrence: Recurrence) -> None:
     """Reject a jitter that could delay a slot until the next one is due, because it would then count as missed."""
-    slots = pairwise(islice(made.upcoming(datetime(2000, 1, 1, tzinfo=UTC)), 50))
+    slots = pairwise(islice(recurrence.upcoming(datetime(2000, 1, 1, tzinfo=UTC)), 50))
     shortest = min((later - slot for slot, later in slots), default=MAX_INTERVAL)
-    if made.jitter >= shortest:
-        jitter, apart = made.jitter.total_seconds(), shortest.total_seconds()
+    if recurrence.jitter >= shortest:
+        jitter, gap = recurrence.jitter.total_seconds(), shortest.total_seconds()
         raise ScheduleError(
-            f"jitter={jitter:g} is too long for slots that are {apart:g} seconds apart: use a smaller jitter, or "
+            f"jitter={jitter:g} is too long for slots that are {gap:g} seconds apart: use a smaller jitter, or "
             "missed='all'."
         )
 
@@ -254,12 +256,12 @@ def _clean_missed(missed: str | int) -> int:
 
 
 def _clean_overlap(overlap: str | None, missed: str | int) -> bool:
-    several = _clean_missed(missed) > 1
+    runs_multiple = _clean_missed(missed) > 1
     if overlap not in (None, "skip", "allow"):
         raise ScheduleError(f"overlap must be 'skip' or 'allow', not {overlap!r}.")
-    if overlap == "skip" and several:
-        raise ScheduleError(f"missed={missed!r} runs slots side by side: use overlap='allow', or missed='latest'.")
-    return overlap == "allow" or several
+    if overlap == "skip" and runs_multiple:
+        raise ScheduleError(f"missed={missed!r} runs slots concurrently: use overlap='allow', or missed='latest'.")
+    return overlap == "allow" or runs_multiple
 
 
 def _clean_jitter(jitter: object) -> timedelta:
@@ -279,7 +281,7 @@ def _clean_start_and_end(start: Any, end: Any) -> dict[str, datetime | None]:
 
 
 def _zone_name(tz: object) -> str:
-    """The name to store, spelled as in the time zone database."""
+    """Return the name of the time zone, spelled as in the time zone database."""
     if not isinstance(tz, str | tzinfo | None):
         raise ScheduleError(f"tz must be the name of a time zone, such as 'Europe/Berlin', not {tz!r}.")
     name = getattr(tz, "key", None) or str(tz or "").strip()
@@ -296,10 +298,10 @@ def get_time_zone(name: str) -> tzinfo:
     Raises:
         ScheduleError: there is no such time zone.
     """
-    with suppress(OSError, ValueError, LookupError):  # a folder, a path outside the database, an unknown name
+    with suppress(OSError, ValueError, LookupError):  # the name is unknown, a directory or an invalid path
         return ZoneInfo(name or settings.TIME_ZONE)
-    if known := _zone_names().get(name.strip().lower().replace(" ", "_")):
-        return ZoneInfo(known)
+    if canonical_name := _zone_names().get(name.strip().lower().replace(" ", "_")):
+        return ZoneInfo(canonical_name)
     raise ScheduleError(
         f"there is no time zone {short_repr(name)}; use a name such as 'Europe/Berlin'.{_offset_hint(name)}"
     )
@@ -325,5 +327,5 @@ def _offset_hint(name: str) -> str:
 
 
 @lru_cache(maxsize=10_000)
-def _cached_cron(line: str, where: tzinfo) -> Cron:
-    return Cron(line, where)
+def _cached_cron(line: str, zone: tzinfo) -> Cron:
+    return Cron(line, zone)

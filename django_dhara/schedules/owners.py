@@ -1,7 +1,8 @@
 """Distinguishes schedules created through the HTTP API from those of `schedules.set()`. Both have the source PROGRAM.
 
-The previous release's schema has no `by_api` column, so it is NULL in rows that were written by that release. Either
-side may have created such a row, so it is neither protected from the API nor replaced by a schedule declared in code.
+The previous release's schema has no `by_api` column, so it is NULL in rows that were written by that release. Such a
+row may have come from either the API or `schedules.set()`, so it is neither protected from the API nor replaced by a
+schedule declared in code.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ UPDATE dhara_schedule SET by_api = %(by_api)s WHERE {_NAMED} AND (by_api IS NULL
 
 
 def record_owner(execute: Execute, backend: str, names: Sequence[str], *, by_api: bool) -> None:
-    """Record who has written these schedules. Call it in the transaction that wrote them."""
+    """Record whether the HTTP API saved these schedules. Call this in the transaction that saved them."""
     if execute(_HAS_COLUMN, {}):
         execute(_RECORD, {"backend": backend, "name": list(names), "by_api": by_api})
 
@@ -32,7 +33,7 @@ _IS_PROTECTED = f"/* dhara:schedule_owner */ SELECT true FROM dhara_schedule WHE
 
 
 def is_protected(execute: Execute, backend: str, name: str) -> bool:
-    """Whether `schedules.set()` or an import is known to have written this schedule."""
+    """Return whether this schedule is known to come from `schedules.set()` or an import, rather than the HTTP API."""
     return bool(execute(_HAS_COLUMN, {}) and execute(_IS_PROTECTED, {"backend": backend, "name": [name]}))
 
 

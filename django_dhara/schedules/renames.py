@@ -83,17 +83,17 @@ def apply_renames(execute: Execute, backend: str) -> set[str]:
     Returns:
         The current names of the functions that had such a schedule.
     """
-    aliases, found = registry.aliases(backend), set()
+    aliases, renamed_functions = registry.aliases(backend), set()
     for id_, former_name, alias in execute(_FORMER, {"backend": backend, "aliases": aliases}) if aliases else ():
         task = registry.known(alias)
-        if task is None or task.module_path == alias:  # another function has taken this name since
+        if task is None or task.module_path == alias:  # another function now has this name
             continue
         names = {declared_name(alias, each): declared_name(task.module_path, each) for each in _get_schedules(task)}
-        given = {"id": id_, "backend": backend, "name": names.get(former_name), "function": task.module_path}
-        if given["name"] is None or not execute(_RENAME, given):
-            execute(_MERGE, given)
-        found.add(task.module_path)
-    return found
+        params = {"id": id_, "backend": backend, "name": names.get(former_name), "function": task.module_path}
+        if params["name"] is None or not execute(_RENAME, params):
+            execute(_MERGE, params)
+        renamed_functions.add(task.module_path)
+    return renamed_functions
 
 
 def _get_schedules(task: object) -> Sequence[Recurrence]:

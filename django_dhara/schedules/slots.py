@@ -11,7 +11,7 @@ from django_dhara.encoding.payload import SLOT_KEY
 
 
 class TaskSlot(NamedTuple):
-    """The slot of a task.
+    """The schedule slot for which a task was enqueued.
 
     `previous` is the schedule's last slot that started a task, so this run covers the period since then.
     """
@@ -22,7 +22,7 @@ class TaskSlot(NamedTuple):
 
 
 def dump_metadata_with_slot(metadata: Mapping[str, Any] | None, slot: TaskSlot) -> str:
-    """A task's metadata with its slot, as JSON text."""
+    """Return a task's metadata with its slot, as JSON text."""
     return json.dumps({**(metadata or {}), **as_metadata(slot)})
 
 

@@ -1,8 +1,8 @@
-"""Takes the slots that are due, and inserts their tasks.
+"""Records the schedule slots that are due, and inserts their tasks.
 
 A worker reads the due schedules, computes their next slots, and writes the slots and their tasks in one statement. That
 statement only touches schedules that have not changed since they were read. Any number of workers can therefore tick at
-once, and a worker that dies before the statement has changed nothing.
+once, and if a worker crashes before the statement, nothing has been changed.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from django_dhara.tasks import registry
 from django_dhara.tasks import rows as task_rows
 from django_dhara.tasks.rows import Row, RowBuilder, one_time_options, without_options
 from django_dhara.telemetry import log_lines
-from django_dhara.unique import keys as twins
+from django_dhara.unique import keys as unique_keys
 
 
 class DueSchedule(NamedTuple):
@@ -55,7 +55,7 @@ _NEXT = f"""/* dhara:next_slot */
 SELECT statement_timestamp(), (SELECT due_at FROM dhara_schedule WHERE {_IS_ELIGIBLE} AND due_at IS NOT NULL
                                ORDER BY due_at LIMIT 1)
 """
-#: In random order, so that concurrent workers pick different schedules.
+#: Selects due schedules in random order, so that concurrent workers pick different ones.
 _DUE = f"""/* dhara:due_schedules */
 SELECT {", ".join(DueSchedule._fields).replace("payload, options", "payload::text, options::text")}
 FROM dhara_schedule WHERE {_IS_ELIGIBLE} AND due_at <= %(now)s ORDER BY random() LIMIT %(limit)s
@@ -63,7 +63,7 @@ FROM dhara_schedule WHERE {_IS_ELIGIBLE} AND due_at <= %(now)s ORDER BY random()
 
 
 def has_table(execute: Execute) -> bool:
-    """Whether migration 0007 is applied."""
+    """Return whether migration 0007 is applied."""
     [[exists]] = execute(_HAS_TABLE, {})
     return bool(exists)
 
@@ -82,8 +82,8 @@ def due_schedules(
     execute: Execute, backend: str, now: datetime, *, limit: int, unknown: Collection[str] = ()
 ) -> list[DueSchedule]:
     """Return schedules that are due at `now`."""
-    given = {"backend": backend, "unknown": list(unknown), "now": now, "limit": limit}
-    return [DueSchedule(*row) for row in execute(_DUE, given)]
+    params = {"backend": backend, "unknown": list(unknown), "now": now, "limit": limit}
+    return [DueSchedule(*row) for row in execute(_DUE, params)]
 
 
 #: The longest delay before a schedule that failed to start is retried. The delay starts short, because another worker
@@ -102,7 +102,7 @@ class StartedTask(NamedTuple):
 #: A schedule's history keeps all slots of the last `HISTORY_DAYS` days, and at least `HISTORY_SLOTS` slots.
 HISTORY_DAYS, HISTORY_SLOTS = 7, 100
 
-#: Whether the schedule has an unfinished task: that of its last slot, or one started by hand since then.
+#: An SQL condition that is true if the task of the schedule's last slot, or of a later manual run, is unfinished.
 _IS_BUSY = """(
     EXISTS (SELECT FROM dhara_task WHERE id = schedule.last_task_id AND finished_at IS NULL)
     OR EXISTS (SELECT FROM dhara_slot AS slot
@@ -112,7 +112,7 @@ _IS_BUSY = """(
 
 #: An open transaction may be inserting the same unique key. No query can detect that, so a short `lock_timeout` makes
 #: the statement give up instead of waiting. The setting lasts only for this statement.
-_TAKE_KEYS = twins.TAKE_KEYS.format(
+_ACQUIRE_KEYS = unique_keys.TAKE_KEYS.format(
     condition="task_id IN (SELECT task FROM wanted WHERE starts) AND set_config('lock_timeout', '5ms', true) <> ''"
 )
 _LOCK_TIMEOUT = "55P03"
@@ -123,17 +123,17 @@ _INSERT_TASKS = insert_from_sql(f"{CALLS} JOIN taken ON taken.task_id = call.id"
 #: - `keyed`: the unique tasks that obtained their key.
 #: - `taken`: inserts the slots. The table allows each slot only once, even if the server's clock is set back.
 #: - `newest`: each schedule's latest slot that started a task.
-#: - `forgotten`: deletes old slots from the history.
+#: - `pruned`: deletes old slots from the history.
 _TICK = f"""/* dhara:tick */
-WITH read AS MATERIALIZED (
+WITH planned AS MATERIALIZED (
     SELECT * FROM unnest(%(schedule)s::bigint[], %(revision)s::bigint[], %(first)s::timestamptz[],
                          %(next_slot)s::timestamptz[], %(due_at)s::timestamptz[])
-                  AS read(id, revision, first, next_slot, due_at)
+                  AS planned(id, revision, first, next_slot, due_at)
 ),
 held AS MATERIALIZED (
-    SELECT schedule.id, read.next_slot, read.due_at, schedule.may_overlap OR NOT {_IS_BUSY} AS may_start
-    FROM dhara_schedule AS schedule JOIN read ON schedule.id = read.id
-    WHERE schedule.revision = read.revision AND schedule.next_slot = read.first
+    SELECT schedule.id, planned.next_slot, planned.due_at, schedule.may_overlap OR NOT {_IS_BUSY} AS may_start
+    FROM dhara_schedule AS schedule JOIN planned ON schedule.id = planned.id
+    WHERE schedule.revision = planned.revision AND schedule.next_slot = planned.first
     ORDER BY schedule.id FOR NO KEY UPDATE OF schedule SKIP LOCKED
 ),
 wanted AS MATERIALIZED (
@@ -142,7 +142,7 @@ wanted AS MATERIALIZED (
                           %(is_duplicate)s::bool[]) AS slot(of, slot, task, is_unique, is_duplicate)
               ON slot.of = held.id
 ),
-keyed AS ({_TAKE_KEYS}),
+keyed AS ({_ACQUIRE_KEYS}),
 taken AS (
     INSERT INTO dhara_slot (schedule_id, slot, outcome, task_id, at)
     SELECT id, slot, CASE WHEN task IS NULL THEN 'SKIPPED' ELSE 'STARTED' END, task, statement_timestamp()
@@ -163,7 +163,7 @@ moved AS (
         skipped = CASE WHEN held.may_start THEN 0 ELSE schedule.skipped + 1 END
     FROM held LEFT JOIN newest ON newest.schedule_id = held.id WHERE schedule.id = held.id
 ),
-forgotten AS (
+pruned AS (
     DELETE FROM dhara_slot AS old USING held
     WHERE old.schedule_id = held.id AND old.slot < statement_timestamp() - interval '{HISTORY_DAYS} days'
       AND old.slot < (SELECT slot FROM dhara_slot AS kept WHERE kept.schedule_id = held.id
@@ -202,25 +202,27 @@ class _SlotPlan(NamedTuple):
 def tick(
     execute: Execute, backend: str, options: Options, now: datetime, schedules: Sequence[DueSchedule]
 ) -> list[StartedTask]:
-    """Take the slots of these schedules that are due at `now`. Returns the tasks that were started."""
+    """Start the slots of these schedules that are due at `now`. Returns the tasks that were started."""
     return take_slots(execute, backend, options, now, dict.fromkeys(schedules)).started
 
 
 def take_slots(
     execute: Execute, backend: str, options: Options, now: datetime, schedules: Mapping[DueSchedule, str | None]
 ) -> TickResult:
-    """Like `tick`. A schedule stays due while an open transaction has changed it, or is enqueueing its unique task.
+    """Start the due slots, like `tick`, and also report whether any schedule advanced.
+
+    A schedule remains due if an open transaction has changed it, or is enqueueing its unique task.
 
     Args:
         schedules: maps each schedule to the `line` argument for `RowBuilder.build`.
     """
-    moves = [_plan_slots(schedule, line, options, to_utc(now)) for schedule, line in schedules.items()]
-    if (ticked := _try_write_slots(execute, backend, moves)) is not None:
-        return ticked
-    unique = [[move] for move in moves if move.is_unique][:MAX_SINGLE_TRIES] if len(moves) > 1 else []
-    groups = [[move for move in moves if not move.is_unique], *unique]
-    done = [ticked for group in groups if (ticked := _try_write_slots(execute, backend, group))]
-    return TickResult([task for each in done for task in each.started], any(each.has_moved for each in done))
+    plans = [_plan_slots(schedule, line, options, to_utc(now)) for schedule, line in schedules.items()]
+    if (result := _try_write_slots(execute, backend, plans)) is not None:
+        return result
+    unique = [[plan] for plan in plans if plan.is_unique][:MAX_SINGLE_TRIES] if len(plans) > 1 else []
+    groups = [[plan for plan in plans if not plan.is_unique], *unique]
+    results = [result for group in groups if (result := _try_write_slots(execute, backend, group))]
+    return TickResult([task for each in results for task in each.started], any(each.has_moved for each in results))
 
 
 def _plan_slots(schedule: DueSchedule, line: str | None, options: Options, now: datetime) -> _SlotPlan:
@@ -234,64 +236,74 @@ def _plan_slots(schedule: DueSchedule, line: str | None, options: Options, now: 
         # Another program wrote an invalid row, or the function has changed. This must not stop the rest of the batch.
         log_lines.SCHEDULE_BROKEN.log_throttled(schedule.id, schedule=schedule.name, reason=error)
         overdue = (now - to_utc(schedule.next_slot)).total_seconds() - schedule.jitter_seconds
-        pause = min(max(1.0, overdue), MAX_RETRY_DELAY.total_seconds())
-        return _SlotPlan(schedule, {}, schedule.next_slot, now + timedelta(seconds=pause), now)
+        retry_delay = min(max(1.0, overdue), MAX_RETRY_DELAY.total_seconds())
+        return _SlotPlan(schedule, {}, schedule.next_slot, now + timedelta(seconds=retry_delay), now)
 
 
-def _try_write_slots(execute: Execute, backend: str, moves: list[_SlotPlan]) -> TickResult | None:
+def _try_write_slots(execute: Execute, backend: str, plans: list[_SlotPlan]) -> TickResult | None:
     """Write the slots. Returns None, and writes nothing, if an open transaction holds one of the unique keys."""
-    keys = {twins.lookup_key(row) for move in moves for row in move.rows.values() if row.unique}
-    known = twins.find(execute, None, list(keys), lock=False) if keys else {}
+    keys = {unique_keys.lookup_key(row) for plan in plans for row in plan.rows.values() if row.unique}
+    existing_tasks = unique_keys.find(execute, None, list(keys), lock=False) if keys else {}
     try:
-        return _write_slots(execute, backend, [move for move in moves if _extend_existing(execute, move, known)], known)
+        return _write_slots(
+            execute,
+            backend,
+            [plan for plan in plans if _extend_existing(execute, plan, existing_tasks)],
+            existing_tasks,
+        )
     except Exception as error:
         if keys and getattr(error.__cause__ or error, "sqlstate", None) == _LOCK_TIMEOUT:
             return None
         raise
 
 
-def _extend_existing(execute: Execute, move: _SlotPlan, known: dict[bytes, twins.ExistingTask]) -> bool:
+def _extend_existing(execute: Execute, plan: _SlotPlan, existing_tasks: dict[bytes, unique_keys.ExistingTask]) -> bool:
     """If a slot duplicates a waiting task, extend that task's expiry to the slot's. Returns False to retry later."""
-    for row in move.rows.values():
-        existing = known.get(row.twin_key or b"")
+    for row in plan.rows.values():
+        existing = existing_tasks.get(row.twin_key or b"")
         if existing and existing.is_alive and existing.is_waiting and existing.expires:
-            return twins.extend_expiry(execute, existing.task, [task_rows.new_task(row)], wait=False)
+            return unique_keys.extend_expiry(execute, existing.task, [task_rows.new_task(row)], wait=False)
     return True
 
 
 def _write_slots(
-    execute: Execute, backend: str, moves: list[_SlotPlan], known: dict[bytes, twins.ExistingTask]
+    execute: Execute, backend: str, plans: list[_SlotPlan], existing_tasks: dict[bytes, unique_keys.ExistingTask]
 ) -> TickResult:
-    if not moves:
+    if not plans:
         return TickResult([], has_moved=False)
-    rows = [row for move in moves for row in move.rows.values()]
-    assignments = [twins.KeyAssignment(row.twin_key, row.id, 0.0) for row in rows if row.twin_key]
-    given: dict[str, list[Any]] = {
-        "schedule": [move.schedule.id for move in moves],
-        "revision": [move.schedule.revision for move in moves],
-        "first": [move.schedule.next_slot for move in moves],
-        "next_slot": [move.next_slot for move in moves],
-        "due_at": [move.due_at for move in moves],
-        "of": [move.schedule.id for move in moves for _ in move.rows],
-        "slot": [slot for move in moves for slot in move.rows],
+    rows = [row for plan in plans for row in plan.rows.values()]
+    assignments = [unique_keys.KeyAssignment(row.twin_key, row.id, 0.0) for row in rows if row.twin_key]
+    params: dict[str, list[Any]] = {
+        "schedule": [plan.schedule.id for plan in plans],
+        "revision": [plan.schedule.revision for plan in plans],
+        "first": [plan.schedule.next_slot for plan in plans],
+        "next_slot": [plan.next_slot for plan in plans],
+        "due_at": [plan.due_at for plan in plans],
+        "of": [plan.schedule.id for plan in plans for _ in plan.rows],
+        "slot": [slot for plan in plans for slot in plan.rows],
         "is_unique": [row.twin_key is not None for row in rows],
         "is_duplicate": [
-            _is_duplicate_slot(slot, known.get(row.twin_key or b""), move.now)
-            for move in moves
-            for slot, row in move.rows.items()
+            _is_duplicate_slot(slot, existing_tasks.get(row.twin_key or b""), plan.now)
+            for plan in plans
+            for slot, row in plan.rows.items()
         ],
     }
-    parameters: dict[str, Any] = {name: array(values) for name, values in given.items()}
-    parameters |= column_parameters([*map(task_rows.new_task, rows)]) | twins.assignment_parameters(assignments, known)
-    answer = execute(_TICK, {**parameters, "backend": backend, "parent": None})
-    return TickResult([StartedTask(*row) for row in answer if row[0] is not None], has_moved=bool(answer))
+    parameters: dict[str, Any] = {name: array(values) for name, values in params.items()}
+    parameters |= column_parameters([*map(task_rows.new_task, rows)]) | unique_keys.assignment_parameters(
+        assignments, existing_tasks
+    )
+    returned_rows = execute(_TICK, {**parameters, "backend": backend, "parent": None})
+    return TickResult([StartedTask(*row) for row in returned_rows if row[0] is not None], has_moved=bool(returned_rows))
 
 
-def _is_duplicate_slot(slot: datetime, twin: twins.ExistingTask | None, now: datetime) -> bool:
-    """Whether an equal task is waiting, or has started since the slot was due (as happens if the slot was delayed)."""
-    if twin is None:
+def _is_duplicate_slot(slot: datetime, existing: unique_keys.ExistingTask | None, now: datetime) -> bool:
+    """Return whether an equal task is waiting, or has started since the slot was due.
+
+    The second case can happen if the slot was delayed.
+    """
+    if existing is None:
         return False
-    return twin.is_alive or (twin.started_at is not None and slot <= to_utc(twin.started_at) <= now)
+    return existing.is_alive or (existing.started_at is not None and slot <= to_utc(existing.started_at) <= now)
 
 
 def build_slot_row(
@@ -314,7 +326,7 @@ def new_task(schedule: DueSchedule, slot: TaskSlot, options: Options) -> NewTask
 
 def _get_scheduled_task(schedule: DueSchedule | Definition) -> DjangoTask:
     task: Any = registry.known(schedule.function) or missing_task(schedule.function)
-    if given := decode_task_options(json.loads(schedule.options)):
-        task = task.using(**given)
+    if options := decode_task_options(json.loads(schedule.options)):
+        task = task.using(**options)
         task.get_backend().validate_task(task)
     return without_options(task, one_time_options(task))

@@ -1,4 +1,4 @@
-"""The slots of a schedule: the times at which it is due, by a cron line or at an interval.
+"""Calculates a schedule's slots, the times at which it is due, from a cron expression or an interval.
 
 Clock changes follow cron's rules. If a fixed time, such as `30 2 * * *`, is skipped when clocks go forward, its slot is
 right after the change. If it occurs twice when clocks go back, it has one slot. If the minute or hour field begins with
@@ -22,8 +22,8 @@ from cronsim import CronSim, CronSimError
 SECOND = timedelta(seconds=1)
 #: The largest shift that cron treats as daylight saving time. A larger one counts as a correction of the clock.
 LONGEST_CHANGE = timedelta(hours=3)
-#: A cron line has no slot before or after these times. Python's calendar, which cronsim searches for 50 years, ends in
-#: the year 9999.
+#: The range of times in which a cron expression can have slots. cronsim searches up to 50 years ahead, and Python's
+#: calendar ends in the year 9999.
 BEGINNING, END_OF_TIME = datetime(1900, 1, 1, tzinfo=UTC), datetime(9900, 1, 1, tzinfo=UTC)
 #: A placeholder for "no wall-clock time". In this module, every naive datetime is a wall-clock time.
 NEVER = datetime.min  # noqa: DTZ901
@@ -43,10 +43,10 @@ FIELDS = "minute (0-59), hour (0-23), day of month (1-31), month (1-12 or JAN-DE
 
 
 class Timing(Protocol):
-    """When a schedule is due. All slots are in UTC."""
+    """The interface for calculating when a schedule is due. All slots are in UTC."""
 
     def after(self, moment: datetime) -> datetime | None:
-        """The first slot after `moment`, or None if there is none."""
+        """Return the first slot after `moment`, or None if there is none."""
 
     def newest(self, after: datetime, until: datetime, most: int) -> list[datetime]:
         """Return up to `most` of the latest slots with `after < slot <= until`, oldest first."""
@@ -56,7 +56,7 @@ class Interval:
     """Slots at a fixed interval of real time.
 
     Args:
-        start: any one slot; the others are counted from it.
+        start: the time of any one slot. All other slots are calculated from it.
 
     Raises:
         ValueError: the interval is not positive.
@@ -80,7 +80,7 @@ class Interval:
 
 
 class Cron:
-    """The slots of a cron line in a time zone.
+    """The slots of a cron expression in a time zone.
 
     Raises:
         ValueError: the line is invalid or never matches.
@@ -91,30 +91,30 @@ class Cron:
         minute, hour, *_ = self._line.split()
         self._is_fixed = not minute.startswith("*") and not hour.startswith("*")
         #: Caches the last lookup as (moment, first slot after it). Schedules with the same line and zone share it.
-        self._known = (END_OF_TIME, END_OF_TIME)
+        self._last_lookup = (END_OF_TIME, END_OF_TIME)
 
     def after(self, moment: datetime) -> datetime | None:
-        since, known = self._known
-        if since <= moment < known:
-            return known
+        since, cached_slot = self._last_lookup
+        if since <= moment < cached_slot:
+            return cached_slot
         slot = self._find_next_slot(max(moment, BEGINNING))
         if slot is not None:
-            self._known = (moment, slot)
+            self._last_lookup = (moment, slot)
         return slot
 
     def _find_next_slot(self, moment: datetime) -> datetime | None:
-        # Nothing matches between `searched` and `wall`. Remembering this means that a line that matches once in 28
-        # years is searched once, not once per period.
+        # No time between `searched` and `wall` matches the expression. Keeping track of this avoids repeating the
+        # search in every period for an expression that matches only once in 28 years.
         searched = wall = NEVER
         for period in _periods_from(self._zone, moment):
-            past = period.first(self._is_fixed) - SECOND
+            search_from = period.first(self._is_fixed) - SECOND
             if moment >= period.start:
-                past = max(past, period.wall(moment))
-            if not searched <= past < wall:
-                searched, found = past, next(CronSim(self._line, past), None)
-                if found is None:
+                search_from = max(search_from, period.wall(moment))
+            if not searched <= search_from < wall:
+                searched, match = search_from, next(CronSim(self._line, search_from), None)
+                if match is None:
                     return None
-                wall = found
+                wall = match
             slot = period.real(wall)
             if slot < period.end:
                 return slot
@@ -122,24 +122,24 @@ class Cron:
 
     def newest(self, after: datetime, until: datetime, most: int) -> list[datetime]:
         # Search backward, because the workers may have been down for a year.
-        found: list[datetime] = []
+        slots: list[datetime] = []
         searched = wall = NEVER
-        walls: Iterator[datetime] = iter(())
+        wall_times: Iterator[datetime] = iter(())
         for period in _periods_until(self._zone, until):
             before = period.wall(min(until.replace(microsecond=0) + SECOND, period.end))
             if not wall < before <= searched:
-                walls = CronSim(self._line, before, reverse=True)
-                searched, wall = before, next(walls, NEVER)
+                wall_times = CronSim(self._line, before, reverse=True)
+                searched, wall = before, next(wall_times, NEVER)
             while wall >= period.first(self._is_fixed):
                 slot = period.real(wall)
                 if slot <= after:
-                    return found[::-1]
-                if slot not in found[-1:]:
-                    found.append(slot)
-                if len(found) == most:
-                    return found[::-1]
-                searched, wall = wall, next(walls, NEVER)
-        return found[::-1]
+                    return slots[::-1]
+                if slot not in slots[-1:]:
+                    slots.append(slot)
+                if len(slots) == most:
+                    return slots[::-1]
+                searched, wall = wall, next(wall_times, NEVER)
+        return slots[::-1]
 
 
 class Period(NamedTuple):
@@ -150,7 +150,7 @@ class Period(NamedTuple):
     offset: timedelta
     #: The wall-clock time at `start`.
     shown: datetime
-    #: For cron lines with a fixed time: the earliest wall-clock time that earlier periods have not covered.
+    #: For cron expressions with a fixed time: the earliest wall-clock time that earlier periods have not covered.
     pending: datetime
 
     def first(self, is_fixed: bool) -> datetime:
@@ -188,12 +188,12 @@ def _periods_in_year(zone: tzinfo, year: int) -> tuple[Period, ...]:
 
 def _build_period(zone: tzinfo, start: datetime, end: datetime) -> Period:
     before, offset = _utc_offset(zone, start - SECOND), _utc_offset(zone, start)
-    shown, expected = ((start + each).replace(tzinfo=None) for each in (offset, before))
-    return Period(start, end, offset, shown, expected if abs(offset - before) <= LONGEST_CHANGE else shown)
+    wall_start, expected = ((start + each).replace(tzinfo=None) for each in (offset, before))
+    return Period(start, end, offset, wall_start, expected if abs(offset - before) <= LONGEST_CHANGE else wall_start)
 
 
 def _find_clock_change(zone: tzinfo, start: datetime, end: datetime) -> datetime | None:
-    """The first moment after `start`, and before `end`, at which the clock was changed."""
+    """Return the first moment after `start`, and before `end`, at which the clock was changed."""
     offset = _utc_offset(zone, start)
 
     def is_changed(seconds: int) -> bool:
@@ -212,21 +212,21 @@ def _utc_offset(zone: tzinfo, moment: datetime) -> timedelta:
 
 
 def validate_cron_line(text: str, *, shown: str = "") -> str:
-    """Return a cron line that cronsim can read.
+    """Validate a cron expression, and return it in a form that cronsim can parse.
 
     Args:
-        shown: the line as the user wrote it, for the message.
+        shown: the expression as the user wrote it, for the error message.
 
     Raises:
-        ValueError: says what is wrong with it.
+        ValueError: the expression is invalid. The message explains why.
     """
     line = NICKNAMES.get(text.strip().lower(), text)
     if line.strip().startswith("@"):
         raise ValueError(f"{shown or text!r} is not a cron line. The nicknames are {', '.join(NICKNAMES)}")
     fields = line.split()
     # cronsim accepts six fields and reads the first as seconds, but other schedulers read the sixth as a year.
-    if fault := _syntax_error(line) if len(fields) == 5 else f"{len(fields)} field{'' if len(fields) == 1 else 's'}":
-        raise ValueError(f"{shown or text!r} is not a cron line: {fault}. A line has five fields: {FIELDS}")
+    if problem := _syntax_error(line) if len(fields) == 5 else f"{len(fields)} field{'' if len(fields) == 1 else 's'}":
+        raise ValueError(f"{shown or text!r} is not a cron line: {problem}. A line has five fields: {FIELDS}")
     return " ".join(fields)
 
 

@@ -1,16 +1,18 @@
-"""Statistics: the counts and times that workers write, and fast queries about the queue. Processing does not need them.
+"""Records statistics about runs, and provides fast queries about the queue.
 
-    record.py         what a worker counts and writes, by minute
-    rollup.py         minutes are merged into 15 minutes, and those into two hours
-    histogram.py      histograms of times, and their percentiles
-    aggregates.py     what happened in a period
-    current.py        waiting tasks, running tasks and workers now
-    schedules.py      schedules and topics now, and the rules for what needs attention
-    limit_backlog.py  the tasks that wait in lines
-    limits.py         limits, their keys and pauses now
+Tasks are processed normally even if statistics are unavailable.
+
+    record.py         counts each worker's runs and saves them by minute
+    rollup.py         merges old rows into 15-minute rows, and later into two-hour rows
+    histogram.py      histograms of durations, and their percentiles
+    aggregates.py     run statistics for a period
+    current.py        the current state of tasks and workers
+    schedules.py      the current state of schedules and topics, and their problems
+    limit_backlog.py  the tasks that are held back by limits
+    limits.py         the current state of limits, their keys and pauses
     held_problems.py  the rules for held tasks that need attention
-    problems.py       what needs attention, the worst first
-    overview_data.py  all of these together
+    problems.py       the problems that need attention, most severe first
+    overview_data.py  combines all of the above for the overview page
 
 The database computes the sums, in statements with a time limit of `LIMIT_SECONDS`.
 """

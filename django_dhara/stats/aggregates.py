@@ -21,7 +21,7 @@ from django_dhara.stats.histogram import percentile
 from django_dhara.stats.record import COUNTED
 from django_dhara.stats.rollup import HOURS, ORIGIN, QUARTERS_RETENTION
 
-#: No statement that reads statistics runs longer than this.
+#: The timeout, in seconds, for each statement that reads statistics.
 LIMIT_SECONDS = 0.9
 _HOUR = 3600
 
@@ -57,7 +57,8 @@ class Tally:
     wait_seconds: float = 0.0
     run: Counter[int] = field(default_factory=Counter)
     wait: Counter[int] = field(default_factory=Counter)
-    #: When the first failure was recorded: the start of its minute, or the end of its 15-minute or two-hour row.
+    #: When the first failure was recorded. This is the start of a one-minute row, or the end of a 15-minute or two-hour
+    #: row.
     failing_since: datetime | None = None
 
     @property
@@ -71,8 +72,11 @@ class Tally:
 
     @property
     def runs(self) -> int:
-        """The number of runs that ended in any way. A task that was handed back counts only if it was then canceled."""
-        others = sum(self.counts[what] for what in ("canceled", "snoozed", "interrupted"))
+        """The number of finished runs, whatever their outcome.
+
+        A task that was returned to the queue without running is counted only if it was canceled at that point.
+        """
+        others = sum(self.counts[name] for name in ("canceled", "snoozed", "interrupted"))
         return self.completed + self.failed + others
 
     @property
@@ -81,17 +85,20 @@ class Tally:
         return self.failed / max(self.completed + self.failed, 1)
 
     def run_time(self, share: float) -> float | None:
-        """A percentile of the run time, in seconds. `share` is between 0 and 1."""
+        """Return a percentile of the run time, in seconds. `share` is the percentile as a fraction, such as 0.95."""
         return percentile(self.run, share)
 
     def latency(self, share: float) -> float | None:
-        """A percentile of the wait between being due and being claimed, in seconds. `share` is between 0 and 1."""
+        """Return a percentile of the time, in seconds, that due tasks waited to be claimed.
+
+        `share` is the percentile as a fraction, such as 0.95.
+        """
         return percentile(self.wait, share)
 
     def add(self, other: Tally) -> None:
-        for mine, theirs in ((self.counts, other.counts), (self.run, other.run), (self.wait, other.wait)):
-            for key, count in theirs.items():  # Counter.update() takes 50% longer
-                mine[key] += count  # type: ignore[index]
+        for target, source in ((self.counts, other.counts), (self.run, other.run), (self.wait, other.wait)):
+            for key, count in source.items():  # Counter.update() takes 50% longer
+                target[key] += count  # type: ignore[index]
         self.run_seconds += other.run_seconds
         self.wait_seconds += other.wait_seconds
         times = [each for each in (self.failing_since, other.failing_since) if each]
@@ -99,10 +106,10 @@ class Tally:
 
 
 class Point(NamedTuple):
-    """One step of a range."""
+    """One data point in a chart: the statistics for one step of a range."""
 
     start: datetime
-    #: The seconds of the step that have elapsed. Only the last step is incomplete.
+    #: How many seconds of the step have elapsed. Only the last step is incomplete.
     seconds: float
     tally: Tally
 
@@ -114,9 +121,10 @@ class History:
     range: Range
     now: datetime
     points: list[Point]
-    #: By queue and function.
+    #: The statistics for each (queue, function) pair.
     pairs: dict[tuple[str, str], Tally]
-    #: Counts by worker, without histograms. They cover about the last hour, because older aggregates have no worker.
+    #: The counts for each worker, without histograms. They cover only about the last hour, because older rows do not
+    #: record the worker.
     workers: dict[UUID, Tally]
 
     @property
@@ -136,11 +144,11 @@ class History:
         """The length of the range, including the elapsed part of its last step."""
         return sum(point.seconds for point in self.points)
 
-    def _group_by(self, place: int) -> dict[str, Tally]:
-        found: dict[str, Tally] = defaultdict(Tally)
+    def _group_by(self, index: int) -> dict[str, Tally]:
+        groups: dict[str, Tally] = defaultdict(Tally)
         for pair, tally in self.pairs.items():
-            found[pair[place]].add(tally)
-        return dict(sorted(found.items()))
+            groups[pair[index]].add(tally)
+        return dict(sorted(groups.items()))
 
 
 def _sum_tallies(tallies: Any) -> Tally:
@@ -154,16 +162,16 @@ def history(alias: str, backend: str | None, range_: Range) -> History:
     """Return the statistics of a range, including the current minute.
 
     Args:
-        alias: the database.
-        backend: include only this backend; None for all in the database.
+        alias: the database alias.
+        backend: include only this backend; None includes all backends in the database.
 
     Raises:
-        TooSlow: it would take longer than `LIMIT_SECONDS`.
+        TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
     with _time_limited_executor(alias) as execute:
         window = _Window.now(execute, range_, {"backend": backend, "queue": None, "function": None, "worker": None})
-        found = _read_tallies(execute, window, (("point",), ("queue", "function"), ("worker_id",)))
-    points, pairs, workers = (found[part] for part in (("point",), ("queue", "function"), ("worker_id",)))
+        grouped = _read_tallies(execute, window, (("point",), ("queue", "function"), ("worker_id",)))
+    points, pairs, workers = (grouped[part] for part in (("point",), ("queue", "function"), ("worker_id",)))
     return History(
         range_,
         window.ends,
@@ -186,20 +194,20 @@ def series(
     """Return the points of a chart for each queue, function or worker. If `by` is None, the only key is "".
 
     Args:
-        alias: the database.
-        backend: include only this backend; None for all in the database.
+        alias: the database alias.
+        backend: include only this backend; None includes all backends in the database.
         queue, function, worker: include only this queue, function or worker.
 
     Raises:
-        TooSlow: it would take longer than `LIMIT_SECONDS`.
+        TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
     column = {"queue": ("queue",), "function": ("function",), "worker": ("worker_id",), None: ()}[by]
     with _time_limited_executor(alias) as execute:
-        only = {"backend": backend, "queue": queue, "function": function, "worker": worker}
-        window = _Window.now(execute, range_, only, by_worker=by == "worker")
-        [found] = _read_tallies(execute, window, ((*column, "point"),)).values()
+        filters = {"backend": backend, "queue": queue, "function": function, "worker": worker}
+        window = _Window.now(execute, range_, filters, by_worker=by == "worker")
+        [grouped] = _read_tallies(execute, window, ((*column, "point"),)).values()
     tallies: dict[str, dict[datetime, Tally]] = defaultdict(dict)
-    for (*name, start), tally in found.items():
+    for (*name, start), tally in grouped.items():
         tallies[str(name[0]) if name else ""][start] = tally
     return {name: window.points(tallies[name]) for name in sorted(tallies) or ([] if by else [""])}
 
@@ -216,10 +224,10 @@ def totals(
     """Return the totals of a range by queue, function or worker. See `series` for the arguments."""
     column = "worker_id" if by == "worker" else by
     with _time_limited_executor(alias) as execute:
-        only = {"backend": backend, "queue": queue, "function": function, "worker": None}
-        window = _Window.now(execute, range_, only, by_worker=by == "worker")
-        [found] = _read_tallies(execute, window, ((column,),)).values()
-    return {str(name): tally for (name,), tally in sorted(found.items(), key=str) if name}
+        filters = {"backend": backend, "queue": queue, "function": function, "worker": None}
+        window = _Window.now(execute, range_, filters, by_worker=by == "worker")
+        [grouped] = _read_tallies(execute, window, ((column,),)).values()
+    return {str(name): tally for (name,), tally in sorted(grouped.items(), key=str) if name}
 
 
 #: The planner assumes that each histogram expands to 100 rows, and so overestimates the work. Without these settings it
@@ -254,13 +262,13 @@ class _Window(NamedTuple):
 
     def points(self, tallies: dict[datetime, Tally]) -> list[Point]:
         """Return a point for each step, including steps in which nothing happened."""
-        step, found, start = timedelta(seconds=self.range.step), [], self.since
-        known, ends = {to_utc(when): tally for when, tally in tallies.items()}, to_utc(self.ends)
+        step, result, start = timedelta(seconds=self.range.step), [], self.since
+        by_start, ends = {to_utc(when): tally for when, tally in tallies.items()}, to_utc(self.ends)
         while start <= ends:
             seconds = min(step, ends - start).total_seconds()
-            found.append(Point(start, seconds, known.get(start) or Tally()))
+            result.append(Point(start, seconds, by_start.get(start) or Tally()))
             start += step
-        return found
+        return result
 
     @property
     def source(self) -> str:
@@ -290,7 +298,8 @@ SELECT {{grouping}}, {{columns}}, sum(run_seconds), sum(wait_seconds), min(known
 FROM ({{source}}) AS part GROUP BY GROUPING SETS ({{sets}})
 """
 
-# The bucket and the kind of histogram are packed into one number, because each extra column costs about 10% in time.
+# The bucket and the kind of histogram are packed into one number, because each extra column makes the query about 10%
+# slower.
 _HISTOGRAMS = """/* dhara:stats_histograms */
 SELECT {grouping}, {columns}, code, sum(n) FROM (
     SELECT {columns}, key::int * 2 + is_wait AS code, value::int AS n
@@ -304,28 +313,28 @@ GROUP BY GROUPING SETS ({sets})
 def _read_tallies(
     execute: Execute, window: _Window, sets: tuple[tuple[str, ...], ...]
 ) -> dict[tuple[str, ...], dict[tuple[Any, ...], Tally]]:
-    """Tallies for each grouping set, by the values of its columns."""
-    found: dict[tuple[str, ...], dict[tuple[Any, ...], Tally]] = {each: defaultdict(Tally) for each in sets}
+    """Return a dictionary for each grouping set, which maps the values of the set's columns to a `Tally`."""
+    tallies: dict[tuple[str, ...], dict[tuple[Any, ...], Tally]] = {each: defaultdict(Tally) for each in sets}
     for names, values, (run, wait, since, *counts) in _query_grouping_sets(execute, window, _COUNTS, sets):
-        tally = found[names][values]
+        tally = tallies[names][values]
         tally.run_seconds, tally.wait_seconds, tally.failing_since = run, wait, since
         tally.counts.update(dict(zip(COUNTED, counts, strict=True)))
     # `rollup` merges the histograms of a minute into one worker's row, so they cannot be grouped by worker.
-    timed = tuple(each for each in sets if "worker_id" not in each)
-    if timed:
-        for names, values, (code, count) in _query_grouping_sets(execute, window, _HISTOGRAMS, timed, "code"):
-            tally, (key, is_wait) = found[names][values], divmod(code, 2)
+    histogram_sets = tuple(each for each in sets if "worker_id" not in each)
+    if histogram_sets:
+        for names, values, (code, count) in _query_grouping_sets(execute, window, _HISTOGRAMS, histogram_sets, "code"):
+            tally, (key, is_wait) = tallies[names][values], divmod(code, 2)
             (tally.wait if is_wait else tally.run)[key] = int(count)
-    return found
+    return tallies
 
 
 def _query_grouping_sets(
-    execute: Execute, window: _Window, statement: str, sets: tuple[tuple[str, ...], ...], *more: str
+    execute: Execute, window: _Window, statement: str, sets: tuple[tuple[str, ...], ...], *extra_columns: str
 ) -> Iterator[tuple[tuple[str, ...], tuple[Any, ...], Sequence[Any]]]:
     """Run a statement, and yield for each row its grouping set, the values of that set's columns, and the sums.
 
     Args:
-        more: further columns that every set is grouped by.
+        extra_columns: columns to add to every grouping set.
     """
     columns = [*dict.fromkeys(name for each in sets for name in each)]
     text = statement.format(
@@ -333,12 +342,12 @@ def _query_grouping_sets(
         grouping=f"grouping({', '.join(columns)})",
         columns=", ".join(columns),
         source=window.source,
-        sets=", ".join(f"({', '.join([*each, *more])})" for each in sets),
+        sets=", ".join(f"({', '.join([*each, *extra_columns])})" for each in sets),
     )
     by_bits = {
         int("".join("01"[name not in each] for name in columns), 2): (each, [1 + columns.index(name) for name in each])
         for each in sets
     }
     for row in execute(text, window.parameters):
-        names, places = by_bits[row[0]]
-        yield names, tuple([row[place] for place in places]), row[1 + len(columns) :]
+        names, indexes = by_bits[row[0]]
+        yield names, tuple([row[index] for index in indexes]), row[1 + len(columns) :]

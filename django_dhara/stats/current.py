@@ -1,6 +1,6 @@
-"""The current state: capped counts of tasks, waiting tasks by queue, and workers.
+"""Reads the current state of tasks, queues and workers.
 
-A *lane* is one queue at one priority.
+In this module, a *lane* is a combination of a queue and a priority.
 """
 
 from __future__ import annotations
@@ -20,30 +20,33 @@ from django_dhara.operate import fleet
 from django_dhara.states import State
 from django_dhara.stats.aggregates import LIMIT_SECONDS
 
-#: Counts stop here, so that they take milliseconds at any size of the table. The pages then show "10,000+".
+#: Counting stops at this number, so that it takes milliseconds however large the table is. The admin then shows
+#: "10,000+".
 COUNT_LIMIT = 10_000
-#: The cap on the count for one lane, and the maximum number of lanes that are counted (the earliest due first).
+#: The maximum number of tasks to count for each queue and priority, and the maximum number of such combinations to
+#: count. Those with the earliest due tasks are counted first.
 DEPTH_LIMIT, LANES = 2_000, 1_000
-#: The maximum number of lanes to choose from, and of paused queues to read.
+#: The maximum number of (queue, priority) combinations to scan. It also limits how many paused queues are read.
 KNOWN_LANES = 10_000
 #: The maximum number of workers to read (running ones first), and the seconds for which a lost worker is shown.
 WORKERS, LOST_SECONDS = 10_000, 3600
 #: The maximum number of dead tasks to read, across all backends.
 MAX_DEAD_TASKS = 50_000
-#: Of the tasks that wait for other tasks, at most this many are read, the oldest first. The cap applies across all
-#: backends and queues, because the index of these tasks has neither column.
+#: The maximum number of tasks with unmet dependencies to read, oldest first. It applies across all backends and queues,
+#: because the index on these tasks includes neither column.
 MAX_AWAITING = 20_000
 
 
 class StatusCounts(NamedTuple):
-    """The tasks of a backend by status. Each count stops at `COUNT_LIMIT`."""
+    """The number of tasks in each status. Each count is capped at `COUNT_LIMIT`."""
 
     ready: int
     scheduled: int
     running: int
     suspects: int
     dead: int
-    #: HELD tasks that wait for other tasks, and those that wait under a limit or for a paused function.
+    #: `awaiting` counts the HELD tasks that wait for other tasks. `in_line` counts the HELD tasks that are held back by
+    #: a limit or a paused function.
     awaiting: int = 0
     in_line: int = 0
 
@@ -52,8 +55,8 @@ def standing(alias: str, backend: str | None) -> StatusCounts:
     """Count the tasks by status.
 
     Args:
-        alias: the database.
-        backend: include only this backend; None for all in the database.
+        alias: the database alias.
+        backend: include only this backend; None includes all backends in the database.
 
     Raises:
         TooSlow: one of the counts takes longer than `LIMIT_SECONDS`.
@@ -80,14 +83,14 @@ def _capped_count(tasks: TaskQuerySet) -> int:
 class QueueBacklog(NamedTuple):
     """The waiting tasks of a queue. Empty queues are left out, unless they are paused.
 
-    Each count stops at `DEPTH_LIMIT` for each priority, and `is_capped` is then true.
+    Each count is capped at `DEPTH_LIMIT` per priority. `is_capped` is true if a count reached that cap.
     """
 
     backend: str
     queue: str
     ready: int
     scheduled: int
-    #: Scheduled tasks that have failed before.
+    #: The number of scheduled tasks that have failed before.
     retries: int
     is_capped: bool
     #: When the oldest ready task became ready.
@@ -95,8 +98,9 @@ class QueueBacklog(NamedTuple):
     #: When the next retry is due.
     next_retry: datetime | None
     paused_at: datetime | None
-    #: HELD tasks, as in `StatusCounts`. `in_line` stops at `DEPTH_LIMIT`, `awaiting` at `MAX_AWAITING` for all
-    #: queues together.
+    #: The numbers of HELD tasks that wait for other tasks (`awaiting`) and that are held back by a limit or a paused
+    #: function (`in_line`). `in_line` is capped at `DEPTH_LIMIT`. `awaiting` is capped at `MAX_AWAITING` across all
+    #: queues.
     awaiting: int = 0
     in_line: int = 0
     is_held_capped: bool = False
@@ -106,9 +110,9 @@ class QueueBacklog(NamedTuple):
         return self.awaiting + self.in_line
 
 
-# Finds the lanes that have waiting tasks with one index lookup each, as a claim does, and then runs a few short queries
-# for each lane. With `backend =` in the recursive part, PostgreSQL would restart from the first lane at every step.
-# This is raw SQL because the ORM has no WITH RECURSIVE.
+# Finds each (queue, priority) combination that has waiting tasks with one index lookup, as a claim does, and then runs
+# a few short queries for each. The recursive part uses `backend <=`, because with `backend =` PostgreSQL would restart
+# the index scan at every step. This is raw SQL because the ORM has no WITH RECURSIVE.
 _WAITING = f"""/* dhara:stats_waiting */
 WITH RECURSIVE lane AS (
     (SELECT backend, queue, priority, run_at FROM dhara_task
@@ -124,7 +128,7 @@ WITH RECURSIVE lane AS (
 first AS (
     SELECT * FROM (SELECT * FROM lane LIMIT {KNOWN_LANES}) AS known ORDER BY run_at, backend, queue LIMIT {LANES}
 ),
-looked_at AS (
+lane_counts AS (
     SELECT lane.backend, lane.queue, oldest.run_at AS ready_since, ready.number AS ready, later.*
     FROM first AS lane
     LEFT JOIN LATERAL (
@@ -150,7 +154,7 @@ waiting AS (
     SELECT backend, queue AS name, sum(ready) AS ready, sum(scheduled) AS scheduled, sum(retries) AS retries,
            max(greatest(ready, scheduled)) >= {DEPTH_LIMIT} AS is_capped, min(ready_since) AS ready_since,
            min(next_retry) AS next_retry
-    FROM looked_at GROUP BY backend, queue
+    FROM lane_counts GROUP BY backend, queue
 ),
 paused AS (
     SELECT backend, name, paused_at FROM dhara_queue
@@ -164,10 +168,13 @@ FROM waiting FULL JOIN paused USING (backend, name) ORDER BY backend, name
 
 
 def waiting(alias: str, backend: str | None) -> list[QueueBacklog]:
-    """Read the waiting tasks by queue. If there are more than `LANES` lanes, only the earliest due are included.
+    """Count the waiting tasks in each queue.
+
+    If there are more than `LANES` combinations of queue and priority, only those with the earliest due tasks are
+    counted.
 
     Raises:
-        TooSlow: it takes longer than `LIMIT_SECONDS`.
+        TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
     execute = sql.on(alias)
     with sql.time_limit(alias, LIMIT_SECONDS):
@@ -179,17 +186,17 @@ def waiting(alias: str, backend: str | None) -> list[QueueBacklog]:
         )
     queues = {row[:2]: QueueBacklog(*row[:2], *map(int, row[2:5]), *row[5:]) for row in rows}
     for row in held:
-        known = queues.get(row[:2]) or QueueBacklog._make([*row[:2], 0, 0, 0, False, None, None, None, 0, 0, False])
+        backlog = queues.get(row[:2]) or QueueBacklog._make([*row[:2], 0, 0, 0, False, None, None, None, 0, 0, False])
         awaiting, in_line, is_capped = row[2:]
-        queues[row[:2]] = known._replace(
-            awaiting=known.awaiting + awaiting,
-            in_line=known.in_line + in_line,
-            is_held_capped=known.is_held_capped or is_capped,
+        queues[row[:2]] = backlog._replace(
+            awaiting=backlog.awaiting + awaiting,
+            in_line=backlog.in_line + in_line,
+            is_held_capped=backlog.is_held_capped or is_capped,
         )
     return [queues[name] for name in sorted(queues)]
 
 
-# A skip scan over the queues, as above.
+# Counts the tasks in each queue that are held back by limits. It finds the queues with a skip scan, like `_WAITING`.
 _IN_LINE = f"""/* dhara:stats_in_line */
 WITH RECURSIVE used AS (
     (SELECT backend, queue FROM dhara_task
@@ -234,12 +241,12 @@ class WorkerInfo(NamedTuple):
     started_at: datetime
     heartbeat_at: datetime
     status: Literal["alive", "draining", "late", "lost"]
-    #: The number of tasks that it owns, including those that wait for a slot.
+    #: The number of tasks that the worker has claimed, including those that are waiting for a free slot.
     running: int
 
     @property
     def lives(self) -> bool:
-        """Whether it claims tasks or is draining."""
+        """Whether the worker is running, that is, either claiming tasks or draining."""
         return self.status in ("alive", "draining")
 
     @property
@@ -248,7 +255,7 @@ class WorkerInfo(NamedTuple):
         return min(self.running, self.concurrency)
 
     def serves(self, backend: str, queue: str) -> bool:
-        """Whether it currently claims tasks from this queue."""
+        """Return whether the worker currently claims tasks from this queue."""
         return (
             self.status == "alive"
             and self.backend == backend
@@ -274,23 +281,23 @@ def workers(alias: str, backend: str | None) -> list[WorkerInfo]:
     """Read the running and late workers, and those lost within the last hour.
 
     Raises:
-        TooSlow: it takes longer than `LIMIT_SECONDS`.
+        TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
     since = Now() - timedelta(seconds=LOST_SECONDS)
-    known = Q(status__in=fleet.PRESENT) | Q(status=fleet.Status.LOST, heartbeat_at__gt=since)
-    rows = fleet.workers(alias).filter(known, **({} if backend is None else {"backend": backend}))
+    is_listed = Q(status__in=fleet.PRESENT) | Q(status=fleet.Status.LOST, heartbeat_at__gt=since)
+    rows = fleet.workers(alias).filter(is_listed, **({} if backend is None else {"backend": backend}))
     with sql.time_limit(alias, LIMIT_SECONDS):
         counts: Any = Task.objects.using(alias).running().order_by().values_list("worker_id")
         running = dict(counts.annotate(number=Count("pk")))
-        # In alphabetical order of the status, running workers come first and lost ones last.
-        found = list(rows.order_by("status", "-heartbeat_at").values_list(*_WORKER_FIELDS, "status")[:WORKERS])
-    seen = [
+        # Sorting the statuses alphabetically puts running workers first and lost workers last.
+        values = list(rows.order_by("status", "-heartbeat_at").values_list(*_WORKER_FIELDS, "status")[:WORKERS])
+    infos = [
         WorkerInfo._make(
             [*row[:5], *map(fleet.parse_queue_names, row[5:7]), *row[7:10], row[10].lower(), running.get(row[0], 0)]
         )
-        for row in found
+        for row in values
     ]
-    return sorted(seen, key=lambda worker: (worker.host, worker.pid, worker.started_at, worker.id))
+    return sorted(infos, key=lambda worker: (worker.host, worker.pid, worker.started_at, worker.id))
 
 
 class DeadTasks(NamedTuple):
@@ -318,14 +325,13 @@ def count_recently_dead(alias: str, backend: str | None, seconds: float) -> list
     """Count the tasks that became DEAD in the last `seconds`, by function. At most the last `DEPTH_LIMIT` are counted.
 
     Raises:
-        TooSlow: it takes longer than `LIMIT_SECONDS`.
+        TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
     return [DeadTasks(*row) for row in _query_with_time_limit(alias, _DIED, {"backend": backend, "seconds": seconds})]
 
 
 class SnapshotHolder(NamedTuple):
-    """A session, prepared transaction or replication slot with an old snapshot, which keeps vacuum from removing
-    rows."""
+    """A session, prepared transaction or replication slot whose old snapshot prevents vacuum from removing rows."""
 
     kind: Literal["session", "prepared", "slot"]
     #: The name of the application, of the prepared transaction or of the slot.
@@ -333,13 +339,14 @@ class SnapshotHolder(NamedTuple):
     user: str
     #: The process id of a session.
     pid: int | None
-    #: The start of its transaction; None for a slot.
+    #: When the transaction started. It is None for a replication slot.
     since: datetime | None
-    #: The number of transactions that have started since.
+    #: The age of the snapshot, measured in transactions.
     transactions: int
 
 
-#: A snapshot is old after this many seconds, or, if its time is not known, after this many transactions.
+#: A snapshot counts as old after `HELD_SECONDS` or, if its start time is unknown, after `HELD_TRANSACTIONS`
+#: transactions.
 HELD_SECONDS, HELD_TRANSACTIONS = 300, 200_000
 
 # Without the role pg_read_all_stats, PostgreSQL hides the transactions of other roles.
@@ -363,10 +370,10 @@ ORDER BY since NULLS LAST, transactions DESC LIMIT 20
 
 
 def find_snapshot_holders(alias: str) -> list[SnapshotHolder]:
-    """Find what keeps vacuum from removing rows in this database, the oldest first.
+    """Return the sessions, prepared transactions and replication slots that block vacuum, oldest first.
 
     Raises:
-        TooSlow: it takes longer than `LIMIT_SECONDS`.
+        TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
     return [SnapshotHolder(*row) for row in _query_with_time_limit(alias, _HOLDERS, {})]
 
@@ -378,13 +385,13 @@ SELECT EXISTS (SELECT FROM pg_stat_activity
 
 
 def hides_sessions(alias: str) -> bool:
-    """Whether there are sessions in this database whose snapshots `find_snapshot_holders` cannot see.
+    """Return whether there are sessions in this database whose snapshots `find_snapshot_holders` cannot see.
 
     Raises:
-        TooSlow: it takes longer than `LIMIT_SECONDS`.
+        TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
-    [[hides]] = _query_with_time_limit(alias, _HIDES, {})
-    return bool(hides)
+    [[has_hidden]] = _query_with_time_limit(alias, _HIDES, {})
+    return bool(has_hidden)
 
 
 def _query_with_time_limit(alias: str, statement: str, parameters: dict[str, Any]) -> Sequence[tuple[Any, ...]]:

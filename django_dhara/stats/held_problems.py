@@ -20,12 +20,13 @@ from django_dhara.stats import limits
 from django_dhara.stats.limit_backlog import Backlog, Depth, sum_depths
 from django_dhara.stats.limits import LimitsSummary, PauseInfo
 
-#: Seconds after which due tasks that no worker can take are reported.
+#: Due tasks that no worker can claim are reported after this many seconds.
 UNCLAIMED_SECONDS = 60
-#: Tasks under a limit are expected to wait. So a line counts as behind, and an open-ended pause as forgotten, only
-#: after this many seconds.
+#: It is normal for tasks under a limit to wait. A backlog, or a pause with no end time, is therefore reported as a
+#: problem only after this many seconds.
 LONG_SECONDS = 3600
-#: The maximum number of tasks and sets with a dead upstream to read (the newest first), and of links below each one.
+#: `OWNERS` is the maximum number of tasks and sets to read that depend on a dead task, newest first. `PARTS` is the
+#: maximum number of links to follow from each of them.
 OWNERS, PARTS = 2_000, 1_000
 
 Reason = Literal[
@@ -38,21 +39,22 @@ class HeldProblem(NamedTuple):
 
     reason: Reason
     backend: str
-    #: The number of tasks, and when the problem began. For "keys_paused" it is the number of keys.
+    #: The number of tasks, and when the problem began. For "keys_paused", it counts keys instead of tasks.
     depth: Depth
     queue: str = ""
     function: str = ""
     limit: str = ""
-    #: The reason of a pause.
+    #: The reason that the operator gave for the pause, if any.
     note: str = ""
 
 
 class HeldSummary(NamedTuple):
-    """The limits of a backend, and what its held tasks wait for."""
+    """A backend's limits, and the reasons why its tasks are held."""
 
     backend: str
     survey: LimitsSummary
-    #: The lanes that have a line that is due and not paused. `depth.since` is when the oldest such line became due.
+    #: The backlogs that contain due tasks that are not paused. `depth.since` is when the oldest of those tasks became
+    #: due.
     due: list[Backlog]
     behind_dead: list[HeldProblem]
 
@@ -61,7 +63,7 @@ _BACKENDS = "/* dhara:stats_limited */ SELECT backend FROM dhara_limit UNION SEL
 
 
 def read_held_summaries(alias: str, backend: str | None, with_held_tasks: Collection[str] = ()) -> list[HeldSummary]:
-    """Read one backend or, if `backend` is None, every backend that has limits or held tasks.
+    """Summarize one backend or, if `backend` is None, every backend that has limits or held tasks.
 
     Returns an empty list if the tables do not exist yet.
 
@@ -151,11 +153,11 @@ def find_held_problems(held: HeldSummary, now: datetime, is_served: Callable[[st
     """Yield the groups of held tasks that need attention.
 
     Args:
-        is_served: whether a worker takes tasks from this queue.
+        is_served: a function that takes a queue name and returns whether any worker claims tasks from that queue.
     """
-    late = [each for each in held.due if _has_lasted(each.depth.since, now, UNCLAIMED_SECONDS)]
-    for queue in sorted({each.lane.queue for each in late}):
-        lanes = [each for each in late if each.lane.queue == queue]
+    overdue = [each for each in held.due if _has_lasted(each.depth.since, now, UNCLAIMED_SECONDS)]
+    for queue in sorted({each.lane.queue for each in overdue}):
+        lanes = [each for each in overdue if each.lane.queue == queue]
         if is_served(queue):
             yield from _served_queue_problems(held, now, queue, lanes)
         else:
@@ -167,22 +169,27 @@ def find_held_problems(held: HeldSummary, now: datetime, is_served: Callable[[st
 def _served_queue_problems(held: HeldSummary, now: datetime, queue: str, lanes: list[Backlog]) -> Iterator[HeldProblem]:
     """Yield the problems of a queue that has a worker.
 
-    Workers declare the limits in their code. Workers of the first release declare none, and claim no held tasks.
+    Each worker registers the limits that its code defines. Workers that run the first release of this package register
+    no limits, and never claim held tasks.
     """
-    unknown = rules.limits_in_code(held.backend).keys() - {limit.name for limit in held.survey.limits if limit.is_live}
+    undeclared = rules.limits_in_code(held.backend).keys() - {
+        limit.name for limit in held.survey.limits if limit.is_live
+    }
     for function in sorted({each.lane.function for each in lanes}):
-        own = [each for each in lanes if each.lane.function == function]
-        if names := {name for each in own for name in each.names & unknown}:
-            yield HeldProblem("limit_unknown", held.backend, _total_depth(own), queue, function, min(names))
-        elif _has_lasted(_total_depth(own).since, now, LONG_SECONDS):
-            yield HeldProblem("line_behind", held.backend, _total_depth(own), queue, function)
+        function_backlogs = [each for each in lanes if each.lane.function == function]
+        if names := {name for each in function_backlogs for name in each.names & undeclared}:
+            yield HeldProblem(
+                "limit_unknown", held.backend, _total_depth(function_backlogs), queue, function, min(names)
+            )
+        elif _has_lasted(_total_depth(function_backlogs).since, now, LONG_SECONDS):
+            yield HeldProblem("line_behind", held.backend, _total_depth(function_backlogs), queue, function)
 
 
 def _pause_problems(held: HeldSummary, now: datetime) -> Iterator[HeldProblem]:
-    def make_problem(pause: PauseInfo, waiting: Depth, **what: str) -> HeldProblem:
+    def make_problem(pause: PauseInfo, waiting: Depth, **fields: str) -> HeldProblem:
         is_forgotten = waiting.since and pause.until is None and _has_lasted(pause.since, now, LONG_SECONDS)
         reason: Reason = "pause_forgotten" if is_forgotten else "limit_paused"
-        return HeldProblem(reason, held.backend, waiting._replace(since=pause.since), note=pause.reason, **what)
+        return HeldProblem(reason, held.backend, waiting._replace(since=pause.since), note=pause.reason, **fields)
 
     for each in held.survey.paused_functions:
         yield make_problem(each.pause, each.waiting, function=each.function)
@@ -209,7 +216,7 @@ def describe_problem(seen: HeldProblem) -> str:
         return message % {"number": format_number(number), "name": name}
     message = {
         "held_unserved": _("No worker serves queue %(name)s."),
-        "limit_unknown": _("No live worker has the limit %(name)s: deploy this code to the workers."),
+        "limit_unknown": _("No live worker declares the limit %(name)s: deploy this code to the workers."),
         "line_behind": _("Tasks of %(name)s have waited for more than an hour: raise its limits, or add workers."),
         "pause_forgotten": _("%(name)s is still paused%(reason)s, with no end time."),
         "limit_paused": _("%(name)s is paused%(reason)s."),

@@ -1,9 +1,10 @@
-"""The tasks that wait under limits: how many there are, how long they have waited, and for which limits.
+"""Reports how many tasks are held back by limits, how long they have waited, and which limits apply.
 
-A *line* consists of the waiting tasks that share the same limit keys. In this module, a *lane* is one function in one
-queue at one priority.
+A *line* is a group of waiting tasks that have the same limit keys. In this module, a *lane* is a combination of a
+function, a queue and a priority.
 
-Only the first task of each line is read, and counts stop early. So the cost does not grow with the length of the lines.
+Only the first task of each line is read, and counts are capped, so the cost does not grow with the number of waiting
+tasks.
 """
 
 from __future__ import annotations
@@ -20,29 +21,29 @@ from django_dhara.limits.keys import Lane, split_key, split_line
 from django_dhara.models import IN_LINE
 from django_dhara.stats.current import COUNT_LIMIT, LANES
 
-#: The maximum number of lines to read for a summary, and for the details of one limit.
+#: The maximum number of key groups (`Line`) to read for a summary, and for the details of a single limit.
 FEW_LINES, MANY_LINES = 2_000, 20_000
-#: The maximum number of tasks that one statement counts, and of lines that it counts them in.
+#: The maximum numbers of tasks and of key groups that a single statement counts.
 COUNTED_TASKS, COUNTED_LINES = 100_000, 1_000
 
 
 class Line(NamedTuple):
-    """Tasks with the same keys in one lane."""
+    """A group of held tasks that have the same function, queue, priority and limit keys."""
 
     lane: Lane
     text: str
-    #: The `run_at` of the line's first task.
+    #: The `run_at` of the first task in the group.
     run_at: datetime
     is_due: bool
 
 
 class Depth(NamedTuple):
-    """A number of held tasks, which includes those that are not due yet."""
+    """A count of held tasks, including those that are not due yet."""
 
     number: int = 0
     #: Whether counting stopped early, so that there may be more tasks.
     is_capped: bool = False
-    #: When the oldest task in the lines that were read became due; None if no task is due.
+    #: When the oldest task that was read became due, or None if no task is due.
     since: datetime | None = None
 
     @property
@@ -57,21 +58,21 @@ def sum_depths(depths: Iterable[Depth]) -> Depth:
 
 
 class Backlog(NamedTuple):
-    """The held tasks of one lane."""
+    """The held tasks that have the same function, queue and priority."""
 
     lane: Lane
     is_queue_paused: bool
     depth: Depth
-    #: The names of the limits in its lines.
+    #: The names of the limits that apply to these tasks.
     names: frozenset[str]
-    #: The lane's lines, the oldest first.
+    #: The tasks grouped by their limit keys, oldest group first.
     lines: list[Line]
     has_more_lines: bool
 
 
-_GIVEN = """unnest(%(queue)s::text[], %(function)s::text[], %(priority)s::smallint[], %(detail)s::{}[])
+_UNNEST_PARAMETERS = """unnest(%(queue)s::text[], %(function)s::text[], %(priority)s::smallint[], %(detail)s::{}[])
     WITH ORDINALITY AS given(queue, function, priority, {}, place)"""
-_LANES, _LINES = _GIVEN.format("int", "most"), _GIVEN.format("text", "line")
+_LANES, _LINES = _UNNEST_PARAMETERS.format("int", "most"), _UNNEST_PARAMETERS.format("text", "line")
 _IN_LANE = f"""FROM dhara_task WHERE {IN_LINE} AND backend = %(backend)s
     AND queue = given.queue AND function = given.function AND priority = given.priority"""
 
@@ -93,30 +94,35 @@ ORDER BY run_at
 
 
 def backlogs(execute: Execute, backend: str, name: str | None = None) -> list[Backlog]:
-    """Return the lanes that have held tasks. With `name`, return only lanes under that limit, and read more lines."""
-    found = _read_lanes(
+    """Return a backlog for each function, queue and priority that has held tasks.
+
+    If `name` is given, return only the backlogs under that limit, and read more key groups for each of them.
+    """
+    result = _read_lanes(
         execute, backend, dict(list(claimer.waiting_lanes(execute, backend).items())[:LANES]), FEW_LINES
     )
     if name is None:
-        return found
-    found = [each for each in found if name in each.names]
-    if any(each.has_more_lines for each in found):
-        return _read_lanes(execute, backend, {each.lane: each.is_queue_paused for each in found}, MANY_LINES)
-    return found
+        return result
+    result = [each for each in result if name in each.names]
+    if any(each.has_more_lines for each in result):
+        return _read_lanes(execute, backend, {each.lane: each.is_queue_paused for each in result}, MANY_LINES)
+    return result
 
 
-def _read_lanes(execute: Execute, backend: str, paused: Mapping[Lane, bool], most_lines: int) -> list[Backlog]:
+def _read_lanes(execute: Execute, backend: str, paused: Mapping[Lane, bool], max_lines: int) -> list[Backlog]:
     if not (lanes := list(paused)):
         return []
-    most = min(COUNT_LIMIT, COUNTED_TASKS // len(lanes))
-    counts = [count for (count,) in execute(_COUNT_LANES, {**_lane_parameters(backend, lanes), "most": most})]
-    shares = _divide_budget(most_lines, [most_lines if count == most else count + 1 for count in counts])
+    max_count = min(COUNT_LIMIT, COUNTED_TASKS // len(lanes))
+    counts = [count for (count,) in execute(_COUNT_LANES, {**_lane_parameters(backend, lanes), "most": max_count})]
+    quotas = _divide_budget(max_lines, [max_lines if count == max_count else count + 1 for count in counts])
     heads: list[list[Line]] = [[] for _ in lanes]
-    for place, *line in execute(_HEADS, _lane_parameters(backend, lanes, shares)):
-        heads[place - 1].append(Line(lanes[place - 1], *line))
+    for index, *line in execute(_HEADS, _lane_parameters(backend, lanes, quotas)):
+        heads[index - 1].append(Line(lanes[index - 1], *line))
     return [
-        _make_backlog(lines, Depth(count, count == most), is_paused=paused[lines[0].lane], has_more=len(lines) == share)
-        for lines, count, share in zip(heads, counts, shares, strict=True)
+        _make_backlog(
+            lines, Depth(count, count == max_count), is_paused=paused[lines[0].lane], has_more=len(lines) == quota
+        )
+        for lines, count, quota in zip(heads, counts, quotas, strict=True)
         if lines
     ]
 
@@ -130,13 +136,13 @@ def _due_since(line: Line) -> datetime | None:
     return line.run_at if line.is_due else None
 
 
-def _divide_budget(budget: int, wanted: Sequence[int]) -> list[int]:
+def _divide_budget(budget: int, requested: Sequence[int]) -> list[int]:
     """Divide a budget fairly: small requests are met in full, and the others share the rest equally."""
-    shares = list(wanted)
-    for served, place in enumerate(sorted(range(len(wanted)), key=wanted.__getitem__)):
-        shares[place] = min(wanted[place], budget // (len(wanted) - served))
-        budget -= shares[place]
-    return shares
+    quotas = list(requested)
+    for position, index in enumerate(sorted(range(len(requested)), key=requested.__getitem__)):
+        quotas[index] = min(requested[index], budget // (len(requested) - position))
+        budget -= quotas[index]
+    return quotas
 
 
 def _lane_parameters(backend: str, lanes: Sequence[Lane], detail: Sequence[object] = ()) -> dict[str, str]:
@@ -144,8 +150,11 @@ def _lane_parameters(backend: str, lanes: Sequence[Lane], detail: Sequence[objec
     return {**columns, "backend": backend, "detail": array(detail)}
 
 
-def _line_parameters(backend: str, lines: Sequence[Line], most: int) -> dict[str, object]:
-    return {**_lane_parameters(backend, [line.lane for line in lines], [line.text for line in lines]), "most": most}
+def _line_parameters(backend: str, lines: Sequence[Line], max_count: int) -> dict[str, object]:
+    return {
+        **_lane_parameters(backend, [line.lane for line in lines], [line.text for line in lines]),
+        "most": max_count,
+    }
 
 
 _FIRST_IN_LINE = f"{_IN_LANE} AND line = given.line ORDER BY run_at, id LIMIT %(most)s"
@@ -155,15 +164,15 @@ SELECT (SELECT count(*) FROM (SELECT {_FIRST_IN_LINE}) AS few) FROM {_LINES} ORD
 
 
 def count_line_depths(execute: Execute, backend: str, lines: Sequence[Line]) -> dict[Line, Depth]:
-    """Count the tasks in each line. Lines beyond the first `COUNTED_LINES` are reported as "one or more"."""
-    found = {line: Depth(1, is_capped=True, since=_due_since(line)) for line in lines}
+    """Count the tasks in each key group. Groups after the first `COUNTED_LINES` are reported as "one or more"."""
+    depths = {line: Depth(1, is_capped=True, since=_due_since(line)) for line in lines}
     if counted := lines[:COUNTED_LINES]:
-        most = min(COUNT_LIMIT, COUNTED_TASKS // len(counted))
+        max_count = min(COUNT_LIMIT, COUNTED_TASKS // len(counted))
         for line, (count,) in zip(
-            counted, execute(_COUNT_LINES, _line_parameters(backend, counted, most)), strict=True
+            counted, execute(_COUNT_LINES, _line_parameters(backend, counted, max_count)), strict=True
         ):
-            found[line] = Depth(count, count == most, _due_since(line))
-    return found
+            depths[line] = Depth(count, count == max_count, _due_since(line))
+    return depths
 
 
 _OLDEST = f"""/* dhara:stats_first_in_lines */
@@ -175,7 +184,10 @@ ORDER BY run_at, id LIMIT %(most)s
 def find_oldest_tasks(
     execute: Execute, backend: str, lines: Iterable[Line], most: int
 ) -> list[tuple[Line, UUID, datetime]]:
-    """Return the line, id and `run_at` of the earliest due tasks in these lines."""
+    """Return the key group, id and `run_at` of the earliest due tasks in these groups.
+
+    At most `most` tasks are returned.
+    """
     first = sorted(lines, key=lambda line: line.run_at)[:most]
     rows = execute(_OLDEST, _line_parameters(backend, first, most)) if first else ()
-    return [(first[place - 1], id_, run_at) for place, id_, run_at in rows]
+    return [(first[index - 1], id_, run_at) for index, id_, run_at in rows]

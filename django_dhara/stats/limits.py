@@ -1,11 +1,12 @@
 """The current state of limits: their effective values, the tasks that hold or wait for slots, and the pauses.
 
-    with reading(database) as execute:
-        survey(execute, backend)             # all limits, and the paused functions
-        detail(execute, backend, "pdf")      # one limit with its keys and tasks
+    with time_limited_executor(database) as execute:
+        summarize_limits(execute, backend)          # all limits, and the paused functions
+        read_limit_detail(execute, backend, "pdf")  # one limit with its keys and tasks
 
-These functions need the tables that `can_hold` checks for. Key values come from task arguments, so show them through
-`redact_key_value`, and do not look one up for a user while `redaction.is_redacting()`.
+These functions need the tables that `supports_held_tasks` checks for. Key values are derived from task arguments, so
+pass them through `redact_key_value` before displaying them. Do not let users search by key value while
+`redaction.is_redacting()` is true.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from django_dhara.tasks import registry
 
 #: The number of keys and of tasks that `read_limit_detail` returns by default.
 KEYS, TASKS = 50, 20
-#: The maximum numbers of paused functions to read, of keys of each kind to choose from, and of table rows to search.
+#: The maximum numbers of paused functions to read, of keys to list for a limit, and of table rows to scan.
 MAX_PAUSES, MAX_KEYS, MAX_ROWS = 1_000, 20_000, 200_000
 
 #: "full" means that all slots are taken, or that a rate has no token left.
@@ -41,10 +42,12 @@ Status = Literal["open", "full", "throttled", "paused"]
 
 @contextmanager
 def time_limited_executor(database: str, seconds: float = LIMIT_SECONDS) -> Iterator[Execute]:
-    """Run statements with a time limit, and without JIT, which takes longer than they do.
+    """Yield a function that runs statements with a time limit.
+
+    JIT compilation is disabled, because it would take longer than the statements themselves.
 
     Raises:
-        TooSlow: one takes longer than `seconds`.
+        TooSlow: a statement takes longer than `seconds`.
     """
     with sql.time_limit(database, seconds, jit="off"):
         yield sql.on(database)
@@ -59,7 +62,7 @@ def redact_key_value(value: str) -> str | None:
 
 
 class PauseInfo(NamedTuple):
-    """A pause that is in force."""
+    """An active pause."""
 
     since: datetime
     until: datetime | None
@@ -79,7 +82,8 @@ class KeyState(NamedTuple):
     """The state of one key or, if `value` is empty, of the limit as a whole."""
 
     value: str
-    #: `room.number` is the number in force, and `room.pause` may be that of the whole limit.
+    #: The key's capacity. `room.number` is the effective limit. `room.pause` may come from a pause of the whole limit
+    #: rather than of this key.
     room: KeyCapacity
     change: OverrideInfo
     running: int
@@ -95,7 +99,7 @@ class KeyState(NamedTuple):
 
     @property
     def next_token_seconds(self) -> float | None:
-        """The seconds until the next token; 0 if one is available now.
+        """The number of seconds until the next token is available, or 0 if there is one now.
 
         It is None if the limit is not a rate. It is also None for the total of a rate with `per`, because each key has
         its own tokens.
@@ -106,12 +110,12 @@ class KeyState(NamedTuple):
 
 
 class LimitState(NamedTuple):
-    """A limit or a rate."""
+    """The current state of a limit or a rate."""
 
     backend: str
     name: str
-    #: The rule as declared in code. The live workers' version is preferred, then this process's, and then that of the
-    #: last worker that declared it.
+    #: The rule as declared in code. If there are several versions, it is taken from the live workers, or else from this
+    #: process, or else from the last worker that declared it.
     rule: Rule
     functions: list[str]
     #: Whether a live worker has declared the limit.
@@ -134,7 +138,7 @@ class PausedFunction(NamedTuple):
 
 
 class LimitsSummary(NamedTuple):
-    """All limits and paused functions of a backend, by name, and the lanes in which tasks wait."""
+    """A backend's limits and paused functions, sorted by name, and its backlogs of held tasks."""
 
     limits: list[LimitState]
     paused_functions: list[PausedFunction]
@@ -150,16 +154,16 @@ def summarize_limits(execute: Execute, backend: str) -> LimitsSummary:
 
 def declared_limits(execute: Execute, backend: str) -> dict[str, DeclaredLimit]:
     """Return the limits that workers or this process have declared, by name."""
-    with suppress(Exception):  # limits must be visible while a module is broken
+    with suppress(Exception):  # still list the limits if a tasks module fails to import
         registry.discover()
     stored = rules.read_declared_limits(execute, backend)
-    own = {name: each._replace(is_live=False) for name, each in rules.limits_in_code(backend).items()}
-    return stored | own | {name: each for name, each in stored.items() if each.is_live}
+    in_code = {name: each._replace(is_live=False) for name, each in rules.limits_in_code(backend).items()}
+    return stored | in_code | {name: each for name, each in stored.items() if each.is_live}
 
 
-#: One row for each key and each of its states: paused, throttled, running, overridden or used. A lower rank is more
-#: important.
-_MARKED = f"""
+#: Returns a row for each state that a key is in: paused, throttled, running, overridden or used. `rank` identifies the
+#: state, and a lower rank is more important.
+_KEY_STATES = f"""
     SELECT name, value, rank
     FROM (SELECT name, value, number, {PAUSED} AS is_paused FROM dhara_override
           WHERE backend = %(backend)s AND NOT is_function AND name = ANY (%(names)s::text[]) AND value <> ''
@@ -175,7 +179,7 @@ _MARKED = f"""
     FROM (SELECT unnest(string_to_array(line, E'\\n')) AS key FROM ({SLOT_HOLDERS} LIMIT {MAX_ROWS}) AS task) AS use"""
 _PAUSED, _THROTTLED, _RUNNING, _CHANGED, _USED = range(5)
 _COUNTS = f"""/* dhara:stats_limits */
-SELECT name, rank, count(*) FROM ({_MARKED}) AS marked WHERE rank < {_USED} GROUP BY name, rank
+SELECT name, rank, count(*) FROM ({_KEY_STATES}) AS marked WHERE rank < {_USED} GROUP BY name, rank
 """
 
 
@@ -184,22 +188,28 @@ def _read_limit_states(
 ) -> list[LimitState]:
     if not (names := sorted(limits)):
         return []
-    rooms = Capacities(execute, backend, {name: each.rule for name, each in limits.items()}, names)
-    changes = _read_overrides(execute, backend, names)
+    capacities = Capacities(execute, backend, {name: each.rule for name, each in limits.items()}, names)
+    overrides = _read_overrides(execute, backend, names)
     rows = execute(_COUNTS, {"backend": backend, "names": array(names)})
     counts = Counter({(name, rank): count for name, rank, count in rows})
 
     def make_state(name: str) -> LimitState:
         waiting = sum_depths(lane.depth for lane in lanes if name in lane.names)
-        whole = KeyState("", rooms[name], changes[name], counts[name, _RUNNING], waiting)
+        overall = KeyState("", capacities[name], overrides[name], counts[name, _RUNNING], waiting)
         return LimitState(
-            backend, name, *limits[name], whole, counts[name, _CHANGED], counts[name, _PAUSED], counts[name, _THROTTLED]
+            backend,
+            name,
+            *limits[name],
+            overall,
+            counts[name, _CHANGED],
+            counts[name, _PAUSED],
+            counts[name, _THROTTLED],
         )
 
     return [make_state(name) for name in names]
 
 
-_CHANGES = f"""/* dhara:stats_overrides */
+_OVERRIDES = f"""/* dhara:stats_overrides */
 SELECT key, id, number, {PAUSED} AS is_paused, paused_at, paused_until, reason
 FROM unnest(%(keys)s::text[]) AS key LEFT JOIN dhara_override
     ON backend = %(backend)s AND NOT is_function
@@ -208,7 +218,7 @@ FROM unnest(%(keys)s::text[]) AS key LEFT JOIN dhara_override
 
 
 def _read_overrides(execute: Execute, backend: str, keys: Sequence[str]) -> dict[str, OverrideInfo]:
-    rows = execute(_CHANGES, {"backend": backend, "keys": array(keys)})
+    rows = execute(_OVERRIDES, {"backend": backend, "keys": array(keys)})
     return {
         key: OverrideInfo(id_, number, PauseInfo(*pause) if paused else None)
         for key, id_, number, paused, *pause in rows
@@ -247,16 +257,16 @@ class LimitWithKeys(NamedTuple):
     """One limit with its keys and tasks."""
 
     limit: LimitState
-    #: Paused and throttled keys, then those with waiting tasks, the oldest first, then the others that are known.
+    #: Paused and throttled keys come first, then keys with waiting tasks (oldest first), then all other known keys.
     keys: list[KeyState]
-    #: How many keys there are to page through, and whether there may be others.
+    #: The total number of keys for pagination, and whether there may be more keys that were not read.
     key_count: int
     has_more_keys: bool
     #: Both lists are sorted oldest first. Waiting tasks may start in another order, because keys are served
     #: round-robin.
     holders: list[TaskUnderLimit]
     waiters: list[TaskUnderLimit]
-    #: The other pauses that block this limit's tasks.
+    #: The paused functions and queues that also block this limit's tasks.
     paused_functions: list[PausedFunction]
     paused_queues: list[str]
 
@@ -268,7 +278,7 @@ def read_limit_detail(
 
     Args:
         value: return only this key and its tasks, even if the key is unused. See `format_key_value` for the format.
-        offset, keys: which keys to return.
+        offset, keys: how many keys to skip, and how many to return.
         tasks: the maximum number of tasks in `holders`, and in `waiters`.
     """
     if (declared := declared_limits(execute, backend).get(name)) is None:
@@ -291,16 +301,16 @@ def read_limit_detail(
 
 
 def _lines_by_key_value(name: str, lanes: Sequence[Backlog]) -> dict[str, list[Line]]:
-    """The lines of each key of a limit, the oldest first."""
-    found: dict[str, list[Line]] = {}
+    """Map each key value of the limit `name` to the groups of tasks that are waiting for it, oldest first."""
+    by_value: dict[str, list[Line]] = {}
     for line in sorted((line for lane in lanes for line in lane.lines), key=lambda line: line.run_at):
         if (value := dict(map(split_key, split_line(line.text))).get(name)) is not None:
-            found.setdefault(value, []).append(line)
-    return found
+            by_value.setdefault(value, []).append(line)
+    return by_value
 
 
 _VALUES = f"""/* dhara:stats_limit_keys */
-SELECT value, min(rank) FROM ({_MARKED}) AS marked WHERE name = ANY (%(names)s::text[])
+SELECT value, min(rank) FROM ({_KEY_STATES}) AS marked WHERE name = ANY (%(names)s::text[])
 GROUP BY value ORDER BY min(rank), value COLLATE "C" LIMIT {MAX_KEYS}
 """
 
@@ -309,8 +319,8 @@ def _read_key_values(execute: Execute, limit: LimitState, waiting: list[str]) ->
     if not limit.rule.per:
         return []
     rows: Any = execute(_VALUES, {"backend": limit.backend, "names": array([limit.name])})
-    closed = [value for value, rank in rows if rank <= _THROTTLED]
-    return [value for value in dict.fromkeys([*closed, *waiting, *dict(rows)]) if value]
+    blocked = [value for value, rank in rows if rank <= _THROTTLED]
+    return [value for value in dict.fromkeys([*blocked, *waiting, *dict(rows)]) if value]
 
 
 def _read_key_states(
@@ -318,12 +328,18 @@ def _read_key_states(
 ) -> list[KeyState]:
     if not (keys := {make_limit_key(limit.name, value): value for value in lines}):
         return []
-    rooms = Capacities(execute, limit.backend, {limit.name: limit.rule}, keys)
-    changes = _read_overrides(execute, limit.backend, list(keys))
-    depths = limit_backlog.count_line_depths(execute, limit.backend, [line for own in lines.values() for line in own])
-    waiting = {value: sum_depths([Depth(0, is_partial), *map(depths.__getitem__, own)]) for value, own in lines.items()}
+    capacities = Capacities(execute, limit.backend, {limit.name: limit.rule}, keys)
+    overrides = _read_overrides(execute, limit.backend, list(keys))
+    depths = limit_backlog.count_line_depths(
+        execute, limit.backend, [line for key_lines in lines.values() for line in key_lines]
+    )
+    waiting = {
+        value: sum_depths([Depth(0, is_partial), *map(depths.__getitem__, key_lines)])
+        for value, key_lines in lines.items()
+    }
     return [
-        KeyState(value, rooms[key], changes[key], rooms[key].running, waiting[value]) for key, value in keys.items()
+        KeyState(value, capacities[key], overrides[key], capacities[key].running, waiting[value])
+        for key, value in keys.items()
     ]
 
 
@@ -336,16 +352,16 @@ WHERE %(key)s IN (key, split_part(key, E'\\t', 1)) ORDER BY since, id LIMIT %(mo
 """
 
 
-def _read_slot_holders(execute: Execute, limit: LimitState, value: str, most: int) -> list[TaskUnderLimit]:
-    given = {"backend": limit.backend, "key": make_limit_key(limit.name, value), "most": most}
-    return [TaskUnderLimit(*row) for row in execute(_HOLDING, given)]
+def _read_slot_holders(execute: Execute, limit: LimitState, value: str, max_tasks: int) -> list[TaskUnderLimit]:
+    params = {"backend": limit.backend, "key": make_limit_key(limit.name, value), "most": max_tasks}
+    return [TaskUnderLimit(*row) for row in execute(_HOLDING, params)]
 
 
 def _read_waiting_tasks(
-    execute: Execute, backend: str, lines: dict[str, list[Line]], most: int
+    execute: Execute, backend: str, lines: dict[str, list[Line]], max_tasks: int
 ) -> list[TaskUnderLimit]:
-    values = {line: value for value, own in lines.items() for line in own}
-    found = limit_backlog.find_oldest_tasks(execute, backend, values, most)
+    values = {line: value for value, key_lines in lines.items() for line in key_lines}
+    oldest = limit_backlog.find_oldest_tasks(execute, backend, values, max_tasks)
     return [
-        TaskUnderLimit(id_, line.lane.function, line.lane.queue, values[line], run_at) for line, id_, run_at in found
+        TaskUnderLimit(id_, line.lane.function, line.lane.queue, values[line], run_at) for line, id_, run_at in oldest
     ]

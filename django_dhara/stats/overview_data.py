@@ -1,4 +1,4 @@
-"""All data of the overview page, read at once."""
+"""Reads all the data for the overview page."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ _Part = TypeVar("_Part")
 
 @dataclass(slots=True)
 class Overview:
-    """What happened in a period, the current state, and what needs attention. None means that reading took too long."""
+    """The statistics for a period, the current state, and the problems that need attention.
+
+    A field is None if its data took too long to load.
+    """
 
     now: datetime
     range: Range
@@ -33,18 +36,18 @@ class Overview:
     attention: list[AttentionItem] = field(default_factory=list)
     #: Whether sessions of other roles are hidden, so that an old snapshot may go unnoticed.
     hides_sessions: bool = False
-    #: Names of the parts that took too long.
+    #: The names of the sections that took too long to load.
     slow: list[str] = field(default_factory=list)
     held: list[HeldSummary] | None = None
 
     @property
     def alive(self) -> list[WorkerInfo]:
-        """Workers that claim tasks, or are draining."""
+        """The workers that are claiming tasks or draining."""
         return [worker for worker in self.workers or () if worker.lives]
 
     @property
     def slots(self) -> tuple[int, int]:
-        """The slots in use, and all slots, of running workers."""
+        """The number of busy slots and the total number of slots, across all running workers."""
         return sum(worker.busy for worker in self.alive), sum(worker.concurrency for worker in self.alive)
 
     @property
@@ -54,39 +57,39 @@ class Overview:
 
 
 def overview(alias: str, backend: str | None, range_: Range) -> Overview:
-    """Read all parts. Those that take longer than `LIMIT_SECONDS` are left out and named in `slow`.
+    """Read the overview. Sections that take longer than `LIMIT_SECONDS` to load are omitted and listed in `slow`.
 
     Args:
-        alias: the database.
-        backend: include only this backend; None for all in the database.
+        alias: the database alias.
+        backend: include only this backend; None includes all backends in the database.
     """
     [[now]] = sql.on(alias)("/* dhara:stats_time */ SELECT statement_timestamp()", {})
-    found = Overview(now, range_)
-    found.past = _read_unless_slow(found, "past", lambda: aggregates.history(alias, backend, range_))
-    found.standing = _read_unless_slow(found, "standing", lambda: current.standing(alias, backend))
-    found.waiting = _read_unless_slow(found, "waiting", lambda: current.waiting(alias, backend))
-    found.workers = _read_unless_slow(found, "workers", lambda: current.workers(alias, backend))
-    found.agenda = _read_unless_slow(found, "schedules", lambda: read_schedule_overview(alias, backend))
-    holding = {queue.backend for queue in found.waiting or () if queue.held}
-    found.held = _read_unless_slow(found, "limits", lambda: read_held_summaries(alias, backend, holding))
-    died = _read_unless_slow(found, "died", lambda: current.count_recently_dead(alias, backend, range_.seconds))
-    holders = _read_unless_slow(found, "holders", lambda: current.find_snapshot_holders(alias))
-    found.hides_sessions = bool(_read_unless_slow(found, "holders", lambda: current.hides_sessions(alias)))
-    shortest = range_ == RANGES["5m"]
-    lately = (
-        found.past
-        if shortest
-        else _read_unless_slow(found, "lately", lambda: aggregates.history(alias, backend, RANGES["5m"]))
+    data = Overview(now, range_)
+    data.past = _read_unless_slow(data, "past", lambda: aggregates.history(alias, backend, range_))
+    data.standing = _read_unless_slow(data, "standing", lambda: current.standing(alias, backend))
+    data.waiting = _read_unless_slow(data, "waiting", lambda: current.waiting(alias, backend))
+    data.workers = _read_unless_slow(data, "workers", lambda: current.workers(alias, backend))
+    data.agenda = _read_unless_slow(data, "schedules", lambda: read_schedule_overview(alias, backend))
+    backends_with_held = {queue.backend for queue in data.waiting or () if queue.held}
+    data.held = _read_unless_slow(data, "limits", lambda: read_held_summaries(alias, backend, backends_with_held))
+    dead_tasks = _read_unless_slow(data, "died", lambda: current.count_recently_dead(alias, backend, range_.seconds))
+    holders = _read_unless_slow(data, "holders", lambda: current.find_snapshot_holders(alias))
+    data.hides_sessions = bool(_read_unless_slow(data, "holders", lambda: current.hides_sessions(alias)))
+    is_shortest_range = range_ == RANGES["5m"]
+    recent = (
+        data.past
+        if is_shortest_range
+        else _read_unless_slow(data, "lately", lambda: aggregates.history(alias, backend, RANGES["5m"]))
     )
-    current_state = (found.standing, found.waiting, found.workers)
-    facts = Facts(now, range_, found.past, *current_state, died, holders, lately, found.agenda, found.held)
-    found.attention = problems.find_attention_items(facts)
-    return found
+    current_state = (data.standing, data.waiting, data.workers)
+    facts = Facts(now, range_, data.past, *current_state, dead_tasks, holders, recent, data.agenda, data.held)
+    data.attention = problems.find_attention_items(facts)
+    return data
 
 
-def _read_unless_slow(found: Overview, name: str, read: Callable[[], _Part]) -> _Part | None:
+def _read_unless_slow(data: Overview, name: str, load: Callable[[], _Part]) -> _Part | None:
     try:
-        return read()
+        return load()
     except TooSlow:
-        found.slow.append(name)
+        data.slow.append(name)
         return None

@@ -1,6 +1,6 @@
-"""What needs attention, the worst first. Each item has a sentence, a time, and the queue or function it is about.
+"""Finds the problems that need attention, and describes each of them in a sentence.
 
-It uses only the data that `aggregates`, `current`, `schedules` and `held_problems` have read.
+This module runs no queries. It uses the data that `aggregates`, `current`, `schedules` and `held_problems` have read.
 """
 
 from __future__ import annotations
@@ -48,23 +48,24 @@ MAX_LISTED = 5
 
 @dataclass(frozen=True, slots=True)
 class AttentionItem:
-    """Something that needs attention."""
+    """A problem that needs attention."""
 
     kind: Kind
     level: Level
-    #: In the active language. Names are wrapped in Unicode bidi isolates; see `humanize.strip_isolates`.
+    #: The description, in the active language. Names are wrapped in Unicode bidi isolates; see
+    #: `humanize.strip_isolates`.
     sentence: str
     since: datetime | None
     backend: str = ""
     queue: str = ""
     function: str = ""
-    #: The number of tasks, runs or workers. The count for a queue stops at its limit.
+    #: The number of tasks, runs or workers. For a queue, the count is capped.
     number: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """The data to examine. None means that reading it took too long."""
+    """The data to check for problems. A field is None if its data took too long to load."""
 
     now: datetime
     range: Range
@@ -74,15 +75,15 @@ class Facts:
     workers: Sequence[WorkerInfo] | None
     died: Sequence[DeadTasks] | None
     holders: Sequence[SnapshotHolder] | None
-    #: The last 5 minutes, which show whether a problem continues.
+    #: The statistics for the last 5 minutes, which show whether a problem is ongoing.
     lately: History | None
     agenda: schedules.ScheduleOverview | None = None
     held_tasks: Sequence[held_problems.HeldSummary] | None = None
 
 
 def find_attention_items(facts: Facts) -> list[AttentionItem]:
-    """Return what needs attention, the worst first."""
-    found: list[AttentionItem] = []
+    """Return the problems that need attention, most severe first."""
+    all_items: list[AttentionItem] = []
     checks = (
         _check_queues,
         _check_current_failures,
@@ -98,8 +99,8 @@ def find_attention_items(facts: Facts) -> list[AttentionItem]:
     )
     for check in checks:
         items = sorted(check(facts), key=lambda item: (_LEVELS.index(item.level), item.since or facts.now))
-        found.extend(_truncate_items(items))
-    return sorted(found, key=lambda item: _LEVELS.index(item.level))
+        all_items.extend(_truncate_items(items))
+    return sorted(all_items, key=lambda item: _LEVELS.index(item.level))
 
 
 _LEVELS: tuple[Level, ...] = ("harm", "warning", "notice")
@@ -108,25 +109,27 @@ _LEVELS: tuple[Level, ...] = ("harm", "warning", "notice")
 def _truncate_items(items: list[AttentionItem]) -> Iterator[AttentionItem]:
     """Yield the worst items of a kind, and then one item that says how many more there are."""
     yield from items[:MAX_LISTED]
-    if (more := len(items) - MAX_LISTED) > 0:
+    if (remaining := len(items) - MAX_LISTED) > 0:
         last = items[MAX_LISTED]
-        yield replace(last, sentence=_OVERFLOW_MESSAGES[last.kind](more) % more, queue="", function="", number=more)
+        yield replace(
+            last, sentence=_OVERFLOW_MESSAGES[last.kind](remaining) % remaining, queue="", function="", number=remaining
+        )
 
 
 def _check_queues(facts: Facts) -> Iterator[AttentionItem]:
-    alone = _backends_without_workers(facts)
-    yield from alone.values()
+    no_worker_items = _backends_without_workers(facts)
+    yield from no_worker_items.values()
     for queue in facts.waiting or ():
         item = _check_queue(queue, facts)
-        if item and (item.kind == "paused" or queue.backend not in alone):
+        if item and (item.kind == "paused" or queue.backend not in no_worker_items):
             yield item
 
 
 def _backends_without_workers(facts: Facts) -> dict[str, AttentionItem]:
-    """An item for each backend that has ready tasks but no running worker."""
-    found: dict[str, AttentionItem] = {}
+    """Return an item for each backend that has ready tasks but no running worker."""
+    items: dict[str, AttentionItem] = {}
     if facts.workers is None or facts.waiting is None:
-        return found
+        return items
     for backend in {queue.backend for queue in facts.waiting} - {
         w.backend for w in facts.workers if w.status == "alive"
     }:
@@ -139,13 +142,13 @@ def _backends_without_workers(facts: Facts) -> dict[str, AttentionItem]:
                 "No worker is alive, and %(number)s tasks are ready.",
                 ready,
             ) % {"number": format_capped_count(ready, COUNT_LIMIT)}
-            found[backend] = AttentionItem("no_workers", "harm", message, since, backend, number=ready)
-    return found
+            items[backend] = AttentionItem("no_workers", "harm", message, since, backend, number=ready)
+    return items
 
 
 def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
     names = {"queue": isolate_name(queue.queue), "number": _format_ready_count(queue)}
-    about = {"backend": queue.backend, "queue": queue.queue, "number": queue.ready}
+    fields = {"backend": queue.backend, "queue": queue.queue, "number": queue.ready}
     if queue.paused_at:
         if queue.in_line and not queue.ready:
             message = _("Queue %(queue)s is paused, and tasks under limits are waiting.") % names
@@ -154,13 +157,13 @@ def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
             )
         if not queue.ready:
             message = _("Queue %(queue)s is paused. None of its tasks is due.") % names
-            return AttentionItem("paused", "notice", message, queue.paused_at, **about)  # type: ignore[arg-type]
+            return AttentionItem("paused", "notice", message, queue.paused_at, **fields)  # type: ignore[arg-type]
         message = ngettext(
             "Queue %(queue)s is paused, and %(number)s task is waiting.",
             "Queue %(queue)s is paused, and %(number)s tasks are waiting.",
             queue.ready,
         )
-        return AttentionItem("paused", "warning", message % names, queue.paused_at, **about)  # type: ignore[arg-type]
+        return AttentionItem("paused", "warning", message % names, queue.paused_at, **fields)  # type: ignore[arg-type]
     waited = _seconds_since(facts, queue.ready_since) if queue.ready_since else 0.0
     problem = queue_problem(waited, is_served=_is_served(facts, queue.backend, queue.queue))
     if problem == "unserved":
@@ -169,23 +172,23 @@ def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
             "No worker serves queue %(queue)s, and %(number)s tasks are ready.",
             queue.ready,
         )
-        return AttentionItem("unserved", "harm", message % names, queue.ready_since, **about)  # type: ignore[arg-type]
+        return AttentionItem("unserved", "harm", message % names, queue.ready_since, **fields)  # type: ignore[arg-type]
     if problem == "behind":
         message = _("Queue %(queue)s is behind: %(number)s ready, the oldest for %(span)s; %(trend)s.")
         message %= {**names, "span": format_duration(waited), "trend": _describe_trend(queue.queue, facts, waited)}
-        return AttentionItem("behind", "harm", message, queue.ready_since, **about)  # type: ignore[arg-type]
+        return AttentionItem("behind", "harm", message, queue.ready_since, **fields)  # type: ignore[arg-type]
     return None
 
 
 def _describe_trend(queue: str, facts: Facts, waited: float) -> str:
-    """Say whether the wait is growing, compared with the median wait of the last 5 minutes."""
-    lately = facts.lately.queues.get(queue) if facts.lately else None
-    usual = lately.latency(0.5) if lately else None
-    if usual is None:
+    """Describe whether the wait is growing, compared with the median wait of the last 5 minutes."""
+    recent = facts.lately.queues.get(queue) if facts.lately else None
+    median_wait = recent.latency(0.5) if recent else None
+    if median_wait is None:
         return _("no task was claimed in the last 5 minutes")
-    if waited > 1.2 * usual:
+    if waited > 1.2 * median_wait:
         return _("the wait is growing")
-    return _("the wait is shrinking") if waited < 0.8 * usual else _("the wait is stable")
+    return _("the wait is shrinking") if waited < 0.8 * median_wait else _("the wait is stable")
 
 
 def _is_served(facts: Facts, backend: str, queue: str) -> bool:
@@ -195,10 +198,15 @@ def _is_served(facts: Facts, backend: str, queue: str) -> bool:
 def _check_held_tasks(facts: Facts) -> Iterator[AttentionItem]:
     levels: dict[str, Level] = {"held_unserved": "harm", "limit_paused": "notice", "keys_paused": "notice"}
     for each in facts.held_tasks or ():
-        for seen in held_problems.find_held_problems(each, facts.now, partial(_is_served, facts, each.backend)):
-            level, about = levels.get(seen.reason, "warning"), (seen.backend, seen.queue, seen.function)
+        for problem in held_problems.find_held_problems(each, facts.now, partial(_is_served, facts, each.backend)):
+            level, fields = levels.get(problem.reason, "warning"), (problem.backend, problem.queue, problem.function)
             yield AttentionItem(
-                seen.reason, level, held_problems.describe_problem(seen), seen.depth.since, *about, seen.depth.number
+                problem.reason,
+                level,
+                held_problems.describe_problem(problem),
+                problem.depth.since,
+                *fields,
+                problem.depth.number,
             )
 
 
@@ -208,12 +216,12 @@ class _Failure(NamedTuple):
     function: str
     tally: Tally
     range: Range
-    #: The function's runs in the last 5 minutes, or in the whole period if those could not be read.
+    #: The function's runs in the last 5 minutes, or in the whole period if the recent ones could not be loaded.
     lately: Tally
 
     @property
     def is_over(self) -> bool:
-        """Whether few or none of its recent runs failed."""
+        """Whether the function has recovered, meaning that few or none of its recent runs failed."""
         return self.lately.failure_share < FAILED_SHARE
 
 
@@ -223,8 +231,8 @@ def _find_failures(facts: Facts) -> Iterator[_Failure]:
         for function, tally in (past.functions if past else {}).items():
             if past and function not in seen and failure_level(tally.failed, tally.completed):
                 seen.add(function)
-                lately = facts.lately.functions.get(function, Tally()) if facts.lately else tally
-                yield _Failure(function, tally, past.range, lately)
+                recent = facts.lately.functions.get(function, Tally()) if facts.lately else tally
+                yield _Failure(function, tally, past.range, recent)
 
 
 def _check_current_failures(facts: Facts) -> Iterator[AttentionItem]:
@@ -245,8 +253,8 @@ def _check_past_failures(facts: Facts) -> Iterator[AttentionItem]:
                 "%(function)s failed: %(failed)s of %(runs)s runs (%(share)s) in %(range)s, "
                 "%(lately)s in the last 5 minutes."
             )
-            has_run = failure.lately.completed > 0
-            yield _failure_item(failure, message, "notice" if has_run else _failure_severity(failure.tally))
+            has_succeeded = failure.lately.completed > 0
+            yield _failure_item(failure, message, "notice" if has_succeeded else _failure_severity(failure.tally))
 
 
 def _failure_severity(tally: Tally) -> Level:
@@ -254,7 +262,7 @@ def _failure_severity(tally: Tally) -> Level:
 
 
 def _failure_item(failure: _Failure, sentence: str, level: Level) -> AttentionItem:
-    function, tally, lately = failure.function, failure.tally, failure.lately
+    function, tally, recent = failure.function, failure.tally, failure.lately
     message = sentence % {
         "function": isolate_name(function),
         "failed": format_number(tally.failed),
@@ -262,7 +270,7 @@ def _failure_item(failure: _Failure, sentence: str, level: Level) -> AttentionIt
         "share": f"{tally.failure_share:.0%}",
         "range": describe_range(failure.range),
         "lately": _("%(done)s of %(of)s")
-        % {"done": format_number(lately.failed), "of": format_number(lately.completed + lately.failed)},
+        % {"done": format_number(recent.failed), "of": format_number(recent.completed + recent.failed)},
     }
     return AttentionItem("failing", level, message, tally.failing_since, function=function, number=tally.failed)
 
@@ -271,8 +279,8 @@ def _check_dead_tasks(facts: Facts) -> Iterator[AttentionItem]:
     if not facts.died:
         return
     number = sum(each.number for each in facts.died)
-    more = "+" if number >= DEPTH_LIMIT else ""
-    named = _join_names([f"{isolate_name(each.function)} {format_number(each.number)}{more}" for each in facts.died])
+    suffix = "+" if number >= DEPTH_LIMIT else ""
+    joined = _join_names([f"{isolate_name(each.function)} {format_number(each.number)}{suffix}" for each in facts.died])
     message = ngettext(
         "%(number)s task died in %(range)s and is still dead: %(named)s.",
         "%(number)s tasks died in %(range)s and are still dead: %(named)s.",
@@ -280,42 +288,44 @@ def _check_dead_tasks(facts: Facts) -> Iterator[AttentionItem]:
     ) % {
         "number": format_capped_count(number, DEPTH_LIMIT),
         "range": describe_range(facts.range),
-        "named": named,
+        "named": joined,
     }
-    only = facts.died[0].function if len(facts.died) == 1 else ""
+    function = facts.died[0].function if len(facts.died) == 1 else ""
     yield AttentionItem(
-        "dead", "warning", message, min(each.first for each in facts.died), function=only, number=number
+        "dead", "warning", message, min(each.first for each in facts.died), function=function, number=number
     )
 
 
 def _check_missing_workers(facts: Facts) -> Iterator[AttentionItem]:
-    for kind, words in _MISSING_WORKER_MESSAGES.items():
-        gone = [worker for worker in facts.workers or () if worker.status == kind]
-        if not gone:
+    for kind, get_message in _MISSING_WORKER_MESSAGES.items():
+        missing = [worker for worker in facts.workers or () if worker.status == kind]
+        if not missing:
             continue
-        gone.sort(key=lambda worker: worker.heartbeat_at, reverse=True)
-        named = _join_names([_worker_label(worker, facts) for worker in gone])
-        message = words(len(gone)) % {"number": len(gone), "named": named}
-        yield AttentionItem(kind, "warning", message, min(worker.heartbeat_at for worker in gone), number=len(gone))
+        missing.sort(key=lambda worker: worker.heartbeat_at, reverse=True)
+        joined = _join_names([_worker_label(worker, facts) for worker in missing])
+        message = get_message(len(missing)) % {"number": len(missing), "named": joined}
+        yield AttentionItem(
+            kind, "warning", message, min(worker.heartbeat_at for worker in missing), number=len(missing)
+        )
 
 
 def _join_names(names: Sequence[str]) -> str:
-    """The first three names, and whether there are more."""
-    named = ", ".join(names[:3])
-    return _("%s and others") % named if len(names) > 3 else named
+    """Join the first three names, and append "and others" if there are more."""
+    joined = ", ".join(names[:3])
+    return _("%s and others") % joined if len(names) > 3 else joined
 
 
 def _worker_label(worker: WorkerInfo, facts: Facts) -> str:
-    """The name of a worker, with host and pid if another one has the same name."""
-    namesakes = sum(other.name == worker.name for other in facts.workers or ())
+    """Return the worker's name, followed by its host and pid if another worker has the same name."""
+    same_name_count = sum(other.name == worker.name for other in facts.workers or ())
     return (
         isolate_name(worker.name)
-        if namesakes < 2
+        if same_name_count < 2
         else f"{isolate_name(worker.name)} ({isolate_name(worker.host)}:{worker.pid})"
     )
 
 
-#: Sentences about workers that stopped without notice.
+#: The messages for workers that stopped sending heartbeats without shutting down.
 _MISSING_WORKER_MESSAGES: dict[Literal["late", "lost"], Callable[[int], str]] = {
     "late": lambda number: ngettext(
         "%(number)s worker is late and has sent no heartbeat for longer than its lease: %(named)s.",
@@ -332,7 +342,7 @@ _MISSING_WORKER_MESSAGES: dict[Literal["late", "lost"], Callable[[int], str]] = 
 
 def _check_snapshots(facts: Facts) -> Iterator[AttentionItem]:
     for holder in facts.holders or ():
-        what = {
+        holder_label = {
             "session": _("Session %(name)s of %(user)s (process %(pid)s)"),
             "prepared": _("Prepared transaction %(name)s of %(user)s"),
             "slot": _("Replication slot %(name)s"),
@@ -344,7 +354,7 @@ def _check_snapshots(facts: Facts) -> Iterator[AttentionItem]:
         message = _(
             "%(what)s holds an old snapshot. Until it ends, dead rows cannot be removed, and claims get slower."
         )
-        yield AttentionItem("snapshot", "warning", message % {"what": what}, holder.since)
+        yield AttentionItem("snapshot", "warning", message % {"what": holder_label}, holder.since)
 
 
 def _check_suspects(facts: Facts) -> Iterator[AttentionItem]:
@@ -377,13 +387,13 @@ def _check_retries(facts: Facts) -> Iterator[AttentionItem]:
 
 def _check_schedules(facts: Facts) -> Iterator[AttentionItem]:
     served = {worker.backend for worker in facts.workers or () if worker.status == "alive"}
-    for seen in facts.agenda.troubled if facts.agenda else ():
-        if seen.reason != "late" or facts.workers is not None:
-            yield schedule_problem_item(seen, served)
+    for problem in facts.agenda.troubled if facts.agenda else ():
+        if problem.reason != "late" or facts.workers is not None:
+            yield schedule_problem_item(problem, served)
 
 
 def schedule_problem_item(seen: schedules.ScheduleProblem, served: Collection[str]) -> AttentionItem:
-    """The item for schedules that need attention.
+    """Build the attention item for a schedule problem.
 
     Args:
         served: the backends that have a worker.
@@ -430,10 +440,14 @@ _REMEDIES: dict[str, Callable[[], str]] = {
 
 
 def _check_unsubscribed_topics(facts: Facts) -> Iterator[AttentionItem]:
-    for seen in facts.agenda.unheard if facts.agenda else ():
+    for activity in facts.agenda.unheard if facts.agenda else ():
         message = _("Topic %(topic)s has no subscribers. Add one, or stop publishing to it.")
         yield AttentionItem(
-            "unheard", "notice", message % {"topic": isolate_name(seen.topic)}, seen.published_at, seen.backend
+            "unheard",
+            "notice",
+            message % {"topic": isolate_name(activity.topic)},
+            activity.published_at,
+            activity.backend,
         )
 
 
@@ -456,12 +470,14 @@ _OVERFLOW_MESSAGES: dict[Kind, Callable[[int], str]] = {
         lambda more: ngettext("Tasks are held for %s more reason.", "Tasks are held for %s more reasons.", more),
     ),
     "unheard": lambda more: ngettext("%s more topic has no subscriber.", "%s more topics have no subscriber.", more),
-    "snapshot": lambda more: ngettext("%s more holds an old snapshot.", "%s more hold old snapshots.", more),
+    "snapshot": lambda more: ngettext(
+        "%s more old snapshot is being held.", "%s more old snapshots are being held.", more
+    ),
 }
 
 
 def describe_range(range_: Range) -> str:
-    """Name a period in a sentence."""
+    """Return a phrase for the period, such as "the last hour", for use in a sentence."""
     return {
         "5m": _("the last 5 minutes"),
         "1h": _("the last hour"),

@@ -1,7 +1,7 @@
-"""Recording: each worker counts its settled runs by minute, queue and function, and writes the sums.
+"""Records statistics. Each worker counts its finished runs by minute, queue and function, and saves the totals.
 
 A worker writes only its own rows, one for each minute, queue and function, so workers never update the same row. If a
-worker is killed, the counts of up to ten seconds are missing from the statistics. Nothing else depends on them.
+worker is killed, up to ten seconds of its counts are lost. This affects only the statistics.
 """
 
 from __future__ import annotations
@@ -24,18 +24,19 @@ if TYPE_CHECKING:
 
 
 class Event(NamedTuple):
-    """A settled run, for the statistics."""
+    """A finished run, as it is counted in the statistics."""
 
     backend: str
     queue: str
     function: str
-    #: The name of the column in `Minute` that counts it.
+    #: The name of the column in `Minute` that this event increments.
     what: str
     run_seconds: float | None = None
     wait_seconds: float | None = None
 
 
-#: The column that counts each outcome, by its verb. A task that was handed back did not run, so it is not counted.
+#: Maps the verb of each outcome to the column that counts it. A task that was handed back to the queue did not run, so
+#: it is not counted.
 _COUNTED_AS = {
     "complete": "completed",
     "fail": "failed",
@@ -47,22 +48,22 @@ _COUNTED_AS = {
 
 
 def events_for_run(run: Run, ending: Ending, state: State, backend: str) -> Iterator[Event]:
-    """The events that a settled run adds to the statistics."""
-    claim, what = run.claim, _COUNTED_AS.get(ending.outcome.verb)
+    """Return the events that a settled run adds to the statistics."""
+    claim, column = run.claim, _COUNTED_AS.get(ending.outcome.verb)
     if state is State.COMPLETED:
-        what = "completed"  # also an atomic run whose commit succeeded although the connection was lost
+        column = "completed"  # this includes an atomic run that committed just before losing its connection
     elif state is State.CANCELED:
-        what = "canceled"  # regardless of the function's outcome
-    if what:
+        column = "canceled"  # regardless of the function's outcome
+    if column:
         waited = None if ending.outcome.verb == "hand back" else claim.waited
-        yield Event(backend, claim.queue, claim.function, what, ending.seconds, waited)
+        yield Event(backend, claim.queue, claim.function, column, ending.seconds, waited)
     if state is State.DEAD:
         yield Event(backend, claim.queue, claim.function, "dead")
 
 
 @dataclass(slots=True)
 class Counts:
-    """The numbers for one function of one queue."""
+    """The counts and durations for one function in one queue."""
 
     counts: dict[str, int] = field(default_factory=lambda: defaultdict(int))
     run_seconds: float = 0.0
@@ -83,7 +84,7 @@ class Counts:
             self.wait_histogram[bucket(wait_seconds)] += 1
 
     def plus(self, other: Counts) -> Counts:
-        """Return the sum of both as a new object."""
+        """Return a new object with the sum of these counts and `other`."""
         return Counts(
             _add_counts(self.counts, other.counts),
             self.run_seconds + other.run_seconds,
@@ -96,12 +97,12 @@ class Counts:
 K = TypeVar("K")
 
 
-def _add_counts(one: Mapping[K, int], other: Mapping[K, int]) -> dict[K, int]:
-    """Add the counts. Both are copied first, because another thread may be adding to them."""
-    found = dict(one)
+def _add_counts(first: Mapping[K, int], other: Mapping[K, int]) -> dict[K, int]:
+    """Return the sum of two mappings of counts. Both are copied first, because another thread may be updating them."""
+    total = dict(first)
     for key, number in dict(other).items():
-        found[key] = found.get(key, 0) + number
-    return found
+        total[key] = total.get(key, 0) + number
+    return total
 
 
 #: The columns of `Minute` and `Quarter` with counts, and those with histograms.
@@ -109,18 +110,19 @@ COUNTED = ("completed", "failed", "dead", "canceled", "lost", "snoozed", "interr
 HISTOGRAMS = ("run_histogram", "wait_histogram")
 
 
-#: Backend, queue and function.
+#: A (backend, queue, function) tuple.
 Key = tuple[str, str, str]
-_NOTHING = Counts()
+_EMPTY_COUNTS = Counts()
 
 
 class Recorder:
-    """The counts of one worker: since the last write, and in total."""
+    """Keeps one worker's counts: those that are not saved yet, and the totals since the worker started."""
 
     def __init__(self, worker: UUID) -> None:
         self._worker = worker
         self._counts: dict[Key, Counts] = defaultdict(Counts)
-        #: The written counts and the new ones, in one attribute, so that the metrics thread reads both consistently.
+        #: The saved counts and the unsaved counts. They share one attribute, so that the metrics thread always reads a
+        #: consistent pair.
         self._state: tuple[Mapping[Key, Counts], Mapping[Key, Counts]] = {}, self._counts
 
     def add(self, event: Event) -> None:
@@ -132,7 +134,7 @@ class Recorder:
         self._counts[run.alias, claim.queue, claim.function].count("completed", seconds, claim.waited)
 
     def flush(self, execute: Execute) -> None:
-        """Add the new counts to the rows of this minute in one statement. It does nothing if there are none."""
+        """Add the unsaved counts, if there are any, to the rows for the current minute. This takes one statement."""
         if not self._counts:
             return
         keys, counts = list(self._counts), list(self._counts.values())
@@ -161,27 +163,27 @@ class Recorder:
             name: Key = (
                 key if key in sums or len(sums) < counters.most_series else (key[0], counters.OTHER, counters.OTHER)
             )
-            sums[name] = sums.get(name, _NOTHING).plus(counts)
+            sums[name] = sums.get(name, _EMPTY_COUNTS).plus(counts)
         return sums
 
 
 def upsert_assignments(row: str) -> str:
-    """The SET clause of an upsert that adds `excluded` to the existing row, whose alias is `row`."""
+    """Return the SET clause of an upsert that adds `excluded` to the existing row, whose alias is `row`."""
     histograms = (f"{name} = {_add_histograms_sql(f'{row}.{name}', f'excluded.{name}')}" for name in HISTOGRAMS)
     plain = (f"{name} = {row}.{name} + excluded.{name}" for name in ("run_seconds", "wait_seconds", *COUNTED))
     return ", ".join([*plain, *histograms])
 
 
-def _add_histograms_sql(one: str, other: str) -> str:
+def _add_histograms_sql(first: str, other: str) -> str:
     return f"""(
         SELECT coalesce(jsonb_object_agg(key, n), '{{}}') FROM (
             SELECT key, sum(value::int) AS n FROM (
-                SELECT * FROM jsonb_each_text({one}) UNION ALL SELECT * FROM jsonb_each_text({other})
+                SELECT * FROM jsonb_each_text({first}) UNION ALL SELECT * FROM jsonb_each_text({other})
             ) AS part GROUP BY key) AS added)"""
 
 
 def merge_histograms_sql(column: str) -> str:
-    """A column for a SELECT with GROUP BY that merges the histograms of each group."""
+    """Return an SQL expression that merges the histograms of each group in a SELECT with GROUP BY."""
     return f"""(
         SELECT coalesce(jsonb_object_agg(key, n), '{{}}') FROM (
             SELECT key, sum(value::int) AS n

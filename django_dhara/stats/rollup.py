@@ -1,4 +1,4 @@
-"""Rolls old statistics up from minutes to 15 minutes, and then to two hours, so that a week is quick to read.
+"""Merges old statistics into 15-minute rows, and later into two-hour rows, so that a week of data loads quickly.
 
 Each step is a single statement that deletes rows and adds their values to others. It happens completely or not at all,
 so nothing is lost or counted twice, even if several workers do it at once or one of them is killed.
@@ -12,13 +12,14 @@ from django_dhara.stats.record import COUNTED, merge_histograms_sql, upsert_assi
 #: How long rows for one minute, 15 minutes and two hours are kept. Charts show up to an hour by the minute, and up to a
 #: day by 15 minutes; the rows are kept a little longer.
 MINUTES_RETENTION, QUARTERS_RETENTION, HOURS_RETENTION = "75 minutes", "25 hours", "35 days"
-#: The step for the longest period: a chart of a week has 84 steps.
+#: The step size for the longest range. It gives a one-week chart 84 data points.
 HOURS = "2 hours"
 #: Workers write only to the current minute, so rows older than this do not change any more.
 MINUTE_IS_OVER = "2 minutes"
 #: The maximum number of rows that one statement deletes.
 BATCH = 1000
-#: The origin of the steps. It is a full hour in every time zone whose offset is a whole number of hours.
+#: The time to which all steps are aligned. It falls on the hour in every time zone whose offset is a whole number of
+#: hours.
 ORIGIN = "timestamptz '2000-01-01 00:00:00+00'"
 
 _HAS_QUARTERS = "/* dhara:has_quarters */ SELECT to_regclass('dhara_quarter') IS NOT NULL"
@@ -79,8 +80,8 @@ def _build_move_sql(source: str, time: str, step: str, old: str) -> str:
     )
 
 
-def _cutoff_sql(step: str, stay: str) -> str:
-    return f"date_bin('{step}', statement_timestamp() - interval '{stay}', {ORIGIN})"
+def _cutoff_sql(step: str, retention: str) -> str:
+    return f"date_bin('{step}', statement_timestamp() - interval '{retention}', {ORIGIN})"
 
 
 _MINUTES = _build_move_sql(
@@ -90,7 +91,7 @@ _QUARTERS = _build_move_sql(
     "dhara_quarter",
     "start",
     HOURS,
-    # The row for the first 15 minutes of each two hours receives the other rows, so it is not deleted.
+    # The first 15-minute row of each two-hour period is not deleted, because the other rows are merged into it.
     f"start < {_cutoff_sql(HOURS, QUARTERS_RETENTION)} AND start <> date_bin('{HOURS}', start, {ORIGIN})",
 )
 _PRUNE = f"""/* dhara:prune_quarters */
@@ -107,7 +108,7 @@ SELECT count(*) FROM gone
 def roll_up(execute: Execute) -> int:
     """Run one batch of each step, and return the largest number of rows that one of them deleted.
 
-    It does nothing until migration 0003 is applied. Until then rows for one minute are kept for eight days.
+    This does nothing until migration 0003 is applied. Until then, one-minute rows are kept for eight days.
     """
     [[table_exists]] = execute(_HAS_QUARTERS, {})
     if not table_exists:

@@ -1,4 +1,4 @@
-"""When a queue or a function needs attention. The overview and the doctor both use these rules.
+"""The rules that decide whether a queue or a function needs attention. The overview and the doctor share them.
 
 A problem that is critical in the overview is an error for the doctor. The rules for schedules and for held tasks are in
 `schedules.py` and `held_problems.py`.
@@ -12,13 +12,13 @@ from typing import Literal
 BEHIND_SECONDS = 60
 #: A queue without workers is reported after this many seconds, which is longer than a deployment takes.
 UNSERVED_SECONDS = 15
-#: A function is failing if at least `FAILED_RUNS` runs and `FAILED_SHARE` of all its runs failed. From `BROKEN_SHARE`
-#: on, the problem is critical.
+#: A function counts as failing if at least `FAILED_RUNS` of its runs failed and its failure rate is at least
+#: `FAILED_SHARE`. The problem is critical if the rate is at least `BROKEN_SHARE`.
 FAILED_RUNS, FAILED_SHARE, BROKEN_SHARE = 5, 0.1, 0.5
 
 
 def queue_problem(waited: float, *, is_served: bool) -> Literal["unserved", "behind"] | None:
-    """What is wrong with a queue that is not paused, if its oldest task has been ready for `waited` seconds."""
+    """Return the problem of an unpaused queue whose oldest task has been ready for `waited` seconds, or None."""
     if not is_served:
         return "unserved" if waited >= UNSERVED_SECONDS else None
     return "behind" if waited >= BEHIND_SECONDS else None
@@ -26,7 +26,7 @@ def queue_problem(waited: float, *, is_served: bool) -> Literal["unserved", "beh
 
 def failure_level(failed: int, completed: int) -> Literal["harm", "warning"] | None:
     """Return the severity for a function with these numbers of failed and successful runs; None if it is healthy."""
-    share = failed / max(failed + completed, 1)
-    if failed < FAILED_RUNS or share < FAILED_SHARE:
+    failure_rate = failed / max(failed + completed, 1)
+    if failed < FAILED_RUNS or failure_rate < FAILED_SHARE:
         return None
-    return "harm" if share >= BROKEN_SHARE else "warning"
+    return "harm" if failure_rate >= BROKEN_SHARE else "warning"

@@ -1,4 +1,4 @@
-"""The current state of schedules and topics: the next slots, and what needs attention.
+"""The current state of schedules and topics: their upcoming slots and their problems.
 
 The overview, the doctor, the API and the metrics share these rules. Each of them uses its own connection and time
 limit, so most functions take an `execute`.
@@ -27,13 +27,13 @@ NEXT, MAX_ROWS = 3, 1000
 
 _IN_BACKEND = "(%(backend)s::text IS NULL OR backend = %(backend)s)"
 
-#: The latest time at which the next slot of a schedule is due. A worker that cannot start the slot moves only `due_at`,
-#: to the time of the next try.
+#: The time by which the next slot is due, allowing for the maximum jitter. It is needed because a worker that fails to
+#: start a slot changes `due_at` to the time of the retry.
 _LATEST_DUE = "next_slot + jitter_seconds * interval '1 second'"
-#: The time at which the next slot became due, in SQL.
+#: An SQL expression for the time at which the next slot became due.
 DUE_SINCE = f"CASE WHEN due_at IS NOT NULL THEN least(due_at, {_LATEST_DUE}) END"
 
-#: The status of a row of `dhara_schedule`, in SQL.
+#: An SQL expression for the status of a `dhara_schedule` row.
 SCHEDULE_STATUS = f"""CASE WHEN paused_at IS NOT NULL THEN 'PAUSED' WHEN due_at IS NULL THEN 'ENDED'
      WHEN {DUE_SINCE} < statement_timestamp() - interval '{SLOT_LATE_SECONDS} seconds' THEN 'LATE'
      ELSE 'ACTIVE' END"""
@@ -45,11 +45,11 @@ class ScheduleCounts(NamedTuple):
     active: int
     late: int
     paused: int
-    #: Schedules that have no slots left.
+    #: The number of schedules that have no slots left.
     ended: int
     #: How long the most overdue slot has been due.
     late_seconds: float
-    #: The longest run of skipped slots among these schedules.
+    #: The highest number of consecutive slots that any of these schedules has skipped.
     skipped: int
 
 
@@ -64,13 +64,13 @@ FROM (SELECT {SCHEDULE_STATUS} AS status, {DUE_SINCE} AS due_at, skipped
 
 
 def has_tables(execute: Execute) -> bool:
-    """Whether the migration that adds schedules and events is applied. All other functions here need it."""
+    """Return whether the migration that adds schedules and events is applied. All other functions here need it."""
     [[exists]] = execute("/* dhara:stats_has_schedules */ SELECT to_regclass('dhara_schedule') IS NOT NULL", {})
     return bool(exists)
 
 
 def count_schedules(execute: Execute, backend: str | None) -> ScheduleCounts:
-    """Count the schedules of a backend; None for all in the database."""
+    """Count a backend's schedules by status. If `backend` is None, count those of all backends."""
     [row] = execute(_SCHEDULES, {"backend": backend})
     return ScheduleCounts(*row)
 
@@ -106,12 +106,12 @@ class ScheduleProblem(NamedTuple):
     backend: str
     function: str
     number: int
-    #: The name of one of them.
+    #: The name of one of these schedules, as an example.
     name: str
     since: datetime | None
-    #: The longest run of skipped slots among these schedules.
+    #: The highest number of consecutive slots that any of these schedules has skipped.
     skipped: int
-    #: Whether a worker has tried and failed to start one of them.
+    #: Whether a worker has tried and failed to start one of these schedules.
     has_failed: bool = False
 
 
@@ -123,7 +123,7 @@ _DIED = """(
         WHERE slot.schedule_id = schedule.id AND slot.task_id <> last.id
         ORDER BY slot.slot DESC LIMIT 1), 'DEAD') = 'DEAD')
 """
-#: Paused schedules need no attention.
+#: Finds the schedules that are late, keep skipping slots or have dead tasks. Paused schedules are ignored.
 _SCHEDULE_PROBLEMS = f"""/* dhara:stats_troubled_schedules */
 SELECT reason, backend, function, count(*) AS number, min(name) AS name, min(since) AS since, max(skipped) AS skipped,
        bool_or(has_failed) IS TRUE AS has_failed
@@ -148,14 +148,15 @@ Cause = Literal["no_worker", "failed", "no_function", "workers"]
 
 
 def diagnose_late_schedule(late: ScheduleProblem, served: Collection[str]) -> Cause:
-    """Why no worker takes the slots of these schedules, as far as this process can tell.
+    """Return the most likely reason why no worker has started these late schedules.
 
     Args:
         served: the backends that have a worker.
 
     Returns:
         "no_worker" if no worker serves the backend, "failed" if a worker could not start a slot, and "no_function" if
-        this process cannot import the function. Otherwise "workers": the workers' code may lack the function.
+        this process cannot import the function. Otherwise "workers", which means that the function may be missing
+        from the code that the workers run.
     """
     if late.backend not in served:
         return "no_worker"
@@ -180,8 +181,8 @@ class TopicActivity(NamedTuple):
     is_recent: bool
 
 
-#: Takes one index lookup per topic, however many events there are. With `backend =` in the recursive part, PostgreSQL
-#: would restart from the first topic at every step.
+#: Finds the last event of each topic with one index lookup per topic, however many events there are. The recursive part
+#: uses `backend <=`, because with `backend =` PostgreSQL would restart the index scan at every step.
 _PUBLISHED = f"""/* dhara:stats_topics */
 WITH RECURSIVE known AS (
     (SELECT backend, topic FROM dhara_event WHERE {_IN_BACKEND} ORDER BY backend, topic LIMIT 1)
@@ -209,8 +210,8 @@ def read_topic_activity(execute: Execute, backend: str | None) -> list[TopicActi
 
 def find_unsubscribed_topics(execute: Execute, backend: str | None) -> list[TopicActivity]:
     """Return the topics that had a recent event but have no subscribers."""
-    found = [each for each in read_topic_activity(execute, backend) if each.is_recent and not each.was_heard]
-    return [each for each in found if each.topic not in _subscribed_topics()] if found else []
+    candidates = [each for each in read_topic_activity(execute, backend) if each.is_recent and not each.was_heard]
+    return [each for each in candidates if each.topic not in _subscribed_topics()] if candidates else []
 
 
 def _subscribed_topics() -> Collection[str]:
@@ -221,7 +222,7 @@ def _subscribed_topics() -> Collection[str]:
 
 
 class ScheduleOverview(NamedTuple):
-    """What the overview shows of schedules and topics."""
+    """The data about schedules and topics that the overview shows."""
 
     schedules: ScheduleCounts
     next_slots: list[UpcomingSlot]

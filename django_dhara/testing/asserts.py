@@ -10,7 +10,8 @@ from django_dhara.backend import DharaBackend
 from django_dhara.compat import DjangoTask, task_backends
 from django_dhara.conf import Options
 from django_dhara.flows import inputs
-from django_dhara.results import TaskResult
+from django_dhara.models import Task
+from django_dhara.results import TaskResult, read_results
 from django_dhara.tasks import Call, registry
 from django_dhara.testing.backends import MemoryBackend
 
@@ -23,7 +24,7 @@ def enqueued(task: DjangoTask | str | None = None, /, *, backend: str | None = N
 
     Args:
         task: include only this function, given as its task or its dotted path.
-        backend: the alias in TASKS; by default that of `task`, or "default".
+        backend: the alias in TASKS. Defaults to the backend of `task`, or to "default".
 
     Returns:
         TaskResults with the current state: `task`, `args`, `kwargs`, `status` and so on.
@@ -42,10 +43,11 @@ def assert_enqueued(
     backend: str | None = None,
     **kwargs: Any,
 ) -> list[TaskResult]:
-    """Assert that `task` was enqueued, with these arguments if there are any.
+    """Assert that `task` was enqueued, with these arguments if any are given.
 
-    Arguments are compared as the function receives them, after JSON, so `f.enqueue(1, b=2)` and `f.enqueue(a=1, b=2)`
-    are the same call. If the function has a parameter `times`, `queue` or `backend`, check `enqueued(task)` instead.
+    Arguments are compared as the function receives them, after a round trip through JSON, so `f.enqueue(1, b=2)` and
+    `f.enqueue(a=1, b=2)` are the same call. If the function has a parameter named `times`, `queue` or `backend`, check
+    `enqueued(task)` instead.
 
     Args:
         times: the exact number of calls; by default at least one.
@@ -55,18 +57,18 @@ def assert_enqueued(
         The matching tasks.
 
     Raises:
-        AssertionError: the message lists what was enqueued.
+        AssertionError: the assertion fails. The message lists what was enqueued.
     """
     __tracebackhide__ = True
-    found = [result for result in enqueued(task, backend=backend) if _matches(result, args, kwargs, queue)]
-    if not found if times is None else len(found) != times:
-        wanted = "at least once" if times is None else f"{times} times"
+    matches = [result for result in enqueued(task, backend=backend) if _matches(result, args, kwargs, queue)]
+    if not matches if times is None else len(matches) != times:
+        expected = "at least once" if times is None else f"{times} times"
         raise AssertionError(
-            f"{_format_call(_function_path(task), args, kwargs, queue)} should have been enqueued {wanted}, "
+            f"{_format_call(_function_path(task), args, kwargs, queue)} should have been enqueued {expected}, "
             f"but was enqueued "
-            f"{len(found)} times. {_format_enqueued(task, backend)}"
+            f"{len(matches)} times. {_format_enqueued(task, backend)}"
         )
-    return found
+    return matches
 
 
 def assert_not_enqueued(
@@ -77,18 +79,20 @@ def assert_not_enqueued(
     backend: str | None = None,
     **kwargs: Any,
 ) -> None:
-    """Assert that `task` was not enqueued, with these arguments if there are any.
+    """Assert that `task` was not enqueued, with these arguments if any are given.
 
     Without `task`, assert that nothing was enqueued.
 
     Raises:
-        AssertionError: the message lists what was enqueued.
+        AssertionError: the assertion fails. The message lists what was enqueued.
     """
     __tracebackhide__ = True
-    found = [result for result in enqueued(task, backend=backend) if _matches(result, args, kwargs, queue)]
-    if found:
-        what = f"{_format_call(_function_path(task), args, kwargs, queue)} should not" if task else "nothing should"
-        raise AssertionError(f"{what} have been enqueued, but found {len(found)}. {_format_enqueued(task, backend)}")
+    matches = [result for result in enqueued(task, backend=backend) if _matches(result, args, kwargs, queue)]
+    if matches:
+        subject = f"{_format_call(_function_path(task), args, kwargs, queue)} should not" if task else "nothing should"
+        raise AssertionError(
+            f"{subject} have been enqueued, but found {len(matches)}. {_format_enqueued(task, backend)}"
+        )
 
 
 def _function_path(task: DjangoTask | str | None) -> str | None:
@@ -102,13 +106,10 @@ def _all_results(alias: str, path: str | None) -> Iterator[TaskResult]:
     elif isinstance(backend, DharaBackend):
         yield from _database_results(backend, path)
     else:
-        raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a backend of django_dhara.")
+        raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a django_dhara backend.")
 
 
 def _database_results(backend: DharaBackend, path: str | None) -> Iterator[TaskResult]:
-    from django_dhara.models import Task
-    from django_dhara.results import read_results
-
     rows = Task.objects.using(backend.settings.database).filter(backend=backend.alias)
     rows = rows if path is None else rows.filter(function=path)
     for _, result in read_results(rows.order_by("enqueued_at", "id")):
@@ -120,8 +121,8 @@ def _matches(result: TaskResult, args: tuple[Any, ...], kwargs: dict[str, Any], 
         return False
     if not args and not kwargs:
         return True
-    wanted = inputs.encode(Call(result.task, args, kwargs), Options(max_payload_bytes=50_000_000))[0]
-    expected = _bind_arguments(result.task, wanted.args, wanted.kwargs)
+    encoded = inputs.encode(Call(result.task, args, kwargs), Options(max_payload_bytes=50_000_000))[0]
+    expected = _bind_arguments(result.task, encoded.args, encoded.kwargs)
     return expected == _bind_arguments(result.task, result.args, result.kwargs)
 
 
@@ -140,18 +141,16 @@ def _signature(task: DjangoTask) -> Signature:
 
 def _format_enqueued(task: DjangoTask | str | None, backend: str | None) -> str:
     alias = backend or (task.backend if isinstance(task, DjangoTask) else "default")  # type: ignore[misc]
-    everything = enqueued(backend=alias)
-    if not everything:
+    results = enqueued(backend=alias)
+    if not results:
         return f"Nothing was enqueued on backend {alias!r}."
-    shown = [
-        f"  {_format_call(r.task.module_path, r.args, r.kwargs, r.task.queue_name)}: {r.state}" for r in everything
-    ]
+    shown = [f"  {_format_call(r.task.module_path, r.args, r.kwargs, r.task.queue_name)}: {r.state}" for r in results]
     more = [f"  ... and {len(shown) - MAX_SHOWN} more"] if len(shown) > MAX_SHOWN else []
     return "\n".join([f"Enqueued on backend {alias!r}:", *shown[:MAX_SHOWN], *more])
 
 
 def _format_call(path: str | None, args: Any, kwargs: Any, queue: str | None) -> str:
-    given = [repr(arg) for arg in args] + [f"{name}={value!r}" for name, value in kwargs.items()]
-    inside = ", ".join(given)
-    inside = inside if len(inside) <= 300 else f"{inside[:300]}…"
-    return f"{path}({inside})" + (f" on queue {queue!r}" if queue else "")
+    arguments = [repr(arg) for arg in args] + [f"{name}={value!r}" for name, value in kwargs.items()]
+    text = ", ".join(arguments)
+    text = text if len(text) <= 300 else f"{text[:300]}…"
+    return f"{path}({text})" + (f" on queue {queue!r}" if queue else "")

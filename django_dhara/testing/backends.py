@@ -1,4 +1,4 @@
-"""Backends for tests. They check a call like the real backend, and keep it in memory.
+"""Backends for tests. They validate each call as the real backend does, and keep it in memory.
 
     TASKS = {"default": {"BACKEND": "django_dhara.testing.InlineBackend"}}
 
@@ -31,7 +31,12 @@ from django_dhara.encoding import payload
 from django_dhara.enqueue.general import as_duplicate, explain_bulk_conflict
 from django_dhara.enqueue.rows import build_row
 from django_dhara.errors import IdempotencyConflict, LeaseLost, WaitTimeout
+from django_dhara.flows.explain import describe_progress
+from django_dhara.flows.link_tasks import CYCLE
+from django_dhara.flows.wait import Part
 from django_dhara.humanize import format_duration
+from django_dhara.lifecycle import Claim
+from django_dhara.lifecycle.followers import follower_row
 from django_dhara.signals import send_signal, task_canceled, task_committed
 from django_dhara.states import FINAL, NOT_NEEDED, State
 from django_dhara.tasks import Call, registry
@@ -41,7 +46,6 @@ from django_dhara.testing.memory import Entry, Memory, mark_running
 from django_dhara.unique.deduplicate import copy_as_duplicate
 
 if TYPE_CHECKING:
-    from django_dhara.flows.wait import Part
     from django_dhara.results import TaskResult
     from django_dhara.tasks import Task
     from django_dhara.tasks.rows import Row
@@ -73,9 +77,9 @@ def _clear_on_setting_change(*, setting: str, **kwargs: Any) -> None:
 
 
 class MemoryBackend(QueueBackend):
-    """The base of both backends: it checks calls and keeps them in memory.
+    """The base class of both test backends. It validates calls and keeps them in memory.
 
-    Without QUEUES all names are allowed; Django would allow only "default".
+    If QUEUES is not set, any queue name is allowed, whereas Django would allow only "default".
     """
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
@@ -115,8 +119,6 @@ class MemoryBackend(QueueBackend):
 
     def follow(self, ended: Entry) -> None:
         """Enqueue the `@on(task, ...)` functions that the end of this task triggers."""
-        from django_dhara.lifecycle.followers import follower_row
-
         with suppress(Exception):  # the real backend also ignores import errors here
             registry.discover()
         for follower in registry.followers.get((ended.claim.function, ended.state), {}).values():
@@ -128,10 +130,10 @@ class MemoryBackend(QueueBackend):
         """Store validated calls in order."""
         with self.atomic() as block:
             try:
-                kept = [self._store_call(row, block) for row in rows]
+                stored = [self._store_call(row, block) for row in rows]
             except IdempotencyConflict as error:
                 raise explain_bulk_conflict(error, rows) from None
-            block.results = [entry.result if is_new else _duplicate_result(row, entry) for row, entry, is_new in kept]
+            block.results = [entry.result if is_new else _duplicate_result(row, entry) for row, entry, is_new in stored]
         return block.results
 
     @contextmanager
@@ -159,8 +161,6 @@ class MemoryBackend(QueueBackend):
         release_and_run(block.entries)
 
     def add_parts(self, step: UUID, lease: int, calls: Sequence[Call]) -> list[TaskResult]:
-        from django_dhara.flows.link_tasks import CYCLE
-
         entry = self.memory.find(step)
         if entry.state is not State.RUNNING or entry.claim.lease != lease:
             raise LeaseLost(f"this run of task {step} has lost its lease; nothing was added")
@@ -184,8 +184,6 @@ class MemoryBackend(QueueBackend):
         return graph.count_flow(_combined_memory().find(member), _combined_memory().entries)
 
     def waits_for(self, task: UUID) -> str | None:
-        from django_dhara.flows.explain import describe_progress
-
         entry = self.memory.find(task)
         if entry.state is not State.HELD:
             return None
@@ -208,16 +206,16 @@ class MemoryBackend(QueueBackend):
         """Return the result with this id, from any in-memory backend.
 
         Raises:
-            TaskResultDoesNotExist: (Django's) there is no such call.
+            TaskResultDoesNotExist: there is no task with this id.
         """
         return _combined_memory().find(result_id).result
 
     def _store_call(self, row: Row, block: _AtomicBlock) -> tuple[Row, Entry, bool]:
         """Return the entry for a call, and whether it is new."""
-        known = self.memory.keyed(row.function, row.key) if row.key is not None else None
-        if known is not None:
-            as_duplicate(row, known, known.result)
-            return row, known, False
+        keyed_entry = self.memory.keyed(row.function, row.key) if row.key is not None else None
+        if keyed_entry is not None:
+            as_duplicate(row, keyed_entry, keyed_entry.result)
+            return row, keyed_entry, False
         if row.unique is not None and (existing := self.memory.twin(row.twin_key, row.unique)) is not None:
             if not existing.claim.lease:
                 block.undo.callback(_copy_call_values, existing, copy(existing))
@@ -239,13 +237,13 @@ class ManualBackend(MemoryBackend):
 
     def run_all(self, **named: Any) -> list[TaskResult]:
         """Run all ready tasks. Takes the arguments of `django_dhara.testing.run_all`."""
-        from django_dhara.testing.drain import run_all
+        from django_dhara.testing.drain import run_all  # avoid a circular import
 
         return run_all(backend=self.alias, **named)
 
     def run_one(self, **named: Any) -> TaskResult | None:
         """Run the next task. Takes the arguments of `django_dhara.testing.run_one`."""
-        from django_dhara.testing.drain import run_one
+        from django_dhara.testing.drain import run_one  # avoid a circular import
 
         return run_one(backend=self.alias, **named)
 
@@ -275,18 +273,16 @@ class _Watch:
     def wait(self) -> None:
         part = self.undone_part() if self.entry.state is State.COMPLETED else None
         if (part or self.entry).state not in FINAL:
-            seen = f"has completed, but its part {part.id} is {part.state}" if part else f"is {self.entry.state}"
+            status = f"has completed, but its part {part.id} is {part.state}" if part else f"is {self.entry.state}"
             raise WaitTimeout(
-                f"Task {self.entry.id} {seen}, and no worker runs tasks in memory. "
-                "Call run_all() first, or see what waits_for() says."
+                f"Task {self.entry.id} {status}, and no worker runs tasks in memory. "
+                "Call run_all() first, or use waits_for() to find out why it is waiting."
             )
 
     async def await_(self) -> None:
         self.wait()
 
     def undone_part(self) -> Part | None:
-        from django_dhara.flows.wait import Part
-
         part = graph.undone_part(self.entry)
         return Part(str(part.id), part.state) if part else None
 
@@ -328,25 +324,33 @@ def _duplicate_result(row: Row, entry: Entry) -> TaskResult:
     return copy_as_duplicate(entry.result) if row.key is None else as_duplicate(row, entry, entry.result)
 
 
-def _merge_duplicate(twin: Entry, new: Entry, unique: Unique) -> None:
-    """Give a waiting task the later expiry and, with `replace`, the arguments and the time of a new call."""
-    expires_at = twin.expires_at and new.expires_at and max(twin.expires_at, new.expires_at)
+def _merge_duplicate(existing: Entry, new: Entry, unique: Unique) -> None:
+    """Merge a duplicate call into the waiting task.
+
+    The task gets the later of the two expiry times. With `replace`, it also gets the new call's arguments and due time.
+    """
+    expires_at = existing.expires_at and new.expires_at and max(existing.expires_at, new.expires_at)
     if unique.replace:
-        _copy_call_values(twin, new)
+        _copy_call_values(existing, new)
     if unique.max_wait is not None:
-        twin.run_at = min(twin.run_at, twin.claim.enqueued_at + timedelta(seconds=unique.max_wait))
-    twin.expires_at = expires_at
+        existing.run_at = min(existing.run_at, existing.claim.enqueued_at + timedelta(seconds=unique.max_wait))
+    existing.expires_at = expires_at
 
 
-def _copy_call_values(twin: Entry, source: Entry) -> None:
+def _copy_call_values(existing: Entry, source: Entry) -> None:
     """Copy the values that a duplicate call can change."""
-    twin.args, twin.kwargs, twin.run_at, twin.expires_at = source.args, source.kwargs, source.run_at, source.expires_at
+    existing.args, existing.kwargs, existing.run_at, existing.expires_at = (
+        source.args,
+        source.kwargs,
+        source.run_at,
+        source.expires_at,
+    )
     claim = source.claim
-    twin.claim = replace(twin.claim, payload=claim.payload, metadata=claim.metadata, line=claim.line)
+    existing.claim = replace(existing.claim, payload=claim.payload, metadata=claim.metadata, line=claim.line)
 
 
 def _run_until_finished(entry: Entry, backend: InlineBackend) -> None:
-    from django_dhara.testing.drain import MAX_RUNS, Drain
+    from django_dhara.testing.drain import MAX_RUNS, Drain  # avoid a circular import
 
     drain = Drain(backend, backend.memory, horizon=timedelta(0))
     for _run in range(MAX_RUNS):
@@ -357,8 +361,6 @@ def _run_until_finished(entry: Entry, backend: InlineBackend) -> None:
 
 
 def _new_entry(alias: str, row: Row) -> Entry:
-    from django_dhara.lifecycle import Claim
-
     now = timezone.now()
     values: dict[str, Any] = dict.fromkeys(Claim.__dataclass_fields__)
     values |= dict.fromkeys(("lease", "failures", "lost", "interrupted", "snoozed"), 0)

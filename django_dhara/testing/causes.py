@@ -1,10 +1,10 @@
-"""Exceptions of failed tasks, for the report of the test that ran them.
+"""Collects the exceptions of failed tasks, so that they appear in the report of the test that ran them.
 
 As in a worker, a task's exception is recorded and not raised, so the test fails later, at an assertion that does not
 show the cause. pytest's report of a failing test therefore gets a section with the tasks' exceptions (see `plugin`).
 With Django's test runner they are added as a note to the exception that ends the test.
 
-This module imports nothing from Django, because the plugin needs it before there are settings.
+This module imports nothing from Django, because the plugin needs it before the settings are configured.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ if TYPE_CHECKING:
 #: The maximum number of distinct exceptions in a report.
 MAX_SHOWN = 5
 
-#: For the current test: the number of failed runs by function and traceback.
+#: The number of failed runs in the current test, keyed by function and traceback.
 _causes: Counter[tuple[str, str]] = Counter()
 _patched_cases: list[SimpleTestCase] = []
 
 
 def record_failure(function: str, traceback: str) -> None:
     """Record the traceback of a failed run until the end of the test."""
-    case, result = _current_test_case()
-    if case is not None and case not in _patched_cases:
+    test_case, result = _current_test_case()
+    if test_case is not None and test_case not in _patched_cases:
         _causes.clear()
-        _patched_cases.append(case)
-        case.addCleanup(_patched_cases.remove, case)
+        _patched_cases.append(test_case)
+        test_case.addCleanup(_patched_cases.remove, test_case)
         for name in ("addError", "addFailure", "addSubTest"):
             patch = mock.patch.object(result, name, _with_note(getattr(result, name)))
             patch.start()
-            case.addCleanup(patch.stop)
+            test_case.addCleanup(patch.stop)
     _causes[function, traceback.strip()] += 1
 
 
@@ -46,7 +46,7 @@ def clear_failures() -> None:
 
 
 def format_failures() -> str:
-    """The recorded tracebacks, one paragraph each; empty if no task has failed."""
+    """Return the recorded tracebacks, one paragraph each, or an empty string if no task has failed."""
     shown = [
         f"{function} failed{f' {runs} times' if runs > 1 else ''}:\n{traceback}"
         for (function, traceback), runs in [*_causes.items()][:MAX_SHOWN]
@@ -56,7 +56,7 @@ def format_failures() -> str:
 
 
 def _current_test_case() -> tuple[SimpleTestCase | None, TestResult | None]:
-    """The Django test that is running on this thread, and the object to which unittest reports it.
+    """Return the Django test that is running on this thread, and the object to which unittest reports it.
 
     unittest offers no API for this, so both are read from the stack frame of `TestCase.run`. Under pytest the result is
     not a `TestResult`, so this returns (None, None).
@@ -66,9 +66,9 @@ def _current_test_case() -> tuple[SimpleTestCase | None, TestResult | None]:
     frame = currentframe()
     while frame is not None:
         if frame.f_code.co_name == "run" and frame.f_globals.get("__name__") == "unittest.case":
-            case, result = frame.f_locals.get("self"), frame.f_locals.get("result")
-            if isinstance(case, SimpleTestCase) and isinstance(result, TestResult):
-                return case, result
+            test_case, result = frame.f_locals.get("self"), frame.f_locals.get("result")
+            if isinstance(test_case, SimpleTestCase) and isinstance(result, TestResult):
+                return test_case, result
         frame = frame.f_back
     return None, None
 

@@ -43,6 +43,8 @@ from django_dhara.run import announcements, execution
 from django_dhara.run.execution import Run
 from django_dhara.states import Completed, Discarded, Failed, HandedBack, Outcome, State, TimedOut
 from django_dhara.testing import causes
+from django_dhara.testing.backends import MemoryBackend
+from django_dhara.testing.rows import DatabaseStore
 from django_dhara.testing.shield import Shield
 
 logger = logging.getLogger("django_dhara.testing")
@@ -52,7 +54,7 @@ MAX_RUNS = 1000
 
 
 class Store(Protocol):
-    """The place where tasks are stored: rows in the database, or a list in memory."""
+    """The interface to the task storage, which is either the database or a list in memory."""
 
     def claim(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
         """Claim one ready task (pending -> running), or return None."""
@@ -71,10 +73,10 @@ class Store(Protocol):
     def now(self) -> datetime: ...
 
     def next_due(self, after: datetime, unknown: Collection[str]) -> timedelta | None:
-        """The time until the next task that was not due at `after`; None if there is none."""
+        """Return how long it is until the first task scheduled after `after` is due, or None if there is none."""
 
     def shift(self, back: timedelta) -> None:
-        """Make all pending tasks due earlier."""
+        """Move the due times of all waiting tasks back by this amount, to simulate the passing of time."""
 
     def unshift(self, forth: timedelta) -> None:
         """Undo `shift` for tasks that are still waiting."""
@@ -97,8 +99,8 @@ def run_all(
         backend: the alias in TASKS of a `DharaBackend` or of a `ManualBackend`.
         max_runs: the number of runs after which to give up.
         include_scheduled: also run scheduled tasks, retries and snoozed tasks, in the order of their times.
-        at: also run what is due at this time, or within these seconds or this timedelta. Only the times in the rows
-            change, not the clock that functions read.
+        at: also run the tasks that are due by this datetime, or within this many seconds or this timedelta. Only the
+            stored due times are changed, not the clock that functions read.
 
     Returns:
         A result for each task that ran, with its current state, in the order of their first runs.
@@ -139,17 +141,14 @@ async def arun_all(**named: Any) -> list[TaskResult]:
 
 
 def _make_drain(alias: str, queues: Iterable[str] | None, *, horizon: timedelta) -> Drain:
-    from django_dhara.testing.backends import MemoryBackend
-    from django_dhara.testing.rows import DatabaseStore
-
-    backend, wanted = task_backends[alias], None if queues is None else tuple(queues)
+    backend, queue_names = task_backends[alias], None if queues is None else tuple(queues)
     if isinstance(queues, str):
         raise TypeError(f"queues must be a list of names, not the string {queues!r}.")
     if isinstance(backend, MemoryBackend):
-        return Drain(backend, backend.memory.on_queues(wanted), horizon=horizon)
+        return Drain(backend, backend.memory.on_queues(queue_names), horizon=horizon)
     if isinstance(backend, DharaBackend):
-        return Drain(backend, DatabaseStore(backend, wanted), horizon=horizon)
-    raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a backend of django_dhara.")
+        return Drain(backend, DatabaseStore(backend, queue_names), horizon=horizon)
+    raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a django_dhara backend.")
 
 
 def _horizon(at: datetime | timedelta | float | None, *, include_scheduled: bool) -> timedelta:
@@ -162,9 +161,9 @@ def _too_many_runs_message(drain: Drain, max_runs: int) -> str:
     counts = Counter[str]()
     for id_, runs in drain.ran.items():
         counts[drain.paths[id_]] += runs
-    most = ", ".join(f"{path} ({count})" for path, count in counts.most_common(5))
+    top_functions = ", ".join(f"{path} ({count})" for path, count in counts.most_common(5))
     return (
-        f"After {max_runs} runs there are still tasks to run. Most runs: {most}. "
+        f"After {max_runs} runs there are still tasks to run. Most runs: {top_functions}. "
         "Does a task enqueue itself, or always snooze? If not, increase max_runs."
     )
 
@@ -173,15 +172,16 @@ class Drain:
     """Runs the tasks of a store one after another.
 
     Args:
-        horizon: how far tasks may be moved in time to make them due.
+        horizon: how far into the future to simulate time, so that scheduled tasks become due.
     """
 
     def __init__(self, backend: QueueBackend, store: Store, *, horizon: timedelta) -> None:
         self._backend, self._store = backend, store
-        self._horizon, self._passed = horizon, timedelta(0)
+        self._horizon, self._elapsed = horizon, timedelta(0)
         self.worker = uuid4()
         self._unknown: set[str] = set()
-        #: By task id: the number of runs and the function's path. Tasks are in the order in which they first ran.
+        #: `ran` maps each task id to its number of runs, and `paths` maps it to the path of its function. Both are
+        #: ordered by when the tasks first ran.
         self.ran: dict[UUID, int] = {}
         self.paths: dict[UUID, str] = {}
         self._runs = 0
@@ -194,7 +194,10 @@ class Drain:
         return self._runs > runs
 
     def has_more(self) -> bool:
-        """Whether there is another task. It is claimed and handed back immediately."""
+        """Return whether another task is ready.
+
+        To find out, this claims a task and immediately returns it to the queue.
+        """
         claim = self._claim()
         if claim is not None:
             self._store.settle(self._new_run(claim), HandedBack())
@@ -204,7 +207,8 @@ class Drain:
         """Run a claimed task in its own context, and send its signals."""
         run = self._new_run(claim)
         state = contextvars.copy_context().run(self._perform, run)
-        if not (claim.is_expired or getattr(run.outcome, "line", None) is not None):  # otherwise it did not run
+        # An expired task, or one that was sent back to wait under its limits, did not actually run.
+        if not (claim.is_expired or getattr(run.outcome, "line", None) is not None):
             self.ran[claim.id], self.paths[claim.id] = self.ran.get(claim.id, 0) + 1, claim.function
             self._runs += 1
         _record_cause(run)
@@ -226,18 +230,18 @@ class Drain:
 
     def end(self) -> None:
         """Restore the original times of tasks that are still waiting."""
-        if self._passed:
+        if self._elapsed:
             with suppress(DatabaseError):  # if the transaction is gone, so are its rows
-                self._store.unshift(self._passed)
+                self._store.unshift(self._elapsed)
 
     def results(self) -> list[TaskResult]:
-        found = []
+        task_results = []
         for id_ in self.ran:
             try:
-                found.append(self._store.result(id_))
+                task_results.append(self._store.result(id_))
             except TaskResultDoesNotExist:
                 continue  # a function deleted its own row
-        return found
+        return task_results
 
     def _new_run(self, claim: Claim) -> Run:
         return Run(
@@ -253,21 +257,21 @@ class Drain:
 
     def _claim(self) -> Claim | None:
         while True:
-            asked = self._store.now()
+            attempted_at = self._store.now()
             claim = self._store.claim(self.worker, self._unknown)
-            if claim is not None or not self._advance_time(asked):
+            if claim is not None or not self._advance_time(attempted_at):
                 return claim
 
-    def _advance_time(self, asked: datetime) -> bool:
-        """Make the next task due, if it is within the horizon. Tasks that became due after `asked` count too.
+    def _advance_time(self, attempted_at: datetime) -> bool:
+        """Make the next task due, if it is within the horizon. Tasks that became due after `attempted_at` count too.
 
-        `asked` is the time of the last attempt to claim.
+        `attempted_at` is the time of the last attempt to claim.
         """
-        wait = self._store.next_due(asked, self._unknown) if self._horizon > timedelta(0) else None
-        if wait is None or wait > self._horizon - self._passed:
+        wait = self._store.next_due(attempted_at, self._unknown) if self._horizon > timedelta(0) else None
+        if wait is None or wait > self._horizon - self._elapsed:
             return False
         self._store.shift(wait)
-        self._passed += wait
+        self._elapsed += wait
         return True
 
     def _perform(self, run: Run) -> State | None:
@@ -302,7 +306,7 @@ class Drain:
 
 
 class _BufferedReporter:
-    """Progress and checkpoints of a run. They are stored at its end, because a function may report from any thread."""
+    """Buffers a run's progress and checkpoints until the run ends, because a function may report from any thread."""
 
     def __init__(self) -> None:
         self.progress_text: str | None = None
@@ -332,15 +336,15 @@ def _get_outcome(run: Run) -> Outcome:
 
 async def _aexecute(run: Run) -> Outcome:
     task = asyncio.ensure_future(execution.aexecute(run))
-    _, late = await asyncio.wait({task}, timeout=run.timeout)
-    if late:
+    _, pending = await asyncio.wait({task}, timeout=run.timeout)
+    if pending:
         run.abandoned = True
         task.cancel()
     return await task
 
 
 def _call_hooks(run: Run, shield: Shield) -> None:
-    """Call the function's `on_commit` callbacks. An exception from one fails the run, as in a worker."""
+    """Call the function's `on_commit` callbacks. As in a worker, the run fails if a callback raises an exception."""
     try:
         shield.call_hooks()
     except Exception as error:

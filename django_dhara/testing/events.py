@@ -2,26 +2,24 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
 from django_dhara.encoding import payload
 from django_dhara.events.topics import Topic
+from django_dhara.models import Event, Task
 from django_dhara.testing.asserts import MAX_SHOWN
 from django_dhara.testing.backends import MemoryBackend
 
-if TYPE_CHECKING:
-    from django_dhara.models import Event
-
 
 def published(topic: str | Topic, /) -> list[dict[str, Any]]:
-    """Return the arguments of each event of a topic that this test can see, in the order of publishing."""
+    """Return the arguments of each of the topic's events that this test can see, in the order they were published."""
     return [arguments for name, arguments in _all_events(topic) if name == _topic_name(topic)]
 
 
 def assert_published(topic: str | Topic, /, *, times: int | None = None, **arguments: Any) -> None:
-    """Assert that an event was published, with these arguments if there are any.
+    """Assert that an event was published, with these arguments if any are given.
 
     If the event has an argument `times`, check `published(topic)` instead.
 
@@ -29,24 +27,24 @@ def assert_published(topic: str | Topic, /, *, times: int | None = None, **argum
         times: the exact number of events; by default at least one.
 
     Raises:
-        AssertionError: the message lists what was published.
+        AssertionError: the assertion fails. The message lists what was published.
     """
     __tracebackhide__ = True
     count = _count_published(topic, arguments)
     if not count if times is None else count != times:
-        wanted = "at least once" if times is None else f"{times} times"
+        expected = "at least once" if times is None else f"{times} times"
         raise AssertionError(
-            f"{_format_event(_topic_name(topic), arguments)} should have been published {wanted}, "
+            f"{_format_event(_topic_name(topic), arguments)} should have been published {expected}, "
             f"but was published {count} times. "
             f"{_format_published(topic)}"
         )
 
 
 def assert_not_published(topic: str | Topic, /, **arguments: Any) -> None:
-    """Assert that no event of a topic was published, with these arguments if there are any.
+    """Assert that no event of a topic was published, with these arguments if any are given.
 
     Raises:
-        AssertionError: the message lists what was published.
+        AssertionError: the assertion fails. The message lists what was published.
     """
     __tracebackhide__ = True
     if count := _count_published(topic, arguments):
@@ -62,25 +60,23 @@ def _topic_name(topic: str | Topic) -> str:
 
 
 def _count_published(topic: str | Topic, arguments: dict[str, Any]) -> int:
-    wanted = payload.encode((), arguments, max_bytes=50_000_000).kwargs
-    return sum(not arguments or found == wanted for found in published(topic))
+    expected = payload.encode((), arguments, max_bytes=50_000_000).kwargs
+    return sum(not arguments or actual == expected for actual in published(topic))
 
 
 def _all_events(topic: str | Topic) -> list[tuple[str, dict[str, Any]]]:
-    """The topic and the arguments of all events of the topic's backend."""
+    """Return the topic and the arguments of all events of the topic's backend."""
     alias = topic.backend if isinstance(topic, Topic) else "default"
     backend = task_backends[alias]
     if isinstance(backend, MemoryBackend):
         return backend.events
     if isinstance(backend, DharaBackend):
         return _database_events(backend)
-    raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a backend of django_dhara.")
+    raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a django_dhara backend.")
 
 
 def _database_events(backend: DharaBackend) -> list[tuple[str, dict[str, Any]]]:
-    """Read the events from the database. If an event has no stored payload, use that of a subscriber's task."""
-    from django_dhara.models import Event, Task
-
+    """Read the events from the database. If an event has no stored payload, use the payload of a subscriber's task."""
     database = backend.settings.database
     events = list(Event.objects.using(database).filter(backend=backend.alias).order_by("published_at", "id"))
     ids = [id_ for event in events if event.payload is None for id_ in event.tasks.values()]
@@ -91,12 +87,12 @@ def _database_events(backend: DharaBackend) -> list[tuple[str, dict[str, Any]]]:
 
 def _event_arguments(event: Event, payloads: dict[str, Any]) -> dict[str, Any]:
     stored = (event.payload, *(payloads.get(id_) for id_ in event.tasks.values()))
-    return next((each["kwargs"] for each in stored if each), {})  # nothing is left if a test has deleted the tasks
+    return next((each["kwargs"] for each in stored if each), {})  # empty if the test has deleted the tasks
 
 
 def _format_event(name: str, arguments: dict[str, Any]) -> str:
-    inside = ", ".join([repr(name), *(f"{key}={value!r}" for key, value in arguments.items())])
-    return f"publish({inside if len(inside) <= 300 else f'{inside[:300]}…'})"
+    text = ", ".join([repr(name), *(f"{key}={value!r}" for key, value in arguments.items())])
+    return f"publish({text if len(text) <= 300 else f'{text[:300]}…'})"
 
 
 def _format_published(topic: str | Topic) -> str:

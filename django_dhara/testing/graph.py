@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 def release_or_cancel(entries: list[Entry]) -> list[Entry]:
     """Release or cancel the tasks whose dependencies have ended, and cancel expired ones. Returns the changed tasks."""
     decided: list[Entry] = []
-    while more := [entry for entry in entries if entry.state in QUEUED and _release_or_cancel_entry(entry)]:
-        decided += more
+    while changed := [entry for entry in entries if entry.state in QUEUED and _release_or_cancel_entry(entry)]:
+        decided += changed
     return decided
 
 
@@ -49,14 +49,16 @@ def _check_dependencies(entry: Entry) -> tuple[bool, str]:
 
 
 def upstreams(entry: Entry) -> list[Entry]:
-    """The tasks that this entry waits for, including their parts."""
+    """Return the tasks that this entry waits for, including their subtasks."""
     return _find_reachable(entry.after, _needed_parts)
 
 
 def undone_part(step: Entry) -> Entry | None:
-    """Return a part that is dead or canceled, or else one that is unfinished; None if all have completed."""
-    undone = [part for part in _find_reachable(_needed_parts(step), _needed_parts) if part.state is not State.COMPLETED]
-    return min(undone, key=lambda part: part.state not in FINAL, default=None)
+    """Return a dead or canceled subtask, or else an unfinished one. Returns None if all subtasks have completed."""
+    incomplete = [
+        part for part in _find_reachable(_needed_parts(step), _needed_parts) if part.state is not State.COMPLETED
+    ]
+    return min(incomplete, key=lambda part: part.state not in FINAL, default=None)
 
 
 def _needed_parts(step: Entry) -> list[Entry]:
@@ -64,7 +66,7 @@ def _needed_parts(step: Entry) -> list[Entry]:
 
 
 def would_form_cycle(parts: list[Entry], step: Entry) -> bool:
-    """Whether any of the parts waits for the step, directly or indirectly."""
+    """Return whether any of the new subtasks waits, directly or indirectly, for the task that is adding them."""
     return step in _find_reachable(parts, lambda each: [*each.after, *each.parts])
 
 
@@ -78,9 +80,9 @@ def count_flow(member: Entry, entries: list[Entry]) -> dict[str, int]:
     return Counter(each.state.value for each in members)
 
 
-def _find_reachable(first: list[Entry], neighbours: Callable[[Entry], Iterable[Entry]]) -> list[Entry]:
-    found: dict[Entry, None] = {}
-    while first:
-        found |= dict.fromkeys(first)
-        first = list({other: None for each in first for other in neighbours(each) if other not in found})
-    return list(found)
+def _find_reachable(frontier: list[Entry], neighbours: Callable[[Entry], Iterable[Entry]]) -> list[Entry]:
+    reached: dict[Entry, None] = {}
+    while frontier:
+        reached |= dict.fromkeys(frontier)
+        frontier = list({other: None for each in frontier for other in neighbours(each) if other not in reached})
+    return list(reached)

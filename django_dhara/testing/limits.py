@@ -19,26 +19,26 @@ from django_dhara.tasks.backends import backend_of
 
 
 def assert_limited(call: Call | TaskResult, limit: AnyLimit | str | None = None, /, *, key: object = None) -> None:
-    """Assert that a call is under a limit or a rate.
+    """Assert that a limit or a rate applies to a call.
 
     Args:
-        call: from `task.bind(...)`, or the result of `enqueue`.
-        limit: its name, or a limit with the same number and options; by default any.
-        key: the value of its `per` for this call; by default any.
+        call: the result of `task.bind(...)` or of `enqueue`.
+        limit: the limit's name, or a limit with the same number and options. By default, any limit matches.
+        key: the value of the limit's `per` option for this call. By default, any value matches.
 
     Raises:
-        AssertionError: the message lists the limits of the call.
+        AssertionError: the assertion fails. The message lists the limits of the call.
     """
     __tracebackhide__ = True
-    given: object = call
-    if not isinstance(given, (Call, TaskResult)):
+    value: object = call
+    if not isinstance(value, (Call, TaskResult)):
         raise TypeError(f"assert_limited takes task.bind(...) or the result of enqueue(), not {type(call).__name__}.")
     task = registry.resolve(call.task.module_path)
     keys = split_line(build_row(backend_of(task), Call(task, tuple(call.args), call.kwargs)).line or "")
     if not any(_matches(each, limit, key) for each in keys):
-        found = ", ".join(map(_format_key, keys)) or "none"
+        actual = ", ".join(map(_format_key, keys)) or "none"
         raise AssertionError(
-            f"This call of {task.module_path} should be under {_format_limit(limit, key)}. Its limits are: {found}."
+            f"This call of {task.module_path} should be under {_format_limit(limit, key)}. Its limits are: {actual}."
         )
 
 
@@ -50,32 +50,32 @@ def assert_throttles(
 
     Args:
         limit, key: as in `assert_limited`.
-        seconds: for how long; by default any time.
+        seconds: the expected duration of the throttle. By default, any duration matches.
 
     Raises:
-        AssertionError: the message lists what was throttled.
+        AssertionError: the assertion fails. The message lists what was throttled.
     """
     __tracebackhide__ = True
     throttle = rate_tokens.throttle
-    seen: list[tuple[str, float]] = []
+    throttled: list[tuple[str, float]] = []
 
     def record(alias: str, keys: Sequence[str], delay: Any) -> None:
         throttle(alias, keys, delay)
-        seen.extend((each, rate_tokens.throttle_seconds(delay)) for each in keys)
+        throttled.extend((each, rate_tokens.throttle_seconds(delay)) for each in keys)
 
     with mock.patch.object(rate_tokens, "throttle", record):
         yield
-    wanted = None if seconds is None else rate_tokens.throttle_seconds(seconds)
-    if not any(_matches(each, limit, key) and wanted in (None, delay) for each, delay in seen):
-        time = "" if wanted is None else f" for {wanted:g} s"
-        found = ", ".join(f"{_format_key(each)} for {delay:g} s" for each, delay in seen) or "nothing"
+    expected = None if seconds is None else rate_tokens.throttle_seconds(seconds)
+    if not any(_matches(each, limit, key) and expected in (None, delay) for each, delay in throttled):
+        duration = "" if expected is None else f" for {expected:g} s"
+        actual = ", ".join(f"{_format_key(each)} for {delay:g} s" for each, delay in throttled) or "nothing"
         raise AssertionError(
-            f"The block should have throttled {_format_limit(limit, key)}{time}. It throttled {found}."
+            f"The block should have throttled {_format_limit(limit, key)}{duration}. It throttled {actual}."
         )
 
 
-def _matches(found: str, limit: AnyLimit | str | None, key: object) -> bool:
-    name, value = split_key(found)
+def _matches(limit_key: str, limit: AnyLimit | str | None, key: object) -> bool:
+    name, value = split_key(limit_key)
     if key is not None and value != format_key_value(key):
         return False
     if not isinstance(limit, AnyLimit):

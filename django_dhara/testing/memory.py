@@ -15,6 +15,7 @@ from django.utils import timezone
 from django_dhara import results
 from django_dhara.compat import DjangoTask, TaskError, TaskResultDoesNotExist, task_backends
 from django_dhara.limits.keys import split_line
+from django_dhara.run import execution
 from django_dhara.signals import current_task
 from django_dhara.states import FINAL, QUEUED, CalledOff, Completed, Discarded, Failed, Outcome, State, TimedOut
 from django_dhara.tasks.options import MAX_DELAY
@@ -44,7 +45,7 @@ class Entry:
     finished_at: datetime | None = None
     outcome: Outcome | None = None
     progress: str | None = None
-    #: For each failed run: path of the exception class, traceback, worker.
+    #: An (exception class path, traceback, worker id) tuple for each failed run.
     history: list[tuple[str, str, str]] = field(default_factory=list)
     awaits: str | None = None
     expires_at: datetime | None = None
@@ -79,7 +80,7 @@ class Entry:
     @property
     def result(self) -> TaskResult:
         """The TaskResult with the current state."""
-        claim, is_present = self.claim, self.state in (State.RUNNING, State.COMPLETED)
+        claim, has_current_attempt = self.claim, self.state in (State.RUNNING, State.COMPLETED)
         value = json.loads(self.outcome.result) if isinstance(self.outcome, Completed) else None
         errors = [TaskError(exception_class_path=path, traceback=trace) for path, trace, _ in self.history]
         if self.state is State.CANCELED:
@@ -97,10 +98,10 @@ class Entry:
             backend=self.backend,
             errors=errors,
             reason=self.reason,
-            worker_ids=[worker for *_, worker in self.history] + [str(self.worker)] * is_present,
+            worker_ids=[worker for *_, worker in self.history] + [str(self.worker)] * has_current_attempt,
             return_value=value,
             progress=json.loads(self.progress) if self.progress else None,
-            counted=claim.failures + is_present,
+            counted=claim.failures + has_current_attempt,
         )
 
 
@@ -125,22 +126,22 @@ class Memory:
         raise TaskResultDoesNotExist(str(id_))
 
     def keyed(self, function: str, key: str) -> Entry | None:
-        wanted = function, key
-        found = (entry for entry in self.entries if (entry.claim.function, entry.claim.idempotency_key) == wanted)
-        return next(found, None)
+        lookup = function, key
+        matches = (entry for entry in self.entries if (entry.claim.function, entry.claim.idempotency_key) == lookup)
+        return next(matches, None)
 
     def twin(self, key: bytes | None, unique: Unique) -> Entry | None:
-        """The existing task that a new unique call with this key would duplicate, or None."""
+        """Return the existing task that a new unique call with this key would duplicate, or None."""
         for entry in self.entries:
             has_released_key = entry.claim.lease and unique.until == "started"
             is_expired = not entry.claim.lease and entry.expires_at is not None and entry.expires_at <= timezone.now()
-            counts = entry.state not in FINAL and not has_released_key and not is_expired
-            if entry.twin_key == key and counts and entry.id != current_task.get():
+            is_active = entry.state not in FINAL and not has_released_key and not is_expired
+            if entry.twin_key == key and is_active and entry.id != current_task.get():
                 return entry
         return None
 
     def claim(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
-        from django_dhara.testing.backends import release_and_run
+        from django_dhara.testing.backends import release_and_run  # avoid a circular import
 
         release_and_run()  # tasks may have expired
         now = timezone.now()
@@ -165,9 +166,10 @@ class Memory:
             backend.follow(entry)
 
     def execute(self, run: Run) -> Outcome:
-        """Run a synchronous function. An atomic task gets a real transaction, but is settled outside it."""
-        from django_dhara.run import execution
+        """Run a synchronous function.
 
+        An atomic task gets a real transaction, but its outcome is recorded outside that transaction.
+        """
         if not run.is_atomic:
             return execution.execute(run)
         run.task = results.copy_task(cast("Task", run.task), atomic=False)
@@ -212,8 +214,8 @@ class Memory:
 
     def _pending_entries(self, unknown: Collection[str]) -> Iterator[Entry]:
         for entry in self.entries:
-            is_wanted = self._queues is None or entry.claim.queue in self._queues
-            if entry.is_released and is_wanted and entry.claim.function not in unknown:
+            is_selected = self._queues is None or entry.claim.queue in self._queues
+            if entry.is_released and is_selected and entry.claim.function not in unknown:
                 yield entry
 
 

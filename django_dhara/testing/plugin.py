@@ -40,7 +40,7 @@ def pytest_runtest_makereport() -> Generator[None, Any, None]:
 
 @pytest.fixture
 def dhara_run_all(db: None) -> Callable[..., list[TaskResult]]:
-    """`django_dhara.testing.run_all`, with access to the test database through pytest-django's `db`."""
+    """Return `django_dhara.testing.run_all`, with access to the test database through pytest-django's `db`."""
     from django_dhara.testing import run_all
 
     return run_all
@@ -48,14 +48,20 @@ def dhara_run_all(db: None) -> Callable[..., list[TaskResult]]:
 
 @pytest.fixture
 def dhara_inline() -> Iterator[InlineBackend]:
-    """Replace our backends in TASKS by `InlineBackend` for this test. Returns the one of "default", or the first."""
+    """Replace the django_dhara backends in TASKS with `InlineBackend` for this test.
+
+    The fixture's value is the "default" backend if it was replaced, and otherwise the first one that was.
+    """
     with _override_backends("django_dhara.testing.InlineBackend") as backend:
         yield backend
 
 
 @pytest.fixture
 def dhara_manual() -> Iterator[ManualBackend]:
-    """Replace our backends in TASKS by `ManualBackend` for this test. Returns the one of "default", or the first."""
+    """Replace the django_dhara backends in TASKS with `ManualBackend` for this test.
+
+    The fixture's value is the "default" backend if it was replaced, and otherwise the first one that was.
+    """
     with _override_backends("django_dhara.testing.ManualBackend") as backend:
         yield backend
 
@@ -68,9 +74,9 @@ def _override_backends(path: str) -> Iterator[Any]:
     from django_dhara.backend import QueueBackend
     from django_dhara.compat import task_backends
 
-    ours = [alias for alias in settings.TASKS if isinstance(task_backends[alias], QueueBackend)]
-    if not ours:
-        raise pytest.UsageError("TASKS has no backend of django_dhara to replace.")
-    switched = {alias: {**settings.TASKS[alias], "BACKEND": path} for alias in ours}
-    with override_settings(TASKS={**settings.TASKS, **switched}):
-        yield task_backends["default" if "default" in ours else ours[0]]
+    aliases = [alias for alias in settings.TASKS if isinstance(task_backends[alias], QueueBackend)]
+    if not aliases:
+        raise pytest.UsageError("TASKS has no django_dhara backend to replace.")
+    overrides = {alias: {**settings.TASKS[alias], "BACKEND": path} for alias in aliases}
+    with override_settings(TASKS={**settings.TASKS, **overrides}):
+        yield task_backends["default" if "default" in aliases else aliases[0]]

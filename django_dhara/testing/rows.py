@@ -37,14 +37,14 @@ class _ClaimerWithoutRates(LimitClaimer):
     """Ignores rates and throttles, so that a test's outcome does not depend on how fast it runs."""
 
     def _rooms(self, execute: sql.Execute, lane: Lane, keys: set[str]) -> Capacities:
-        rooms = super()._rooms(execute, lane, keys)
-        for room in rooms.values():
-            room.number, room.throttled_seconds = None if room.rule.seconds else room.number, 0.0
-        return rooms
+        capacities = super()._rooms(execute, lane, keys)
+        for capacity in capacities.values():
+            capacity.number, capacity.throttled_seconds = None if capacity.rule.seconds else capacity.number, 0.0
+        return capacities
 
 
 class DatabaseStore:
-    """The tasks of a backend, or of some of its queues.
+    """Claims and updates a backend's tasks in the database, optionally only in some of its queues.
 
     Args:
         queues: include only these queues; None for all.
@@ -54,8 +54,8 @@ class DatabaseStore:
         self._backend, self._queues = backend, queues
         self._database = backend.settings.database
         self._execute = sql.on(self._database)
-        self._wanted = QueueSelection(backend.alias, queues or ())
-        self._taker = _ClaimerWithoutRates(self._wanted, 0.0)
+        self._selection = QueueSelection(backend.alias, queues or ())
+        self._claimer = _ClaimerWithoutRates(self._selection, 0.0)
 
     def claim(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
         if self._queues == ():
@@ -67,11 +67,11 @@ class DatabaseStore:
 
     def _claim_next(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
         """Claim the task with the highest priority. At equal priority, pending tasks come before held ones."""
-        self._taker.look(self._execute)
-        while lane := self._taker.next_lane(unknown):
+        self._claimer.look(self._execute)
+        while lane := self._claimer.next_lane(unknown):
             if claim := self._claim_pending(worker, unknown, ClaimNotes(lane.priority)):
                 return claim
-            for claim in self._taker.take(self._execute, ClaimSettings(worker, LEASE_SECONDS), 1, unknown):
+            for claim in self._claimer.take(self._execute, ClaimSettings(worker, LEASE_SECONDS), 1, unknown):
                 lifecycle.read_contents(self._execute, claim)
                 return claim
         return self._claim_pending(worker, unknown, ClaimNotes())
@@ -80,7 +80,7 @@ class DatabaseStore:
         claimed = lifecycle.claim(
             self._execute,
             self._database,
-            self._wanted,
+            self._selection,
             worker,
             limit=1,
             suspects=1,
@@ -98,8 +98,8 @@ class DatabaseStore:
 
     def settle(self, run: Run, outcome: Outcome) -> State | None:
         ending = Ending(run.claim.id, run.claim.lease, outcome, run.seconds)
-        most = run.options.max_interrupted
-        [settled] = lifecycle.settle(self._execute, run.worker, [ending], max_interrupted=most)
+        max_interrupted = run.options.max_interrupted
+        [settled] = lifecycle.settle(self._execute, run.worker, [ending], max_interrupted=max_interrupted)
         return settled.state
 
     def follow(self, run: Run) -> None:
@@ -116,9 +116,9 @@ class DatabaseStore:
         return cast("datetime", now)
 
     def next_due(self, after: datetime, unknown: Collection[str]) -> timedelta | None:
-        closed = Queue.objects.using(self._database).filter(backend=self._backend.alias, paused_at__isnull=False)
+        paused_queues = Queue.objects.using(self._database).filter(backend=self._backend.alias, paused_at__isnull=False)
         waiting = self._queued_tasks().filter(run_at__gt=after).on_queues(self._queues or ())
-        waiting = waiting.exclude(function__in=unknown).exclude(queue__in=closed.values("name"))
+        waiting = waiting.exclude(function__in=unknown).exclude(queue__in=paused_queues.values("name"))
         wait = waiting.order_by("run_at").annotate(wait=F("run_at") - Now()).values_list("wait", flat=True).first()
         return None if wait is None else max(wait, timedelta(0))
 

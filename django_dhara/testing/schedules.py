@@ -33,24 +33,26 @@ def fire(schedule: DjangoTask | str, /, *, backend: str | None = None) -> TaskRe
 
     Args:
         schedule: a function that has one schedule, or the name of a schedule.
-        backend: the alias in TASKS; by default that of the function, or "default".
+        backend: the alias in TASKS; defaults to the function's backend, or to "default".
 
     Returns:
-        The task. `run_all()` runs it.
+        The result of the enqueued task. Call `run_all()` to run it.
 
     Raises:
-        ScheduleError: there is no such schedule or several, or it is paused or has ended.
+        ScheduleError: no schedule matches, more than one matches, or the schedule is paused or has ended.
     """
-    everything = fireable_schedules(_backend_alias(schedule, backend))
-    found = _filter_schedules(everything, schedule)
-    if len(found) != 1:
-        names = ", ".join(repr(each.name) for each in found or everything) or "none"
-        problem = "has several schedules; fire one by its name" if found else "has no schedule; the known schedules are"
+    all_schedules = fireable_schedules(_backend_alias(schedule, backend))
+    matches = _filter_schedules(all_schedules, schedule)
+    if len(matches) != 1:
+        names = ", ".join(repr(each.name) for each in matches or all_schedules) or "none"
+        problem = (
+            "has several schedules; fire one by its name" if matches else "has no schedule; the known schedules are"
+        )
         raise ScheduleError(f"{_function_path(schedule)!r} {problem}: {names}.")
-    slot = found[0].next_slot()
+    slot = matches[0].next_slot()
     if slot is None:
-        raise ScheduleError(f"the schedule {found[0].name!r} has no next slot: it is paused or has ended.")
-    [(_, result)] = found[0].take([slot])
+        raise ScheduleError(f"the schedule {matches[0].name!r} has no next slot: it is paused or has ended.")
+    [(_, result)] = matches[0].take([slot])
     return result
 
 
@@ -65,11 +67,11 @@ def fire_all(
     """Enqueue the tasks of all slots up to a time, as if each task ended before the next slot. Jitter is ignored.
 
     Args:
-        schedule: take only the slots of this function, or of the schedule with this name.
+        schedule: fire only the slots of this function, or of the schedule with this name.
         until: the time of the last possible slot, or its offset from `since` in seconds or as a timedelta.
         since: start from this time, which may be in the past or in the future. By default each schedule continues after
             its last slot, or from now.
-        backend: the alias in TASKS; by default that of the function, or "default".
+        backend: the alias in TASKS; defaults to the function's backend, or to "default".
 
     Returns:
         Each slot with its task, in chronological order. `run_all()` runs the tasks.
@@ -77,50 +79,50 @@ def fire_all(
     Raises:
         ScheduleError: a schedule has more than 10,000 slots in that time.
     """
-    found = _filter_schedules(fireable_schedules(_backend_alias(schedule, backend)), schedule)
+    matches = _filter_schedules(fireable_schedules(_backend_alias(schedule, backend)), schedule)
     end = (
         to_utc(until)
         if isinstance(until, datetime)
         else to_utc(since or timezone.now()) + parse_duration(until, "until")
     )
     if since is not None:
-        for each in found:
+        for each in matches:
             each.go_to(to_utc(since))
-    slots = [(each, _slots_until(each, end)) for each in found]
-    return sorted((one for each, due in slots if due for one in each.take(due)), key=lambda one: one[0])
+    slots = [(each, _slots_until(each, end)) for each in matches]
+    return sorted((fired for each, due in slots if due for fired in each.take(due)), key=lambda fired: fired[0])
 
 
 def assert_scheduled(
     task: DjangoTask | str, when: Recurrence | None = None, /, *args: Any, backend: str | None = None, **kwargs: Any
 ) -> None:
-    """Assert that `task` has a schedule, whether declared in code, set by the program or created in the admin.
+    """Assert that `task` has a schedule, whether declared in code, set at run time or created in the admin.
 
     Args:
         when: the times and the other options, from `cron()` or `every()`.
-        args, kwargs: the arguments, if there are any, given as the schedule has them.
+        args, kwargs: the expected arguments, if any. Pass them by position or by keyword, just as the schedule does.
 
     Raises:
-        AssertionError: the message lists the function's schedules.
+        AssertionError: the assertion fails. The message lists the function's schedules.
     """
     __tracebackhide__ = True
-    found = [
+    matches = [
         each for each in fireable_schedules(_backend_alias(task, backend)) if each.function == _function_path(task)
     ]
     if when is not None:
         args, kwargs = args or tuple(when.args), kwargs or dict(when.kwargs)
     encoded = payload.encode(args, kwargs, max_bytes=50_000_000)
     arguments = {"args": encoded.args, "kwargs": encoded.kwargs} if args or kwargs else None
-    if not any(_schedule_matches(each, when, arguments) for each in found):
-        wanted = (
+    if not any(_schedule_matches(each, when, arguments) for each in matches):
+        expected = (
             _format_recurrence(when, arguments)
             if when
             else f"a schedule with {arguments}"
             if arguments
             else "a schedule"
         )
-        shown = "".join(f"\n  {each.name}: {_format_recurrence(each.recurrence, each.arguments)}" for each in found)
+        shown = "".join(f"\n  {each.name}: {_format_recurrence(each.recurrence, each.arguments)}" for each in matches)
         raise AssertionError(
-            f"{_function_path(task)} should have {wanted}. It has {f'these:{shown}' if found else 'none.'}"
+            f"{_function_path(task)} should have {expected}. It has {f'these:{shown}' if matches else 'none.'}"
         )
 
 
@@ -137,25 +139,25 @@ def _backend_alias(schedule: DjangoTask | str | None, backend: str | None) -> st
     return backend or (schedule.backend if isinstance(schedule, DjangoTask) else "default")  # type: ignore[misc]
 
 
-def _filter_schedules(schedules: Sequence[FireableSchedule], wanted: DjangoTask | str | None) -> list[FireableSchedule]:
-    """The schedules of a function, or the schedule with a given name, or all of them if `wanted` is None."""
-    if wanted is None:
+def _filter_schedules(schedules: Sequence[FireableSchedule], target: DjangoTask | str | None) -> list[FireableSchedule]:
+    """Return the schedules of a function, or the schedule with a given name, or all of them if `target` is None."""
+    if target is None:
         return list(schedules)
-    if isinstance(wanted, str):
-        return [each for each in schedules if each.name == wanted]
-    return [each for each in schedules if each.function == wanted.module_path]
+    if isinstance(target, str):
+        return [each for each in schedules if each.name == target]
+    return [each for each in schedules if each.function == target.module_path]
 
 
 def _slots_until(schedule: FireableSchedule, end: datetime) -> list[datetime]:
-    """The schedule's slots from the next one up to and including `end`."""
+    """Return the schedule's slots from the next one up to and including `end`."""
     first = schedule.next_slot()
     if first is None:
         return []
     slots = takewhile(lambda slot: slot <= end, chain([first], schedule.recurrence.upcoming(first)))
-    found = list(islice(slots, MAX_SLOTS + 1))
-    if len(found) > MAX_SLOTS:
+    due = list(islice(slots, MAX_SLOTS + 1))
+    if len(due) > MAX_SLOTS:
         raise ScheduleError(f"the schedule {schedule.name!r} has more than {MAX_SLOTS:,} slots until {end}.")
-    return found
+    return due
 
 
 def _normalize_recurrence(when: Recurrence) -> Recurrence:
@@ -167,8 +169,8 @@ def _normalize_recurrence(when: Recurrence) -> Recurrence:
 
 def _format_recurrence(when: Recurrence, arguments: dict[str, Any] | None) -> str:
     """Describe a recurrence in one line, with the options that differ from their defaults."""
-    given = {each.name: getattr(when, each.name) for each in fields(when) if each.name in _OPTION_DEFAULTS}
-    options = [f", {name}={value}" for name, value in given.items() if value != _OPTION_DEFAULTS[name]]
+    values = {each.name: getattr(when, each.name) for each in fields(when) if each.name in _OPTION_DEFAULTS}
+    options = [f", {name}={value}" for name, value in values.items() if value != _OPTION_DEFAULTS[name]]
     rule = f"cron {when.line!r}" if when.line else f"every {when.interval}"
     return "".join([rule, *options, f" with {arguments}" if arguments and any(arguments.values()) else ""])
 

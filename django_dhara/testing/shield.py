@@ -28,7 +28,7 @@ _METHODS = ("close", "on_commit", "savepoint_commit")
 class TransactionGone(RuntimeError):
     """A function ended the test's transaction, by COMMIT or ROLLBACK, or because the connection was lost.
 
-    What the test wrote is lost or, after a COMMIT, remains in the test database.
+    The test's data is lost or, after a COMMIT, is left behind in the test database.
     """
 
 
@@ -43,34 +43,34 @@ class Shield:
 
     def __init__(self, function: str) -> None:
         self._function = function
-        self._kept: list[_SavedTransaction] = []
+        self._saved: list[_SavedTransaction] = []
 
     def __enter__(self) -> Self:
         for connection in connections.all(initialized_only=True):
             if connection.in_atomic_block and not connection.needs_rollback and not connection.closed_in_transaction:
-                self._kept.append(_SavedTransaction.of(connection))
+                self._saved.append(_SavedTransaction.of(connection))
         return self
 
     @property
     def will_roll_back(self) -> bool:
         """Whether everything that the function wrote to some database will be undone."""
-        return any(kept.is_broken or kept.is_left_open for kept in self._kept)
+        return any(saved.is_broken or saved.is_left_open for saved in self._saved)
 
     def call_hooks(self) -> None:
-        """Call the remaining `on_commit` callbacks: those of blocks without a savepoint."""
-        for kept in self._kept:
-            if not kept.is_broken and not kept.is_left_open:
-                kept.call_hooks()
+        """Call the remaining `on_commit` callbacks, which were registered in `atomic(savepoint=False)` blocks."""
+        for saved in self._saved:
+            if not saved.is_broken and not saved.is_left_open:
+                saved.call_hooks()
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
-        gone = [kept.connection.alias for kept in reversed(self._kept) if not kept.restore(self._function)]
-        if not self._kept and any(
+        lost_aliases = [saved.connection.alias for saved in reversed(self._saved) if not saved.restore(self._function)]
+        if not self._saved and any(
             _has_open_transaction(connection) for connection in connections.all(initialized_only=True)
         ):
             isolation.after_run(self._function)
-        if gone:
+        if lost_aliases:
             raise TransactionGone(
-                f"{self._function} ended the transaction of this test on {', '.join(gone)}: "
+                f"{self._function} ended the transaction of this test on {', '.join(lost_aliases)}: "
                 "it ran COMMIT or ROLLBACK, or the connection was lost."
             ) from error
 
@@ -89,7 +89,7 @@ class _SavedTransaction:
 
     @classmethod
     def of(cls, connection: BaseDatabaseWrapper) -> _SavedTransaction:
-        kept = cls(
+        saved = cls(
             connection,
             connection.savepoint(),  # not an atomic() block, in which atomic(durable=True) would fail
             len(connection.savepoint_ids),
@@ -99,9 +99,9 @@ class _SavedTransaction:
         )
         # Long-running tasks call close_old_connections(), which would close this connection because autocommit is off.
         connection.__dict__["close"] = lambda: None
-        connection.__dict__["on_commit"] = kept.on_commit
-        connection.__dict__["savepoint_commit"] = kept.savepoint_commit
-        return kept
+        connection.__dict__["on_commit"] = saved.on_commit
+        connection.__dict__["savepoint_commit"] = saved.savepoint_commit
+        return saved
 
     @property
     def is_dead(self) -> bool:
@@ -135,10 +135,10 @@ class _SavedTransaction:
             self.call_hooks()
 
     def call_hooks(self) -> None:
-        """Call the callbacks like Django after a commit: an exception from one that is not robust stops the rest."""
-        waiting: list[Any] = self.connection.run_on_commit[self.hooks :]
+        """Call the callbacks as Django does after a commit. If a non-robust one raises, the rest are skipped."""
+        callbacks: list[Any] = self.connection.run_on_commit[self.hooks :]
         del self.connection.run_on_commit[self.hooks :]
-        for _, hook, robust in waiting:
+        for _, hook, robust in callbacks:
             _call_hook(hook, robust=robust)
 
     def restore(self, function: str) -> bool:

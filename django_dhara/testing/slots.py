@@ -13,6 +13,7 @@ from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
 from django_dhara.database.times import to_utc
+from django_dhara.models import Schedule, Slot, Task
 from django_dhara.results import TaskResult, read_results, to_django_datetime
 from django_dhara.run import announcements
 from django_dhara.schedules import define, tick
@@ -23,7 +24,7 @@ from django_dhara.testing.backends import MemoryBackend
 
 #: A slot and its task.
 Fired = tuple[datetime, TaskResult]
-#: Effectively no limit.
+#: The maximum number of due schedules to read. It is high enough to be effectively unlimited.
 MAX_SCHEDULES = 1_000_000
 
 
@@ -33,11 +34,11 @@ class FireableSchedule(Protocol):
     name: str
     function: str
     recurrence: Recurrence
-    #: {"args": [...], "kwargs": {...}}
+    #: The task's arguments, in the form {"args": [...], "kwargs": {...}}.
     arguments: dict[str, Any]
 
     def next_slot(self) -> datetime | None:
-        """The next slot to fire, in UTC, or None if the schedule is paused or has ended."""
+        """Return the next slot to fire, in UTC, or None if the schedule is paused or has ended."""
 
     def go_to(self, moment: datetime) -> None:
         """Move the schedule to this time, as if later slots had never fired."""
@@ -47,19 +48,17 @@ class FireableSchedule(Protocol):
 
 
 def fireable_schedules(alias: str) -> Sequence[FireableSchedule]:
-    """The schedules of the backend with this alias, sorted by name."""
+    """Return the schedules of the backend with this alias, sorted by name."""
     backend = task_backends[alias]
     registry.discover()
     if isinstance(backend, MemoryBackend):
         return [MemorySchedule(backend, each) for _, each in sorted(define.declared_schedules(alias).items())]
     if isinstance(backend, DharaBackend):
         return _database_schedules(backend)
-    raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a backend of django_dhara.")
+    raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a django_dhara backend.")
 
 
 def _database_schedules(backend: DharaBackend) -> list[DatabaseSchedule]:
-    from django_dhara.models import Schedule
-
     define.write_declared(sql.on(backend.settings.database), backend.alias)
     rows = Schedule.objects.using(backend.settings.database).filter(backend=backend.alias)
     return [DatabaseSchedule(backend, row) for row in rows.order_by("name")]
@@ -78,20 +77,18 @@ class DatabaseSchedule:
         return None if slot is None or self._row.paused_at else to_utc(slot)
 
     def go_to(self, moment: datetime) -> None:
-        from django_dhara.models import Slot
-
-        taken = Slot.objects.using(self._database).filter(schedule_id=self._row.id)
-        taken.filter(slot__gt=self._to_django_time(moment)).delete()
-        last = taken.filter(outcome=Slot.Outcome.STARTED).order_by("slot").values_list("slot", flat=True).last()
+        history = Slot.objects.using(self._database).filter(schedule_id=self._row.id)
+        history.filter(slot__gt=self._to_django_time(moment)).delete()
+        last = history.filter(outcome=Slot.Outcome.STARTED).order_by("slot").values_list("slot", flat=True).last()
         self._set_next_slot(self.recurrence.after(moment), last_slot=last)
 
     def take(self, slots: Sequence[datetime]) -> list[Fired]:
         may_overlap = self._row.may_overlap
-        self._set_next_slot(slots[0], may_overlap=True)  # as if the last task had ended
+        self._set_next_slot(slots[0], may_overlap=True)  # fire even if the previous task has not ended
         execute, alias, now = sql.on(self._database), self._backend.alias, slots[-1]
         due = tick.due_schedules(execute, alias, slots[0], limit=MAX_SCHEDULES)
-        mine = [each._replace(makes_up=len(slots)) for each in due if each.id == self._row.id]
-        started = tick.tick(execute, alias, self._backend.settings, now, mine)
+        matching = [each._replace(makes_up=len(slots)) for each in due if each.id == self._row.id]
+        started = tick.tick(execute, alias, self._backend.settings, now, matching)
         self._row.may_overlap = may_overlap
         self._row.save(using=self._database, update_fields=["may_overlap"])
         for call in announcements.scheduled_task_signals(type(self._backend), self._database, started):
@@ -106,8 +103,6 @@ class DatabaseSchedule:
         self._row.save(using=self._database, update_fields=["next_slot", "due_at", *columns])
 
     def _read_fired_slots(self, ids: list[Any]) -> list[Fired]:
-        from django_dhara.models import Slot, Task
-
         results = read_results(Task.objects.using(self._database).filter(id__in=ids))
         tasks: dict[Any, TaskResult] = {row.id: result for row, result in results}
         slots = Slot.objects.using(self._database).filter(task_id__in=ids).order_by("slot")
@@ -145,7 +140,7 @@ class MemorySchedule:
         return self._backend.keep([row])[0]
 
     def _last_fired_slot(self, before: datetime | None = None) -> datetime | None:
-        """The last slot that has a task."""
-        found = (parse_slot(json.loads(entry.claim.metadata or "{}")) for entry in self._backend.memory.entries)
-        slots = [each.slot for each in found if each is not None and each.schedule == self.name]
+        """Return the last slot for which a task was enqueued."""
+        parsed = (parse_slot(json.loads(entry.claim.metadata or "{}")) for entry in self._backend.memory.entries)
+        slots = [each.slot for each in parsed if each is not None and each.schedule == self.name]
         return max((slot for slot in slots if before is None or slot < before), default=None)

@@ -30,7 +30,7 @@ def hear_later(**arguments):
 @pytest.fixture(autouse=True)
 def _one_subscriber(monkeypatch):
     monkeypatch.setattr(topics, "_subscribers", {})
-    monkeypatch.setattr(topics, "_kept", {})
+    monkeypatch.setattr(topics, "_retained_topics", {})
     on("test.sold")(hear)
 
 

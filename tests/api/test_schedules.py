@@ -232,7 +232,7 @@ def test_arguments_are_redacted(api, settings, subscribed):
 def subscribed(monkeypatch):
     """Makes `add` the only subscriber, and subscribes it to test.sold."""
     monkeypatch.setattr(topics, "_subscribers", {})
-    monkeypatch.setattr(topics, "_kept", {})
+    monkeypatch.setattr(topics, "_retained_topics", {})
     on("test.sold")(add)
 
 

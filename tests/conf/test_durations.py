@@ -32,7 +32,7 @@ FAILURE = ValueError(), SimpleNamespace(attempts=1)
 @pytest.fixture(autouse=True)
 def _in_memory(monkeypatch, settings):
     monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
-    monkeypatch.setattr(topics, "_kept", {})
+    monkeypatch.setattr(topics, "_retained_topics", {})
     settings.TASKS = {"default": {"BACKEND": "django_dhara.testing.ManualBackend"}}
 
 

@@ -200,7 +200,7 @@ def by_replay(subject, given):
     publish(topic)
     with pytest.MonkeyPatch.context() as patch:  # a replay refuses to run in a transaction, and waits for others
         patch.setattr(topics, "connections", {"default": SimpleNamespace(in_atomic_block=False)})
-        patch.setattr(topics, "_wait_for_others", lambda *args: None)
+        patch.setattr(topics, "_wait_for_open_transactions", lambda *args: None)
         assert topics.replay(topic, subject, since=HOUR) == 1
 
 
@@ -386,7 +386,7 @@ def declare(monkeypatch):
     for name in ("_tasks", "_aliases", "limited", "followers", "plain_paths"):
         monkeypatch.setattr(registry, name, getattr(registry, name).copy())
     monkeypatch.setattr(topics, "_subscribers", {})
-    monkeypatch.setattr(topics, "_kept", {})
+    monkeypatch.setattr(topics, "_retained_topics", {})
     RUN.clear()
 
     def make(**options):

@@ -66,7 +66,7 @@ def test_parts_that_wait_for_each_others_steps_are_canceled(callers, monkeypatch
     later = echo.using(after=steps, when="ended").enqueue()
     one, two = claim()
     if found_by == "the sweep":
-        monkeypatch.setattr(link_tasks, "_look", lambda *arguments: None)
+        monkeypatch.setattr(link_tasks, "_follow_up_ended_upstreams", lambda *arguments: None)
     with transaction.atomic():
         first, innocent = add(one, echo.using(after=two.id, when=when).bind(), echo.bind())
         [second] = other.start(add, two, echo.using(after=one.id, when=when).bind()).result()

@@ -1099,7 +1099,7 @@ def test_without_queues_in_the_settings_a_task_may_have_any_queue(name):
 
 
 def test_the_fixtures_raise_without_a_dhara_backend(request):
-    with override_settings(TASKS={}), pytest.raises(pytest.UsageError, match="no backend of django_dhara"):
+    with override_settings(TASKS={}), pytest.raises(pytest.UsageError, match="no django_dhara backend"):
         request.getfixturevalue("dhara_inline")
 
 
