@@ -27,11 +27,11 @@ from django_dhara.worker.health import CheckResult, WorkerFilter
 
 app_name = "dhara_probes"
 
-#: How long an answer is reused, and the time limit for each statement.
+#: How long a probe result is cached, and the time limit for each SQL statement.
 CACHE_SECONDS, STATEMENT_SECONDS = 1.0, 2.0
 #: The maximum number of cached results. Callers choose the query parameters, so the cache would otherwise be unbounded.
 MAX_CACHED_RESULTS = 100
-#: Longest name or HOST:PID in a query.
+#: The maximum length of the `worker` and `queue` query parameters.
 MAX_CHARACTERS = 300
 
 
@@ -40,32 +40,33 @@ class ProbeCache:
 
     def __init__(self, clock: Callable[[], float] = monotonic) -> None:
         self._clock = clock
-        self._guard = threading.Lock()
-        self._known: dict[WorkerFilter | None, tuple[float, list[CheckResult]]] = {}
+        self._lock = threading.Lock()
+        self._results: dict[WorkerFilter | None, tuple[float, list[CheckResult]]] = {}
 
     def get(self, wanted: WorkerFilter | None, look: Callable[[], list[CheckResult]]) -> list[CheckResult]:
-        if not self._guard.acquire(timeout=STATEMENT_SECONDS):
+        """Return the cached results for the filter `wanted`, or call `look` to run the checks again."""
+        if not self._lock.acquire(timeout=STATEMENT_SECONDS):
             return [CheckResult("probe", False, "an earlier probe is still waiting for the database")]
         try:
-            asked, findings = self._known.get(wanted, (float("-inf"), []))
-            if self._clock() - asked > CACHE_SECONDS:
-                findings = look()
-                if len(self._known) >= MAX_CACHED_RESULTS:
-                    self._known.clear()
-                self._known[wanted] = self._clock(), findings
-            return findings
+            checked_at, results = self._results.get(wanted, (float("-inf"), []))
+            if self._clock() - checked_at > CACHE_SECONDS:
+                results = look()
+                if len(self._results) >= MAX_CACHED_RESULTS:
+                    self._results.clear()
+                self._results[wanted] = self._clock(), results
+            return results
         finally:
-            self._guard.release()
+            self._lock.release()
 
 
-_recent = ProbeCache()
+_cache = ProbeCache()
 
 
 @csrf_exempt
 @require_safe
 @transaction.non_atomic_requests
 def livez(request: HttpRequest) -> HttpResponse:
-    """Answer if this process is running. It uses no database, no session and no permission."""
+    """Return 200 if this process is running. This view needs no database, session or permission."""
     return gate.success_response("ok", [])
 
 
@@ -73,42 +74,43 @@ def livez(request: HttpRequest) -> HttpResponse:
 @require_safe
 @transaction.non_atomic_requests
 def readyz(request: HttpRequest) -> HttpResponse:
-    """Check whether the queue can be used from this process; if not, answer 503 with a problem document."""
-    if (refused := gate.deny_unauthorized(request)) is not None:
-        return refused
+    """Check whether this process can use the task queue. If not, return 503 with a problem document."""
+    if (error_response := gate.deny_unauthorized(request)) is not None:
+        return error_response
     try:
-        wanted = _parse_probe_target(request)
+        worker_filter = _parse_probe_target(request)
     except PayloadError as error:
         return gate.problem(400, "Invalid value", str(error))
-    findings = _recent.get(
-        wanted, lambda: health.run_health_checks(_time_limited_execute, health.get_valid_backends(), wanted)
+    results = _cache.get(
+        worker_filter,
+        lambda: health.run_health_checks(_time_limited_execute, health.get_valid_backends(), worker_filter),
     )
-    bad = [finding.reason for finding in findings if not finding.is_good]
-    if bad:
-        checks = [finding.as_dict() for finding in findings]
-        return gate.problem(503, "Not ready", "; ".join(bad), checks=checks)
-    return gate.success_response("ok", [finding.as_dict() for finding in findings])
+    failures = [result.reason for result in results if not result.is_good]
+    if failures:
+        checks = [result.as_dict() for result in results]
+        return gate.problem(503, "Not ready", "; ".join(failures), checks=checks)
+    return gate.success_response("ok", [result.as_dict() for result in results])
 
 
 def _parse_probe_target(request: HttpRequest) -> WorkerFilter | None:
-    """The worker or queue that the query names.
+    """Return a filter for the worker or queue in the query string, or None if it names neither.
 
     Raises:
         PayloadError: a name is too long or has invalid characters.
     """
     if not {"worker", "queue"} & set(request.GET):
         return None
-    who, queue = (_get_name_parameter(request, parameter) for parameter in ("worker", "queue"))
-    return WorkerFilter("" if who in ("1", "true", "any") else who, queue)
+    worker, queue = (_get_name_parameter(request, parameter) for parameter in ("worker", "queue"))
+    return WorkerFilter("" if worker in ("1", "true", "any") else worker, queue)
 
 
 def _get_name_parameter(request: HttpRequest, parameter: str) -> str:
-    given = request.GET.get(parameter, "")
-    return given and check_text(given, parameter, max_length=MAX_CHARACTERS)
+    value = request.GET.get(parameter, "")
+    return value and check_text(value, parameter, max_length=MAX_CHARACTERS)
 
 
 def _time_limited_execute(alias: str) -> sql.Execute:
-    """Run statements on the request's connection, with a time limit for each."""
+    """Return a function that runs statements on the request's connection, with a time limit for each."""
     run = sql.on(alias)
 
     def execute(statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:

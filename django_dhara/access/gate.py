@@ -1,7 +1,7 @@
-"""Authorization for `/readyz` and `/metrics`. They are closed until a setting or a permission opens them.
+"""Authorization for `/readyz` and `/metrics`. Access is denied unless a setting, a token or a permission grants it.
 
-Probes and scrapers have no session, and a probe must get an answer while the database is down. So besides API tokens
-and user permissions, a secret or a list of networks in the settings can grant access.
+Probes and scrapers have no session, and a probe must get a response even while the database is down. So in addition to
+API tokens and user permissions, a secret or a list of networks in the settings can grant access.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def deny_unauthorized(request: HttpRequest, *, whole: bool = False) -> HttpRespo
 
 
 def _find_read_token(secret: tokens.Secret) -> Token | None:
-    """The API token for this secret, if it has the scope `read`."""
+    """Return the API token for this secret, if it has the `read` scope."""
     try:
         token = tokens.find(secret)
     except Error:  # the database, which holds the tokens, is down
@@ -51,17 +51,17 @@ def _find_read_token(secret: tokens.Secret) -> Token | None:
 
 
 def _is_in_networks(request: HttpRequest, networks: str) -> bool:
-    """Whether the connection comes from one of the networks.
+    """Return whether the client's IP address is in one of the networks.
 
     Headers are ignored, because clients can forge them. Behind a proxy, the proxy's address is the one checked.
     """
     try:
-        address = ip_address(request.META.get("REMOTE_ADDR", ""))
-    except ValueError:  # a Unix socket
+        client_ip = ip_address(request.META.get("REMOTE_ADDR", ""))
+    except ValueError:  # there is no IP address, for example on a Unix socket
         return False
-    # On a socket for IPv4 and IPv6, the address 10.0.0.5 appears as ::ffff:10.0.0.5.
-    names = {address, getattr(address, "ipv4_mapped", None) or address}
-    return any(name in ip_network(network) for network in project.parse_networks(networks) for name in names)
+    # On a dual-stack socket, the IPv4 address 10.0.0.5 appears as ::ffff:10.0.0.5, so check both forms.
+    candidates = {client_ip, getattr(client_ip, "ipv4_mapped", None) or client_ip}
+    return any(ip in ip_network(network) for network in project.parse_networks(networks) for ip in candidates)
 
 
 def _has_permission(request: HttpRequest) -> bool:
@@ -73,7 +73,7 @@ def _has_permission(request: HttpRequest) -> bool:
 
 
 def unauthenticated_response() -> HttpResponse:
-    """The response to a request without valid credentials."""
+    """Return the 401 response for a request without valid credentials."""
     detail = (
         "Send DHARA['OBSERVE_TOKEN'], or an API token with the scope `read`, as `Authorization: Bearer …`. Or log in "
         "as a user who may view workers."
@@ -84,7 +84,7 @@ def unauthenticated_response() -> HttpResponse:
 
 
 def _limited_token_response() -> HttpResponse:
-    """The response to a token that is limited to some queues."""
+    """Return the 403 response for a token that is limited to some queues."""
     detail = (
         "This token is limited to some queues, but this page covers all queues. Send a token for all queues, or "
         "DHARA['OBSERVE_TOKEN']."
@@ -93,18 +93,18 @@ def _limited_token_response() -> HttpResponse:
 
 
 def problem(status: int, title: str, detail: str, **more: Any) -> HttpResponse:
-    """A problem document (RFC 9457)."""
+    """Return an error response in the format of RFC 9457."""
     document = {"type": "about:blank", "title": title, "status": status, "detail": detail, **more}
     response = JsonResponse(document, status=status, content_type="application/problem+json")
     return disable_caching(response)
 
 
 def disable_caching(response: HttpResponse) -> HttpResponse:
-    """Tell caches not to store the response."""
+    """Set the header that prevents caches from storing the response."""
     response["Cache-Control"] = "no-store"
     return response
 
 
 def success_response(status: str, findings: Sequence[dict[str, Any]]) -> HttpResponse:
-    """The response to a successful check."""
+    """Return the JSON response for a successful health check."""
     return disable_caching(JsonResponse({"status": status, "checks": list(findings)}))

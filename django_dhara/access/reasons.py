@@ -1,6 +1,6 @@
-"""Why a task is waiting or was canceled, in a form that the admin and the API may show.
+"""Describes why a task is waiting or was canceled, in a form that is safe to show in the admin and the API.
 
-The key of a limit and the text of a `Cancel` can contain any argument, so both are hidden whenever redaction is on.
+A limit's key and the message of a `Cancel` exception may contain task arguments, so both are hidden if redaction is on.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def waits_for(alias: str, task: Task) -> str | None:
     except sql.TooSlow:
         return None
     if text and redaction.is_redacting():
-        # A worker may have added keys since the task was read.
+        # Read the task's limit keys (the `line` column) again, because a worker may have added some in the meantime.
         line = Task.objects.using(alias).filter(id=task.id).values_list("line", flat=True).first()
         for _, value in map(split_key, split_line((task.line or "") + (line or ""))):
             text = text.replace(isolate_name(value), HIDDEN)
@@ -51,9 +51,9 @@ def waits_for(alias: str, task: Task) -> str | None:
 
 
 def limit_keys(task: Task) -> list[tuple[str, str]]:
-    """The names of a task's limits, each with its key, which is empty without `per`."""
-    found = map(split_key, split_line(task.line or ""))
-    return [(name, HIDDEN if value and redaction.is_redacting() else value) for name, value in found]
+    """Return a (name, key) pair for each limit of a task. The key is empty if the limit has no `per`."""
+    pairs = map(split_key, split_line(task.line or ""))
+    return [(name, HIDDEN if value and redaction.is_redacting() else value) for name, value in pairs]
 
 
 def visible_reason(task: Task) -> str | None:

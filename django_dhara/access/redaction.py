@@ -1,8 +1,8 @@
 """Redaction of task arguments with the project's function, `DHARA["REDACT"]`.
 
 All code that shows arguments uses this module. If the function cannot be imported, raises an exception or does not
-return a dict, the arguments are hidden and the reason is logged. They are hidden, too, if `DHARA` has a mistake that
-may be a misspelled `REDACT`.
+return a dict, the arguments are hidden and the reason is logged. They are also hidden if the `DHARA` setting has an
+error that could be a misspelled `REDACT`.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ from django_dhara.telemetry import log_lines
 
 
 class DisplayedArguments(NamedTuple):
-    """Arguments to display."""
+    """The arguments of a task, prepared for display."""
 
-    #: JSON text; empty if they are hidden.
+    #: The arguments as JSON text, or an empty string if they are hidden.
     text: str
-    #: The arguments went through the `REDACT` function, so they may differ from what the task receives.
+    #: True if the arguments were passed through `REDACT`, so they may differ from those that the task receives.
     is_redacted: bool = False
-    #: The `REDACT` function failed, so nothing may be shown.
+    #: True if the `REDACT` function failed, so nothing may be shown.
     is_hidden: bool = False
 
 
 def is_redacting() -> bool:
-    """Whether arguments are redacted, or `DHARA` has a mistake that may be a misspelled `REDACT`.
+    """Return whether redaction is on. It is also on if `DHARA` has an error that could be a misspelled `REDACT`.
 
-    Searches by argument must then be refused, because their results would reveal redacted values.
+    While it is on, searches by argument must be rejected, because their results would reveal redacted values.
     """
     return bool(project.read_with_fallbacks().redact) or _is_misspelled()
 
@@ -48,36 +48,37 @@ def redact_arguments(function: str, text: str) -> DisplayedArguments:
         return DisplayedArguments(text)
     try:
         return DisplayedArguments(json.dumps(_apply_redaction(function, text), ensure_ascii=False), is_redacted=True)
-    except Exception:  # noqa: BLE001 - the project's code
+    except Exception:  # noqa: BLE001 - the project's `REDACT` function can raise any exception
         log_lines.ARGUMENTS_HIDDEN.log_throttled(function, function=function, exc_info=True)
         return DisplayedArguments("", is_redacted=True, is_hidden=True)
 
 
 def redact_event_arguments(subscribers: Iterable[str], text: str) -> DisplayedArguments:
-    """Redact the arguments of an event, which each of its subscribers gets.
+    """Redact the arguments of an event, by applying `REDACT` once for each of its subscribers.
 
-    If there are no subscribers, the arguments are hidden, because `REDACT` needs a function path to decide.
+    If there are no subscribers, the arguments are hidden, because `REDACT` must be called with a function path.
     """
     if not is_redacting():
         return DisplayedArguments(text)
-    found = DisplayedArguments("", is_redacted=True, is_hidden=True)
+    redacted = DisplayedArguments("", is_redacted=True, is_hidden=True)
     for function in subscribers:
-        found = redact_arguments(function, text)
-        if found.is_hidden:
+        redacted = redact_arguments(function, text)
+        if redacted.is_hidden:
             break
-        text = found.text
-    return found
+        text = redacted.text
+    return redacted
 
 
 def _apply_redaction(function: str, text: str) -> Any:
-    if function in celery_hints.BUILT_IN_TASKS:  # REDACT would not recognize the calls nested in them
+    # The arguments of Celery's built-in tasks contain other tasks' calls, which `REDACT` would not recognize.
+    if function in celery_hints.BUILT_IN_TASKS:
         return {"args": ["…"], "kwargs": {}}
-    answer = json.loads(text)
+    arguments = json.loads(text)
     for name in _function_names(function):
-        answer = _load_hook()(name, answer)
-        if not isinstance(answer, dict):
-            raise TypeError(f"redact() must return a dict, not {type(answer).__name__}")
-    return answer
+        arguments = _load_hook()(name, arguments)
+        if not isinstance(arguments, dict):
+            raise TypeError(f"redact() must return a dict, not {type(arguments).__name__}")
+    return arguments
 
 
 def _function_names(function: str) -> list[str]:
@@ -101,5 +102,5 @@ def _load_hook() -> Callable[[str, Any], Any]:
 
 
 def _is_misspelled() -> bool:
-    """Whether `REDACT` may have been mistyped: `DHARA` has an unknown key, or `REDACT` is not a dotted path."""
+    """Return whether `REDACT` may be mistyped: `DHARA` has an unknown key, or `REDACT` is not a dotted path."""
     return any(problem.kind != "value" or problem.option == "REDACT" for problem in project.find_problems())

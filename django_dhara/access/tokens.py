@@ -1,7 +1,7 @@
 """Bearer tokens for the HTTP API. Only the SHA-256 of a token is stored.
 
-A token has 256 random bits, so its hash needs neither salt nor a slow function. The database finds it by its hash in an
-index. No text is compared, so response times reveal nothing about tokens.
+A token has 256 random bits, so it needs neither a salt nor a slow hash function. A token is looked up by its hash and
+is never compared as text, so response times reveal nothing about valid tokens.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from django_dhara.tasks.options import check_queue
 #: "read" allows viewing tasks, queues, workers and counts. "enqueue" allows adding tasks. "operate" allows canceling,
 #: retrying, pausing and resuming.
 SCOPES = ("read", "enqueue", "operate")
-#: The prefix lets scanners for leaked secrets recognize a token.
+#: A fixed prefix allows secret scanners to recognize a leaked token.
 PREFIX = "dht_"
 _TOKEN_PATTERN = re.compile(r"dht_[A-Za-z0-9_-]{43}")
 #: Number of characters that are stored and shown to identify a token. The other 238 bits remain secret.
@@ -38,7 +38,7 @@ MAX_NAME_LENGTH = 100
 
 
 def alias() -> str:
-    """The alias of the database that holds the tokens: the first one with a queue."""
+    """Return the alias of the database that stores the tokens. This is the first database that a backend uses."""
     return backends.database_aliases()[0]
 
 
@@ -54,11 +54,11 @@ def create(
     """Create a token.
 
     Args:
-        name: its owner or purpose.
-        queues: the queues that it is limited to; empty for all.
+        name: a label that describes the token's owner or purpose.
+        queues: the queues that the token is limited to. If empty, the token is valid for all queues.
 
     Returns:
-        The row, and the token itself, which cannot be read again.
+        The `Token` row and the secret. The secret is not stored, so it cannot be retrieved later.
 
     Raises:
         ValueError: a name, a scope or a queue is not valid.
@@ -97,25 +97,25 @@ class Secret:
 
     @property
     def is_token(self) -> bool:
-        """Whether the text has the form of a token."""
+        """Return whether the secret has the format of an API token."""
         return _TOKEN_PATTERN.fullmatch(self._text) is not None
 
     def digest(self) -> bytes:
         return sha256(self._text.encode()).digest()
 
     def equals(self, other: str) -> bool:
-        """Whether this is the text `other`, compared in constant time. An empty `other` never matches."""
+        """Compare the secret with `other` in constant time. An empty `other` never matches."""
         return bool(other) and compare_digest(self._text.encode(), other.encode())
 
 
 def get_bearer_secret(request: HttpRequest) -> Secret | None:
-    """The secret in the header `Authorization: Bearer …`; None if there is no such header."""
-    kind, _, text = request.headers.get("Authorization", "").partition(" ")
-    return Secret(text.strip()) if kind.lower() == "bearer" else None
+    """Return the secret from the `Authorization: Bearer …` header, or None if there is no such header."""
+    scheme, _, text = request.headers.get("Authorization", "").partition(" ")
+    return Secret(text.strip()) if scheme.lower() == "bearer" else None
 
 
 def find(secret: Secret) -> Token | None:
-    """The row of a valid token; None if it is unknown, expired or revoked. The database's clock decides."""
+    """Return the token for a secret, or None if it is unknown, revoked, or expired by the database's clock."""
     if not secret.is_token:
         return None
     rows = Token.objects.using(alias()).filter(digest=secret.digest(), revoked_at__isnull=True)
@@ -126,7 +126,7 @@ def find(secret: Secret) -> Token | None:
 
 
 def _record_use(row: Token) -> None:
-    """Update `used_at`, unless another transaction has locked the row: a request never waits for this."""
+    """Update `used_at`. The update is skipped if another transaction has locked the row, so a request never waits."""
     is_due = Q(used_at__isnull=True) | Q(used_at__lt=Now() - Value(_USED_AT_INTERVAL))
     rows = Token.objects.using(alias())
     with transaction.atomic(using=alias()):
@@ -135,6 +135,6 @@ def _record_use(row: Token) -> None:
 
 
 def revoke(pk: int) -> bool:
-    """Revoke a token; the next request with it is refused. Returns False if it does not exist or is revoked already."""
+    """Revoke a token, with immediate effect. Return False if it does not exist or is already revoked."""
     rows = Token.objects.using(alias()).filter(pk=pk, revoked_at__isnull=True)
     return bool(rows.update(revoked_at=Now()))

@@ -1,10 +1,10 @@
 """The HTTP API: `path("dhara/", include("django_dhara.api.urls"))`. It calls the same functions as user code.
 
-urls.py              the URLs, and what applies to every request: authentication, body, problems, ETag
+urls.py              the URLs, and the handling that all requests share: authentication, body, errors, ETag
 service.py           the django-ninja API, and how an endpoint is declared
-access.py            sessions with permissions, bearer tokens, and a limit for wrong tokens
+access.py            authentication with sessions or bearer tokens, and throttling of invalid tokens
 decision.py          decides whether a caller may read or change a row
-scope.py             the backend and the queues that a request is about
+scope.py             selects the backend of a request, checks its parameters, and limits its statement time
 body.py              reads a body of strict JSON, up to a maximum size
 problems.py          turns every error into a problem document (RFC 9457)
 schemas.py           request and response schemas
@@ -17,11 +17,11 @@ serializers.py       turns rows into responses
 filters.py           turns the filters of a request into a search
 bulk.py              cancel or retry all tasks that match
 flows.py             the flow of a task: count, cancel, retry, delete
-limits.py            limits: list, show, set a number, pause
+limits.py            limits: list, show, override, pause
 schedules.py         schedules: list, show, set, pause, run now, remove
 events.py            topics and events: list, publish
 fleet.py             queues, workers, counts
-openapi.py           the OpenAPI description, and a page made from it
+openapi.py           the OpenAPI schema, and the HTML documentation that is generated from it
 """
 
 from django.core.exceptions import ImproperlyConfigured

@@ -24,41 +24,43 @@ _WINDOW_SECONDS = 60
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """Who sent a request."""
+    """The authenticated user or token that sent a request."""
 
-    #: For the log: `user NAME` or `token NAME (ID)`.
+    #: The name that is used in log messages: `user NAME` or `token NAME (ID)`.
     name: str
-    _may: Callable[[Requirement], bool]
+    _has_access: Callable[[Requirement], bool]
     #: The queues that the caller is restricted to. Empty means all queues.
     queues: tuple[str, ...] = ()
 
     def may(self, needs: Requirement) -> bool:
-        return self._may(needs)
+        """Return whether the caller has the token scope or the user permissions that `needs` requires."""
+        return self._has_access(needs)
 
     def has(self, queue: str) -> bool:
-        """Whether the caller may use this queue. Endpoints call `decision.allows` instead, which also handles rows."""
+        """Return whether the caller may use this queue. Endpoints use `decision.allows`, which also accepts rows."""
         return not self.queues or queue in self.queues
 
 
 @dataclass(frozen=True, slots=True)
 class Requirement:
-    """What a call requires: a scope of a token, or permissions of a user."""
+    """The access that an endpoint requires: a scope for tokens, and a set of permissions for users."""
 
     scope: str
     permissions: tuple[str, ...]
 
     def __call__(self, request: HttpRequest) -> Caller:
-        """Return the caller if it has these rights. django-ninja calls this before it parses the request."""
+        """Return the caller, or raise a 403 error. django-ninja calls this before it parses the request."""
         caller = get_caller(request)
         if not caller.may(self):
             raise Problem(
                 "forbidden",
-                f"This needs a token with the scope {self.scope}, or a user with {' and '.join(self.permissions)}.",
+                f"This request requires a token with the {self.scope} scope, "
+                f"or a user with {' and '.join(self.permissions)}.",
             )
         return caller
 
 
-# As in the admin, an action also requires the `view` permission. A `change` permission implies it.
+# As in the admin, an action also requires the `view` permission, unless it requires `change`, which implies `view`.
 VIEW_TASKS = Requirement("read", ("dhara.view_task",))
 VIEW_WORKERS = Requirement("read", ("dhara.view_worker",))
 VIEW_QUEUES = Requirement("read", ("dhara.view_queue",))
@@ -66,7 +68,7 @@ ENQUEUE = Requirement("enqueue", ("dhara.add_task",))
 CANCEL = Requirement("operate", ("dhara.view_task", "dhara.cancel_task"))
 RETRY = Requirement("operate", ("dhara.view_task", "dhara.revive_task"))
 DELETE = Requirement("operate", ("dhara.view_task", "dhara.delete_task"))
-#: For continuing or stopping a bulk change. The endpoint also checks the permission to cancel or retry.
+#: Required to continue or stop a bulk change. The endpoint also checks the permission to cancel or retry tasks.
 CHANGE = Requirement("operate", ("dhara.view_task",))
 PAUSE = Requirement("operate", ("dhara.view_queue", "dhara.pause_queue"))
 VIEW_SCHEDULES = Requirement("read", ("dhara.view_schedule",))
@@ -82,16 +84,16 @@ PUBLISH = Requirement("enqueue", ("dhara.add_event",))
 
 
 def get_caller(request: HttpRequest) -> Caller:
-    """The caller that `authenticate` found."""
+    """Return the caller that `authenticate` identified for this request."""
     caller: Caller = request.dhara_caller  # type: ignore[attr-defined]
     return caller
 
 
 def authenticate(request: HttpRequest) -> Caller:
-    """Authenticate a request. If it has a token, only the token counts, whatever cookies it has.
+    """Authenticate a request. If it has a bearer token, its session cookie is ignored.
 
     Raises:
-        Problem: 401, 403 for a session whose CSRF token is wrong, 429 after too many wrong tokens.
+        Problem: 401 without valid credentials, 403 if the CSRF check fails, or 429 after too many invalid tokens.
     """
     secret = tokens.get_bearer_secret(request)
     if secret is not None:
@@ -115,7 +117,10 @@ def _authenticate_token(request: HttpRequest, secret: tokens.Secret) -> Caller:
 
 
 def _parse_names(column: Any) -> tuple[str, ...]:
-    """Return the names in a JSON column. If it is not a list, return an invalid name, so that nothing is allowed."""
+    """Return the list of names in a JSON column.
+
+    If the value is not a list, return a name that no scope or queue can have, so that the token grants no access.
+    """
     return tuple(map(str, column)) if isinstance(column, list) else (",",)
 
 
@@ -124,7 +129,7 @@ def _unauthenticated_error(detail: str) -> Problem:
 
 
 class _CsrfCheck(CsrfViewMiddleware):
-    """Django's own check. It returns the reason instead of an HTML page."""
+    """Django's CSRF check, changed to return the reason for a failure instead of an HTML page."""
 
     def _reject(self, request: HttpRequest, reason: str) -> Any:
         return reason
@@ -133,38 +138,38 @@ class _CsrfCheck(CsrfViewMiddleware):
 def _check_csrf(request: HttpRequest) -> None:
     if request.method in _SAFE_METHODS:
         return
-    if (
-        request.content_type in _FORM_CONTENT_TYPES
-    ):  # Django would read the whole body, however large, to find a CSRF token
+    # Reject forms first, because Django would read the whole body, however large, to look for a CSRF token.
+    if request.content_type in _FORM_CONTENT_TYPES:
         raise Problem("unsupported-media-type", "Send `Content-Type: application/json`.")
     check = _CsrfCheck(lambda request: None)  # type: ignore[arg-type]
     check.process_request(request)
     reason: Any = check.process_view(request, lambda request: None, (), {})  # type: ignore[arg-type,return-value]
     if reason:
-        raise Problem("forbidden", f"A change made with a session needs a CSRF token: {reason}")
+        raise Problem("forbidden", f"A request that uses a session to change data needs a CSRF token: {reason}")
 
 
 class InvalidTokenThrottle:
-    """Wrong tokens from one address, counted in Django's cache. If the cache fails, there is no limit."""
+    """Limits the invalid tokens per IP address. The count is in Django's cache; if that fails, no limit applies."""
 
     def __init__(self, request: HttpRequest) -> None:
-        address = request.META.get("REMOTE_ADDR", "")
-        self._key = f"django_dhara.api.failures.{sha256(address.encode()).hexdigest()[:32]}"
-        self._most = project.read_with_fallbacks().api_failures_per_minute
+        client_ip = request.META.get("REMOTE_ADDR", "")
+        self._key = f"django_dhara.api.failures.{sha256(client_ip.encode()).hexdigest()[:32]}"
+        self._max_failures = project.read_with_fallbacks().api_failures_per_minute
 
     def check(self) -> None:
-        """Raise `Problem` if the address has sent too many invalid tokens, without checking the new token."""
-        if self._most and (self._call_cache(lambda: cache.get(self._key)) or 0) >= self._most:
-            detail = "Too many invalid tokens came from this address. Wait a minute."
+        """Raise `Problem` if this IP address has already sent too many invalid tokens."""
+        if self._max_failures and (self._call_cache(lambda: cache.get(self._key)) or 0) >= self._max_failures:
+            detail = "Too many invalid tokens were sent from this address. Try again in a minute."
             raise Problem("throttled", detail, headers={"Retry-After": str(_WINDOW_SECONDS)})
 
     def count(self) -> None:
-        if self._most and not self._call_cache(lambda: cache.add(self._key, 1, _WINDOW_SECONDS)):
+        """Record one invalid token from this IP address."""
+        if self._max_failures and not self._call_cache(lambda: cache.add(self._key, 1, _WINDOW_SECONDS)):
             self._call_cache(lambda: cache.incr(self._key))
 
-    def _call_cache(self, question: Callable[[], Any]) -> Any:
+    def _call_cache(self, operation: Callable[[], Any]) -> Any:
         try:
-            return question()
-        except Exception as error:  # noqa: BLE001 - any cache may raise anything; `incr` does if the key has expired
+            return operation()
+        except Exception as error:  # noqa: BLE001 - errors vary by cache backend, and `incr` fails on an expired key
             log_lines.API_TOKENS_UNCOUNTED.log_throttled("", error_class=type(error).__name__)
             return None

@@ -1,4 +1,4 @@
-"""The body of a request: limited in size, and strict JSON."""
+"""Reads the body of a request, enforces its size limit, and parses it as strict JSON."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ MAX_AFTER = 10_000
 
 
 def read_body(request: HttpRequest) -> None:
-    """Read the body, up to one byte more than is allowed.
+    """Read the request body. At most one byte more than the size limit is read, to detect an oversized body.
 
     Raises:
-        Problem: it is too large, or its content type is not JSON.
+        Problem: the body is too large, or its content type is not JSON.
     """
     max_bytes = project.read_with_fallbacks().api_max_body_bytes
     if _content_length(request) > max_bytes:
@@ -33,7 +33,7 @@ def read_body(request: HttpRequest) -> None:
         raise _too_large_error(max_bytes)
     if data and request.content_type != "application/json":
         raise Problem("unsupported-media-type", "Send `Content-Type: application/json`.")
-    request._body = data  # noqa: SLF001 - where Django keeps what `request.body` has read
+    request._body = data  # noqa: SLF001 - Django caches `request.body` in this attribute
 
 
 def _content_length(request: HttpRequest) -> int:
@@ -43,8 +43,8 @@ def _content_length(request: HttpRequest) -> int:
         return 0
 
 
-def _too_large_error(most: int) -> Problem:
-    return Problem("too-large", f"The body must not be larger than {most:,} bytes.")
+def _too_large_error(max_bytes: int) -> Problem:
+    return Problem("too-large", f"The body must not be larger than {max_bytes:,} bytes.")
 
 
 class StrictParser(Parser):
@@ -56,33 +56,34 @@ class StrictParser(Parser):
         except RecursionError:
             raise Problem("malformed", "The JSON is nested too deeply.") from None
         except UnicodeDecodeError:
-            raise Problem("malformed", "The body is not UTF-8.") from None
+            raise Problem("malformed", "The body is not valid UTF-8.") from None
         except json.JSONDecodeError as error:
-            raise Problem("malformed", f"The body is not JSON: {error}.") from None
-        except ValueError:  # Python's own message would explain how to raise the server's limit
-            most = sys.get_int_max_str_digits()
-            raise Problem("malformed", f"A whole number in the body has more than {most:,} digits.") from None
+            raise Problem("malformed", f"The body is not valid JSON: {error}.") from None
+        except ValueError:  # an integer is too long; Python's message is replaced because it is meant for the server
+            max_digits = sys.get_int_max_str_digits()
+            raise Problem("malformed", f"An integer in the body has more than {max_digits:,} digits.") from None
 
 
 def _reject_constant(name: str) -> NoReturn:
-    raise Problem("malformed", f"The body is not JSON: {name} is not a JSON value.")
+    raise Problem("malformed", f"The body is not valid JSON: {name} is not a JSON value.")
 
 
-# These run before pydantic's validation, which would take minutes to describe every invalid value of a large body.
+# The following checks run before pydantic's validation, which would take minutes to describe every invalid value of a
+# large body.
 
 
 def check_bulk_size(tasks: object) -> object:
     """Reject a bulk request with too many tasks."""
-    most = project.read_with_fallbacks().api_max_bulk
-    if isinstance(tasks, list) and len(tasks) > most:
+    max_tasks = project.read_with_fallbacks().api_max_bulk
+    if isinstance(tasks, list) and len(tasks) > max_tasks:
         raise Problem(
-            "too-large", f"A bulk request may have at most {most:,} tasks, not {len(tasks):,}.", field="tasks"
+            "too-large", f"A bulk request may have at most {max_tasks:,} tasks, not {len(tasks):,}.", field="tasks"
         )
     return tasks
 
 
 def limit_id_list(values: object) -> object:
-    """Refuse a list with too many ids, and cut it after the first invalid one."""
+    """Reject a list with too many ids. Truncate it after the first invalid id, so that only one error is reported."""
     if not isinstance(values, list):
         return values
     if len(values) > MAX_AFTER:
@@ -94,9 +95,9 @@ def is_id(value: object) -> bool:
     return isinstance(value, str) and re.fullmatch(UUIDConverter.regex, value.lower()) is not None
 
 
-def trim_unknown_fields(given: object, known: Container[str]) -> object:
-    """Keep only as many unknown fields of an object as a problem document lists."""
-    if not isinstance(given, dict):
-        return given
-    surplus = set([name for name in given if name not in known][MAX_ERRORS:])
-    return {name: value for name, value in given.items() if name not in surplus} if surplus else given
+def trim_unknown_fields(data: object, field_names: Container[str]) -> object:
+    """Drop all but the first `MAX_ERRORS` unknown fields of an object, since no more errors than that are reported."""
+    if not isinstance(data, dict):
+        return data
+    surplus = set([name for name in data if name not in field_names][MAX_ERRORS:])
+    return {name: value for name, value in data.items() if name not in surplus} if surplus else data

@@ -1,4 +1,7 @@
-"""Cancel or retry all tasks that match. This is a bulk change, as in the admin; each call continues it."""
+"""Endpoints that cancel or retry all tasks that match a set of filters.
+
+As in the admin, this creates a bulk change. Each further request processes the next part of it.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from django_dhara.tasks import backends
 from django_dhara.telemetry import log_lines
 
 _TAG = "changes"
-#: What a caller needs to continue or stop a change.
+#: The access that is required to continue or stop a bulk change, for each operation.
 _VERB_REQUIREMENTS = {"cancel": CANCEL, "revive": RETRY}
 
 
@@ -28,7 +31,7 @@ _VERB_REQUIREMENTS = {"cancel": CANCEL, "revive": RETRY}
 def cancel_tasks(request: HttpRequest, selection: schemas.CancelSelection) -> schemas.Change:
     """Cancel all tasks that currently match the filters.
 
-    Each request changes tasks for about half a second. Continue the change for as long as `more` is true.
+    Each request changes tasks for about half a second. While `more` is true, call the `continue` endpoint.
     """
     return _start_change(request, "cancel", selection, selection.status)
 
@@ -37,7 +40,7 @@ def cancel_tasks(request: HttpRequest, selection: schemas.CancelSelection) -> sc
 def retry_tasks(request: HttpRequest, selection: schemas.RetrySelection) -> schemas.Change:
     """Retry all tasks that currently match the filters.
 
-    Each request changes tasks for about half a second. Continue the change for as long as `more` is true.
+    Each request changes tasks for about half a second. While `more` is true, call the `continue` endpoint.
     """
     return _start_change(request, "revive", selection, selection.status)
 
@@ -45,19 +48,19 @@ def retry_tasks(request: HttpRequest, selection: schemas.RetrySelection) -> sche
 def _start_change(request: HttpRequest, verb: tasks.Verb, selection: Any, status: str) -> schemas.Change:
     backend, caller = scope.backend(selection.backend), get_caller(request)
     alias = backend.settings.database
-    asked = filters.build_search(selection, status, backend.alias, caller)
-    if asked is None:
+    task_search = filters.build_search(selection, status, backend.alias, caller)
+    if task_search is None:
         raise Problem("forbidden", f"This token is not valid for the queue {selection.queue!r}.", field="queue")
     with scope.time_limited_transaction(alias):
-        change = bulk.create(alias, verb, asked, reason="By the API", user_name=caller.name)
+        change = bulk.create(alias, verb, task_search, reason="By the API", user_name=caller.name)
     log_lines.API_BULK_BEGUN.log(caller=caller.name, change_id=change.pk, verb=verb, search=change.search)
     return _run_step(alias, change, caller)
 
 
 def _run_step(alias: str, change: BulkChange, caller: Caller) -> schemas.Change:
     def check_queues(change: BulkChange, tally: Tally) -> None:
-        refusal = unavailable_error("A task was moved to another queue during this call. Try again.")
-        decision.require_tasks(caller, alias, chain.from_iterable(tally.changed.values()), refusal)
+        error = unavailable_error("A task was moved to another queue during this request. Try again.")
+        decision.require_tasks(caller, alias, chain.from_iterable(tally.changed.values()), error)
 
     step = bulk.step if decision.allows(caller, decision.AllQueues()) else partial(bulk.step, on_changed=check_queues)
     with scope.time_limited_transaction(alias):
@@ -66,15 +69,15 @@ def _run_step(alias: str, change: BulkChange, caller: Caller) -> schemas.Change:
 
 @endpoint("GET", "/changes/{uuid:change_id}", tag=_TAG, needs=VIEW_TASKS, answers={200: schemas.Change})
 def get_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
-    """Show the progress of a change."""
+    """Show the progress of a bulk change."""
     return _serialize_change(_find_change(change_id, get_caller(request))[1])
 
 
 @endpoint("POST", "/changes/{uuid:change_id}/continue", tag=_TAG, needs=CHANGE, answers={200: schemas.Change})
 def continue_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
-    """Continue a change for about half a second.
+    """Continue a bulk change for about half a second.
 
-    This needs the same permissions as starting it.
+    This requires the same permissions as starting the change.
     """
     alias, change = _get_permitted_change(request, change_id)
     return _run_step(alias, change, get_caller(request))
@@ -82,9 +85,9 @@ def continue_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
 
 @endpoint("DELETE", "/changes/{uuid:change_id}", tag=_TAG, needs=CHANGE, answers={200: schemas.Change})
 def stop_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
-    """Stop a change; tasks that it has changed stay changed.
+    """Stop a bulk change. The tasks that it has already changed are not restored.
 
-    This needs the same permissions as starting it.
+    This requires the same permissions as starting the change.
     """
     alias, change = _get_permitted_change(request, change_id)
     with scope.time_limited_transaction(alias):
@@ -96,17 +99,17 @@ def stop_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
 
 
 def _get_permitted_change(request: HttpRequest, change_id: UUID) -> tuple[str, BulkChange]:
-    """Return a change and its database, if this caller has the permission that is needed to start such a change."""
+    """Return the database alias and the bulk change, if the caller has the permission to start such a change."""
     caller = get_caller(request)
     alias, change = _find_change(change_id, caller)
-    needs = _VERB_REQUIREMENTS.get(change.verb)
-    if needs is None or not caller.may(needs):
+    requirement = _VERB_REQUIREMENTS.get(change.verb)
+    if requirement is None or not caller.may(requirement):
         raise Problem("forbidden", f"To continue or stop this change, you need the permission for {change.verb!r}.")
     return alias, change
 
 
 def _find_change(change_id: UUID, caller: Caller) -> tuple[str, BulkChange]:
-    """A change, and its database. A caller that is limited to some queues sees only its own changes."""
+    """Return the database alias and the bulk change. A caller that is limited to some queues finds only its own."""
     for alias in backends.database_aliases():
         with scope.time_limited_transaction(alias):
             change = BulkChange.objects.using(alias).filter(pk=change_id).first()
@@ -116,7 +119,7 @@ def _find_change(change_id: UUID, caller: Caller) -> tuple[str, BulkChange]:
 
 
 def _serialize_change(change: BulkChange) -> schemas.Change:
-    counts = {"retried" if answer == "revived" else answer: number for answer, number in change.counts.items()}
+    counts = {"retried" if outcome == "revived" else outcome: number for outcome, number in change.counts.items()}
     return schemas.Change(
         id=change.pk,
         verb="retry" if change.verb == "revive" else change.verb,

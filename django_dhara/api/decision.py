@@ -1,9 +1,10 @@
-"""The access decision: whether a caller may read or change a row.
+"""Row-level authorization: decides whether a caller may read or change a row.
 
-`access.Requirement` checks the scope or the permissions before a request is read. A token can also be limited to some
-queues, and only the rows tell which queues a request touches: a unique call, for example, can change a task in any of
-them. So every endpoint passes its rows to `allows` or `require`. For a change it does so in the transaction of that
-change, after locking or writing the rows, and a refusal rolls everything back.
+`access.Requirement` checks the scope or the permissions before a request is parsed. A token can also be limited to some
+queues, and the queues that a request affects can only be determined from the rows. Enqueuing a unique task, for
+example, can change an existing task in any queue. So every endpoint passes its rows to `allows` or `require`. An
+endpoint that changes rows does this in the same transaction, after locking or writing them, so that everything is
+rolled back if access is denied.
 """
 
 from __future__ import annotations
@@ -22,37 +23,38 @@ from django_dhara.tasks import Task, registry
 
 
 class TaskFlow(NamedTuple):
-    """The whole flow of a task."""
+    """Represents all tasks in the flow that a task belongs to, for an access check."""
 
     database: str
     task_id: UUID
 
 
 class CallKeys(NamedTuple):
-    """The unique key or the idempotency key of a call. A function has the same keys in all queues."""
+    """Represents a call's unique or idempotency key, for an access check. These keys apply across all queues."""
 
     task: Task
 
 
 class AllQueues:
-    """Something that applies to every queue, such as a limit."""
+    """Represents something that affects every queue, such as a limit, for an access check."""
 
 
-#: A string is the name of a queue. A schedule needs the annotation `queue_option`; see `schedule_queue`.
+#: Anything that `allows` can check. A string is the name of a queue. A schedule must have the `queue_option`
+#: annotation; see `schedule_queue`.
 Subject = str | models.Task | models.Schedule | models.Worker | models.BulkChange | TaskFlow | CallKeys | AllQueues
 
 
 def require(caller: Caller, subject: Subject, refusal: Problem) -> None:
-    """Raise `refusal` unless the caller may use the subject."""
+    """Raise the error `refusal` unless the caller has access to `subject`."""
     if not allows(caller, subject):
         raise refusal
 
 
 def require_tasks(caller: Caller, database: str, ids: Iterable[UUID], refusal: Problem) -> None:
-    """Raise `refusal` unless the caller may use all these tasks.
+    """Raise the error `refusal` unless the caller has access to all these tasks.
 
-    Call it after changing them, in the same transaction. They are locked then, so nobody can move them to another queue
-    between this decision and the commit.
+    Call this function after changing the tasks, in the same transaction. Their rows are then locked, so they cannot be
+    moved to another queue between this check and the commit.
     """
     for chunk in chunks(list(ids)) if caller.queues else ():
         for row in models.Task.objects.using(database).filter(id__in=chunk).only("queue"):
@@ -60,13 +62,13 @@ def require_tasks(caller: Caller, database: str, ids: Iterable[UUID], refusal: P
 
 
 def allows(caller: Caller, subject: Subject) -> bool:
-    """Whether the queues of this caller cover the subject."""
+    """Return whether the caller has access to `subject`, given the queues that the caller is limited to."""
     if not caller.queues:
         return True
     match subject:
         case TaskFlow():
             return is_within_queues(subject.database, subject.task_id, caller.queues)
-        case models.BulkChange():  # its search is limited to the queues of the caller who began it
+        case models.BulkChange():  # a bulk change only affects the queues of the caller who started it
             return subject.user_name == caller.name
         case models.Worker():
             return any(_serves(subject, queue) for queue in caller.queues)
@@ -92,29 +94,29 @@ def _subject_queue(subject: str | models.Task | models.Schedule | CallKeys) -> s
 
 
 def schedule_queue(schedule: Any) -> str | None:
-    """Return the queue of a schedule's tasks; None if it is the function's own queue and the function is unknown here.
+    """Return the queue of a schedule's tasks, or None if the schedule sets no queue and its function is unknown.
 
     Args:
         schedule: a row whose annotation `queue_option` holds the `queue_name` in its options.
     """
-    chosen: str | None = schedule.queue_option
-    return chosen or _function_queue(schedule.function)
+    queue: str | None = schedule.queue_option
+    return queue or _function_queue(schedule.function)
 
 
 def _queue_for_keys(task: Task) -> str | None:
     """Return the queue that a caller must have access to in order to use this call's unique or idempotency key.
 
-    That is the function's own queue, because calls there could be merged with this call or lose their key to it. The
-    default queue does not count as a function's own, so any token that may enqueue such a function may also give it an
-    idempotency key.
+    This is normally the queue that the function declares, because tasks in that queue could be merged with this call or
+    conflict with its key. The exception is an idempotency key for a function in the default queue: any token that may
+    enqueue such a function may also set the key.
     """
-    own = _function_queue(task.module_path)
-    is_shared = task.unique or (task.idempotency_key and own != "default")
-    return own if is_shared else task.queue_name
+    function_queue = _function_queue(task.module_path)
+    is_shared = task.unique or (task.idempotency_key and function_queue != "default")
+    return function_queue if is_shared else task.queue_name
 
 
 def _function_queue(function: str) -> str | None:
-    with suppress(Exception):  # functions in a module that cannot be imported stay unknown, and so are refused
+    with suppress(Exception):  # if a module cannot be imported, its functions stay unknown and access is denied
         registry.discover()
     task = registry.known(function)
     return task.queue_name if task else None
@@ -126,5 +128,5 @@ def _serves(worker: models.Worker, queue: str) -> bool:
 
 
 def queue_names(column: Any) -> list[str]:
-    """The names in a JSON column, whose content may be anything."""
+    """Return the queue names in a JSON column, ignoring any values that are not strings in a list."""
     return [name for name in column if isinstance(name, str)] if isinstance(column, list) else []

@@ -31,13 +31,13 @@ _PATH = re.compile(r"(args|kwargs)(\S*): (.*)", re.DOTALL)
 
 
 def build_call(item: NewTask, caller: Caller) -> Call:
-    """The call that a request describes.
+    """Build the `Call` that a request describes.
 
     Raises:
-        Problem: a field is invalid, or the caller may not do this.
+        Problem: a field is invalid, or the caller does not have access to the queue.
     """
     task = _get_registered_task(item.type)
-    # One option at a time, so that an error can name its field.
+    # Apply the options one at a time, so that an error can name the field that caused it.
     for field, option, value in (
         ("queue", "queue_name", item.queue),
         ("priority", "priority", item.priority),
@@ -66,21 +66,21 @@ def _check_queues(task: Task, caller: Caller) -> None:
 
 def check_keys(task: Task, caller: Caller, field: str) -> None:
     """Reject a call whose key would affect calls in a queue that the caller may not use."""
-    what = "a unique call" if task.unique else "an idempotency key"
+    key_kind = "a unique call" if task.unique else "an idempotency key"
     detail = (
-        f"This token is not valid for the queue of {task.module_path}, and {what} would affect the calls in that "
+        f"This token is not valid for the queue of {task.module_path}, and {key_kind} would affect the calls in that "
         "queue. Use a token that is valid for it."
     )
     decision.require(caller, decision.CallKeys(task), Problem("forbidden", detail, field=field))
 
 
 def computes_keys(task: Task) -> bool:
-    """Whether the project's code computes the key of a limit, which can fail on the arguments of a request."""
+    """Return whether a limit of this task computes its key with a callable, which may fail on invalid arguments."""
     return any(callable(limit.per) for limit in task.limits)
 
 
 def _get_registered_task(path: str) -> Task:
-    """The registered task at a path. A path from a request is never imported."""
+    """Return the task that is registered under a dotted path. A path from a request is never imported."""
     registry.discover()
     task = registry.known(path)
     if not isinstance(task, Task):
@@ -93,7 +93,8 @@ def _get_registered_task(path: str) -> Task:
 
 def _apply_option(task: Task, field: str, option: str, value: Any) -> Task:
     queues = task.get_backend().queues
-    if option == "queue_name" and queues and value not in queues:  # the backend's error lists queues that may be hidden
+    # Checked here because the backend's own error lists all queues, including those that the caller may not see.
+    if option == "queue_name" and queues and value not in queues:
         raise Problem("invalid", f"Queue {value!r} is not valid for backend.", field=field)
     try:
         return task.using(**{option: value})
@@ -101,11 +102,11 @@ def _apply_option(task: Task, field: str, option: str, value: Any) -> Task:
         raise Problem("invalid", str(error), field=field) from None
 
 
-def _split_payload(given: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Split a payload into args and kwargs. It holds keyword arguments, unless it has only `args` or `kwargs`."""
-    if not given or not given.keys() <= _EXPLICIT_KEYS:
-        return (), given
-    args, kwargs = given.get("args", []), given.get("kwargs", {})
+def _split_payload(raw_payload: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Split a payload into args and kwargs. Unless its only keys are `args` or `kwargs`, all of it is kwargs."""
+    if not raw_payload or not raw_payload.keys() <= _EXPLICIT_KEYS:
+        return (), raw_payload
+    args, kwargs = raw_payload.get("args", []), raw_payload.get("kwargs", {})
     if not isinstance(args, list):
         raise Problem("invalid", "args must be a list.", field="payload.args")
     if not isinstance(kwargs, dict):
@@ -117,7 +118,7 @@ def enqueue(item: NewTask, caller: Caller) -> TaskResult:
     """Enqueue a task.
 
     Raises:
-        Problem: the request is invalid or not allowed, or its key is taken.
+        Problem: the request is invalid or not allowed, or its idempotency key is already in use.
     """
     call = build_call(item, caller)
     check_call(call, item.payload)
@@ -134,10 +135,10 @@ def enqueue(item: NewTask, caller: Caller) -> TaskResult:
 
 
 def enqueue_all(items: Sequence[NewTask], caller: Caller) -> Sequence[TaskResult]:
-    """Enqueue all tasks, or none.
+    """Enqueue all tasks in one transaction. If one of them is rejected, none is enqueued.
 
     Raises:
-        Problem: it names the element of `tasks` that is wrong.
+        Problem: a task was rejected. The error's `field` identifies the element of `tasks`.
     """
     calls = [_call_at_position(position, build_call, item, caller) for position, item in enumerate(items)]
     for position, call in enumerate(calls):
@@ -171,14 +172,14 @@ def _write_all(items: Sequence[NewTask], calls: Sequence[Call], caller: Caller) 
 
 
 def check_duplicate(result: TaskResult, caller: Caller, field: str) -> None:
-    """Reject a call that duplicates a task in a queue the caller may not use. Call it in the enqueue's transaction."""
+    """Reject a duplicate of a task that the caller may not access. Call this in the transaction that enqueues."""
     if result.duplicate:
         database = scope.backend(result.backend).settings.database
         decision.require_tasks(caller, database, [UUID(result.id)], key_conflict_error(field))
 
 
 def key_conflict_error(field: str) -> Problem:
-    """Return the error for a call whose key belongs to a task that the caller may not use."""
+    """Return the error for a call whose key belongs to a task that the caller may not access."""
     detail = "The task with this key is in a queue that this token is not valid for, or has just been deleted."
     return Problem("idempotency-conflict", detail, field=field)
 
@@ -191,7 +192,7 @@ def _call_at_position(position: int, function: Any, *arguments: Any) -> Any:
 
 
 def check_call(call: Call, given: dict[str, Any]) -> None:
-    """Raise a Problem if the call cannot be enqueued with the payload `given`. It runs no SQL."""
+    """Raise `Problem` if the call cannot be enqueued. `given` is the request's payload. No SQL is run."""
     try:
         build_row(backend_of(call.task), call)
     except (ArgumentsError, PayloadError) as error:
@@ -227,18 +228,18 @@ def _check_after(item: NewTask, upstreams: set[UUID]) -> None:
 
 
 def payload_problem(error: ArgumentsError | PayloadError, given: dict[str, Any]) -> Problem:
-    """Return the error for a `payload` that the function or the database does not accept."""
+    """Return the error for a payload (`given`) that the function or the database does not accept."""
     kind = "too-large" if isinstance(error, PayloadTooLarge) else "invalid"
-    found = _PATH.fullmatch(str(error))
-    if found is None:
+    match = _PATH.fullmatch(str(error))
+    if match is None:
         return Problem(kind, str(error), field="payload")
     is_explicit = bool(given) and given.keys() <= _EXPLICIT_KEYS
-    path = f".{found[1]}{found[2]}" if is_explicit else found[2]
-    return Problem(kind, found[3], field=f"payload{path}")
+    path = f".{match[1]}{match[2]}" if is_explicit else match[2]
+    return Problem(kind, match[3], field=f"payload{path}")
 
 
 def _conflicting_position(error: IdempotencyConflict, calls: Sequence[Call]) -> int:
-    """Find the position of the conflicting call: its arguments differ from those first used with the same key."""
+    """Return the index of the call whose arguments differ from those that were first used with the same key."""
     positions = [
         position
         for position, call in enumerate(calls)
@@ -254,29 +255,33 @@ def _conflicting_position(error: IdempotencyConflict, calls: Sequence[Call]) -> 
 def _stored_hash(error: IdempotencyConflict, alias: str) -> bytes | None:
     rows = Row.objects.using(alias).filter(id=error.task_id)
     with scope.time_limited_transaction(alias):
-        found = rows.values_list("payload_hash", flat=True).first()
-    return bytes(found) if found else None
+        payload_hash = rows.values_list("payload_hash", flat=True).first()
+    return bytes(payload_hash) if payload_hash else None
 
 
 #: Part of the message for a key that appears twice in a bulk request.
-_REPEATED_KEY = "is the same as that of tasks[{}],"
+_REPEATED_KEY = "is also used by tasks[{}],"
 
 
 def _idempotency_error(error: IdempotencyConflict, call: Call, caller: Caller) -> Problem:
     """Return the error for an idempotency conflict. It includes both payloads only if the caller may see the task."""
-    whose = f"belongs to task {error.task_id}, which has" if error.position is None else f"{_REPEATED_KEY} with"
+    conflict = f"belongs to task {error.task_id}, which has" if error.position is None else f"{_REPEATED_KEY} with"
     detail = (
-        f"idempotency_key {error.key!r} of {error.function} {whose.format(error.position)} different arguments from "
-        "this call. Use another key, or the same payload in the same form: positional and named arguments differ."
+        f"idempotency_key {error.key!r} of {error.function} {conflict.format(error.position)} different arguments from "
+        "this call. Use another key, or send the same payload in the same form (positional and keyword arguments are "
+        "not interchangeable)."
     )
     alias = backend_of(call.task).settings.database
     with scope.time_limited_transaction(alias):
         row = serializers.fetch_task_row(alias, error.task_id)
     if row is not None and not decision.allows(caller, row):
         return key_conflict_error("idempotency_key")
-    both: dict[str, Any] = {}
+    payloads: dict[str, Any] = {}
     if row is not None and caller.may(VIEW_TASKS):
-        given = json.dumps({"args": call.args, "kwargs": call.kwargs})
-        both["existing"] = {"id": str(row.id), "payload": serializers.redacted_payload(row.function, row.payload_text)}
-        both["given"] = {"payload": serializers.redacted_payload(row.function, given)}
-    return Problem("idempotency-conflict", detail, field="idempotency_key", **both)
+        raw_payload = json.dumps({"args": call.args, "kwargs": call.kwargs})
+        payloads["existing"] = {
+            "id": str(row.id),
+            "payload": serializers.redacted_payload(row.function, row.payload_text),
+        }
+        payloads["given"] = {"payload": serializers.redacted_payload(row.function, raw_payload)}
+    return Problem("idempotency-conflict", detail, field="idempotency_key", **payloads)

@@ -1,4 +1,4 @@
-"""What the HTTP API accepts and returns for topics and events."""
+"""Request and response schemas for topics and events."""
 
 from __future__ import annotations
 
@@ -8,28 +8,30 @@ from uuid import UUID
 from pydantic import BaseModel, Field
 
 from django_dhara.api.schedule_schemas import Duration
-from django_dhara.api.schemas import MAX_PAGE_SIZE, PAGE_SIZE, OfBackend, Payload, Sent, Text, Timestamp
+from django_dhara.api.schemas import MAX_PAGE_SIZE, PAGE_SIZE, BackendQuery, Payload, RequestBody, Text, Timestamp
 
 
-class NewEvent(Sent):
-    """An event. Each subscriber of its topic gets a task."""
+class NewEvent(RequestBody):
+    """An event to publish. A task is enqueued for each subscriber of its topic."""
 
     topic: Text = Field(examples=["order.placed"])
     payload: dict[str, Any] = Field(
-        default_factory=dict, description="The subscribers' arguments, by name.", examples=[{"order_id": 42}]
+        default_factory=dict, description="The keyword arguments for the subscribers.", examples=[{"order_id": 42}]
     )
     keep: Duration | None = Field(
         None,
-        description="Keep this event with its arguments for new subscribers: seconds, or a string such as 30d. It is "
-        "kept for at least as long as its topic declares.",
+        description="How long to keep this event and its arguments for future subscribers, in seconds or as a string "
+        "such as 30d. If the topic declares a longer period, that period applies.",
     )
     backend: Text | None = Field(
-        None, description="The alias in TASKS that stores it. Defaults to the topic's backend, or else the first one."
+        None,
+        description="The alias in TASKS of the backend that stores the event. Defaults to the topic's backend or, if "
+        "the topic is not declared, to the first backend.",
     )
 
 
-class Consequence(BaseModel):
-    """A task of a subscriber."""
+class SubscriberTask(BaseModel):
+    """A task that was enqueued for a subscriber of an event."""
 
     id: UUID
     type: str = Field(description="The dotted path of the subscriber.")
@@ -38,23 +40,25 @@ class Consequence(BaseModel):
 class Published(BaseModel):
     topic: str
     backend: str
-    tasks: list[Consequence] = Field(description="One task for each subscriber. Empty if the topic has no subscribers.")
+    tasks: list[SubscriberTask] = Field(
+        description="One task for each subscriber. Empty if the topic has no subscribers."
+    )
 
 
 class Topic(BaseModel):
     name: str
     subscribers: list[str] = Field(description="The dotted paths of the functions that subscribe in this site's code.")
-    published_at: Timestamp | None = Field(description="The last event. Null if none is stored.")
+    published_at: Timestamp | None = Field(description="When the last event was published. Null if no event is stored.")
 
 
 class Topics(BaseModel):
     topics: list[Topic] = Field(
-        description="Topics with subscribers or stored events, of which at most 1,000 are listed."
+        description="The topics that have subscribers, and up to 1,000 topics that have stored events."
     )
 
 
-class OfTopic(OfBackend):
-    """The parameters of the list of events."""
+class EventListQuery(BackendQuery):
+    """The query parameters for listing events."""
 
     topic: Text
     limit: int = Field(PAGE_SIZE, ge=1, le=MAX_PAGE_SIZE)
@@ -70,14 +74,14 @@ class Event(BaseModel):
     published_at: Timestamp
     kept_until: Timestamp
     payload: Payload | dict[str, Any] | None = Field(
-        description='As returned by DHARA["REDACT"]. Null if it was not kept, is hidden, or cannot be read.'
+        description='The arguments, after DHARA["REDACT"]. Null if they were not kept, are hidden, or cannot be read.'
     )
-    parent_id: UUID | None = Field(description="The task that published it.")
-    tasks: list[Consequence]
+    parent_id: UUID | None = Field(description="The id of the task that published this event.")
+    tasks: list[SubscriberTask]
 
 
 class Events(BaseModel):
-    """One page of a list."""
+    """One page of the list of events."""
 
-    events: list[Event] = Field(description="The newest first.")
+    events: list[Event] = Field(description="The events, newest first.")
     next: str | None = Field(description="The cursor of the next page. Null on the last page.")

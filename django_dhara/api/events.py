@@ -1,4 +1,4 @@
-"""Topics and events: list, publish."""
+"""Endpoints that list topics and events, and publish events."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from django_dhara.access import redaction
 from django_dhara.api import decision, enqueue, event_schemas, filters, scope, serializers
 from django_dhara.api.access import PUBLISH, VIEW_EVENTS, get_caller
 from django_dhara.api.problems import Problem
-from django_dhara.api.schemas import OfBackend
+from django_dhara.api.schemas import BackendQuery
 from django_dhara.api.service import endpoint
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
@@ -34,16 +34,16 @@ _TAG = "events"
 
 @endpoint("POST", "/events", tag=_TAG, needs=PUBLISH, answers={201: event_schemas.Published})
 def publish_event(request: HttpRequest, item: event_schemas.NewEvent) -> Status[event_schemas.Published]:
-    """Publish an event: one task for each subscriber of its topic.
+    """Publish an event, which enqueues a task for each subscriber of its topic.
 
-    A repeated call publishes another event.
+    Repeating the request publishes another event.
     """
     caller, declared = get_caller(request), topics.get_declared_topic(item.topic)
     backend, keep = _event_backend(item, declared), _retention(item, declared)
     subscribers = topics.subscribers(item.topic)
-    refusal = Problem("forbidden", "This token is not valid for the queues of all subscribers.", field="topic")
+    forbidden = Problem("forbidden", "This token is not valid for the queues of all subscribers.", field="topic")
     for subscriber in subscribers:
-        decision.require(caller, subscriber.queue_name, refusal)
+        decision.require(caller, subscriber.queue_name, forbidden)
     for subscriber in filter(enqueue.computes_keys, subscribers):
         enqueue.check_call(subscriber.bind(**item.payload), {})
     try:
@@ -53,14 +53,14 @@ def publish_event(request: HttpRequest, item: event_schemas.NewEvent) -> Status[
                 enqueue.check_duplicate(result, caller, "topic")
     except (ArgumentsError, PayloadError) as error:
         raise enqueue.payload_problem(error, {}) from None
-    tasks = [event_schemas.Consequence(id=UUID(each.id), type=each.task.module_path) for each in results]
+    tasks = [event_schemas.SubscriberTask(id=UUID(each.id), type=each.task.module_path) for each in results]
     return Status(201, event_schemas.Published(topic=item.topic, backend=backend.alias, tasks=tasks))
 
 
 def _event_backend(item: event_schemas.NewEvent, declared: topics.Topic | None) -> DharaBackend:
-    """Return the backend that stores an event. A declared topic uses its own, because replays read only there."""
+    """Return the backend that stores an event. A declared topic must use its own backend, which replays read from."""
     if declared and item.backend not in (None, declared.backend):
-        detail = f"The events of {item.topic!r} are kept in the backend {declared.backend!r}. Leave `backend` out."
+        detail = f"The events of {item.topic!r} are kept in the backend {declared.backend!r}. Omit `backend`."
         raise Problem("invalid", detail, field="backend")
     return scope.backend(declared.backend if declared else item.backend)
 
@@ -74,8 +74,8 @@ def _retention(item: event_schemas.NewEvent, declared: topics.Topic | None) -> t
 @contextmanager
 def _open_transactions(backend: DharaBackend, subscribers: Sequence[Task]) -> Iterator[None]:
     """Open a transaction on each database that an event writes to. The event's own database commits last."""
-    used = {subscriber.backend for subscriber in subscribers}
-    backends = [backend, *(each for each in scope.backends() if each.alias in used)]
+    used_aliases = {subscriber.backend for subscriber in subscribers}
+    backends = [backend, *(each for each in scope.backends() if each.alias in used_aliases)]
     with ExitStack() as stack:
         for alias in dict.fromkeys(each.settings.database for each in backends):
             stack.enter_context(scope.time_limited_transaction(alias))
@@ -83,63 +83,67 @@ def _open_transactions(backend: DharaBackend, subscribers: Sequence[Task]) -> It
 
 
 @endpoint("GET", "/topics", tag=_TAG, needs=VIEW_EVENTS, answers={200: event_schemas.Topics})
-def list_topics(request: HttpRequest, query: Query[OfBackend]) -> event_schemas.Topics:
-    """List topics, with their subscribers and last events."""
-    scope.reject_unknown_parameters(request, OfBackend)
+def list_topics(request: HttpRequest, query: Query[BackendQuery]) -> event_schemas.Topics:
+    """List topics, with their subscribers and the time of their last event."""
+    scope.reject_unknown_parameters(request, BackendQuery)
     backend, caller = scope.backend(query.backend), get_caller(request)
     alias = backend.settings.database
     with scope.time_limited_transaction(alias):
-        last = {each.topic: each.published_at for each in read_topic_activity(sql.on(alias), backend.alias)}
-    found = []
-    for name in sorted({*topics.names(), *last}):
+        last_published = {each.topic: each.published_at for each in read_topic_activity(sql.on(alias), backend.alias)}
+    visible_topics = []
+    for name in sorted({*topics.names(), *last_published}):
         subscribers = [
             each.module_path for each in topics.subscribers(name) if decision.allows(caller, each.queue_name)
         ]
         if subscribers or decision.allows(caller, decision.AllQueues()):
-            found.append(event_schemas.Topic(name=name, subscribers=subscribers, published_at=last.get(name)))
-    return event_schemas.Topics(topics=found)
+            visible_topics.append(
+                event_schemas.Topic(name=name, subscribers=subscribers, published_at=last_published.get(name))
+            )
+    return event_schemas.Topics(topics=visible_topics)
 
 
 @endpoint("GET", "/events", tag=_TAG, needs=VIEW_EVENTS, answers={200: event_schemas.Events})
-def list_events(request: HttpRequest, query: Query[event_schemas.OfTopic]) -> event_schemas.Events:
-    """List the events of a topic. They are stored for a day, or for as long as the topic keeps them."""
-    scope.reject_unknown_parameters(request, event_schemas.OfTopic)
+def list_events(request: HttpRequest, query: Query[event_schemas.EventListQuery]) -> event_schemas.Events:
+    """List the events of a topic. Events are stored for a day, or for the retention period of the topic."""
+    scope.reject_unknown_parameters(request, event_schemas.EventListQuery)
     caller, declared = get_caller(request), topics.get_declared_topic(query.topic)
     backend = scope.backend(query.backend or (declared.backend if declared else None))
     alias = backend.settings.database
     rows: Any = models.Event.objects.using(alias).filter(backend=backend.alias, topic=query.topic)
-    own = None if decision.allows(caller, decision.AllQueues()) else scope.allowed_function_names(caller)
-    if own is not None:
-        rows = rows.filter(tasks__has_any_keys=own)
+    visible_functions = None if decision.allows(caller, decision.AllQueues()) else scope.allowed_function_names(caller)
+    if visible_functions is not None:
+        rows = rows.filter(tasks__has_any_keys=visible_functions)
     if query.cursor is not None:
-        at, id_ = _parse_cursor(query.cursor)
-        rows = rows.filter(published_at__lte=at).exclude(published_at=at, id__gte=id_)
+        published_at, id_ = _parse_cursor(query.cursor)
+        rows = rows.filter(published_at__lte=published_at).exclude(published_at=published_at, id__gte=id_)
     rows = rows.defer("payload", "tasks").annotate(
         payload_text=Cast("payload", TextField()), tasks_text=Cast("tasks", TextField())
     )
     with scope.time_limited_transaction(alias):
-        found = list(rows.order_by("-published_at", "-id")[: query.limit + 1])
-    page = found[: query.limit]
-    more = (
-        filters.encode_cursor(f"{page[-1].published_at.isoformat()} {page[-1].id}") if len(found) > len(page) else None
+        events = list(rows.order_by("-published_at", "-id")[: query.limit + 1])
+    page = events[: query.limit]
+    next_cursor = (
+        filters.encode_cursor(f"{page[-1].published_at.isoformat()} {page[-1].id}") if len(events) > len(page) else None
     )
     subscribers = [each.module_path for each in topics.subscribers(query.topic)]
-    return event_schemas.Events(events=[_serialize_event(row, own, subscribers) for row in page], next=more)
+    return event_schemas.Events(
+        events=[_serialize_event(row, visible_functions, subscribers) for row in page], next=next_cursor
+    )
 
 
 def _parse_cursor(cursor: str) -> tuple[datetime, UUID]:
     try:
-        at, _, id_ = filters.decode_cursor(cursor).partition(" ")
-        return parse_iso_time(at), UUID(id_)
+        published_at, _, id_ = filters.decode_cursor(cursor).partition(" ")
+        return parse_iso_time(published_at), UUID(id_)
     except (ValueError, search.CursorError):
         raise Problem("invalid", "This cursor is not valid for this list.", field="cursor") from None
 
 
-def _serialize_event(row: Any, own: list[str] | None, subscribers: list[str]) -> event_schemas.Event:
+def _serialize_event(row: Any, visible_functions: list[str] | None, subscribers: list[str]) -> event_schemas.Event:
     """Serialize an event.
 
     Args:
-        own: the functions whose tasks are shown, or None to show all tasks.
+        own: the functions whose tasks the caller may see, or None to show all tasks.
         subscribers: the current subscribers, which may differ from those at the time of the event.
     """
     tasks = serializers.parse_json_column(row.tasks_text)
@@ -158,6 +162,8 @@ def _serialize_event(row: Any, own: list[str] | None, subscribers: list[str]) ->
         payload=payload,
         parent_id=row.parent_id,
         tasks=[
-            event_schemas.Consequence(id=id_, type=type_) for type_, id_ in tasks.items() if own is None or type_ in own
+            event_schemas.SubscriberTask(id=id_, type=type_)
+            for type_, id_ in tasks.items()
+            if visible_functions is None or type_ in visible_functions
         ],
     )

@@ -1,4 +1,4 @@
-"""Turns the filters of a request into a search, like those behind the admin's lists and bulk changes."""
+"""Converts the filters of a request to a `Search`, which the admin also uses for its lists and bulk changes."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from django_dhara import search
 from django_dhara.api import decision, scope
 from django_dhara.api.access import Caller
 from django_dhara.api.problems import Problem
-from django_dhara.api.schemas import Listing, Selection
+from django_dhara.api.schemas import Selection, TaskListQuery
 from django_dhara.search import Search, Term, Value
 
 
 class Page(NamedTuple):
-    """A page of a list, and the cursor of the next page, which is None on the last page."""
+    """The task ids on one page, and the cursor of the next page (None on the last page)."""
 
     ids: Sequence[UUID]
     next: str | None
 
 
-def build_search(query: Listing | Selection, status: str | None, backend: str, caller: Caller) -> Search | None:
+def build_search(query: TaskListQuery | Selection, status: str | None, backend: str, caller: Caller) -> Search | None:
     """Build the search for a request's filters, within the caller's queues. Returns None if nothing can match.
 
     Raises:
@@ -33,15 +33,15 @@ def build_search(query: Listing | Selection, status: str | None, backend: str, c
         if not decision.allows(caller, query.queue):
             return None
         queues = (query.queue,)
-    asked = Search(tuple(_search_terms(query, status, backend, queues)))
+    task_search = Search(tuple(_search_terms(query, status, backend, queues)))
     try:
-        return search.parse(str(asked))
+        return search.parse(str(task_search))
     except search.SearchError as error:
         raise Problem("invalid", f"These filters are too long for a search: {error}") from None
 
 
 def _search_terms(
-    query: Listing | Selection, status: str | None, backend: str, queues: tuple[str, ...]
+    query: TaskListQuery | Selection, status: str | None, backend: str, queues: tuple[str, ...]
 ) -> Iterator[Term]:
     yield _exact_term("backend", backend)
     if queues:
@@ -59,27 +59,27 @@ def _search_terms(
 
 
 def _exact_term(field: str, *texts: str) -> Term:
-    """A term that matches exactly these texts."""
+    """Return a search term that matches any of these values exactly."""
     return Term(field, tuple(Value(text, exact=True) for text in texts))
 
 
 def page(alias: str, asked: Search | None, *, limit: int, cursor: str | None, offset: int) -> Page:
-    """A page of a list.
+    """Return one page of the tasks that match the search `asked`. If `asked` is None, the page is empty.
 
     Raises:
-        Problem: the cursor is not valid for this list, or the offset exceeds what one call searches.
+        Problem: the cursor is not valid for this list, or the offset is beyond the rows that one request scans.
         TooSlow: the search takes too long.
     """
     if asked is None:
         return Page([], None)
     try:
         with scope.time_limited_transaction(alias):
-            found = search.page(alias, asked, cursor=decode_cursor(cursor), size=offset + limit)
+            result = search.page(alias, asked, cursor=decode_cursor(cursor), size=offset + limit)
     except search.CursorError:
         raise Problem("invalid", "This cursor is not valid for this list.", field="cursor") from None
-    if found.older and len(found.ids) < offset:
+    if result.older and len(result.ids) < offset:
         raise Problem("invalid", "The offset is too large for one request. Follow `next` instead.", field="offset")
-    return Page(found.ids[offset:], encode_cursor(found.older) if found.older else None)
+    return Page(result.ids[offset:], encode_cursor(result.older) if result.older else None)
 
 
 def encode_cursor(cursor: str) -> str:
@@ -88,10 +88,10 @@ def encode_cursor(cursor: str) -> str:
 
 
 def decode_cursor(cursor: str | None) -> str:
-    """The text of a cursor; empty for the first page.
+    """Decode a cursor. Return an empty string for the first page, which has no cursor.
 
     Raises:
-        CursorError: the cursor did not come from `encode_cursor`.
+        CursorError: the cursor was not created by `encode_cursor`.
     """
     if cursor is None:
         return ""

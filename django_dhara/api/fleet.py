@@ -1,4 +1,4 @@
-"""Queues, workers and counts. They come from the same queries as the admin's pages."""
+"""Endpoints for queues, workers and statistics. They use the same queries as the admin's pages."""
 
 from __future__ import annotations
 
@@ -24,21 +24,25 @@ _MAX_ROWS = 500
 
 
 @endpoint("GET", "/queues", tag="queues", needs=VIEW_QUEUES, answers={200: schemas.Queues})
-def list_queues(request: HttpRequest, query: Query[schemas.OfBackend]) -> schemas.Queues:
-    """List the queues of a backend: those in TASKS, with unfinished tasks, or paused; at most 500."""
-    scope.reject_unknown_parameters(request, schemas.OfBackend)
+def list_queues(request: HttpRequest, query: Query[schemas.BackendQuery]) -> schemas.Queues:
+    """List up to 500 queues of a backend: those that are in TASKS, have unfinished tasks, or are paused."""
+    scope.reject_unknown_parameters(request, schemas.BackendQuery)
     backend, caller = scope.backend(query.backend), get_caller(request)
     alias = backend.settings.database
     with scope.time_limited_transaction(alias):
         waiting = {each.queue: each for each in stats.waiting(alias, backend.alias)}
-        held = {queue: each for (of, queue), each in fleet.count_active_tasks(alias).items() if of == backend.alias}
-    names = sorted(_allowed_queues({*waiting, *held, *backend.queues, *caller.queues}, caller))
-    queues = [_serialize_queue(name, backend.alias, waiting.get(name), held.get(name)) for name in names]
+        active = {
+            queue: each
+            for (backend_alias, queue), each in fleet.count_active_tasks(alias).items()
+            if backend_alias == backend.alias
+        }
+    names = sorted(_allowed_queues({*waiting, *active, *backend.queues, *caller.queues}, caller))
+    queues = [_serialize_queue(name, backend.alias, waiting.get(name), active.get(name)) for name in names]
     return schemas.Queues(queues=queues[:_MAX_ROWS])
 
 
 def _serialize_queue(
-    name: str, backend: str, waiting: stats.QueueBacklog | None, held: fleet.ActiveCounts | None
+    name: str, backend: str, waiting: stats.QueueBacklog | None, active: fleet.ActiveCounts | None
 ) -> schemas.Queue:
     return schemas.Queue(
         name=name,
@@ -48,8 +52,8 @@ def _serialize_queue(
         ready=waiting.ready if waiting else 0,
         scheduled=waiting.scheduled if waiting else 0,
         retrying=waiting.retries if waiting else 0,
-        running=held.running if held else 0,
-        suspects=held.suspects if held else 0,
+        running=active.running if active else 0,
+        suspects=active.suspects if active else 0,
         awaiting=waiting.awaiting if waiting else 0,
         in_line=waiting.in_line if waiting else 0,
         at_least=bool(waiting and (waiting.is_capped or waiting.is_held_capped)),
@@ -58,19 +62,19 @@ def _serialize_queue(
 
 
 @endpoint("POST", "/queues/{path:name}/pause", tag="queues", needs=PAUSE, answers={200: schemas.Paused})
-def pause_queue(request: HttpRequest, name: str, query: Query[schemas.OfBackend]) -> schemas.Paused:
-    """Pause a queue. From their next claim on, workers start none of its tasks; running ones continue."""
+def pause_queue(request: HttpRequest, name: str, query: Query[schemas.BackendQuery]) -> schemas.Paused:
+    """Pause a queue. Workers stop claiming its tasks, but tasks that are already running continue."""
     return _set_paused(request, name, query, paused=True)
 
 
 @endpoint("POST", "/queues/{path:name}/resume", tag="queues", needs=PAUSE, answers={200: schemas.Paused})
-def resume_queue(request: HttpRequest, name: str, query: Query[schemas.OfBackend]) -> schemas.Paused:
+def resume_queue(request: HttpRequest, name: str, query: Query[schemas.BackendQuery]) -> schemas.Paused:
     """Resume a queue."""
     return _set_paused(request, name, query, paused=False)
 
 
-def _set_paused(request: HttpRequest, name: str, query: schemas.OfBackend, *, paused: bool) -> schemas.Paused:
-    scope.reject_unknown_parameters(request, schemas.OfBackend)
+def _set_paused(request: HttpRequest, name: str, query: schemas.BackendQuery, *, paused: bool) -> schemas.Paused:
+    scope.reject_unknown_parameters(request, schemas.BackendQuery)
     backend, caller = scope.backend(query.backend), get_caller(request)
     _check_queue_access(name, caller)
     try:
@@ -105,9 +109,9 @@ def _allowed_queues(queues: Iterable[str], caller: Caller) -> list[str]:
 
 
 @endpoint("GET", "/workers", tag="workers", needs=VIEW_WORKERS, answers={200: schemas.Workers})
-def list_workers(request: HttpRequest, query: Query[schemas.OfBackend]) -> schemas.Workers:
+def list_workers(request: HttpRequest, query: Query[schemas.BackendQuery]) -> schemas.Workers:
     """List the workers of a backend."""
-    scope.reject_unknown_parameters(request, schemas.OfBackend)
+    scope.reject_unknown_parameters(request, schemas.BackendQuery)
     backend, caller = scope.backend(query.backend), get_caller(request)
     alias = backend.settings.database
     with scope.time_limited_transaction(alias):
@@ -138,18 +142,18 @@ def _serialize_worker(row: Any, caller: Caller) -> schemas.Worker:
 
 
 @endpoint("GET", "/stats", tag="stats", needs=VIEW_TASKS, answers={200: schemas.Stats})
-def get_stats(request: HttpRequest, query: Query[schemas.OfRange]) -> schemas.Stats:
-    """Count current tasks, and what happened in a period, by queue and function.
+def get_stats(request: HttpRequest, query: Query[schemas.StatsQuery]) -> schemas.Stats:
+    """Show the current task counts, and statistics for a recent period by queue and function.
 
     For a token that is limited to some queues, the counts of other queues are left out, and `now` is null.
     """
-    scope.reject_unknown_parameters(request, schemas.OfRange)
+    scope.reject_unknown_parameters(request, schemas.StatsQuery)
     backend, caller = scope.backend(query.backend), get_caller(request)
     alias = backend.settings.database
-    sees_all = decision.allows(caller, decision.AllQueues())
+    has_all_queues = decision.allows(caller, decision.AllQueues())
     with scope.time_limited_transaction(alias):
         history = stats.history(alias, backend.alias, stats.RANGES[query.range])
-        now = schemas.Now(**stats.standing(alias, backend.alias)._asdict()) if sees_all else None
+        now = schemas.Now(**stats.standing(alias, backend.alias)._asdict()) if has_all_queues else None
     pairs = [
         _serialize_function_stats(pair, tally)
         for pair, tally in history.pairs.items()
@@ -160,8 +164,8 @@ def get_stats(request: HttpRequest, query: Query[schemas.OfRange]) -> schemas.St
 
 def _serialize_function_stats(pair: tuple[str, str], tally: stats.Tally) -> schemas.FunctionStats:
     times: dict[str, Any] = {
-        f"{name}_p{percent}": ask(percent / 100)
-        for name, ask in (("latency", tally.latency), ("run", tally.run_time))
+        f"{name}_p{percent}": percentile(percent / 100)
+        for name, percentile in (("latency", tally.latency), ("run", tally.run_time))
         for percent in (50, 95, 99)
     }
     counts: dict[str, Any] = {name: tally.counts[name] for name in stats.COUNTED}

@@ -1,4 +1,4 @@
-"""The flow of a task: count, cancel, retry, delete."""
+"""Endpoints that count, cancel, retry or delete all tasks in a flow."""
 
 from __future__ import annotations
 
@@ -56,18 +56,18 @@ def _change_flow(request: HttpRequest, task_id: UUID, verb: Callable[[Flow], int
     with _open_flow(task_id, caller) as flow:
         count = verb(flow)
     if count:
-        what, answer = f"the flow of {task_id}", f"{count} changed"
+        target, outcome = f"the flow of {task_id}", f"{count} changed"
         log_lines.API_CHANGED.log(
-            caller=caller.name, verb=verb.__name__, what=what, answer=answer, task_id=str(task_id), count=count
+            caller=caller.name, verb=verb.__name__, what=target, answer=outcome, task_id=str(task_id), count=count
         )
     return schemas.FlowChanged(id=task_id, changed=count)
 
 
 @contextmanager
 def _open_flow(task_id: UUID, caller: Caller) -> Iterator[Flow]:
-    """Yield a flow inside a transaction. Roll back if the flow has meanwhile grown beyond the caller's queues."""
+    """Yield a flow inside a transaction. Roll back if the flow now has tasks outside the caller's queues."""
     alias = tasks.find_task_database(task_id, caller)
-    # A flow needs its backend only to find the database.
+    # `Flow` uses the backend only to find the database, so any backend on that database will do.
     backend = next((each.alias for each in scope.backends() if each.settings.database == alias), None)
     if backend is None:
         raise tasks.task_not_found(task_id)
@@ -81,5 +81,5 @@ def _open_flow(task_id: UUID, caller: Caller) -> Iterator[Flow]:
 
 
 def _check_queues(alias: str, task_id: UUID, caller: Caller) -> None:
-    refusal = Problem("forbidden", "This flow has tasks in queues that this token is not valid for.")
-    decision.require(caller, decision.TaskFlow(alias, task_id), refusal)
+    error = Problem("forbidden", "This flow has tasks in queues that this token is not valid for.")
+    decision.require(caller, decision.TaskFlow(alias, task_id), error)

@@ -10,9 +10,9 @@ from django_dhara.api.schemas import (
     MAX_OFFSET,
     MAX_PAGE_SIZE,
     PAGE_SIZE,
+    BackendQuery,
     Deadline,
-    OfBackend,
-    Sent,
+    RequestBody,
     Text,
     Timestamp,
     Type,
@@ -23,24 +23,24 @@ from django_dhara.stats.limits import Status
 _KEY_DESCRIPTION = 'The value of `per`; empty if the limit has no `per`. Null while DHARA["REDACT"] is set.'
 
 
-class OfKey(OfBackend):
-    """Parameters of a call about a limit, or about one of its keys."""
+class LimitQuery(BackendQuery):
+    """The query parameters that select a limit, or one of its keys."""
 
     key: Type | None = Field(None, description="Restrict the request to this key (a value of the limit's `per`).")
 
 
-class OfKeys(OfKey):
-    """The parameters of one limit with its keys."""
+class LimitDetailQuery(LimitQuery):
+    """The query parameters for showing a limit and a page of its keys."""
 
     limit: int = Field(PAGE_SIZE, ge=1, le=MAX_PAGE_SIZE, description="The maximum number of keys to return.")
     offset: int = Field(0, ge=0, le=2 * MAX_OFFSET, description="The number of keys to skip.")
 
 
-class NewNumber(Sent):
-    number: int = Field(ge=1, le=MAX_NUMBER, description="Overrides the number declared in code.")
+class NewNumber(RequestBody):
+    number: int = Field(ge=1, le=MAX_NUMBER, description="The new value of the limit. It overrides the value in code.")
 
 
-class NewPause(Sent):
+class NewPause(RequestBody):
     reason: Text | None = Field(None, description="Shown with each task that waits because of the pause.")
     until: Deadline | None = Field(None, description="When the pause ends automatically: a time, or seconds from now.")
 
@@ -52,28 +52,29 @@ class Pause(BaseModel):
 
 
 class Usage(BaseModel):
-    """What a limit and a key have in common."""
+    """The fields that describe the usage of a limit, or of one of its keys."""
 
-    status: Status = Field(description="full: all slots are taken, or the rate limit is reached.")
-    number: int | None = Field(description="The number that currently applies.")
+    status: Status = Field(description="`full` means that all slots are in use, or that the rate limit is reached.")
+    number: int | None = Field(description="The value of the limit that currently applies.")
     number_set: int | None = Field(description="The override that was set for this particular limit or key.")
-    pause: Pause | None = Field(description="The pause of this particular limit or key.")
+    pause: Pause | None = Field(description="Set if this particular limit or key is paused.")
     running: int
     waiting: int
     at_least: bool = Field(description="True if counting stopped early, so more than `waiting` tasks may be waiting.")
     next_token_seconds: float | None = Field(
-        description="Seconds until the rate (with `per`, one of its keys) has a token. 0 if one is available."
+        description="Seconds until the rate limit allows another task to start, or 0 if it does now. If the limit "
+        "has `per`, this is only set for individual keys."
     )
     throttled_seconds: float
 
 
 class Limit(Usage):
-    """A limit or a rate. With `per`, its counts are those of all keys together."""
+    """A concurrency limit or a rate limit. If it has `per`, the counts are totals over all its keys."""
 
     name: str
     backend: str
     number_in_code: int | None
-    seconds: float | None = Field(description="The period of a rate. Null for a concurrency limit.")
+    seconds: float | None = Field(description="The period of a rate limit. Null for a concurrency limit.")
     burst: int | None
     per: str | None
     fifo: bool
@@ -97,10 +98,10 @@ class LimitDetail(Limit):
     """A limit with its keys and tasks. Tasks are left out for users without `view_task`."""
 
     keys: list[LimitKey] = Field(description="Paused and throttled keys first, then those with waiting tasks.")
-    key_count: int = Field(description="How many keys `offset` can reach.")
+    key_count: int = Field(description="The number of keys that can be paged through with `offset`.")
     more_keys: bool = Field(description="True if there may be more keys. Look them up with `key`.")
-    holders: list[LimitedTask] = Field(description="The oldest tasks that hold a slot; at most 20.")
-    waiters: list[LimitedTask] = Field(description="The oldest tasks that wait; at most 20.")
+    holders: list[LimitedTask] = Field(description="Up to 20 of the oldest tasks that hold a slot.")
+    waiters: list[LimitedTask] = Field(description="Up to 20 of the oldest waiting tasks.")
 
 
 class PausedFunction(BaseModel):
@@ -118,5 +119,5 @@ class LimitChanged(BaseModel):
     key: str | None
     backend: str
     changed: bool = Field(
-        description="False if it was already in this state. A pause still gets the new reason and end time."
+        description="False if it was already in this state. Pausing again still updates the reason and the end time."
     )

@@ -1,4 +1,4 @@
-"""Limits: list, show, set a number, pause. Functions: pause."""
+"""Endpoints that list, show, override and pause limits, and that pause functions."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from ninja import Query
 from django_dhara.access import redaction
 from django_dhara.api import decision, limit_schemas, scope
 from django_dhara.api.access import PAUSE_LIMIT, SET_LIMIT, VIEW_LIMITS, VIEW_TASKS, get_caller
-from django_dhara.api.limit_schemas import LimitChanged, NewNumber, NewPause, OfKey, OfKeys
+from django_dhara.api.limit_schemas import LimitChanged, LimitDetailQuery, LimitQuery, NewNumber, NewPause
 from django_dhara.api.problems import Problem
-from django_dhara.api.schemas import OfBackend
+from django_dhara.api.schemas import BackendQuery
 from django_dhara.api.service import endpoint
 from django_dhara.backend import DharaBackend
 from django_dhara.conf import project
@@ -25,46 +25,48 @@ from django_dhara.limits import overrides
 from django_dhara.limits.keys import format_key_value
 from django_dhara.limits.overrides import Subject
 from django_dhara.models import Override
-from django_dhara.stats import limits as seen
+from django_dhara.stats import limits as limit_stats
 from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines
 
 _TAG = "limits"
 _CHANGE_RESPONSES = {200: LimitChanged}
-#: For a request without a body.
+#: The pause options that apply if the request has no body.
 _DEFAULT_PAUSE = NewPause(reason=None, until=None)
 
 # A name can contain slashes, so the longer URL patterns come first.
 
 
 @endpoint("PUT", "/limits/{path:name}/number", tag=_TAG, needs=SET_LIMIT, answers=_CHANGE_RESPONSES)
-def set_limit(request: HttpRequest, name: str, item: NewNumber, query: Query[OfKey]) -> LimitChanged:
-    """Override the number of a limit, or of one of its keys. Running tasks continue."""
+def set_limit(request: HttpRequest, name: str, item: NewNumber, query: Query[LimitQuery]) -> LimitChanged:
+    """Override the value of a limit, or of one of its keys. Running tasks continue."""
     change = partial(overrides.set_number, number=item.number)
     return _apply_change(request, _limit_subject(request, name, query), "set", change)
 
 
 @endpoint("DELETE", "/limits/{path:name}/number", tag=_TAG, needs=SET_LIMIT, answers=_CHANGE_RESPONSES)
-def reset_limit(request: HttpRequest, name: str, query: Query[OfKey]) -> LimitChanged:
+def reset_limit(request: HttpRequest, name: str, query: Query[LimitQuery]) -> LimitChanged:
     """Remove the override of a limit, or of one of its keys."""
     return _apply_change(request, _limit_subject(request, name, query), "reset", overrides.reset)
 
 
 @endpoint("POST", "/limits/{path:name}/pause", tag=_TAG, needs=PAUSE_LIMIT, answers=_CHANGE_RESPONSES)
-def pause_limit(request: HttpRequest, name: str, query: Query[OfKey], item: NewPause = _DEFAULT_PAUSE) -> LimitChanged:
+def pause_limit(
+    request: HttpRequest, name: str, query: Query[LimitQuery], item: NewPause = _DEFAULT_PAUSE
+) -> LimitChanged:
     """Pause a limit, or one of its keys. Running tasks continue."""
     return _apply_change(request, _limit_subject(request, name, query), "pause", partial(_pause, item))
 
 
 @endpoint("POST", "/limits/{path:name}/resume", tag=_TAG, needs=PAUSE_LIMIT, answers=_CHANGE_RESPONSES)
-def resume_limit(request: HttpRequest, name: str, query: Query[OfKey]) -> LimitChanged:
+def resume_limit(request: HttpRequest, name: str, query: Query[LimitQuery]) -> LimitChanged:
     """Resume a limit, or one of its keys."""
     return _apply_change(request, _limit_subject(request, name, query), "resume", overrides.resume)
 
 
 @endpoint("POST", "/functions/{str:name}/pause", tag=_TAG, needs=PAUSE_LIMIT, answers=_CHANGE_RESPONSES)
 def pause_function(
-    request: HttpRequest, name: str, query: Query[OfBackend], item: NewPause = _DEFAULT_PAUSE
+    request: HttpRequest, name: str, query: Query[BackendQuery], item: NewPause = _DEFAULT_PAUSE
 ) -> LimitChanged:
     """Pause a function, by its dotted path. Running tasks continue.
 
@@ -74,77 +76,80 @@ def pause_function(
 
 
 @endpoint("POST", "/functions/{str:name}/resume", tag=_TAG, needs=PAUSE_LIMIT, answers=_CHANGE_RESPONSES)
-def resume_function(request: HttpRequest, name: str, query: Query[OfBackend]) -> LimitChanged:
+def resume_function(request: HttpRequest, name: str, query: Query[BackendQuery]) -> LimitChanged:
     """Resume a function."""
     return _apply_change(request, _function_subject(request, name, query), "resume", overrides.resume)
 
 
 @endpoint("GET", "/limits", tag=_TAG, needs=VIEW_LIMITS, answers={200: limit_schemas.Limits})
-def list_limits(request: HttpRequest, query: Query[OfBackend]) -> limit_schemas.Limits:
+def list_limits(request: HttpRequest, query: Query[BackendQuery]) -> limit_schemas.Limits:
     """List the limits and the paused functions of a backend."""
     backend = _authorize_backend(request, query)
     with _read_transaction(backend.settings.database) as execute:
-        found = seen.summarize_limits(execute, backend.alias)
+        summary = limit_stats.summarize_limits(execute, backend.alias)
     return limit_schemas.Limits(
-        limits=[limit_schemas.Limit(**_limit_fields(each)) for each in found.limits],
+        limits=[limit_schemas.Limit(**_limit_fields(each)) for each in summary.limits],
         paused_functions=[
             limit_schemas.PausedFunction(type=each.function, pause=limit_schemas.Pause(**each.pause._asdict()))
-            for each in found.paused_functions
+            for each in summary.paused_functions
         ],
     )
 
 
 @endpoint("GET", "/limits/{path:name}", tag=_TAG, needs=VIEW_LIMITS, answers={200: limit_schemas.LimitDetail})
-def get_limit(request: HttpRequest, name: str, query: Query[OfKeys]) -> limit_schemas.LimitDetail:
+def get_limit(request: HttpRequest, name: str, query: Query[LimitDetailQuery]) -> limit_schemas.LimitDetail:
     """Show a limit, with its keys, the tasks that hold its slots, and the waiting tasks."""
     subject = _limit_subject(request, name, query)
     if subject.value and redaction.is_redacting():
-        raise Problem("invalid", "Arguments are redacted, so keys cannot be looked up. Leave `key` out.", field="key")
-    tasks = seen.TASKS if get_caller(request).may(VIEW_TASKS) else 0
+        raise Problem("invalid", "Arguments are redacted, so keys cannot be looked up. Omit `key`.", field="key")
+    max_tasks = limit_stats.TASKS if get_caller(request).may(VIEW_TASKS) else 0
     with _read_transaction(subject.database) as execute:
-        found = seen.read_limit_detail(
-            execute, subject.backend, name, value=subject.value, offset=query.offset, keys=query.limit, tasks=tasks
+        detail = limit_stats.read_limit_detail(
+            execute, subject.backend, name, value=subject.value, offset=query.offset, keys=query.limit, tasks=max_tasks
         )
-    if found is None:
+    if detail is None:
         raise _limit_not_found(name)
     return limit_schemas.LimitDetail(
-        **_limit_fields(found.limit),
-        keys=[limit_schemas.LimitKey(key=seen.redact_key_value(key.value), **_usage_fields(key)) for key in found.keys],
-        key_count=found.key_count,
-        more_keys=found.has_more_keys,
-        holders=[*map(_serialize_task, found.holders)],
-        waiters=[*map(_serialize_task, found.waiters)],
+        **_limit_fields(detail.limit),
+        keys=[
+            limit_schemas.LimitKey(key=limit_stats.redact_key_value(key.value), **_usage_fields(key))
+            for key in detail.keys
+        ],
+        key_count=detail.key_count,
+        more_keys=detail.has_more_keys,
+        holders=[*map(_serialize_task, detail.holders)],
+        waiters=[*map(_serialize_task, detail.waiters)],
     )
 
 
-def _authorize_backend(request: HttpRequest, query: OfBackend, default: str | None = None) -> DharaBackend:
+def _authorize_backend(request: HttpRequest, query: BackendQuery, default: str | None = None) -> DharaBackend:
     scope.reject_unknown_parameters(request, type(query))
-    refusal = Problem("forbidden", "Limits and pauses of functions span all queues. Use a token for all queues.")
-    decision.require(get_caller(request), decision.AllQueues(), refusal)
+    error = Problem("forbidden", "Limits and function pauses affect all queues. Use a token for all queues.")
+    decision.require(get_caller(request), decision.AllQueues(), error)
     return scope.backend(query.backend or default)
 
 
 def _read_transaction(alias: str) -> AbstractContextManager[Execute]:
-    return seen.time_limited_executor(alias, project.read_with_fallbacks().api_statement_seconds)
+    return limit_stats.time_limited_executor(alias, project.read_with_fallbacks().api_statement_seconds)
 
 
-def _limit_subject(request: HttpRequest, name: str, query: OfKey) -> Subject:
+def _limit_subject(request: HttpRequest, name: str, query: LimitQuery) -> Subject:
     backend = _authorize_backend(request, query)
     with _read_transaction(backend.settings.database) as execute:
-        declared = seen.declared_limits(execute, backend.alias).get(name)
+        declared = limit_stats.declared_limits(execute, backend.alias).get(name)
     if declared is None:
         raise _limit_not_found(name)
     if query.key and not declared.rule.per:
-        raise Problem("invalid", f"The limit {name!r} has no `per`, so it has no keys. Leave `key` out.", field="key")
+        raise Problem("invalid", f"The limit {name!r} has no `per`, so it has no keys. Omit `key`.", field="key")
     return Subject(backend.settings.database, backend.alias, name, format_key_value(query.key) if query.key else "")
 
 
 def _limit_not_found(name: str) -> Problem:
-    return Problem("not-found", f"There is no limit {plain(name)!r}. GET /limits lists them.")
+    return Problem("not-found", f"There is no limit {plain(name)!r}. Use GET /limits to list all limits.")
 
 
-def _function_subject(request: HttpRequest, path: str, query: OfBackend) -> Subject:
-    """Return the `Subject` for a function. It must exist on this site or be paused (its code may be gone)."""
+def _function_subject(request: HttpRequest, path: str, query: BackendQuery) -> Subject:
+    """Return the `Subject` for a function. The function must be registered, or paused (its code may be removed)."""
     task = registry.known(path) if path in scope.allowed_functions(get_caller(request)) else None
     backend = _authorize_backend(request, query, task.backend if task else None)
     alias = backend.settings.database
@@ -168,12 +173,12 @@ def _apply_change(request: HttpRequest, subject: Subject, verb: str, change: Cal
     if changed:
         # The key is left out because it comes from task arguments, which are never logged.
         kind = "function" if subject.is_function else "a key of limit" if subject.value else "limit"
-        caller, what = get_caller(request).name, f"{kind} {subject.name}"
-        log_lines.API_LIMIT_CHANGED.log(caller=caller, verb=verb, what=what, backend=subject.backend)
+        caller, target = get_caller(request).name, f"{kind} {subject.name}"
+        log_lines.API_LIMIT_CHANGED.log(caller=caller, verb=verb, what=target, backend=subject.backend)
     return LimitChanged(name=subject.name, key=subject.value or None, backend=subject.backend, changed=changed)
 
 
-def _limit_fields(limit: seen.LimitState) -> dict[str, Any]:
+def _limit_fields(limit: limit_stats.LimitState) -> dict[str, Any]:
     return {
         **_usage_fields(limit.whole),
         "name": limit.name,
@@ -187,7 +192,7 @@ def _limit_fields(limit: seen.LimitState) -> dict[str, Any]:
     }
 
 
-def _usage_fields(key: seen.KeyState) -> dict[str, Any]:
+def _usage_fields(key: limit_stats.KeyState) -> dict[str, Any]:
     return {
         "status": key.status,
         "number": key.room.number,
@@ -201,8 +206,8 @@ def _usage_fields(key: seen.KeyState) -> dict[str, Any]:
     }
 
 
-def _serialize_task(task: seen.TaskUnderLimit) -> limit_schemas.LimitedTask:
-    key = seen.redact_key_value(task.value)
+def _serialize_task(task: limit_stats.TaskUnderLimit) -> limit_schemas.LimitedTask:
+    key = limit_stats.redact_key_value(task.value)
     return limit_schemas.LimitedTask(
         id=task.id, type=task.function, queue=task.queue, key=key, since=task.since, worker_id=task.worker_id
     )

@@ -1,4 +1,4 @@
-"""The description of the API (OpenAPI 3.1), and a page made from it, in plain HTML without scripts."""
+"""Serves the OpenAPI 3.1 schema, and a documentation page (plain HTML, no scripts) that is generated from it."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ _HEADERS = {
     "Allow": "The methods that this URL allows.",
 }
 _STATUS_HEADERS = {"401": ("WWW-Authenticate",), "405": ("Allow",), "429": ("Retry-After",), "503": ("Retry-After",)}
-#: Matches `code` in descriptions. The text has already been escaped.
+#: Matches text in backticks, which is rendered as code. It is applied to HTML that has already been escaped.
 _CODE = re.compile(r"`([^`<>]+)`")
-#: Models whose fields are parameters. They are not schemas of their own.
-_QUERY_MODELS = ("Listing", "OfBackend", "OfRange", "OfSchedules", "OfTopic")
+#: Models that only define query parameters. They are removed from the document's list of schemas.
+_QUERY_MODELS = ("TaskListQuery", "BackendQuery", "StatsQuery", "ScheduleListQuery", "EventListQuery")
 #: The order of the tags in the document.
 _TAGS = ("tasks", "changes", "flows", "limits", "schedules", "events", "queues", "workers", "stats")
 #: OpenAPI links from an enqueued task to the operations on it.
@@ -40,13 +40,14 @@ _SECURITY: dict[str, dict[str, str]] = {
     "token": {
         "type": "http",
         "scheme": "bearer",
-        "description": "A token `dht_...` with the scope that the call needs.",
+        "description": "An API token (`dht_...`) with the scope that the endpoint requires.",
     },
     "session": {
         "type": "apiKey",
         "in": "cookie",
         "name": "",  # filled in from SESSION_COOKIE_NAME
-        "description": "A login with the permissions that the call needs. Changes also need its CSRF token.",
+        "description": "The session of a user with the permissions that the endpoint requires. Requests that change "
+        "data also need a CSRF token.",
     },
 }
 
@@ -63,8 +64,8 @@ def document_view(request: HttpRequest) -> HttpResponse:
 
 def page_view(request: HttpRequest) -> HttpResponse:
     _check_docs_access(request)
-    described = document(request.path.removesuffix("docs"))
-    context = {"api": described, "operations": list(operations(described)), "schemas": list(schemas(described))}
+    spec = document(request.path.removesuffix("docs"))
+    context = {"api": spec, "operations": list(operations(spec)), "schemas": list(schemas(spec))}
     text = render_to_string("dhara/api.html", context, request)
     return HttpResponse(_CODE.sub(r"<code>\1</code>", text))
 
@@ -75,21 +76,21 @@ def _check_docs_access(request: HttpRequest) -> None:
 
 
 def document(prefix: str) -> dict[str, Any]:
-    """The description of the API.
+    """Return the OpenAPI document.
 
     Args:
         prefix: the base URL of the API, such as `/dhara/api/v1/`.
     """
-    described: dict[str, Any] = json.loads(_generate_schema_json(prefix))
+    spec: dict[str, Any] = json.loads(_generate_schema_json(prefix))
     session = _SECURITY["session"] | {"name": settings.SESSION_COOKIE_NAME}
-    described["components"]["securitySchemes"] = _SECURITY | {"session": session}
+    spec["components"]["securitySchemes"] = _SECURITY | {"session": session}
     for name in _QUERY_MODELS:
-        described["components"]["schemas"].pop(name, None)
-    for path in described["paths"].values():
+        spec["components"]["schemas"].pop(name, None)
+    for path in spec["paths"].values():
         for method, operation in path.items():
             _complete_operation(method, operation)
-    described["paths"] = dict(sorted(described["paths"].items(), key=lambda item: _TAGS.index(_path_tag(item[1]))))
-    return described
+    spec["paths"] = dict(sorted(spec["paths"].items(), key=lambda item: _TAGS.index(_path_tag(item[1]))))
+    return spec
 
 
 @lru_cache(maxsize=16)
@@ -104,27 +105,27 @@ def _path_tag(methods: dict[str, Any]) -> str:
 
 
 def _complete_operation(method: str, operation: dict[str, Any]) -> None:
-    """Add what django-ninja leaves out: the type of problems, headers, and 304."""
+    """Add the parts that django-ninja omits: the media type of errors, response headers, and the 304 response."""
     for parameter in operation["parameters"]:
         parameter["schema"] = _without_null(parameter["schema"])
-    answers = operation["responses"]
+    responses = operation["responses"]
     if method == "get":
-        answers["200"].setdefault("headers", {})["ETag"] = _header_schema("ETag")
-        answers["304"] = {"description": "Not Modified", "headers": {"ETag": _header_schema("ETag")}}
+        responses["200"].setdefault("headers", {})["ETag"] = _header_schema("ETag")
+        responses["304"] = {"description": "Not Modified", "headers": {"ETag": _header_schema("ETag")}}
     if operation["operationId"] == "enqueue_task":
         for status in ("200", "201"):
-            answers[status] |= {"headers": {"Location": _header_schema("Location")}, "links": _LINKS}
-    for status, answer in answers.items():
+            responses[status] |= {"headers": {"Location": _header_schema("Location")}, "links": _LINKS}
+    for status, response in responses.items():
         if int(status) >= 400:
-            answer["content"] = {MEDIA_TYPE: answer["content"]["application/json"]}
-            answer["description"] = " or ".join(kind.title for kind in KINDS.values() if kind.status == int(status))
+            response["content"] = {MEDIA_TYPE: response["content"]["application/json"]}
+            response["description"] = " or ".join(kind.title for kind in KINDS.values() if kind.status == int(status))
         for name in _STATUS_HEADERS.get(status, ()):
-            answer.setdefault("headers", {})[name] = _header_schema(name)
-    operation["responses"] = dict(sorted(answers.items()))
+            response.setdefault("headers", {})[name] = _header_schema(name)
+    operation["responses"] = dict(sorted(responses.items()))
 
 
 def _without_null(schema: dict[str, Any]) -> dict[str, Any]:
-    """The schema of a parameter without null, since a parameter is either left out or has a value."""
+    """Remove null from a parameter's schema, since a query parameter is either omitted or has a value."""
     kinds = [kind for kind in schema.pop("anyOf", []) if kind != {"type": "null"}]
     return {**schema, **kinds[0]} if kinds else schema
 
@@ -133,7 +134,7 @@ def _header_schema(name: str) -> dict[str, Any]:
     return {"description": _HEADERS[name], "schema": {"type": "string"}}
 
 
-# -------------------------------------------------------------------------------- in words, for the page and the docs
+# ------------------------------------------------------------------- text for the documentation page and the reference
 
 
 class Value(NamedTuple):
@@ -146,7 +147,7 @@ class Value(NamedTuple):
 
 
 class Operation(NamedTuple):
-    """An endpoint, as text."""
+    """An endpoint, as it is shown in the documentation."""
 
     id: str
     method: str
@@ -156,18 +157,20 @@ class Operation(NamedTuple):
     parameters: list[Value]
     #: The name of the request body's schema.
     body: str
-    #: The rights that it needs.
+    #: The scope or the permissions that the endpoint requires.
     needs: str
+    #: The status code and the schema name of each successful response.
     answers: list[tuple[str, str]]
+    #: The status codes of the error responses.
     problems: list[str]
 
 
 def operations(described: dict[str, Any]) -> Iterator[Operation]:
-    """The endpoints of a description, in its order."""
+    """Yield the endpoints of the OpenAPI document `described`, in document order."""
     for path, methods in described["paths"].items():
         for method, operation in methods.items():
             body = operation.get("requestBody", {}).get("content", {}).get("application/json", {}).get("schema", {})
-            answers = operation["responses"]
+            responses = operation["responses"]
             yield Operation(
                 id=operation["operationId"],
                 method=method.upper(),
@@ -178,14 +181,16 @@ def operations(described: dict[str, Any]) -> Iterator[Operation]:
                 body=_describe_schema(body) if body else "",
                 needs=_describe_requirement(*operation["security"]),
                 answers=[
-                    (status, _describe_response(answer)) for status, answer in answers.items() if int(status) < 300
+                    (status, _describe_response(response))
+                    for status, response in responses.items()
+                    if int(status) < 300
                 ],
-                problems=[status for status in answers if int(status) >= 400],
+                problems=[status for status in responses if int(status) >= 400],
             )
 
 
 def schemas(described: dict[str, Any]) -> Iterator[tuple[str, str, list[Value]]]:
-    """The schemas: name, description, fields."""
+    """Yield the name, description and fields of each schema in the OpenAPI document `described`."""
     for name, schema in sorted(described["components"]["schemas"].items()):
         required = schema.get("required", [])
         fields = [
@@ -204,17 +209,17 @@ def _describe_parameter(parameter: dict[str, Any]) -> Value:
     return Value(parameter["name"], _describe_schema(schema), parameter["required"], parameter.get("description", ""))
 
 
-def _describe_response(answer: dict[str, Any]) -> str:
-    return _describe_schema(answer["content"]["application/json"]["schema"])
+def _describe_response(response: dict[str, Any]) -> str:
+    return _describe_schema(response["content"]["application/json"]["schema"])
 
 
 def _describe_schema(schema: dict[str, Any]) -> str:
     """Describe the type of a schema in a few words."""
     if "$ref" in schema:
         return str(schema["$ref"]).rpartition("/")[2]
-    for one_of in ("anyOf", "allOf", "oneOf"):
-        if one_of in schema:
-            return " or ".join(dict.fromkeys(map(_describe_schema, schema[one_of])))
+    for keyword in ("anyOf", "allOf", "oneOf"):
+        if keyword in schema:
+            return " or ".join(dict.fromkeys(map(_describe_schema, schema[keyword])))
     if "enum" in schema:
         return " or ".join(map(str, schema["enum"]))
     if schema.get("type") == "array":

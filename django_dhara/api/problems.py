@@ -1,4 +1,4 @@
-"""Errors as problem documents (RFC 9457). They never contain a traceback, SQL or a setting."""
+"""Converts errors to problem documents (RFC 9457). These never contain a traceback, SQL or a setting."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from django_dhara.telemetry import log_lines
 MEDIA_TYPE = "application/problem+json"
 #: The prefix of a problem document's `type`. The URI is only an identifier, not a link to a page.
 TYPE = "urn:django-dhara:problem:"
-#: Seconds after which to try again if the database is unreachable or busy.
+#: The `Retry-After` value, in seconds, that is sent if the database is unreachable or busy.
 RETRY_SECONDS = 2
 #: The maximum number of invalid values that a problem document lists.
 MAX_ERRORS = 20
 
 
 class Kind(NamedTuple):
-    """One kind of problem."""
+    """The HTTP status and the title of a type of error."""
 
     status: int
     title: str
@@ -41,7 +41,7 @@ KINDS = {
     "forbidden": Kind(403, "Not allowed"),
     "not-found": Kind(404, "Not found"),
     "method-not-allowed": Kind(405, "The method is not allowed here"),
-    "idempotency-conflict": Kind(409, "The idempotency key is taken"),
+    "idempotency-conflict": Kind(409, "The idempotency key is already in use"),
     "wrong-status": Kind(409, "The task's status does not allow this"),
     "other-source": Kind(409, "The schedule was created elsewhere"),
     "too-large": Kind(413, "Too large"),
@@ -53,15 +53,15 @@ KINDS = {
 
 
 class Problem(Exception):
-    """Raised to answer with a problem document.
+    """An error that is returned to the client as a problem document.
 
     Args:
         kind: a key of `KINDS`.
         detail: a human-readable explanation.
-        field: the invalid value of the request, such as `tasks[2].priority`.
-        errors: all invalid values, if there are several: (field, message).
-        headers: headers of the response.
-        more: further members of the document.
+        field: the path of the invalid field in the request, such as `tasks[2].priority`.
+        errors: a (field, message) pair for each invalid field, if there are several.
+        headers: additional response headers.
+        more: additional members of the JSON document.
     """
 
     def __init__(
@@ -88,13 +88,13 @@ class Problem(Exception):
 
     def document(self) -> dict[str, Any]:
         kind = KINDS[self.kind]
-        found = {"type": TYPE + self.kind, "title": kind.title, "status": kind.status, "detail": self.detail}
+        members = {"type": TYPE + self.kind, "title": kind.title, "status": kind.status, "detail": self.detail}
         if self.errors:
-            found |= {
+            members |= {
                 "field": self.errors[0][0],
                 "errors": [{"field": field, "message": message} for field, message in self.errors],
             }
-        return {**found, **self.more}
+        return {**members, **self.more}
 
 
 def unavailable_error(detail: str) -> Problem:
@@ -129,7 +129,7 @@ def from_exception(error: BaseException) -> Problem | None:
 
 
 def _from_parser_error(error: BaseException) -> Problem | None:
-    """The problem that our parser has raised; django-ninja wraps it."""
+    """Return the `Problem` that `StrictParser` raised, if any. django-ninja wraps it in its own exception."""
     return error.__cause__ if isinstance(error.__cause__, Problem) else None
 
 
@@ -146,7 +146,7 @@ def _from_database_error(error: BaseException) -> Problem | None:
             return unavailable_error("The database cannot be reached, or does not accept writes. Try again.")
         case ProgrammingError() if getattr(error.__cause__, "sqlstate", "") in ("42P01", "42703"):
             _log_throttled("tables or columns are missing; run `manage.py migrate`")
-            return unavailable_error("The database is not migrated to this version.")
+            return unavailable_error("The database is not migrated to this version of django_dhara.")
     return None
 
 
@@ -155,7 +155,7 @@ def _log_throttled(reason: str) -> None:
 
 
 def _report_unexpected_error(request: HttpRequest) -> Problem:
-    """Log the error and send Django's signal, as Django does. The response has no details."""
+    """Log the error and send `got_request_exception`, as Django does. Return a `Problem` that reveals no details."""
     got_request_exception.send(sender=None, request=request)
     problem = Problem("internal", "The error was logged.")
     response = HttpResponse(status=KINDS["internal"].status)
@@ -164,14 +164,14 @@ def _report_unexpected_error(request: HttpRequest) -> Problem:
 
 
 def _from_validation_errors(errors: Iterable[Mapping[str, Any]]) -> Problem:
-    """The invalid values that pydantic has found, with their places in the request."""
-    found = [(_field_path(error["loc"]), str(error["msg"]).removeprefix("Value error, ")) for error in errors]
-    field, message = found[0]
-    return Problem("invalid", f"{field}: {message}" if field else message, errors=found)
+    """Convert pydantic's validation errors to a `Problem` that lists each invalid field."""
+    field_errors = [(_field_path(error["loc"]), str(error["msg"]).removeprefix("Value error, ")) for error in errors]
+    field, message = field_errors[0]
+    return Problem("invalid", f"{field}: {message}" if field else message, errors=field_errors)
 
 
 def _field_path(loc: Iterable[Any]) -> str:
-    """Format pydantic's location as a field path. Omit its source and, for a body, the view's parameter name."""
+    """Format a pydantic error location as a field path, without prefixes such as "body" and the view's argument."""
     source, *rest = loc
     if source == "body":
         rest = rest[1:]

@@ -1,4 +1,4 @@
-"""What the HTTP API accepts and returns for schedules."""
+"""Request and response schemas for schedules."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from django_dhara import search
 from django_dhara.api.schemas import (
     MAX_PAGE_SIZE,
     PAGE_SIZE,
+    BackendQuery,
     Moment,
-    OfBackend,
     Payload,
     QueueName,
-    Sent,
+    RequestBody,
     Summary,
     Text,
     Timestamp,
@@ -28,7 +28,7 @@ ScheduleStatus = Literal["ACTIVE", "LATE", "PAUSED", "ENDED"]
 
 
 def _parse_duration(value: object) -> float:
-    """Read a duration: a number of seconds, or a text such as 5m, 1h30m, PT5M or 00:05:00."""
+    """Parse a duration: a number of seconds, or a string such as 5m, 1h30m, PT5M or 00:05:00."""
     try:
         seconds = _parse_duration_text(value) if isinstance(value, str) else value
         if isinstance(seconds, (int, float)) and not isinstance(seconds, bool):
@@ -50,18 +50,18 @@ def _normalize_choice(value: object) -> object:
     return value.strip().lower() if isinstance(value, str) else value
 
 
-#: A length of time in a request.
+#: A duration in a request, converted to seconds.
 Duration = Annotated[
     float, BeforeValidator(_parse_duration), WithJsonSchema({"anyOf": [{"type": "number"}, {"type": "string"}]})
 ]
 
 
-class NewSchedule(Sent):
-    """A recurring call of a registered function. Give `cron` or `every`."""
+class NewSchedule(RequestBody):
+    """A recurring call of a registered function. Set either `cron` or `every`."""
 
     type: Type = Field(description="The dotted path of the function.", examples=["shop.tasks.send_report"])
     payload: dict[str, Any] = Field(
-        default_factory=dict, description="Its arguments, as for a task.", examples=[{"shop_id": 42}]
+        default_factory=dict, description="The arguments, in the same form as for a task.", examples=[{"shop_id": 42}]
     )
     cron: Text | None = Field(
         None,
@@ -69,29 +69,30 @@ class NewSchedule(Sent):
         examples=["0 3 * * *"],
     )
     every: Duration | None = Field(
-        None, description="The time between two slots: seconds, or a string such as 5m or 1h30m."
+        None, description="The interval between scheduled runs, in seconds or as a string such as 5m or 1h30m."
     )
     tz: Text | None = Field(
         None, description="The time zone of `cron`, such as Europe/Berlin. Defaults to the project's time zone."
     )
     overlap: Annotated[Literal["skip", "allow"], BeforeValidator(_normalize_choice)] | None = Field(
-        None, description="skip: a slot is skipped if the previous task has not ended. allow: the slot runs anyway."
+        None, description="Whether to `skip` or `allow` a scheduled run while the previous task has not ended."
     )
     missed: Annotated[Literal["latest", "none", "all"] | int, BeforeValidator(_normalize_choice)] | None = Field(
         None,
-        description="Which slots run late if no worker was running when they were due: latest, none, all, or a number.",
+        description="Which runs to make up if no worker was running when they were due: latest, none, all, or a "
+        "number.",
     )
-    jitter: Duration | None = Field(None, description="The maximum random delay of each slot.")
-    start: Moment | None = Field(None, description="The schedule has no slots before this time.")
-    end: Moment | None = Field(None, description="The schedule has no slots after this time.")
+    jitter: Duration | None = Field(None, description="The maximum random delay of each scheduled run.")
+    start: Moment | None = Field(None, description="No runs are scheduled before this time.")
+    end: Moment | None = Field(None, description="No runs are scheduled after this time.")
     queue: QueueName | None = Field(None, description="Defaults to the function's queue.")
     priority: int | None = Field(
-        None, ge=MIN_PRIORITY, le=MAX_PRIORITY, description="Higher runs sooner. Defaults to the function's priority."
+        None, ge=MIN_PRIORITY, le=MAX_PRIORITY, description="Highest runs first. Defaults to the function's priority."
     )
 
 
-class OfSchedules(OfBackend):
-    """The parameters of the list of schedules."""
+class ScheduleListQuery(BackendQuery):
+    """The query parameters for listing schedules."""
 
     status: ScheduleStatus | None = None
     type: Type | None = Field(None, description="The dotted path of the function.")
@@ -102,7 +103,7 @@ class OfSchedules(OfBackend):
 
 
 class ScheduleSummary(BaseModel):
-    """A schedule, as lists show it."""
+    """A schedule as it appears in a list."""
 
     name: str
     backend: str
@@ -111,43 +112,44 @@ class ScheduleSummary(BaseModel):
         description="Where the schedule was created, and therefore where it can be changed."
     )
     status: ScheduleStatus = Field(
-        description="LATE: no worker has taken a slot that was due a minute ago. ENDED: the schedule has no more slots."
+        description="LATE: a run has been due for over a minute, and no worker has enqueued it. ENDED: no more runs "
+        "are scheduled."
     )
     queue: str | None = Field(description="Null if this project does not have the function.")
     cron: str | None
-    every: float | None = Field(description="In seconds.")
+    every: float | None = Field(description="The interval between scheduled runs, in seconds.")
     tz: str | None = Field(description="Null if the project's time zone applies.")
     next_slot: Timestamp | None
     last_slot: Timestamp | None
     skipped: int = Field(
-        description="The number of consecutive slots that were skipped because the previous task had not ended."
+        description="The number of consecutive runs that were skipped because the previous task had not ended."
     )
 
 
 class Schedule(ScheduleSummary):
-    """A schedule, with its next slots, its last task, and any problems."""
+    """A schedule, with its next run times, its last task, and any problems."""
 
     payload: Payload | dict[str, Any] | None = Field(
-        description='As returned by DHARA["REDACT"]. Null if it is hidden or cannot be read.'
+        description='The arguments, after DHARA["REDACT"]. Null if they are hidden or cannot be read.'
     )
     priority: int | None = Field(description="Null if the function's priority applies.")
     overlap: Literal["skip", "allow"]
-    missed: int = Field(description="How many of the most recent missed slots run late.")
-    jitter: float = Field(description="In seconds.")
+    missed: int = Field(description="How many of the most recent missed runs are made up.")
+    jitter: float = Field(description="The maximum random delay of each scheduled run, in seconds.")
     start: Timestamp | None
     end: Timestamp | None
-    next: list[Timestamp] = Field(description="The next five slots. Empty while it is paused.")
+    next: list[Timestamp] = Field(description="The next five run times. Empty while the schedule is paused.")
     last_task: Summary | None = Field(
-        description="Null if there is none, it was deleted, or you do not have permission to see it."
+        description="The most recent task. Null if there is none, it was deleted, or you may not view it."
     )
-    troubles: list[str] = Field(description="What is wrong, and what to do.")
+    troubles: list[str] = Field(description="The schedule's current problems, and how to fix them.")
     warnings: list[str] = Field(
-        description="An explanation of the cron line, if it is of a kind that is often misread."
+        description="An explanation of the cron expression, if it uses syntax that is often misunderstood."
     )
 
 
 class Schedules(BaseModel):
-    """One page of a list."""
+    """One page of the list of schedules."""
 
     schedules: list[ScheduleSummary] = Field(description="Sorted by name.")
     next: str | None = Field(description="The cursor of the next page. Null on the last page.")

@@ -1,4 +1,4 @@
-"""Schedules: list, show, set, pause, resume, run now, remove.
+"""Endpoints that list, show, set, pause, resume, run and remove schedules.
 
 The URLs that end in an action are declared first, because a name may contain slashes.
 """
@@ -34,7 +34,7 @@ from django_dhara.api.access import (
     get_caller,
 )
 from django_dhara.api.problems import Problem
-from django_dhara.api.schemas import NewTask, OfBackend
+from django_dhara.api.schemas import BackendQuery, NewTask
 from django_dhara.api.service import endpoint
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
@@ -60,33 +60,22 @@ from django_dhara.tasks.backends import backend_of
 from django_dhara.telemetry import log_lines
 
 _TAG = "schedules"
-#: The number of upcoming slots in a response.
+_CHANGE_RESPONSES = {200: schedule_schemas.ScheduleChanged}
+#: The number of upcoming run times in a response.
 _UPCOMING_SLOTS = 5
 
 _T = TypeVar("_T")
 
 
-@endpoint(
-    "POST",
-    "/schedules/{path:name}/pause",
-    tag=_TAG,
-    needs=PAUSE_SCHEDULE,
-    answers={200: schedule_schemas.ScheduleChanged},
-)
-def pause_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> schedule_schemas.ScheduleChanged:
-    """Pause a schedule. It starts nothing until it is resumed."""
+@endpoint("POST", "/schedules/{path:name}/pause", tag=_TAG, needs=PAUSE_SCHEDULE, answers=_CHANGE_RESPONSES)
+def pause_schedule(request: HttpRequest, name: str, query: Query[BackendQuery]) -> schedule_schemas.ScheduleChanged:
+    """Pause a schedule. It enqueues no tasks until it is resumed."""
     return _change_schedule(request, name, query, "pause")
 
 
-@endpoint(
-    "POST",
-    "/schedules/{path:name}/resume",
-    tag=_TAG,
-    needs=PAUSE_SCHEDULE,
-    answers={200: schedule_schemas.ScheduleChanged},
-)
-def resume_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> schedule_schemas.ScheduleChanged:
-    """Resume a schedule. It continues with the first slot from now."""
+@endpoint("POST", "/schedules/{path:name}/resume", tag=_TAG, needs=PAUSE_SCHEDULE, answers=_CHANGE_RESPONSES)
+def resume_schedule(request: HttpRequest, name: str, query: Query[BackendQuery]) -> schedule_schemas.ScheduleChanged:
+    """Resume a schedule. It continues at its next scheduled time."""
     return _change_schedule(request, name, query, "resume")
 
 
@@ -98,12 +87,12 @@ def resume_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) ->
     answers={200: schedule_schemas.ScheduleRun},
     problems=(409,),
 )
-def run_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> schedule_schemas.ScheduleRun:
-    """Start a task of a schedule now, even if it is paused. Its slots stay as they are."""
+def run_schedule(request: HttpRequest, name: str, query: Query[BackendQuery]) -> schedule_schemas.ScheduleRun:
+    """Enqueue a schedule's task now, even if the schedule is paused. The scheduled times do not change."""
     backend, caller = _get_backend_and_caller(request, query)
     with _lock_schedule(name, backend, caller) as row:
         task_id: Any = operations.run_now(name, backend=backend.alias)
-        task = registry.known(row.function)  # `run_now` has imported it
+        task = registry.known(row.function)  # `run_now` has already imported the function
         if isinstance(task, Task) and task.unique:
             enqueue.check_keys(task, caller, "name")
         decision.require_tasks(caller, backend.settings.database, [task_id], enqueue.key_conflict_error("name"))
@@ -112,9 +101,11 @@ def run_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> sc
 
 
 @endpoint("GET", "/schedules", tag=_TAG, needs=VIEW_SCHEDULES, answers={200: schedule_schemas.Schedules})
-def list_schedules(request: HttpRequest, query: Query[schedule_schemas.OfSchedules]) -> schedule_schemas.Schedules:
-    """List the schedules of a backend by name."""
-    scope.reject_unknown_parameters(request, schedule_schemas.OfSchedules)
+def list_schedules(
+    request: HttpRequest, query: Query[schedule_schemas.ScheduleListQuery]
+) -> schedule_schemas.Schedules:
+    """List the schedules of a backend, sorted by name."""
+    scope.reject_unknown_parameters(request, schedule_schemas.ScheduleListQuery)
     backend, caller = scope.backend(query.backend), get_caller(request)
     rows = _schedule_queryset(backend).filter(_allowed_queues_filter(caller))
     if query.status is not None:
@@ -126,19 +117,19 @@ def list_schedules(request: HttpRequest, query: Query[schedule_schemas.OfSchedul
     except search.CursorError:
         raise Problem("invalid", "This cursor is not valid for this list.", field="cursor") from None
     with scope.time_limited_transaction(backend.settings.database):
-        found = list(rows[: query.limit + 1])
-    more = filters.encode_cursor(found[query.limit - 1].name) if len(found) > query.limit else None
+        fetched = list(rows[: query.limit + 1])
+    next_cursor = filters.encode_cursor(fetched[query.limit - 1].name) if len(fetched) > query.limit else None
     page = [
         schedule_schemas.ScheduleSummary(**_summary_fields(row))
-        for row in found[: query.limit]
+        for row in fetched[: query.limit]
         if decision.allows(caller, row)
     ]
-    return schedule_schemas.Schedules(schedules=page, next=more)
+    return schedule_schemas.Schedules(schedules=page, next=next_cursor)
 
 
 @endpoint("GET", "/schedules/{path:name}", tag=_TAG, needs=VIEW_SCHEDULES, answers={200: schedule_schemas.Schedule})
-def get_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> schedule_schemas.Schedule:
-    """Show a schedule, with its next slots, its last task, and any problems."""
+def get_schedule(request: HttpRequest, name: str, query: Query[BackendQuery]) -> schedule_schemas.Schedule:
+    """Show a schedule, with its next run times, its last task, and any problems."""
     backend, caller = _get_backend_and_caller(request, query)
     with scope.time_limited_transaction(backend.settings.database):
         return _serialize_schedule(_find_schedule(name, backend, caller), backend, caller)
@@ -153,15 +144,15 @@ def get_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> sc
     problems=(409,),
 )
 def set_schedule(
-    request: HttpRequest, name: str, item: schedule_schemas.NewSchedule, query: Query[OfBackend]
+    request: HttpRequest, name: str, item: schedule_schemas.NewSchedule, query: Query[BackendQuery]
 ) -> schedule_schemas.Schedule:
     """Create a schedule, or update the one with this name. This does not start a task.
 
-    A schedule whose times stay the same keeps its next slot. Schedules declared in code or created in the admin
-    cannot be changed here. Changing one that was created by `schedules.set()` also needs the permission to remove
+    If the timing is unchanged, the schedule keeps its next run time. Schedules declared in code or created in the admin
+    cannot be changed here. Changing one that was created by `schedules.set()` also requires the permission to remove
     schedules.
     """
-    scope.reject_unknown_parameters(request, OfBackend)
+    scope.reject_unknown_parameters(request, BackendQuery)
     caller = get_caller(request)
     _check_name(name)
     task = item.model_dump(include={"type", "payload", "queue", "priority"})
@@ -170,14 +161,14 @@ def set_schedule(
     if query.backend not in (None, backend.alias):
         detail = f"{item.type} belongs to the backend {backend.alias!r}, and so does its schedule."
         raise Problem("invalid", detail, field="backend")
-    when = _build_recurrence(item)
-    wanted = _build_definition(name, when, call, item)
+    recurrence = _build_recurrence(item)
+    definition = _build_definition(name, recurrence, call, item)
     with scope.time_limited_transaction(backend.settings.database):
-        while not _try_write_schedule(wanted, backend, caller):
+        while not _try_write_schedule(definition, backend, caller):
             continue
-        answer = _serialize_schedule(_find_schedule(name, backend, caller), backend, caller)
+        response = _serialize_schedule(_find_schedule(name, backend, caller), backend, caller)
     _log_change(caller, "set", name, backend)
-    return answer
+    return response
 
 
 @endpoint(
@@ -185,42 +176,42 @@ def set_schedule(
     "/schedules/{path:name}",
     tag=_TAG,
     needs=REMOVE_SCHEDULE,
-    answers={200: schedule_schemas.ScheduleChanged},
+    answers=_CHANGE_RESPONSES,
     problems=(409,),
 )
-def remove_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> schedule_schemas.ScheduleChanged:
-    """Remove a schedule and its history. Its tasks stay.
+def remove_schedule(request: HttpRequest, name: str, query: Query[BackendQuery]) -> schedule_schemas.ScheduleChanged:
+    """Remove a schedule and its history. Its tasks are kept.
 
     A schedule declared in code would be recreated by the next worker that starts. Pause it instead.
     """
     return _change_schedule(request, name, query, "remove")
 
 
-# -------------------------------------------------------------------------------------------------------------- finding
+# --------------------------------------------------------------------------------------------------- finding a schedule
 
 
-def _get_backend_and_caller(request: HttpRequest, query: OfBackend) -> tuple[DharaBackend, Caller]:
-    scope.reject_unknown_parameters(request, OfBackend)
+def _get_backend_and_caller(request: HttpRequest, query: BackendQuery) -> tuple[DharaBackend, Caller]:
+    scope.reject_unknown_parameters(request, BackendQuery)
     return scope.backend(query.backend), get_caller(request)
 
 
 def _schedule_queryset(backend: DharaBackend) -> QuerySet[Any]:
-    """The schedules of a backend. JSON columns are read as text; see `serializers`."""
+    """Return the schedules of a backend. JSON columns are read as text, since Python may fail to parse them."""
     rows: QuerySet[Any] = models.Schedule.objects.using(backend.settings.database).filter(backend=backend.alias)
     texts = {f"{name}_text": Cast(name, TextField()) for name in ("payload", "options")}
     status = RawSQL(SCHEDULE_STATUS, (), output_field=CharField())  # noqa: S611 - a constant
-    found: QuerySet[Any] = rows.defer("payload", "options").annotate(
+    annotated: QuerySet[Any] = rows.defer("payload", "options").annotate(
         status=status, queue_option=KT("options__queue_name"), **texts
     )
-    return found
+    return annotated
 
 
 def _allowed_queues_filter(caller: Caller) -> Q:
-    """The rule of `decision.allows` as a query filter, so that the pages of a list are full."""
+    """Return a filter that is equivalent to `decision.allows`. Filtering in the database keeps the pages full."""
     if decision.allows(caller, decision.AllQueues()):
         return Q()
-    own = Q(function__in=scope.allowed_function_names(caller)) & ~Q(options__has_key="queue_name")
-    return Q(options__queue_name__in=caller.queues) | own
+    uses_function_queue = Q(function__in=scope.allowed_function_names(caller)) & ~Q(options__has_key="queue_name")
+    return Q(options__queue_name__in=caller.queues) | uses_function_queue
 
 
 def _find_schedule(name: str, backend: DharaBackend, caller: Caller, *, lock: bool = False) -> Any:
@@ -246,7 +237,9 @@ def _schedule_not_found(name: str) -> Problem:
     return Problem("not-found", f"There is no schedule {plain(name)!r}, or you do not have permission to see it.")
 
 
-def _change_schedule(request: HttpRequest, name: str, query: OfBackend, verb: str) -> schedule_schemas.ScheduleChanged:
+def _change_schedule(
+    request: HttpRequest, name: str, query: BackendQuery, verb: str
+) -> schedule_schemas.ScheduleChanged:
     backend, caller = _get_backend_and_caller(request, query)
     with _lock_schedule(name, backend, caller) as row:
         if verb == "remove" and row.source == models.Schedule.Source.CODE:
@@ -258,12 +251,15 @@ def _change_schedule(request: HttpRequest, name: str, query: OfBackend, verb: st
 
 
 def _check_not_declared(row: Any) -> None:
-    """Refuse to remove a schedule that the code declares. Import the code first, as a new process may not have it."""
+    """Reject the removal of a schedule that is declared in code.
+
+    The task modules are imported first, because a new process may not have loaded them yet.
+    """
     try:
         registry.discover_all()
         with suppress(UnknownFunction):
             registry.resolve(row.function)
-    except Exception:  # noqa: BLE001 - whatever a module of the project raises
+    except Exception:  # noqa: BLE001 - importing the project's modules can raise any exception
         detail = (
             "The code may still declare this schedule, but part of the code cannot be imported. Fix the import, or "
             "pause the schedule."
@@ -278,7 +274,7 @@ def _log_change(caller: Caller, verb: str, name: str, backend: DharaBackend) -> 
     log_lines.API_SCHEDULE_CHANGED.log(caller=caller.name, verb=verb, schedule=name, backend=backend.alias)
 
 
-# -------------------------------------------------------------------------------------------------------------- setting
+# ---------------------------------------------------------------------------------------------------- saving a schedule
 
 
 def _check_name(name: str) -> None:
@@ -288,30 +284,33 @@ def _check_name(name: str) -> None:
         raise Problem("invalid", f"{error}.", field="name") from None
 
 
-def _build_definition(name: str, when: Recurrence, call: Call, item: schedule_schemas.NewSchedule) -> Definition:
+def _build_definition(name: str, recurrence: Recurrence, call: Call, item: schedule_schemas.NewSchedule) -> Definition:
     try:
-        return build_definition(name, "PROGRAM", when, call, max_bytes=backend_of(call.task).settings.max_payload_bytes)
+        return build_definition(
+            name, "PROGRAM", recurrence, call, max_bytes=backend_of(call.task).settings.max_payload_bytes
+        )
     except (ArgumentsError, PayloadError) as error:
         raise enqueue.payload_problem(error, item.payload) from None
     except ScheduleError as error:
         raise Problem("invalid", str(error), field="type") from None
 
 
-def _try_write_schedule(wanted: Definition, backend: DharaBackend, caller: Caller) -> bool:
-    """Write a schedule if the caller may.
+def _try_write_schedule(definition: Definition, backend: DharaBackend, caller: Caller) -> bool:
+    """Create or update a schedule, if the caller is allowed to.
 
     Returns:
-        False if somebody else has created it meanwhile. Nothing was written then, and the next call finds that row.
+        False if another transaction created the schedule concurrently. Nothing is written in that case, and the caller
+        should try again.
     """
-    alias, rows = backend.settings.database, _schedule_queryset(backend).filter(name=wanted.name)
+    alias, rows = backend.settings.database, _schedule_queryset(backend).filter(name=definition.name)
     with transaction.atomic(using=alias):
         row = rows.select_for_update(no_key=True).first()
         if row is not None:
             _check_owner(row, backend, caller)
-        elif registry.known(wanted.name.partition(" ")[0]) and is_declared(backend.alias, wanted.name):
-            raise _other_source_error(wanted.name, models.Schedule.Source.CODE)
+        elif registry.known(definition.name.partition(" ")[0]) and is_declared(backend.alias, definition.name):
+            raise _other_source_error(definition.name, models.Schedule.Source.CODE)
         try:
-            define(sql.on(alias), backend.alias, [wanted], by_api=True)
+            define(sql.on(alias), backend.alias, [definition], by_api=True)
         except ScheduleError as error:
             raise Problem("other-source", str(error), field="name") from None
         is_written = row is not None or rows.filter(revision=1).exists()
@@ -320,18 +319,18 @@ def _try_write_schedule(wanted: Definition, backend: DharaBackend, caller: Calle
 
 
 def _check_owner(row: Any, backend: DharaBackend, caller: Caller) -> None:
-    """Refuse to change a schedule of another source, or of a queue that the caller may not use."""
-    refusal = Problem(
+    """Reject a change to a schedule that was created elsewhere, or whose queue the caller may not use."""
+    forbidden = Problem(
         "forbidden", f"There is a schedule {row.name!r} that you do not have permission to change.", field="name"
     )
-    decision.require(caller, row, refusal)
+    decision.require(caller, row, forbidden)
     if row.source != models.Schedule.Source.PROGRAM:
         raise _other_source_error(row.name, row.source)
-    # A caller who may remove the schedule could also make it again.
+    # A caller who may remove a protected schedule could simply recreate it, so that caller may also change it.
     if not caller.may(REMOVE_SCHEDULE) and owners.is_protected(
         sql.on(backend.settings.database), row.backend, row.name
     ):
-        raise refusal
+        raise forbidden
 
 
 def _other_source_error(name: str, source: str) -> Problem:
@@ -343,37 +342,37 @@ def _build_recurrence(item: schedule_schemas.NewSchedule) -> Recurrence:
     """Build the recurrence of a request. Options are added one at a time, so that an error can name its field."""
     if item.start and item.end and item.end < item.start:
         raise Problem("invalid", "end is before start.", field="end")
-    make = _recurrence_factory(item)
-    when = _call_for_field("every" if item.cron is None else "cron", make)
+    factory = _recurrence_factory(item)
+    recurrence = _call_for_field("every" if item.cron is None else "cron", factory)
     for field in ("missed", "overlap", "start", "end", "jitter"):
         if (value := getattr(item, field)) is not None:
-            make = partial(make, **{field: value})
-            when = _call_for_field(field, make)
-    return when
+            factory = partial(factory, **{field: value})
+            recurrence = _call_for_field(field, factory)
+    return recurrence
 
 
 def _recurrence_factory(item: schedule_schemas.NewSchedule) -> Callable[..., Recurrence]:
-    """Return `cron` or `every` with the request's rule bound, ready to be called with the other options."""
+    """Return `cron` or `every` as a partial function, with the request's expression or interval filled in."""
     if (item.cron is None) == (item.every is None):
-        raise Problem("invalid", "Give either cron or every.", field="cron")
+        raise Problem("invalid", "Set either cron or every, but not both.", field="cron")
     if item.cron is None:
         if item.tz is not None:
-            raise Problem("invalid", "A time zone can only be given with cron.", field="tz")
+            raise Problem("invalid", "A time zone can only be used with cron.", field="tz")
         return partial(every, seconds=item.every or 0)
     _call_for_field("tz", lambda: cron("@daily", tz=item.tz))
     return partial(cron, item.cron, tz=item.tz)
 
 
-def _call_for_field(field: str, make: Callable[[], _T]) -> _T:
+def _call_for_field(field: str, factory: Callable[[], _T]) -> _T:
     try:
-        return make()
+        return factory()
     except (ScheduleError, OverflowError) as error:
-        names_python = "every(" in str(error) or "jitter=" in str(error)
-        hint = ' In this API, these are the fields "every" and "jitter", in seconds.' if names_python else ""
+        mentions_python_api = "every(" in str(error) or "jitter=" in str(error)
+        hint = ' In this API, these are the fields "every" and "jitter", in seconds.' if mentions_python_api else ""
         raise Problem("invalid", f"{error}{hint}", field=field) from None
 
 
-# -------------------------------------------------------------------------------------------------------------- showing
+# ----------------------------------------------------------------------------------------------- serializing a schedule
 
 
 def _summary_fields(row: Any) -> dict[str, Any]:
@@ -394,8 +393,8 @@ def _summary_fields(row: Any) -> dict[str, Any]:
 
 
 def _parse_options(row: Any) -> dict[str, Any]:
-    found = serializers.parse_json_column(row.options_text)
-    return found if isinstance(found, dict) else {}
+    options = serializers.parse_json_column(row.options_text)
+    return options if isinstance(options, dict) else {}
 
 
 def _serialize_schedule(row: Any, backend: DharaBackend, caller: Caller) -> schedule_schemas.Schedule:
@@ -420,30 +419,30 @@ def _upcoming_slots(row: Any) -> list[Any]:
         return []
     try:
         return [row.next_slot, *islice(load_recurrence(row).upcoming(to_utc(row.next_slot)), _UPCOMING_SLOTS - 1)]
-    except ValueError:  # another program has stored invalid times
+    except ValueError:  # the stored timing is invalid, because another program wrote it
         return [row.next_slot]
 
 
 def _recurrence_warnings(row: Any) -> list[str]:
     try:
         return load_recurrence(row).warnings()
-    except ValueError:  # another program has stored invalid times
+    except ValueError:  # the stored timing is invalid, because another program wrote it
         return []
 
 
 def _last_task(row: Any, backend: DharaBackend, caller: Caller) -> Any:
     if not caller.may(VIEW_TASKS):
         return None
-    found = reasons.fetch_tasks(
+    tasks = reasons.fetch_tasks(
         models.Task.objects.using(backend.settings.database).filter(id=row.last_task_id), *serializers.LARGE_COLUMNS
     )
-    return next((serializers.serialize_summary(task, caller) for task in found if decision.allows(caller, task)), None)
+    return next((serializers.serialize_summary(task, caller) for task in tasks if decision.allows(caller, task)), None)
 
 
 def _describe_problems(name: str, backend: DharaBackend) -> list[str]:
     alias = backend.settings.database
-    found = find_schedule_problems(sql.on(alias), backend.alias, name)
+    problems = find_schedule_problems(sql.on(alias), backend.alias, name)
     is_served = fleet.workers(alias).filter(backend=backend.alias, status=fleet.Status.ALIVE).exists()
     served = {backend.alias} if is_served else set[str]()
     with translation.override("en"):
-        return [without_isolates(schedule_problem_item(each, served).sentence) for each in found]
+        return [without_isolates(schedule_problem_item(each, served).sentence) for each in problems]

@@ -26,17 +26,17 @@ from django_dhara.states import State
 from django_dhara.tasks.after import When
 from django_dhara.tasks.options import MAX_DELAY, check_queue
 
-#: Tasks on one page of a list: the default, and the maximum.
+#: The default and the maximum number of items on one page of a list.
 PAGE_SIZE, MAX_PAGE_SIZE = 50, 200
 MAX_OFFSET = 10_000
 MAX_TEXT = 255
-#: The years that searches accept. They must fit both the timestamp in a UUIDv7 and a PostgreSQL timestamp.
+#: The first and last year that a search accepts. Both a UUIDv7 and a PostgreSQL timestamp must be able to store them.
 YEARS = 1970, 9000
 MAX_TYPE = 1000
 
 
 def _parse_datetime(value: object) -> datetime:
-    """Read a time with an offset, in the form of RFC 3339."""
+    """Parse an RFC 3339 timestamp. It must include a UTC offset."""
     if not isinstance(value, str):
         raise ValueError("must be a string such as 2030-01-31T08:00:00Z")
     try:
@@ -81,16 +81,16 @@ def _format_with_offset(value: datetime) -> str:
 
 
 _TIME = {"type": "string", "format": "date-time"}
-#: A time in a request.
+#: A timestamp in a request. It must include a UTC offset.
 Moment = Annotated[datetime, BeforeValidator(_parse_datetime), WithJsonSchema(_TIME)]
-#: A time in a request, or a number of seconds from now.
+#: A timestamp in a request, or a number of seconds from now.
 Deadline = Annotated[
     datetime | timedelta, BeforeValidator(_parse_deadline), WithJsonSchema({"anyOf": [_TIME, {"type": "number"}]})
 ]
 TaskId = Annotated[UUID, BeforeValidator(_parse_task_id)]
-#: A time in a response.
+#: A timestamp in a response. It always includes a UTC offset.
 Timestamp = Annotated[datetime, PlainSerializer(_format_with_offset, return_type=str), WithJsonSchema(_TIME)]
-#: A name in a request.
+#: A short, non-empty string in a request, such as a name.
 Text = Annotated[str, Field(min_length=1, max_length=MAX_TEXT), AfterValidator(_validate_text)]
 QueueName = Annotated[str, Field(min_length=1, max_length=MAX_TEXT), AfterValidator(_validate_queue)]
 Type = Annotated[str, Field(min_length=1, max_length=MAX_TYPE), AfterValidator(_validate_text)]
@@ -98,31 +98,32 @@ Range = Literal["5m", "1h", "24h", "7d"]
 Status = Literal["PENDING", "HELD", "RUNNING", "COMPLETED", "DEAD", "CANCELED"]
 
 
-class Sent(BaseModel):
-    """A request body. Unknown fields and values of another type are errors."""
+class RequestBody(BaseModel):
+    """The base class of request bodies. Unknown fields and values of the wrong type are rejected."""
 
     model_config = ConfigDict(extra="forbid", strict=True)
 
     @model_validator(mode="before")
     @classmethod
-    def _trim_unknown_fields(cls, given: object) -> object:
-        return body.trim_unknown_fields(given, cls.model_fields)
+    def _trim_unknown_fields(cls, data: object) -> object:
+        return body.trim_unknown_fields(data, cls.model_fields)
 
 
-class NewTask(Sent):
+class NewTask(RequestBody):
     """A call of a registered function."""
 
     type: Type = Field(description="The dotted path of the function.", examples=["shop.tasks.send_receipt"])
     payload: dict[str, Any] = Field(
         default_factory=dict,
-        description='Its arguments by name. Or `{"args": [...], "kwargs": {...}}`, without other keys.',
+        description='The keyword arguments. To pass positional arguments, send `{"args": [...], "kwargs": {...}}` '
+        "with no other keys.",
         examples=[{"order_id": 42}],
     )
     queue: QueueName | None = Field(None, description="Defaults to the function's queue.")
     priority: int | None = Field(
-        None, ge=MIN_PRIORITY, le=MAX_PRIORITY, description="Higher runs sooner. Defaults to the function's priority."
+        None, ge=MIN_PRIORITY, le=MAX_PRIORITY, description="Highest runs first. Defaults to the function's priority."
     )
-    run_at: Moment | None = Field(None, description="The earliest start.")
+    run_at: Moment | None = Field(None, description="The earliest time at which the task may start.")
     max_attempts: int | None = Field(None, ge=1, le=10_000, description="The task is DEAD after this many failed runs.")
     idempotency_key: Text | None = Field(
         None,
@@ -130,7 +131,7 @@ class NewTask(Sent):
         "nothing is enqueued.",
     )
     after: Annotated[list[TaskId], BeforeValidator(body.limit_id_list)] | None = Field(
-        None, description=f"The ids of the tasks that it waits for; at most {body.MAX_AFTER:,}."
+        None, description=f"The ids of up to {body.MAX_AFTER:,} tasks that this task waits for."
     )
     when: When | None = Field(
         None, description="Start when all tasks in `after` have succeeded (default), all have ended, or one is dead."
@@ -140,13 +141,13 @@ class NewTask(Sent):
     )
 
 
-class NewTasks(Sent):
+class NewTasks(RequestBody):
     """Tasks to enqueue together: either all are enqueued, or none."""
 
     tasks: Annotated[list[NewTask], Field(min_length=1), BeforeValidator(body.check_bulk_size)]
 
 
-class Selection(Sent):
+class Selection(RequestBody):
     """The filters that select tasks. Without a filter, all tasks match."""
 
     type: Type | None = Field(None, description="The dotted path of the function.")
@@ -156,7 +157,7 @@ class Selection(Sent):
     )
     created_after: Moment | None = Field(None, description="Enqueued at this time or later.")
     created_before: Moment | None = Field(None, description="Enqueued before this time.")
-    backend: Text | None = Field(None, description="An alias in TASKS; by default the first.")
+    backend: Text | None = Field(None, description="An alias in TASKS. Defaults to the first Dhara backend.")
 
 
 class CancelSelection(Selection):
@@ -167,16 +168,16 @@ class RetrySelection(Selection):
     status: Literal["DEAD", "CANCELED"]
 
 
-class OfBackend(BaseModel):
-    """Parameters of a call about one backend."""
+class BackendQuery(BaseModel):
+    """The query parameter that selects a backend."""
 
     model_config = ConfigDict(extra="forbid")
 
-    backend: Text | None = Field(None, description="An alias in TASKS; by default the first.")
+    backend: Text | None = Field(None, description="An alias in TASKS. Defaults to the first Dhara backend.")
 
 
-class Listing(OfBackend):
-    """The parameters of the list of tasks."""
+class TaskListQuery(BackendQuery):
+    """The query parameters for listing tasks."""
 
     status: Status | None = None
     type: Type | None = Field(None, description="The dotted path of the function.")
@@ -193,14 +194,14 @@ class Listing(OfBackend):
     offset: int = Field(0, ge=0, le=MAX_OFFSET, description="The number of tasks to skip. A cursor is more efficient.")
 
 
-class OfRange(OfBackend):
-    """The parameters of the statistics."""
+class StatsQuery(BackendQuery):
+    """The query parameters for the statistics."""
 
     range: Range = Field("1h", description="The period to report on, ending now.")
 
 
 class Summary(BaseModel):
-    """A task, as lists show it."""
+    """A task as it appears in a list."""
 
     id: UUID
     type: str = Field(description="The dotted path of its function.")
@@ -208,7 +209,7 @@ class Summary(BaseModel):
     queue: str
     priority: int
     backend: str = Field(description="The alias in TASKS with which it was enqueued.")
-    attempts: int = Field(description="Runs that failed or were lost, and the current or successful one.")
+    attempts: int = Field(description="The number of failed and lost runs, plus the current or successful run.")
     max_attempts: int
     retrying: bool = Field(description="True if the task is PENDING or HELD after a failed or lost run.")
     cancel_requested: bool = Field(description="True if the task is running and was asked to stop.")
@@ -221,11 +222,11 @@ class Summary(BaseModel):
     finished_at: Timestamp | None
     expires_at: Timestamp | None = Field(description="The task is canceled if it has not started by then.")
     when: When | None = Field(
-        description="The condition on the tasks that it waits for. Set until the task is released."
+        description="How the tasks that this task waits for must end. Null once the task has stopped waiting for them."
     )
     reason: str | None = Field(
-        description="Why the task was canceled, unless that was on request; `…` if redacted. A COMPLETED task has a "
-        "reason if its result could not be stored, and a DEAD task if it was discarded."
+        description="Why the task was canceled, unless a user canceled it; `…` if redacted. A COMPLETED task has a "
+        "reason if its result could not be stored, and a DEAD task has one if it was discarded."
     )
 
 
@@ -248,21 +249,24 @@ class Run(BaseModel):
 
 
 class Task(Summary):
-    """A task, with its large fields."""
+    """A task with all its details, including the payload and the result."""
 
     payload: Payload | dict[str, Any] | None = Field(
-        description='As returned by DHARA["REDACT"]. Null if it is hidden or cannot be read.'
+        description='The arguments, after DHARA["REDACT"]. Null if they are hidden or cannot be read.'
     )
-    result: Any = Field(description="What its function returned.")
+    result: Any = Field(description="The return value of the task's function.")
     progress: Any = Field(description="The last progress that its function reported.")
     metadata: dict[str, Any] | None
-    timeout: float | None = Field(description="In seconds. Null if the backend's default applies.")
-    parent_id: UUID | None = Field(description="The task that enqueued it.")
-    worker_id: UUID | None = Field(description="The worker of its last run.")
+    timeout: float | None = Field(description="The timeout in seconds. Null if the backend's default applies.")
+    parent_id: UUID | None = Field(description="The id of the task that enqueued this task.")
+    worker_id: UUID | None = Field(description="The id of the worker that last ran this task.")
     errors: list[Run] = Field(description="The last failed and lost runs, oldest first.")
-    limits: dict[str, str] = Field(description="Its key under each limit: empty without `per`, `…` if redacted.")
+    limits: dict[str, str] = Field(
+        description="The task's key for each limit. A key is empty if the limit has no `per`, and `…` if redacted."
+    )
     waits_for: str | None = Field(
-        description="What a HELD task waits for, in words. Null for a new task, or if it takes too long to find out."
+        description="A description of what a HELD task is waiting for. Null for a newly enqueued task, or if the "
+        "lookup times out."
     )
 
 
@@ -273,23 +277,23 @@ class Enqueued(Task):
 
 
 class EnqueuedTasks(BaseModel):
-    tasks: list[Enqueued] = Field(description="In the order of the request.")
+    tasks: list[Enqueued] = Field(description="The tasks, in the same order as in the request.")
 
 
 class Tasks(BaseModel):
-    """One page of a list."""
+    """One page of the list of tasks."""
 
     tasks: list[Summary]
     next: str | None = Field(
-        description="The cursor of the next page, even if this one is not full. Null on the last page."
+        description="The cursor of the next page, which may exist even if this page is not full. Null on the last page."
     )
 
 
 class Canceled(BaseModel):
     id: UUID
     answer: Literal["canceled", "requested", "finished"] = Field(
-        description="canceled: it will not start. requested: it is running, was asked to stop, and will not start "
-        "again. finished: it had already ended, and is unchanged."
+        description="canceled: the task will not start. requested: the task is running, was asked to stop, and will "
+        "not start again. finished: the task had already ended, and is unchanged."
     )
 
 
@@ -310,14 +314,15 @@ class FlowChanged(BaseModel):
 
 
 class Change(BaseModel):
-    """A change of all tasks that match a search, and its progress."""
+    """A bulk change of all tasks that match a search, and its progress."""
 
     id: UUID
-    verb: str = Field(description="cancel or retry. Changes started in the admin can have other verbs.")
+    verb: str = Field(description="The operation: `cancel` or `retry`. The admin can also start other operations.")
     search: str = Field(description="The selected tasks, as a query in the admin's search syntax.")
     counts: dict[str, int] = Field(
-        description="Tasks by result. canceled, requested, retried: changed. refused: their status did not allow it. "
-        "busy: another transaction had locked them. missing: they were deleted."
+        description="The number of tasks with each outcome. canceled, requested, retried: the task was changed. "
+        "refused: its status did not allow the change. busy: another transaction had locked it. missing: it had been "
+        "deleted."
     )
     more: bool = Field(description="True if the change has not finished and must be continued.")
     begun_by: str
@@ -331,15 +336,15 @@ class Queue(BaseModel):
     backend: str
     paused: bool
     paused_at: Timestamp | None
-    ready: int = Field(description="Due tasks, even if the queue is paused.")
+    ready: int = Field(description="Tasks that are due. They are counted even if the queue is paused.")
     scheduled: int = Field(description="Tasks whose `run_at` is in the future.")
     retrying: int = Field(description="Scheduled tasks that have failed before.")
     running: int
     suspects: int = Field(
         description="PENDING tasks that were running when a worker died. No other count includes them."
     )
-    awaiting: int = Field(description="HELD tasks that wait for other tasks.")
-    in_line: int = Field(description="HELD tasks that wait under a limit, or for a paused function.")
+    awaiting: int = Field(description="HELD tasks that are waiting for other tasks.")
+    in_line: int = Field(description="HELD tasks that are waiting because of a limit or a paused function.")
     at_least: bool = Field(description="True if counting stopped early, so there may be more tasks.")
     oldest_ready_at: Timestamp | None = Field(description="When the oldest ready task became due.")
 
@@ -376,23 +381,23 @@ class Worker(BaseModel):
 
 
 class Workers(BaseModel):
-    workers: list[Worker] = Field(description="Live workers first; at most 500.")
+    workers: list[Worker] = Field(description="Up to 500 workers. Live workers are listed first.")
 
 
 class Now(BaseModel):
-    """Current tasks of the backend. Each count stops at 10,000."""
+    """The backend's current task counts. Each count is capped at 10,000."""
 
     ready: int
     scheduled: int
     running: int
     suspects: int
     dead: int
-    awaiting: int = Field(description="HELD tasks that wait for other tasks.")
-    in_line: int = Field(description="HELD tasks that wait under a limit, or for a paused function.")
+    awaiting: int = Field(description="HELD tasks that are waiting for other tasks.")
+    in_line: int = Field(description="HELD tasks that are waiting because of a limit or a paused function.")
 
 
 class FunctionStats(BaseModel):
-    """What happened to one function in one queue. Times are in seconds."""
+    """The statistics of one function in one queue. Times are in seconds."""
 
     queue: str
     type: str = Field(description="The dotted path of the function.")
@@ -424,7 +429,7 @@ class Error(BaseModel):
 
 
 class ProblemDocument(BaseModel):
-    """What went wrong (RFC 9457)."""
+    """An error response, in the format of RFC 9457."""
 
     model_config = ConfigDict(extra="allow")
 
@@ -432,12 +437,13 @@ class ProblemDocument(BaseModel):
     title: str
     status: int
     detail: str
-    field: str = Field("", description="The invalid value, if there is one, such as `tasks[2].priority`.")
+    field: str = Field("", description="The path of the invalid field, if any, such as `tasks[2].priority`.")
     errors: list[Error] = Field(
         default_factory=list,
-        description=f"Up to {MAX_ERRORS} malformed values, or else the first value that the project rejects.",
+        description=f"Up to {MAX_ERRORS} fields that failed schema validation or, if there are none, the first field "
+        "that failed a later check.",
     )
 
 
-#: All states; a test compares them with `Status`.
+#: All task states. A test checks that `Status` lists the same values.
 STATUSES = tuple(State.values)

@@ -1,4 +1,4 @@
-"""The backend that a call is about, its parameters, and the time limit of its statements."""
+"""Selects the backend of a request, checks its query parameters, and limits the duration of its SQL statements."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ from django_dhara.tasks import registry
 
 
 def backends() -> list[DharaBackend]:
-    """The Dhara backends in TASKS, in its order."""
+    """Return the Dhara backends, in the order of the TASKS setting."""
     return [backend for backend in task_backends.all() if isinstance(backend, DharaBackend)]
 
 
 def backend(alias: str | None) -> DharaBackend:
-    """The backend `alias`, or the first one.
+    """Return the backend with this alias, or the first Dhara backend if `alias` is None.
 
     Raises:
         Problem: TASKS has no such backend.
     """
-    found = [each for each in backends() if alias in (None, each.alias)]
-    if not found:
+    matches = [each for each in backends() if alias in (None, each.alias)]
+    if not matches:
         raise Problem("invalid", f"TASKS has no Dhara backend {plain(alias)!r}.", field="backend")
-    return found[0]
+    return matches[0]
 
 
 def reject_unknown_parameters(request: HttpRequest, query: type[BaseModel]) -> None:
-    """Refuse parameters that the call does not have. A misspelled filter would otherwise have no effect.
+    """Reject query parameters that the endpoint does not accept. Otherwise a misspelled filter would be ignored.
 
     Raises:
         Problem: the request has an unknown parameter.
@@ -47,22 +47,22 @@ def reject_unknown_parameters(request: HttpRequest, query: type[BaseModel]) -> N
 
 
 def time_limited_transaction(alias: str, **settings: str) -> AbstractContextManager[None]:
-    """A transaction on the database `alias`, in which each statement is limited to `API_STATEMENT_SECONDS`."""
+    """Return a transaction on the database `alias`, in which each statement is limited to `API_STATEMENT_SECONDS`."""
     return sql.time_limit(alias, project.read_with_fallbacks().api_statement_seconds, **settings)
 
 
 def allowed_functions(caller: Caller) -> list[str]:
-    """The paths of the functions whose own queue this caller may use.
+    """Return the dotted paths of the functions whose default queue this caller may use.
 
-    If a module cannot be imported, its functions are missing.
+    Functions in a module that cannot be imported are omitted.
     """
     with suppress(Exception):
         registry.discover()
-    found = {path: registry.known(path) for _, _, path in registry.loaded()}
-    return sorted(path for path, task in found.items() if task and decision.allows(caller, task.queue_name))
+    tasks_by_path = {path: registry.known(path) for _, _, path in registry.loaded()}
+    return sorted(path for path, task in tasks_by_path.items() if task and decision.allows(caller, task.queue_name))
 
 
 def allowed_function_names(caller: Caller) -> list[str]:
-    """Like `allowed_functions`, but with every name that rows may use for them, including aliases."""
+    """Like `allowed_functions`, but also return the aliases under which these functions may be stored."""
     tasks = map(registry.known, allowed_functions(caller))
     return [name for task in tasks if task for name in registry.names_of(task)]

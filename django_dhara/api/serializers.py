@@ -31,8 +31,8 @@ def serialize_summary(row: models.Task, caller: Caller | None = None) -> schemas
 
 
 def _common_fields(row: models.Task, caller: Caller | None) -> dict[str, Any]:
-    counts = row.failures + row.lost
-    runs, waits = row.state == State.RUNNING, row.state in QUEUED
+    failed_runs = row.failures + row.lost
+    is_running, is_queued = row.state == State.RUNNING, row.state in QUEUED
     return {
         "id": row.id,
         "type": row.function,
@@ -40,10 +40,10 @@ def _common_fields(row: models.Task, caller: Caller | None) -> dict[str, Any]:
         "queue": row.queue,
         "priority": row.priority,
         "backend": row.backend,
-        "attempts": counts + (row.state in (State.RUNNING, State.COMPLETED)),
+        "attempts": failed_runs + (row.state in (State.RUNNING, State.COMPLETED)),
         "max_attempts": row.max_attempts,
-        "retrying": waits and counts > 0,
-        "cancel_requested": runs and row.cancel_requested_at is not None,
+        "retrying": is_queued and failed_runs > 0,
+        "cancel_requested": is_running and row.cancel_requested_at is not None,
         "idempotency_key": row.idempotency_key,
         "error": row.error_class,
         "enqueued_at": row.enqueued_at,
@@ -73,12 +73,12 @@ def _waits_for(row: models.Task, alias: str, caller: Caller | None) -> str | Non
 
 
 def with_text_columns(rows: models.TaskQuerySet) -> Any:
-    """Prepare a queryset for `task`, by reading its large columns as text."""
+    """Prepare a queryset for `serialize_task`, by reading its large columns as text."""
     return rows.defer(*LARGE_COLUMNS).annotate(**{f"{name}_text": Cast(name, TextField()) for name in _TEXT_COLUMNS})
 
 
 def fetch_task_row(alias: str, id_: Any) -> Any:
-    """Read one row for `task`, even from an older schema. Returns None if it does not exist."""
+    """Fetch a row for `serialize_task`, or return None if it does not exist. This also works on an older schema."""
     return next(
         iter(reasons.fetch_tasks(with_text_columns(models.Task.objects.using(alias).filter(id=id_)), *LARGE_COLUMNS)),
         None,
@@ -105,7 +105,7 @@ def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schema
 def serialize_enqueued(
     result: TaskResult, max_attempts: int, caller: Caller | None = None, stored: models.Task | None = None
 ) -> schemas.Enqueued:
-    """A task that has just been enqueued. `stored` is its row, if that was read."""
+    """Serialize a task that has just been enqueued. `stored` is its database row, if that has been fetched."""
     task: Any = result.task
     enqueued_at: Any = result.enqueued_at
     row = stored or models.Task(

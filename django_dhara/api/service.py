@@ -1,4 +1,4 @@
-"""The django-ninja API, and how an endpoint is declared."""
+"""The django-ninja API object, and the decorator that declares an endpoint."""
 
 from __future__ import annotations
 

@@ -24,12 +24,12 @@ from django_dhara.tasks import backends, registry
 from django_dhara.telemetry import log_lines
 
 _TAG = "tasks"
-#: The fields of an existing task that are hidden from callers who may enqueue but not read.
+#: The fields of an existing task that are hidden from callers who may enqueue tasks but not view them.
 _HIDDEN: dict[str, Any] = {
     **dict.fromkeys(("result", "progress", "metadata", "error", "reason", "waits_for")),
     "errors": [],
 }
-#: Also hidden for a unique task, whose arguments and limit keys may come from another caller's request.
+#: These fields are also hidden for a unique task, because they may contain data from another caller's request.
 _HIDDEN_IF_UNIQUE: dict[str, Any] = {"payload": None, "parent_id": None, "limits": {}}
 
 
@@ -40,7 +40,7 @@ def enqueue_task(request: HttpRequest, item: schemas.NewTask, response: HttpResp
     """Enqueue a task.
 
     If the function has a task with this idempotency key and the same payload, the response is 200 with that task. A
-    caller who may enqueue but not read does not see its result and errors, nor the payload of a unique task.
+    caller who may enqueue tasks but not view them does not see its result or errors, or the payload of a unique task.
     """
     caller = get_caller(request)
     result = enqueue.enqueue(item, caller)
@@ -57,19 +57,19 @@ def enqueue_task(request: HttpRequest, item: schemas.NewTask, response: HttpResp
     problems=(409,),
 )
 def enqueue_tasks(request: HttpRequest, bulk: schemas.NewTasks) -> Status[schemas.EnqueuedTasks]:
-    """Enqueue many tasks of one backend, all or none.
+    """Enqueue several tasks on one backend. Either all of them are enqueued, or none.
 
     The response is 200 if all of their idempotency keys already existed. An error names the task that caused it.
     """
     caller = get_caller(request)
     results = list(enqueue.enqueue_all(bulk.tasks, caller))
-    is_old = all(result.duplicate for result in results)
-    answer = schemas.EnqueuedTasks(tasks=_serialize_results(results, caller))
-    return Status(200 if is_old else 201, answer)
+    all_duplicates = all(result.duplicate for result in results)
+    body = schemas.EnqueuedTasks(tasks=_serialize_results(results, caller))
+    return Status(200 if all_duplicates else 201, body)
 
 
 def _serialize_results(results: Sequence[TaskResult], caller: Caller) -> list[schemas.Enqueued]:
-    """Serialize the results. Tasks that are held or expire are read again, because their results lack some fields."""
+    """Serialize the results. Held and expiring tasks are fetched again, because `TaskResult` lacks some fields."""
     ids = [UUID(each.id) for each in results if each.state == State.HELD or getattr(each.task, "expires", None)]
     stored = _fetch_tasks_by_id(scope.backend(results[0].backend).settings.database, ids) if ids else {}
     return [_serialize_result(result, caller, stored.get(UUID(result.id))) for result in results]
@@ -95,30 +95,31 @@ def _serialize_result(result: TaskResult, caller: Caller, stored: models.Task | 
     alias = backend.settings.database
     with scope.time_limited_transaction(alias):
         row = serializers.fetch_task_row(alias, result.id)
-        if row is None or not decision.allows(caller, row):  # it was deleted or moved since the commit
+        if row is None or not decision.allows(caller, row):  # the task was deleted or moved after the commit
             raise enqueue.key_conflict_error("idempotency_key")
-        found = serializers.serialize_task(row, alias, caller)
+        existing = serializers.serialize_task(row, alias, caller)
     if hidden and getattr(registry.known(row.function), "unique", None):
         hidden = hidden | _HIDDEN_IF_UNIQUE
-    return schemas.Enqueued(**{**dict(found), **hidden}, duplicate=True)
+    return schemas.Enqueued(**{**dict(existing), **hidden}, duplicate=True)
 
 
 @endpoint("GET", "/tasks", tag=_TAG, needs=VIEW_TASKS, answers={200: schemas.Tasks})
-def list_tasks(request: HttpRequest, query: Query[schemas.Listing]) -> schemas.Tasks:
+def list_tasks(request: HttpRequest, query: Query[schemas.TaskListQuery]) -> schemas.Tasks:
     """List tasks.
 
-    The most recently enqueued tasks come first or, with a final status, the most recently ended. A page can have fewer
-    tasks than `limit` and still not be the last: follow `next` until it is null. `offset` is slower than `next`.
+    Tasks are sorted newest first: by finish time if `status` is a final status, and by enqueue time otherwise. A page
+    can have fewer tasks than `limit` and still not be the last, so follow `next` until it is null. `offset` is slower
+    than `next`.
     """
-    scope.reject_unknown_parameters(request, schemas.Listing)
+    scope.reject_unknown_parameters(request, schemas.TaskListQuery)
     backend, caller = scope.backend(query.backend), get_caller(request)
     alias = backend.settings.database
-    asked = filters.build_search(query, query.status, backend.alias, caller)
-    page = filters.page(alias, asked, limit=query.limit, cursor=query.cursor, offset=query.offset)
+    task_search = filters.build_search(query, query.status, backend.alias, caller)
+    page = filters.page(alias, task_search, limit=query.limit, cursor=query.cursor, offset=query.offset)
     by_id = _fetch_tasks_by_id(alias, page.ids)
     rows = [by_id[id_] for id_ in page.ids if id_ in by_id]
-    found = [serializers.serialize_summary(row, caller) for row in rows if decision.allows(caller, row)]
-    return schemas.Tasks(tasks=found, next=page.next)
+    summaries = [serializers.serialize_summary(row, caller) for row in rows if decision.allows(caller, row)]
+    return schemas.Tasks(tasks=summaries, next=page.next)
 
 
 @endpoint("GET", "/tasks/{uuid:task_id}", tag=_TAG, needs=VIEW_TASKS, answers={200: schemas.Task})
@@ -134,7 +135,10 @@ def get_task(request: HttpRequest, task_id: UUID) -> schemas.Task:
 
 
 def find_task_database(task_id: UUID, caller: Caller) -> str:
-    """Return the database of a task, if the caller may use its queue. The task can still move, so check again later."""
+    """Return the database alias of a task, if the caller may use the task's queue.
+
+    The task may be moved to another queue afterward, so check access again when you read or change it.
+    """
     for alias in backends.database_aliases():
         with scope.time_limited_transaction(alias):
             row = models.Task.objects.using(alias).filter(id=task_id).only("queue").first()
@@ -153,13 +157,13 @@ def task_not_found(task_id: UUID) -> Problem:
 def cancel_task(request: HttpRequest, task_id: UUID) -> schemas.Canceled:
     """Cancel a pending, held or running task. Tasks that wait for its success are canceled, too."""
     tally = _change_task("cancel", task_id, get_caller(request))
-    answer: Any = next(iter(tally.changed), "finished")
-    return schemas.Canceled(id=task_id, answer=answer)
+    outcome: Any = next(iter(tally.changed), "finished")
+    return schemas.Canceled(id=task_id, answer=outcome)
 
 
 @endpoint("POST", "/tasks/{uuid:task_id}/retry", tag=_TAG, needs=RETRY, answers={200: schemas.Retried}, problems=(409,))
 def retry_task(request: HttpRequest, task_id: UUID) -> schemas.Retried:
-    """Retry a task that is DEAD or CANCELED. It becomes PENDING or HELD, and gets all its attempts again."""
+    """Retry a task that is DEAD or CANCELED. It becomes PENDING or HELD, and its attempt count is reset."""
     tally = _change_task("revive", task_id, get_caller(request))
     if not tally.changed:
         raise Problem("wrong-status", "Only a task that is DEAD or CANCELED can be retried.")
@@ -178,7 +182,9 @@ def _change_task(verb: tasks.Verb, task_id: UUID, caller: Caller) -> Tally:
 
 
 def _log_changes(verb: str, caller: Caller, tally: Tally) -> None:
-    for answer, ids in tally.changed.items():
-        one = str(ids[0]) if len(ids) == 1 else None
-        what = one or f"{len(ids)} tasks"
-        log_lines.API_CHANGED.log(caller=caller.name, verb=verb, what=what, answer=answer, task_id=one, count=len(ids))
+    for outcome, ids in tally.changed.items():
+        single_id = str(ids[0]) if len(ids) == 1 else None
+        target = single_id or f"{len(ids)} tasks"
+        log_lines.API_CHANGED.log(
+            caller=caller.name, verb=verb, what=target, answer=outcome, task_id=single_id, count=len(ids)
+        )

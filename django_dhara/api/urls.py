@@ -22,15 +22,16 @@ _ENDPOINT_MODULES = (tasks, bulk, flows, limits, schedules, events, fleet)
 
 
 def guard_view(view: View, *, is_open: Callable[[], bool] = lambda: False) -> View:
-    """Wrap a view: authenticate the caller, limit the body, and turn every error into a problem document.
+    """Wrap a view to authenticate the caller, limit the body size, and turn every error into a problem document.
 
     Args:
-        is_open: whether the view can be called without authentication.
+        is_open: returns whether the view can be called without authentication.
     """
 
     def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
         original_method = request.method
-        request.method = "GET" if original_method == "HEAD" else original_method  # the web server removes the body
+        # Handle HEAD as GET. The web server removes the body from the response.
+        request.method = "GET" if original_method == "HEAD" else original_method
         try:
             if not is_open():
                 request.dhara_caller = access.authenticate(request)  # type: ignore[attr-defined]
@@ -42,9 +43,11 @@ def guard_view(view: View, *, is_open: Callable[[], bool] = lambda: False) -> Vi
         request.method = original_method
         return response
 
-    wrapper.csrf_exempt = True  # type: ignore[attr-defined]  # `access` checks the token of a session
-    # Opt out of ATOMIC_REQUESTS: whatever a response reports must already be committed.
-    wrapper._non_atomic_requests = set(connections)  # type: ignore[attr-defined]  # noqa: SLF001 - as Django's decorator
+    # `access.authenticate` does the CSRF check itself for requests that use a session.
+    wrapper.csrf_exempt = True  # type: ignore[attr-defined]
+    # Opt out of ATOMIC_REQUESTS on all databases, so that a response only reports changes that are already committed.
+    # This sets the same attribute as Django's `non_atomic_requests` decorator.
+    wrapper._non_atomic_requests = set(connections)  # type: ignore[attr-defined]  # noqa: SLF001
     return wrapper
 
 
@@ -70,20 +73,20 @@ def _not_found(request: HttpRequest) -> HttpResponse:
     raise Problem("not-found", "There is nothing at this URL.")
 
 
-def _dispatch_ambiguous_url(of_verb: View, of_name: View, verb: str) -> View:
-    """Return the view for an ambiguous URL: `schedules/nightly/run` may also name a schedule `nightly/run`.
+def _dispatch_ambiguous_url(action_view: View, detail_view: View, verb: str) -> View:
+    """Return a view for an ambiguous URL, such as `schedules/nightly/run`, which may name the schedule `nightly/run`.
 
-    The HTTP method decides, since the two URLs have no method in common.
+    The HTTP method determines which view handles the request, since the two views have no method in common.
     """
 
     def view(request: HttpRequest, name: str) -> HttpResponse:
-        first = of_verb(request, name=name)
-        if first.status_code != 405:
-            return first
-        second = of_name(request, name=f"{name}/{verb}")
-        if second.status_code == 405:
-            second["Allow"] = f"{first['Allow']}, {second['Allow']}"
-        return second
+        action_response = action_view(request, name=name)
+        if action_response.status_code != 405:
+            return action_response
+        detail_response = detail_view(request, name=f"{name}/{verb}")
+        if detail_response.status_code == 405:
+            detail_response["Allow"] = f"{action_response['Allow']}, {detail_response['Allow']}"
+        return detail_response
 
     return view
 
@@ -97,11 +100,11 @@ def _build_patterns() -> list[Any]:
         pattern.callback = guard_view(
             _dispatch_ambiguous_url(pattern.callback, views[route], verb) if is_ambiguous else pattern.callback
         )
-    own = [
+    docs_patterns = [
         path("openapi.json", guard_view(openapi.document_view, is_open=openapi.docs_are_public), name="openapi"),
         path("docs", guard_view(openapi.page_view, is_open=openapi.docs_are_public), name="docs"),
     ]
-    return [*own, *patterns, re_path("", guard_view(_not_found))]
+    return [*docs_patterns, *patterns, re_path("", guard_view(_not_found))]
 
 
 app_name = "dhara-api"

@@ -1,9 +1,9 @@
-"""Prometheus metrics: of a worker on its own port, and of the site with `include("django_dhara.metrics.urls")`.
+"""Prometheus metrics. A worker serves them on its own port, and the site with `include("django_dhara.metrics.urls")`.
 
 families.py   the counters of a process
-queue.py      queues, workers and tables, read from the database; only the site has them
+queue.py      metrics of queues, workers and tables, read from the database; only the site serves them
 server.py     the HTTP server of a worker
-urls.py       the page of the site
+urls.py       the site's `/metrics` view
 shared.py     counters shared by the processes of a site
 
 It needs prometheus-client: `pip install prometheus-client`.

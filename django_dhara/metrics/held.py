@@ -1,4 +1,7 @@
-"""Gauges for limits and flows. Keys are never labels: there can be millions, and they contain task arguments."""
+"""Gauges for limits and flows.
+
+Limit keys are never used as labels, because there can be millions of them and they contain task arguments.
+"""
 
 from __future__ import annotations
 
@@ -10,21 +13,21 @@ from django_dhara.stats.limits import LimitState
 from django_dhara.telemetry import counters
 
 _LIMIT_LABELS = ("backend", "limit")
-#: Help text and labels.
+#: The help text and the label names of each gauge.
 GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
-    "dhara_limit_number": ("The number in force, for each key that has none of its own.", _LIMIT_LABELS),
-    "dhara_limit_tasks": ("Running and held tasks under a limit, of all its keys.", (*_LIMIT_LABELS, "status")),
+    "dhara_limit_number": ("The current value of the limit, for keys that have no override.", _LIMIT_LABELS),
+    "dhara_limit_tasks": ("Running and held tasks under a limit, across all its keys.", (*_LIMIT_LABELS, "status")),
     "dhara_limit_paused": ("1 while the whole limit is paused.", _LIMIT_LABELS),
-    "dhara_limit_keys": ("Keys that are paused, are throttled, or have a changed number.", (*_LIMIT_LABELS, "status")),
+    "dhara_limit_keys": ("Keys that are paused, are throttled, or have an override.", (*_LIMIT_LABELS, "status")),
     "dhara_function_paused": ("1 while the function is paused.", ("backend", "function")),
     "dhara_line_oldest_seconds": (
-        "How long the oldest task under a limit has been due; paused ones do not count.",
+        "How long the oldest task that is held by a limit has been due. Paused tasks are excluded.",
         ("backend", "function"),
     ),
     "dhara_tasks_behind_dead": ("Held tasks that wait directly for a dead task.", ("backend",)),
 }
 
-#: The name of a gauge, its labels after the backend, and its value.
+#: The name of a gauge, its label values except for the backend, and its value.
 Sample = tuple[str, tuple[str, ...], float]
 
 
@@ -33,26 +36,26 @@ def iter_samples(held: HeldSummary, now: datetime) -> Iterator[Sample]:
 
     If there are more than METRICS_MAX_SERIES limits or functions, only those with the worst backlog are reported.
     """
-    most = counters.most_series
-    for limit in sorted(held.survey.limits, key=lambda each: -each.whole.waiting.number)[:most]:
+    max_series = counters.most_series
+    for limit in sorted(held.survey.limits, key=lambda each: -each.whole.waiting.number)[:max_series]:
         yield from _limit_samples(limit)
-    for paused in sorted(held.survey.paused_functions, key=lambda each: -each.waiting.number)[:most]:
+    for paused in sorted(held.survey.paused_functions, key=lambda each: -each.waiting.number)[:max_series]:
         yield "dhara_function_paused", (paused.function,), 1
     oldest: dict[str, datetime] = {}
     for since, function in sorted((each.depth.since or now, each.lane.function) for each in held.due):
         oldest.setdefault(function, since)
-    for function, since in list(oldest.items())[:most]:
+    for function, since in list(oldest.items())[:max_series]:
         yield "dhara_line_oldest_seconds", (function,), max((now - since).total_seconds(), 0)
     yield "dhara_tasks_behind_dead", (), sum(each.depth.number for each in held.behind_dead)
 
 
 def _limit_samples(limit: LimitState) -> Iterator[Sample]:
-    name, whole = limit.name, limit.whole
-    if whole.room.number is not None:
-        yield "dhara_limit_number", (name,), whole.room.number
-    yield "dhara_limit_tasks", (name, "running"), whole.running
-    yield "dhara_limit_tasks", (name, "held"), whole.waiting.number
-    yield "dhara_limit_paused", (name,), whole.status == "paused"
+    name, totals = limit.name, limit.whole
+    if totals.room.number is not None:
+        yield "dhara_limit_number", (name,), totals.room.number
+    yield "dhara_limit_tasks", (name, "running"), totals.running
+    yield "dhara_limit_tasks", (name, "held"), totals.waiting.number
+    yield "dhara_limit_paused", (name,), totals.status == "paused"
     yield "dhara_limit_keys", (name, "paused"), limit.paused_keys
-    yield "dhara_limit_keys", (name, "throttled"), limit.throttled_keys + bool(whole.room.throttled_seconds)
+    yield "dhara_limit_keys", (name, "throttled"), limit.throttled_keys + bool(totals.room.throttled_seconds)
     yield "dhara_limit_keys", (name, "changed"), limit.changed_keys

@@ -1,11 +1,11 @@
-"""Metrics of queues, workers and tables, read from the database. Every site reports the same values, so take the
+"""Metrics of queues, workers and tables, read from the database. Every web process reports the same values, so use the
 maximum and not the sum: `max without (instance) (dhara_queue_tasks)`.
 
-A collection runs a few statements with a time limit of two seconds each. A process collects at most once in five
-seconds and on one thread at a time. A part that takes too long is missing, and `dhara_look_failed` reports it.
+A collection runs a few statements with a time limit of two seconds each. A process collects at most once every five
+seconds, and on one thread at a time. Metrics whose query times out are omitted, and `dhara_look_failed` reports this.
 
-Server timeouts do not help if the server does not answer at all. So each collection first connects to all databases at
-the same time, with a time limit on the client's side. It then skips those that did not answer.
+Server-side timeouts do not help if the server does not respond at all. So each collection first connects to all
+databases in parallel, with a client-side timeout, and then skips those that did not respond.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ from django_dhara.telemetry import counters, log_lines
 
 #: How long collected values are reused.
 CACHE_SECONDS = 5.0
-#: Time limit for a statement.
+#: The time limit for each SQL statement.
 STATEMENT_SECONDS = 2.0
-#: Time limit for the first answer of a database.
+#: How long to wait for a database to respond to a new connection.
 PROBE_TIMEOUT_SECONDS = 2.0
 
 _STATUSES = ("ready", "scheduled", "retries", "awaiting", "in_line")
@@ -46,37 +46,37 @@ Values = dict[tuple[str, ...], float]
 
 
 class QueueFamilies(Collector):
-    """The metrics of the databases of these backends.
+    """Collects the metrics that are read from the databases of these backends.
 
     Args:
-        backends: called at each collection, because settings may change.
+        backends: a callable that returns the backends. It is called for each collection, because settings may change.
     """
 
     def __init__(self, backends: Callable[[], list[DharaBackend]], clock: Callable[[], float] = monotonic) -> None:
         self._backends, self._clock = backends, clock
-        self._guard = threading.Lock()
+        self._lock = threading.Lock()
         self._metrics: list[Metric] = []
-        self._looked_at = float("-inf")
+        self._collected_at = float("-inf")
 
     def describe(self) -> Iterable[Metric]:
         return ()
 
     def collect(self) -> Iterable[Metric]:
-        with self._guard:
-            if self._clock() - self._looked_at >= CACHE_SECONDS:
+        with self._lock:
+            if self._clock() - self._collected_at >= CACHE_SECONDS:
                 self._metrics = list(Scrape(self._backends()).families())
-                self._looked_at = self._clock()
+                self._collected_at = self._clock()
             return self._metrics
 
 
 class Scrape:
-    """One collection. A part that fails does not affect the others."""
+    """One collection of the database metrics. If one group of metrics fails, the others are still reported."""
 
     def __init__(self, backends: list[DharaBackend]) -> None:
         self._backends = backends
         self._values: dict[str, Values] = {name: {} for name in _GAUGES}
         self._failed: Values = {}
-        #: Databases that cannot be reached, with the exception.
+        #: The exception for each database that cannot be reached, by alias.
         self._unreachable: dict[str, Exception] = {}
 
     def families(self) -> Iterator[Metric]:
@@ -93,14 +93,14 @@ class Scrape:
             self._try_collect(alias, "tables", partial(self._collect_tables, alias))
         for name, (text, labels) in _GAUGES.items():
             yield gauge(name, text, labels, self._values[name])
-        text = "1 if this part could not be read, or not in time, and is missing."
+        text = "1 if this group of metrics is missing because its query failed or timed out."
         yield gauge("dhara_look_failed", text, ("database", "part"), self._failed)
 
-    def _try_collect(self, alias: str, part: str, look: Callable[[], None]) -> None:
+    def _try_collect(self, alias: str, part: str, collect: Callable[[], None]) -> None:
         try:
             if alias in self._unreachable:
                 raise self._unreachable[alias]
-            look()
+            collect()
             self._failed[alias, part] = 0
         except (stats.TooSlow, Error, Disconnected) as error:
             if isinstance(error, Error) and connections[alias].connection is None:
@@ -128,13 +128,13 @@ class Scrape:
             paused[pair] = max(paused.get(pair, 0), waiting.paused_at is not None)
 
     def _collect_workers(self, backend: DharaBackend) -> None:
-        seen = stats.workers(backend.settings.database, backend.alias)
+        workers = stats.workers(backend.settings.database, backend.alias)
         for status in ("alive", "draining", "late", "lost"):
-            found = [worker for worker in seen if worker.status == status]
-            self._values["dhara_workers"][backend.alias, status] = len(found)
-        living = [worker for worker in seen if worker.lives]
-        self._values["dhara_slots"][backend.alias, "all"] = sum(worker.concurrency for worker in living)
-        self._values["dhara_slots"][backend.alias, "busy"] = sum(worker.busy for worker in living)
+            matching = [worker for worker in workers if worker.status == status]
+            self._values["dhara_workers"][backend.alias, status] = len(matching)
+        live_workers = [worker for worker in workers if worker.lives]
+        self._values["dhara_slots"][backend.alias, "all"] = sum(worker.concurrency for worker in live_workers)
+        self._values["dhara_slots"][backend.alias, "busy"] = sum(worker.busy for worker in live_workers)
 
     def _collect_schedules(self, backend: DharaBackend) -> None:
         database, backend_alias = backend.settings.database, backend.alias
@@ -142,15 +142,15 @@ class Scrape:
         with sql.time_limit(database, STATEMENT_SECONDS):
             if not schedules.has_tables(execute):
                 return
-            found = schedules.count_schedules(execute, backend_alias)
+            counts = schedules.count_schedules(execute, backend_alias)
         for status in ("active", "late", "paused", "ended"):
-            self._values["dhara_schedules"][backend_alias, status] = getattr(found, status)
-        self._values["dhara_schedule_late_seconds"][(backend_alias,)] = found.late_seconds
-        self._values["dhara_schedule_skipped_slots"][(backend_alias,)] = found.skipped
+            self._values["dhara_schedules"][backend_alias, status] = getattr(counts, status)
+        self._values["dhara_schedule_late_seconds"][(backend_alias,)] = counts.late_seconds
+        self._values["dhara_schedule_skipped_slots"][(backend_alias,)] = counts.skipped
 
     def _collect_limits(self, backend: DharaBackend) -> None:
-        for found in read_held_summaries(backend.settings.database, backend.alias):
-            for name, labels, value in held.iter_samples(found, timezone.now()):
+        for summary in read_held_summaries(backend.settings.database, backend.alias):
+            for name, labels, value in held.iter_samples(summary, timezone.now()):
                 self._values[name][backend.alias, *labels] = value
 
     def _collect_tables(self, alias: str) -> None:
@@ -161,7 +161,7 @@ class Scrape:
 
 
 def find_unreachable_databases(aliases: list[str]) -> dict[str, Exception]:
-    """The databases that do not answer within `PROBE_TIMEOUT_SECONDS`, with the exception."""
+    """Return the exception for each database that does not respond within `PROBE_TIMEOUT_SECONDS`, by alias."""
     if not aliases:
         return {}
     with ThreadPoolExecutor(len(aliases), "dhara-metrics") as threads:
@@ -169,7 +169,7 @@ def find_unreachable_databases(aliases: list[str]) -> dict[str, Exception]:
 
 
 def _probe(alias: str) -> Disconnected | None:
-    """Return the exception if the database does not answer, else None.
+    """Try to connect to the database. Return the exception if it does not respond, and None otherwise.
 
     Other errors are left for Django's connection to report, because that connection may still be open.
     """
@@ -185,10 +185,10 @@ def _probe(alias: str) -> Disconnected | None:
     return None
 
 
-#: Gauges that are read from the database: help text and labels.
+#: The help text and the label names of each gauge that is read from the database.
 _GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
     "dhara_tasks": (
-        f"Tasks by status, counted up to {stats.COUNT_LIMIT}; suspects were running when a worker died.",
+        f"Tasks by status, counted up to {stats.COUNT_LIMIT}. Suspects are tasks that were running when a worker died.",
         ("backend", "status"),
     ),
     "dhara_queue_tasks": (
@@ -197,24 +197,42 @@ _GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
     ),
     "dhara_queue_oldest_ready_seconds": ("How long the oldest ready task has been waiting.", ("backend", "queue")),
     "dhara_queue_paused": ("1 while the queue is paused.", ("backend", "queue")),
-    "dhara_workers": ("Workers; the last heartbeat of a late one is older than its lease.", ("backend", "status")),
-    "dhara_slots": ("Slots for plain functions in all workers, and those in use.", ("backend", "status")),
-    "dhara_schedules": ("Schedules by status; no worker takes the slots of late ones.", ("backend", "status")),
-    "dhara_schedule_late_seconds": ("How long the slot of the most overdue schedule has been due.", ("backend",)),
-    "dhara_schedule_skipped_slots": ("The most slots in a row that a schedule has skipped.", ("backend",)),
+    "dhara_workers": (
+        "Workers by status. A worker is late if its last heartbeat is older than its lease.",
+        ("backend", "status"),
+    ),
+    "dhara_slots": (
+        "Slots for synchronous functions across all workers: the total, and the number in use.",
+        ("backend", "status"),
+    ),
+    "dhara_schedules": (
+        "Schedules by status. A schedule is late if no worker has enqueued a run that is due.",
+        ("backend", "status"),
+    ),
+    "dhara_schedule_late_seconds": ("How far the most overdue schedule is behind.", ("backend",)),
+    "dhara_schedule_skipped_slots": (
+        "The highest number of consecutive runs that a schedule has skipped.",
+        ("backend",),
+    ),
     **held.GAUGES,
-    "dhara_table_rows": ("Rows as estimated by PostgreSQL; dead ones wait for vacuum.", ("database", "kind")),
-    "dhara_table_bytes": ("Size of the table of tasks, and of the index that claims use.", ("database", "part")),
-    "dhara_vacuum_age_seconds": ("Time since the last vacuum of the table of tasks.", ("database",)),
+    "dhara_table_rows": (
+        "Live and dead (not yet vacuumed) rows in the task table, as estimated by PostgreSQL.",
+        ("database", "kind"),
+    ),
+    "dhara_table_bytes": (
+        "Size of the task table, and of the index that is used to claim tasks.",
+        ("database", "part"),
+    ),
+    "dhara_vacuum_age_seconds": ("Time since the task table was last vacuumed.", ("database",)),
     "dhara_oldest_snapshot_seconds": (
         "Age of the oldest transaction in this database; vacuum cannot remove rows that it may still see.",
         ("database",),
     ),
 }
 
-#: The index is looked up by name, because a partitioned or renamed one is not ours. Unknown values are omitted rather
-#: than reported as 0. Row counts are unknown if the server does not track them. The oldest snapshot is unknown if some
-#: sessions are hidden, but it is still reported if a visible session is already old.
+#: The index is looked up by name, so its size is not reported if it was partitioned or renamed. Unknown values are
+#: omitted rather than reported as 0. Row counts are unknown if the server does not track them. The oldest snapshot is
+#: unknown if some sessions are hidden from this user, but it is still reported if a visible session is already old.
 _TABLE_METRICS_SQL = f"""/* dhara:metrics_tables */
 SELECT 'dhara_table_rows', kind, n FROM pg_stat_user_tables
 CROSS JOIN LATERAL (VALUES ('live', n_live_tup), ('dead', n_dead_tup)) AS tuple(kind, n)

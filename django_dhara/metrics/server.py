@@ -1,5 +1,6 @@
-"""The HTTP server of a worker: `/metrics`, and `/livez` for probes. It has its own threads and only reads the state of
-the control loop.
+"""The HTTP server of a worker, which serves `/metrics` and the `/livez` probe.
+
+It runs on its own threads, and only reads the state of the worker's control loop.
 
 It needs no authorization, so by default it listens only on the local interface.
 """
@@ -26,7 +27,7 @@ REQUEST_SECONDS = 10.0
 
 
 def build_registry(worker: Worker) -> CollectorRegistry:
-    """The registry with all metrics of this process."""
+    """Return a registry with all metrics of this worker process."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(ProcessFamilies())
     registry.register(WorkerFamilies(worker))
@@ -67,19 +68,21 @@ class _Handler(BaseHTTPRequestHandler):
     server_version, sys_version = "django_dhara", ""
 
     def do_GET(self) -> None:
-        where = self.path.partition("?")[0]
-        if where == "/metrics":
+        path = self.path.partition("?")[0]
+        if path == "/metrics":
             encoder, content_type = choose_encoder(self.headers.get("Accept", ""))
             self._respond(HTTPStatus.OK, content_type, encoder(self.server.registry))
-        elif where == "/livez":
+        elif path == "/livez":
             self._respond_livez(self.server.worker.glance().silent_seconds)
         else:
-            self._respond(HTTPStatus.NOT_FOUND, "text/plain", b"There are /metrics and /livez.\n")
+            self._respond(
+                HTTPStatus.NOT_FOUND, "text/plain", b"Not found. The available paths are /metrics and /livez.\n"
+            )
 
-    def _respond_livez(self, silent: float) -> None:
-        is_alive = silent < HUNG_SECONDS
+    def _respond_livez(self, silent_seconds: float) -> None:
+        is_alive = silent_seconds < HUNG_SECONDS
         status = HTTPStatus.OK if is_alive else HTTPStatus.SERVICE_UNAVAILABLE
-        document = {"status": "ok" if is_alive else "failed", "silent_seconds": round(silent, 3)}
+        document = {"status": "ok" if is_alive else "failed", "silent_seconds": round(silent_seconds, 3)}
         self._respond(status, "application/json", json.dumps(document).encode())
 
     def _respond(self, status: HTTPStatus, content_type: str, body: bytes) -> None:
@@ -89,5 +92,5 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
-    def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - the name in the base class
+    def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - the base class uses this parameter name
         """Do not log requests."""

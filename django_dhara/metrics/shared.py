@@ -1,7 +1,7 @@
 """Shared counters for the processes of a site. Without them, each scrape would see the counters of only one process.
 
-If `PROMETHEUS_MULTIPROC_DIR` is set, prometheus-client keeps counters in files that all processes read. Our enqueues
-and events are then counted there as well, from the start of the process.
+If `PROMETHEUS_MULTIPROC_DIR` is set, prometheus-client keeps counters in files that all processes read. Enqueued tasks
+and published events are then also counted in those files, from the start of the process.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from django_dhara.telemetry import counters
 ENQUEUED_METRIC = "dhara_tasks_enqueued"
 _ENQUEUED_HELP = "Tasks that the processes of this site enqueued and committed."
 _EVENTS_METRIC = "dhara_events_published"
-_EVENTS_HELP = "Events that the processes of this site published, and whether anybody subscribes to their topic."
+_EVENTS_HELP = "Events that the processes of this site published, and whether their topic has subscribers."
 
 
 def is_enabled() -> bool:
@@ -28,7 +28,7 @@ def is_enabled() -> bool:
 
 
 def install() -> None:
-    """Count enqueues and events in the files as well, if they are in use. Further calls have no effect."""
+    """In multiprocess mode, also count enqueues and events in the shared files. Repeated calls have no effect."""
     if is_enabled():
         _share_counter(ENQUEUED_METRIC, _ENQUEUED_HELP, counters.ENQUEUED)
         _share_counter(_EVENTS_METRIC, _EVENTS_HELP, counters.PUBLISHED)
@@ -41,7 +41,7 @@ def _share_counter(name: str, text: str, counts: counters.Counts) -> None:
 
 
 class SharedFamilies(Collector):
-    """The enqueues and events of all the site's processes, read from their files. Other counters there are ignored."""
+    """Collects the enqueue and event counts of all web processes from the shared files, ignoring other counters."""
 
     def collect(self) -> Iterator[Metric]:
         files = {family.name: family for family in MultiProcessCollector(None).collect()}  # type: ignore[no-untyped-call]

@@ -27,7 +27,7 @@ shared.install()
 
 @cache
 def registry() -> CollectorRegistry:
-    """The registry with all metrics of the site."""
+    """Return the registry with all metrics of the site."""
     collectors = CollectorRegistry(auto_describe=False)
     collectors.register(shared.SharedFamilies() if shared.is_enabled() else ProcessFamilies())
     collectors.register(QueueFamilies(health.get_valid_backends))
@@ -37,9 +37,9 @@ def registry() -> CollectorRegistry:
 @require_safe
 @transaction.non_atomic_requests
 def metrics(request: HttpRequest) -> HttpResponse:
-    """Answer in the requested format, Prometheus text or OpenMetrics. The metrics cover all queues."""
-    if (refused := gate.deny_unauthorized(request, whole=True)) is not None:
-        return refused
+    """Return the metrics of all queues in the requested format: Prometheus text or OpenMetrics."""
+    if (error_response := gate.deny_unauthorized(request, whole=True)) is not None:
+        return error_response
     encoder, content_type = choose_encoder(request.headers.get("Accept", ""))
     return gate.disable_caching(HttpResponse(encoder(registry()), content_type=content_type))
 

@@ -1,9 +1,9 @@
-"""Changes of all tasks that match a search, made in batches. A row stores the progress.
+"""Bulk changes: apply an operation, in batches, to all tasks that match a search. `BulkChange` stores the progress.
 
 Every client that shows a bulk change also advances it, one step at a time. A step locks the row, continues from the
-cursor, changes the tasks that it finds and stores the new cursor, all in one transaction. So no task is left out or
-changed twice, even if a server is killed or two browsers do this at the same time. The cursor moves from the newest
-task at the start down to the oldest. Tasks enqueued later are above it and stay unchanged.
+cursor, changes the tasks that it finds and stores the new cursor, all in one transaction. So no task is skipped or
+changed twice, even if a server is killed or two browsers run steps at the same time. The cursor starts at the newest
+task and moves toward the oldest, so tasks that are enqueued after the start are not changed.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from django_dhara.lifecycle.wait_again import wait_for_revived
 from django_dhara.models import BulkChange, Task
 from django_dhara.operate import tasks
 
-#: `AHEAD` is the number of tasks to find per search, and `BATCH` the number to change per statement. After `SECONDS`,
-#: a step starts no more statements.
+#: `AHEAD` is the number of tasks to find per search, and `BATCH` is the number to change per statement. A step starts
+#: no new statement once it has run for `SECONDS`.
 AHEAD, BATCH, SECONDS = 5000, 500, 0.5
 
 #: The keys in `counts` for tasks that were not changed. The other keys are the results of the operation.
@@ -44,22 +44,22 @@ def create(
     user_id: object = "",
     user_name: str = "",
 ) -> BulkChange:
-    """Create a bulk change of all tasks on `alias` that match now. `step` carries it out.
+    """Create a bulk change for all tasks that currently match the search `asked`. Call `step` to carry it out.
 
     Args:
-        arguments: for the verb, as in `tasks.change`.
-        reason: a note for later readers.
+        arguments: the arguments of the operation, as for `tasks.change`.
+        reason: a note that explains why the change was made.
         user_id, user_name: the user who started it.
 
     Raises:
         ValueError: an argument is not valid.
     """
-    given = tasks.check_arguments(verb, arguments or {})
+    cleaned = tasks.check_arguments(verb, arguments or {})
     with transaction.atomic(using=alias):
         change = BulkChange.objects.using(alias).create(
-            verb=verb, arguments=given, reason=reason, user_id=str(user_id), user_name=user_name
+            verb=verb, arguments=cleaned, reason=reason, user_id=str(user_id), user_name=user_name
         )
-        change.refresh_from_db(using=alias)  # a router could choose a replica
+        change.refresh_from_db(using=alias)  # without `using`, a database router could choose a replica
         change.search = str(asked.at(change.created_at))
         newest = Task.objects.using(alias).order_by("-id").values_list("id", flat=True).first()
         change.cursor = UUID(int=newest.int + 1) if newest else None
@@ -87,30 +87,30 @@ def step(
         BulkChange.DoesNotExist: there is no bulk change with this id.
         TooSlow: the search takes too long even for a few rows. Nothing was changed.
     """
-    began = monotonic()
+    started_at = monotonic()
     with transaction.atomic(using=alias):
         changes = BulkChange.objects.using(alias).select_for_update(skip_locked=True)
         change = changes.filter(pk=id_, finished_at=None, stopped_at=None).first()
         if change:
-            _advance(alias, change, began + seconds, batch, on_changed)
+            _advance(alias, change, started_at + seconds, batch, on_changed)
     return BulkChange.objects.using(alias).get(pk=id_)
 
 
 def _advance(
-    alias: str, change: BulkChange, until: float, batch: int, on_changed: Callable[[BulkChange, Tally], None]
+    alias: str, change: BulkChange, deadline: float, batch: int, on_changed: Callable[[BulkChange, Tally], None]
 ) -> None:
     counts = Counter(change.counts)
     for ids, last in _next_batches(alias, change, batch):
         if ids:
             tally = tasks.change(_get_verb(change), ids, database=alias, **change.arguments)
             if (revived := tally.changed.get("revived")) and supports_held_tasks(sql.on(alias)):
-                # A task is newer than its upstreams, so an earlier batch may have revived it.
+                # Tasks are processed newest first, so an earlier batch may have revived tasks that depend on these.
                 wait_for_revived(sql.on(alias), revived, since=change.created_at)
             counts.update(count_outcomes(tally))
             on_changed(change, tally)
         change.looked_at += len(ids)
         change.cursor = last
-        if monotonic() >= until:
+        if monotonic() >= deadline:
             break
     change.counts = dict(counts)
     change.changed_at = Now()
@@ -120,11 +120,11 @@ def _advance(
 
 
 def _next_batches(alias: str, change: BulkChange, batch: int) -> Iterator[tuple[Sequence[UUID], UUID | None]]:
-    """The next tasks in batches, each with the cursor that follows it."""
-    asked, below, is_first = search.parse(change.search, is_kept=True), change.cursor, True
+    """Yield the ids of the next tasks in batches, each with the cursor from which to continue after that batch."""
+    task_search, below, is_first = search.parse(change.search, is_kept=True), change.cursor, True
     while below:
         try:
-            part = search.walk(alias, asked, below=below, size=max(AHEAD, batch), until=change.created_at)
+            part = search.walk(alias, task_search, below=below, size=max(AHEAD, batch), until=change.created_at)
         except TooSlow:
             if is_first:
                 raise
@@ -142,7 +142,7 @@ def _get_verb(change: BulkChange) -> Any:
 
 def count_outcomes(tally: Tally) -> dict[str, int]:
     """Count the changed tasks by result, and the unchanged tasks by reason."""
-    numbers = {answer: len(ids) for answer, ids in tally.changed.items()}
+    numbers = {outcome: len(ids) for outcome, ids in tally.changed.items()}
     numbers |= {REFUSED: tally.refused, BUSY: tally.busy, MISSING: tally.missing}
     return {name: number for name, number in numbers.items() if number}
 
@@ -159,8 +159,8 @@ def count_remaining(alias: str, change: BulkChange, *, most: int = search.MAX_CO
         return search.MatchCount(
             0, more=False, estimate=None, looked=search.ScanExtent(complete=True, rows=0, until=None)
         )
-    asked = search.parse(change.search, is_kept=True)
-    return search.count(alias, asked, most=most, below=change.cursor, until=change.created_at)
+    task_search = search.parse(change.search, is_kept=True)
+    return search.count(alias, task_search, most=most, below=change.cursor, until=change.created_at)
 
 
 __all__ = [

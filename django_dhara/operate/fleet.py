@@ -1,7 +1,7 @@
-"""Queues and workers for operators: their status, and commands to drain workers or show their stacks.
+"""Reads the status of queues and workers, and sends commands that drain a worker or request its stack traces.
 
 `alias` is always the alias in DATABASES that holds the queues. Each call reads a limited number of rows, however large
-the table is. For waiting tasks and past runs see `stats`.
+the table is. The `stats` package covers waiting tasks and past runs.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 # ------------------------------------------------------------------------------------------------------------- workers
 
-#: A worker without a heartbeat for this many leases, and at least this many seconds, counts as lost.
+#: A worker counts as lost after `LOST_LEASES` lease periods without a heartbeat, but not before `LOST_SECONDS`.
 LOST_LEASES, LOST_SECONDS = 10, 300.0
 #: The maximum number of workers, and of paused queues, to read.
 MAX_ROWS = 10_000
@@ -44,12 +44,12 @@ class Status(TextChoices):
     STOPPED = "STOPPED", "Stopped"
 
 
-#: Workers that may still be running.
+#: The statuses of workers that may still be running.
 PRESENT = (Status.ALIVE, Status.DRAINING, Status.LATE)
 
 
 def workers(alias: str) -> QuerySet[Any]:
-    """The workers of a database, with their status; see `with_status`."""
+    """Return the workers in a database, annotated by `with_status`."""
     return with_status(Worker.objects.using(alias))
 
 
@@ -78,23 +78,23 @@ def parse_queue_names(column: Any) -> list[str]:
 
 
 def serves_queue(queue: str, queues: Any, exclude_queues: Any) -> bool:
-    """Whether a worker with these columns claims tasks from this queue. An empty `queues` means all."""
-    chosen = parse_queue_names(queues)
-    return (not chosen or queue in chosen) and queue not in parse_queue_names(exclude_queues)
+    """Return whether a worker with these options claims tasks from this queue. An empty `queues` means all queues."""
+    included = parse_queue_names(queues)
+    return (not included or queue in included) and queue not in parse_queue_names(exclude_queues)
 
 
 def is_served(alias: str, queue: str, backend: str | None = None) -> bool:
-    """Whether a running worker that is not draining serves this queue, for this backend or for any."""
+    """Return whether a live worker that is not draining serves this queue. If `backend` is None, any backend counts."""
     alive = workers(alias).filter(status=Status.ALIVE, **({"backend": backend} if backend else {}))
     return any(serves_queue(queue, *each) for each in alive.values_list("queues", "exclude_queues")[:MAX_ROWS])
 
 
 def send_command(alias: str, verb: Command.Verb, ids: Iterable[UUID]) -> list[Worker]:
-    """Send a command to workers: to drain, or to report their stacks. They wake up and answer within a second.
+    """Send workers a command to drain or to report their stack traces. They respond within a second.
 
     Returns:
-        The workers that were sent the command. A worker is skipped if it is stopped or lost, or has not yet answered
-        the same command. A drain also skips workers that are already draining.
+        The workers that were sent the command. A worker is skipped if it is stopped or lost, or if the same command is
+        still pending for it. A drain also skips workers that are already draining.
     """
     eligible = [Status.ALIVE, Status.LATE] if verb == Command.Verb.DRAIN else PRESENT
     with transaction.atomic(using=alias):
@@ -102,10 +102,12 @@ def send_command(alias: str, verb: Command.Verb, ids: Iterable[UUID]) -> list[Wo
         rows = (
             workers(alias).filter(pk__in=list(ids), status__in=eligible).order_by("pk").select_for_update(no_key=True)
         )
-        found = {worker.pk: worker for worker in rows}
+        workers_by_id = {worker.pk: worker for worker in rows}
         commands = Command.objects.using(alias)
-        unanswered = commands.filter(worker_id__in=list(found), verb=verb, answered_at__isnull=True)
-        recipients = [found[id_] for id_ in found.keys() - set(unanswered.values_list("worker_id", flat=True))]
+        pending = commands.filter(worker_id__in=list(workers_by_id), verb=verb, answered_at__isnull=True)
+        recipients = [
+            workers_by_id[id_] for id_ in workers_by_id.keys() - set(pending.values_list("worker_id", flat=True))
+        ]
         commands.bulk_create([Command(worker_id=worker.pk, verb=verb) for worker in recipients])
         for backend, queue in {
             (worker.backend, next(iter(parse_queue_names(worker.queues)), "")) for worker in recipients
@@ -123,30 +125,30 @@ class PausedQueue(NamedTuple):
     backend: str
     queue: str
     since: datetime
-    #: The database's time.
+    #: The current time according to the database.
     now: datetime
 
 
 def paused_queues(alias: str) -> list[PausedQueue]:
-    """The paused queues of a database, the longest pause first."""
+    """Return the paused queues of a database, starting with the one that has been paused the longest."""
     paused = Queue.objects.using(alias).filter(paused_at__isnull=False).order_by("paused_at", "pk")
     rows: QuerySet[Any, Any] = paused.values_list("backend", "name", "paused_at", Now())
     return [PausedQueue(*row) for row in rows[:MAX_ROWS]]
 
 
 class ActiveCounts(NamedTuple):
-    """The numbers of running and of suspect tasks in a queue. This is unrelated to the state HELD."""
+    """The number of running tasks and the number of suspect tasks in a queue."""
 
     running: int
     #: Pending tasks that were running when a worker died.
     suspects: int
 
 
-#: The maximum number of running tasks, and of suspects, to count.
+#: The maximum number of running tasks to count. The same limit applies to suspect tasks.
 MAX_ACTIVE = 10_000
 
-#: Both parts read a small partial index. ORDER BY follows the index, so that the planner uses it. The ORM cannot limit
-#: the rows that it counts.
+#: Each half of the union reads a small partial index, and its ORDER BY matches that index so that the planner uses it.
+#: This is raw SQL because the ORM cannot limit the number of rows that it counts.
 _ACTIVE_COUNTS = f"""/* dhara:held */
 SELECT backend, queue, count(*) FILTER (WHERE NOT is_suspect), count(*) FILTER (WHERE is_suspect) FROM (
     (SELECT backend, queue, false AS is_suspect FROM dhara_task WHERE state = 'RUNNING'
@@ -164,17 +166,17 @@ SELECT backend, queue FROM dhara_quarter WHERE start > statement_timestamp() - i
 
 
 def recently_served_queues(alias: str) -> set[tuple[str, str]]:
-    """The backends and queues with a run in the last day."""
+    """Return the (backend, queue) pairs in which a task ran during the last day."""
     return {(backend, queue) for backend, queue in sql.on(alias)(_SERVED, {})}
 
 
 def count_active_tasks(alias: str) -> dict[tuple[str, str], ActiveCounts]:
-    """Running tasks and suspects by backend and queue, from at most `MAX_ACTIVE` tasks each."""
+    """Count running and suspect tasks by backend and queue. At most `MAX_ACTIVE` tasks of each kind are counted."""
     return {(backend, queue): ActiveCounts(*counts) for backend, queue, *counts in sql.on(alias)(_ACTIVE_COUNTS, {})}
 
 
-#: Running tasks and suspects as in `_ACTIVE_COUNTS`, and the first waiting task. Each ORDER BY follows an index, so
-#: that the planner uses it. The tables of statistics are small, because they hold 35 days.
+#: Checks whether any task, worker or statistics row refers to a queue. Each ORDER BY matches an index, so that the
+#: planner uses it. The statistics tables are small, because they only hold 35 days of data.
 _QUEUE_IN_USE = f"""/* dhara:known_queue */
 SELECT (SELECT 1 FROM dhara_task
         WHERE backend = %(backend)s AND queue = %(queue)s AND {WAITING}
@@ -196,7 +198,7 @@ SELECT 1 FROM dhara_task WHERE {IN_LINE} AND backend = %(backend)s AND queue = %
 
 
 def is_known(backend: DharaBackend, queue: str) -> bool:
-    """Whether anything uses a queue of this name. If not, the name may be misspelled.
+    """Return whether anything uses a queue with this name. If not, the name may be misspelled.
 
     It checks QUEUES, task functions, waiting and running tasks, the options of workers, and the statistics.
     """
@@ -206,11 +208,11 @@ def is_known(backend: DharaBackend, queue: str) -> bool:
 
 
 def is_in_tables(execute: sql.Execute, backend: str, queue: str, *, workers: bool = True) -> bool:
-    """Whether any row refers to the queue, apart from finished tasks and the row that stores the queue's pause.
+    """Return whether any row refers to the queue, apart from finished tasks and the queue's own `Queue` row.
 
     Args:
         workers: whether a worker's `queues` or `exclude_queues` counts as a reference.
     """
-    given = {"backend": backend, "queue": queue, "workers": workers}
-    [[known]] = execute(_QUEUE_IN_USE, given)
-    return bool(known or (supports_held_tasks(execute) and execute(_HAS_TASK_IN_LINE, given)))
+    parameters = {"backend": backend, "queue": queue, "workers": workers}
+    [[known]] = execute(_QUEUE_IN_USE, parameters)
+    return bool(known or (supports_held_tasks(execute) and execute(_HAS_TASK_IN_LINE, parameters)))

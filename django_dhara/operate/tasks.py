@@ -1,6 +1,6 @@
-"""Operations on tasks and queues for the project's code: enqueue many, cancel, revive, pause, resume and others.
+"""Operations on tasks and queues that project code can call: cancel, revive, pause, resume and others.
 
-They use Django's connection of the current thread. Inside `atomic()` they take effect at the commit.
+They use the current thread's Django connection. Inside `atomic()`, they take effect when the transaction commits.
 """
 
 from __future__ import annotations
@@ -48,38 +48,38 @@ def cancel(task: Iterable[TaskResult | str | UUID], *, backend: str = "default")
 
 
 def cancel(task: Any, *, backend: str = "default") -> CancelAnswer | list[CancelAnswer]:
-    """Cancel a task, or many. Tasks that wait for their success are canceled, too.
+    """Cancel one or more tasks. Tasks that wait for their success are also canceled.
 
     Args:
-        task: its id, or the result of `enqueue`. Pass a list to get a list of answers, in which a task that
-            no longer exists is "finished".
+        task: the task's id, or the result of `enqueue`. If you pass a list, a list of outcomes is returned, in which a
+            task that no longer exists is reported as "finished".
 
     Returns:
         "canceled": the task was waiting and will not run. "requested": it is running, and is notified within a second.
         It will not run again, but if this run succeeds it is COMPLETED. "finished": it had already ended.
 
     Raises:
-        TaskResultDoesNotExist: (Django's) there is no such task.
+        TaskResultDoesNotExist: there is no such task. This is Django's exception.
     """
     if isinstance(task, Iterable) and not isinstance(task, (str, bytes)):
         ids = [to_task_id(each) for each in task]
-        answers: Any = change_each("cancel", ids, database=get_dhara_backend(backend).settings.database)
-        return [answers.get(id_, "finished") for id_ in ids]
-    answer: CancelAnswer = next(iter(_change_one("cancel", task, backend)), "finished")
-    return answer
+        outcomes: Any = change_each("cancel", ids, database=get_dhara_backend(backend).settings.database)
+        return [outcomes.get(id_, "finished") for id_ in ids]
+    outcome: CancelAnswer = next(iter(_change_one("cancel", task, backend)), "finished")
+    return outcome
 
 
 def revive(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
-    """Put a DEAD or CANCELED task back into its queue, with all its attempts. It keeps its history.
+    """Put a DEAD or CANCELED task back into its queue, and reset its attempt count. Its history is kept.
 
     Args:
-        task: its id, or the result of `enqueue`.
+        task: the task's id, or the result of `enqueue`.
 
     Returns:
         False if the task is in another state, in which case nothing is changed.
 
     Raises:
-        TaskResultDoesNotExist: (Django's) there is no such task.
+        TaskResultDoesNotExist: there is no such task. This is Django's exception.
     """
     return bool(_change_one("revive", task, backend))
 
@@ -87,16 +87,16 @@ def revive(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
 def run_now(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
     """Make a scheduled task, or one that waits for a retry, run as soon as possible.
 
-    If the task is already due or running, its next snooze or retry is due at once instead.
+    If the task is already due or running, the delay of its next snooze or retry is skipped instead.
 
     Args:
-        task: its id, or the result of `enqueue`.
+        task: the task's id, or the result of `enqueue`.
 
     Returns:
         Whether the task was waiting for a later time.
 
     Raises:
-        TaskResultDoesNotExist: (Django's) there is no such task.
+        TaskResultDoesNotExist: there is no such task. This is Django's exception.
     """
     from django_dhara.lifecycle import wake
 
@@ -113,28 +113,28 @@ def _change_one(verb: Verb, task: TaskResult | str | UUID, alias: str) -> Any:
 
 
 def change_each(verb: Verb, ids: Sequence[UUID], *, database: str) -> dict[UUID, str]:
-    """Change any number of tasks, and wait for those that are locked. Returns what was done, by id."""
-    if transaction.get_autocommit(using=database):  # no lock outlasts its statement
+    """Change any number of tasks, waiting for any that are locked. Return the outcome for each changed task, by id."""
+    if transaction.get_autocommit(using=database):  # in autocommit mode, each statement releases its own locks
         return _change_in_chunks(verb, ids, database)
     with lock_tasks(database, ids, "UPDATE" if verb == "delete" else "NO KEY UPDATE"):
         return _change_in_chunks(verb, ids, database)
 
 
 def _change_in_chunks(verb: Verb, ids: Sequence[UUID], database: str) -> dict[UUID, str]:
-    done: dict[UUID, str] = {}
+    outcomes: dict[UUID, str] = {}
     for chunk in chunks(ids, 1000):
         tally = change(verb, chunk, database=database)
-        done |= {id_: answer for answer, changed in tally.changed.items() for id_ in changed}
-        for id_ in [id_ for id_ in chunk if id_ not in done] if tally.busy else ():
-            done.update((id_, answer) for answer in change(verb, [id_], database=database, wait=True).changed)
-    return done
+        outcomes |= {id_: outcome for outcome, changed in tally.changed.items() for id_ in changed}
+        for id_ in [id_ for id_ in chunk if id_ not in outcomes] if tally.busy else ():
+            outcomes.update((id_, outcome) for outcome in change(verb, [id_], database=database, wait=True).changed)
+    return outcomes
 
 
 def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False, **arguments: object) -> Tally:
-    """Change the tasks with these ids at once. Workers and signals are notified at the commit.
+    """Apply an operation to the tasks with these ids. Workers are woken and signals are sent on commit.
 
     Args:
-        database: the alias in DATABASES that holds them.
+        database: the alias in DATABASES that stores the tasks.
         wait: wait for locked rows, instead of counting them as busy.
         arguments: `queue` for change_queue, `priority` for change_priority, `seconds` for snooze.
 
@@ -143,9 +143,9 @@ def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False
     """
     from django_dhara import lifecycle
 
-    given = check_arguments(verb, arguments)
+    cleaned = check_arguments(verb, arguments)
     if verb == "change_queue":
-        given["without"] = _backends_without_queue(str(given["queue"]))
+        cleaned["without"] = _backends_without_queue(str(cleaned["queue"]))
     verbs: Mapping[Verb, Callable[..., Tally]] = {
         "cancel": lifecycle.cancel_all,
         "revive": lifecycle.revive_all,
@@ -158,7 +158,7 @@ def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False
     }
     # These two operations need a transaction to keep their locks from one statement to the next.
     with transaction.atomic(using=database, savepoint=False) if verb in ("delete", "revive") else nullcontext():
-        tally = verbs[verb](sql.on(database), ids, wait=wait, **given)
+        tally = verbs[verb](sql.on(database), ids, wait=wait, **cleaned)
     _follow_up_at_commit(database, tally)
     return tally
 
@@ -182,7 +182,7 @@ def check_arguments(verb: Verb, arguments: Mapping[str, object]) -> dict[str, ob
     """Check and convert the arguments of a verb, for example numbers given as text.
 
     Raises:
-        ValueError: says what is wrong, for example a queue that no backend has.
+        ValueError: an argument is missing, unknown or invalid, such as a queue that no backend has.
     """
     checks: Mapping[str, tuple[str, Callable[[object], object]]] = {
         "change_queue": ("queue", _clean_queue),
@@ -197,15 +197,15 @@ def check_arguments(verb: Verb, arguments: Mapping[str, object]) -> dict[str, ob
 
 def _clean_queue(queue: object) -> str:
     check_queue(queue, "queue")
-    ours = [*dhara_backends()]
-    if ours and len(_backends_without_queue(str(queue))) == len(ours):
-        known = sorted({name for backend in ours for name in backend.queues})
-        raise ValueError(f"no backend in TASKS has a queue {queue!r}; they have: {', '.join(known)}.")
+    backends = [*dhara_backends()]
+    if backends and len(_backends_without_queue(str(queue))) == len(backends):
+        known = sorted({name for backend in backends for name in backend.queues})
+        raise ValueError(f"no backend in TASKS has a queue {queue!r}; the available queues are: {', '.join(known)}.")
     return str(queue)
 
 
 def _backends_without_queue(queue: str) -> list[str]:
-    """The backends whose QUEUES do not contain this queue. Empty QUEUES allow every name."""
+    """Return the backends whose QUEUES do not include this queue. An empty QUEUES setting allows any queue."""
     return [backend.alias for backend in dhara_backends() if backend.queues and queue not in backend.queues]
 
 
@@ -214,7 +214,9 @@ def _clean_priority(priority: object) -> int:
 
     number = _as_number(priority)
     if not (MIN_PRIORITY <= number <= MAX_PRIORITY and number == int(number)):
-        raise ValueError(f"a priority is a whole number between {MIN_PRIORITY} and {MAX_PRIORITY}, not {priority!r}.")
+        raise ValueError(
+            f"the priority must be a whole number between {MIN_PRIORITY} and {MAX_PRIORITY}, not {priority!r}."
+        )
     return int(number)
 
 
@@ -242,7 +244,7 @@ def _copy_all(execute: Any, ids: Sequence[UUID], *, wait: bool) -> Tally:
 
 
 def _announce_copies(database: str, ids: Sequence[UUID]) -> None:
-    """Send the signals for copies, which are new tasks: `task_enqueued` now, `task_committed` at the commit."""
+    """Send the signals for copied tasks, which count as new: `task_enqueued` now, and `task_committed` on commit."""
     from django_dhara.flows.follow_up import announce_all
 
     if has_active_receivers(task_enqueued, logging.DEBUG):
@@ -260,9 +262,9 @@ def pause(queue: str, *, backend: str = "default") -> bool:
     Raises:
         ValueError: the backend has no such queue.
     """
-    ours = get_dhara_backend(backend)
-    _check_queue_name(ours, queue)
-    return set_paused(queue, paused=True, backend=backend, database=ours.settings.database) is not None
+    task_backend = get_dhara_backend(backend)
+    _check_queue_name(task_backend, queue)
+    return set_paused(queue, paused=True, backend=backend, database=task_backend.settings.database) is not None
 
 
 def resume(queue: str, *, backend: str = "default") -> bool:
@@ -276,10 +278,10 @@ def resume(queue: str, *, backend: str = "default") -> bool:
     Raises:
         ValueError: the backend has no such queue, and it was not paused.
     """
-    ours = get_dhara_backend(backend)
-    is_changed = set_paused(queue, paused=False, backend=backend, database=ours.settings.database) is not None
+    task_backend = get_dhara_backend(backend)
+    is_changed = set_paused(queue, paused=False, backend=backend, database=task_backend.settings.database) is not None
     if not is_changed:
-        _check_queue_name(ours, queue)
+        _check_queue_name(task_backend, queue)
     delete_unused_queue(queue, backend=backend)
     return is_changed
 
@@ -291,13 +293,13 @@ DELETE FROM dhara_queue WHERE backend = %(backend)s AND name = %(queue)s AND pau
 
 
 def delete_unused_queue(queue: str, *, backend: str) -> bool:
-    """Delete the row of a queue that is not paused and that nothing else uses. Returns whether there was one."""
+    """Delete the `Queue` row of a queue that is unused and not paused. Return whether a row was deleted."""
     from django_dhara.operate import fleet
 
-    ours = get_dhara_backend(backend)
-    if fleet.is_known(ours, queue):
+    task_backend = get_dhara_backend(backend)
+    if fleet.is_known(task_backend, queue):
         return False
-    return bool(sql.on(ours.settings.database)(_DELETE_QUEUE, {"backend": backend, "queue": queue}))
+    return bool(sql.on(task_backend.settings.database)(_DELETE_QUEUE, {"backend": backend, "queue": queue}))
 
 
 def _check_queue_name(backend: DharaBackend, queue: str) -> None:
@@ -323,14 +325,14 @@ RETURNING statement_timestamp()
 
 
 def set_paused(queue: str, *, paused: bool, backend: str, database: str) -> datetime | None:
-    """Pause or resume a queue of the alias `backend`, which need not be in this project's TASKS.
+    """Pause or resume a queue. `backend` is a backend alias, which does not have to be in this project's TASKS.
 
     Args:
-        database: the alias in DATABASES that holds it.
+        database: the alias in DATABASES that stores the queue.
 
     Returns:
-        The time of the change by the database's clock; None if there was nothing to change. If two users do the same
-        at once, only one of them gets a time.
+        The time of the change by the database's clock, or None if there was nothing to change. If two users make the
+        same change concurrently, one of them gets None.
     """
     rows = sql.on(database)(_PAUSE if paused else _RESUME, {"backend": backend, "queue": queue})
     if rows and not paused:  # workers notice a pause at their next claim, so they need not be woken for it

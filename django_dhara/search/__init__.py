@@ -1,12 +1,12 @@
 """Search for tasks, with a limited number of rows read per request.
 
-    language.py    the search language: text to a `Search` and back, with error messages
-    times.py       times in searches: 2h, 2026-11-30, 14:00
-    conditions.py  terms as conditions on rows
-    sources.py     the choice of the index to read
+    language.py    parses and formats the search language, and reports errors in a search
+    times.py       parses the times in a search: 2h, 2026-11-30, 14:00
+    conditions.py  converts search terms to query filters
+    sources.py     chooses the index to read
     results.py     pages, counts and scans of all matches
 
-The admin and the API use it. It never imports task functions.
+The admin and the API use this package. It never imports task functions.
 """
 
 from django_dhara.search.language import (

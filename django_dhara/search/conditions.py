@@ -1,4 +1,4 @@
-"""Search terms as conditions on rows. All values are SQL parameters."""
+"""Converts search terms to query filters. All values are passed as SQL parameters."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from django_dhara.states import QUEUED, State
 #: The maximum number of workers that one name can match.
 MAX_WORKERS = 1000
 
-#: Failed and lost runs, plus the current or successful one, as shown in the task list.
+#: The number of attempts as shown in the task list: failed and lost runs, plus the current or successful run.
 ATTEMPTS = F("failures") + F("lost") + Case(When(state__in=("RUNNING", "COMPLETED"), then=1), default=0)
 
 _KINDS = {
@@ -37,7 +37,7 @@ _KINDS = {
     "late": Q(state=State.RUNNING, lease_until__lt=Now()),
     "stopping": Q(state=State.RUNNING, cancel_requested_at__isnull=False),
 }
-#: These conditions need a column that older schemas lack. In such a schema no task is HELD.
+#: The `is:` values for HELD tasks. They use a column that older schemas lack, but those schemas have no HELD tasks.
 HELD_KINDS = {"awaiting": Q(awaits__isnull=False), "in_line": Q(awaits__isnull=True)}
 
 _TIMES = {
@@ -51,18 +51,18 @@ _COMPARISONS = {">": GreaterThan, ">=": GreaterThanOrEqual, "<": LessThan, "<=":
 
 
 def conditions(search: Search, alias: str, now: datetime) -> Q:
-    """The conditions for a task to match.
+    """Return the filter that selects the tasks that match a search.
 
     Args:
-        alias: the database with the workers.
+        alias: the database in which to look up workers by name.
         now: the time that relative times refer to.
     """
     return reduce(and_, (_term_condition(term, alias, now) for term in search.terms), Q())
 
 
 def _term_condition(term: Term, alias: str, now: datetime) -> Q:
-    found = reduce(or_, (_value_condition(term.field, value, alias, now) for value in term.values))
-    return ~found if term.negated else found
+    condition = reduce(or_, (_value_condition(term.field, value, alias, now) for value in term.values))
+    return ~condition if term.negated else condition
 
 
 def _value_condition(field: str, value: language.Value, alias: str, now: datetime) -> Q:
@@ -71,8 +71,8 @@ def _value_condition(field: str, value: language.Value, alias: str, now: datetim
     if field == "is" and value.text in HELD_KINDS:
         return Q(state=State.HELD) & (HELD_KINDS[value.text] if supports_held_tasks(sql.on(alias)) else Q())
     if field == "worker":
-        known = Q(worker_id__in=find_worker_ids(value, alias))
-        return known | _match_id_prefix("worker_id", value.text) if is_id(value.text) else known
+        by_name = Q(worker_id__in=find_worker_ids(value, alias))
+        return by_name | _match_id_prefix("worker_id", value.text) if is_id(value.text) else by_name
     if field.startswith(PAYLOAD):
         return Q(Exact(_argument_as_text(field.removeprefix(PAYLOAD).split(".")), Value(value.text)))
     return _CONDITIONS.get(field, partial(_match_column, field))(value)
@@ -118,7 +118,7 @@ _CONDITIONS: Mapping[str, Callable[[language.Value], Q]] = {
 
 
 def looks_like_id(value: language.Value) -> bool:
-    """Whether a bare word is the beginning of an id. It must contain a digit, which parts of a path seldom do."""
+    """Return whether a bare word is an id prefix. It must contain a digit, which function paths rarely do."""
     return not value.exact and is_id(value.text) and any(map(str.isdigit, value.text))
 
 
@@ -143,7 +143,7 @@ def _match_number(number: Any, text: str) -> Q:
 
 
 def id_range(text: str) -> tuple[UUID, UUID]:
-    """The first and the last id that begin with this text."""
+    """Return the lowest and the highest id that start with this prefix."""
     digits = text.replace("-", "")
     return UUID(digits.ljust(32, "0")), UUID(digits.ljust(32, "f"))
 
@@ -153,7 +153,7 @@ def _match_id_prefix(column: str, text: str) -> Q:
 
 
 def _argument_as_text(path: list[str]) -> Coalesce:
-    """An argument as text: by position if the path begins with a number, and by name otherwise."""
+    """Return an expression for a task argument as text. A path that starts with a number is a positional argument."""
     if path[0] not in ("args", "kwargs"):
         path = ["args" if path[0].isdecimal() else "kwargs", *path]
     keys = Value(path, output_field=ArrayField(TextField()))
@@ -162,13 +162,18 @@ def _argument_as_text(path: list[str]) -> Coalesce:
 
 
 def find_worker_ids(value: language.Value, alias: str) -> Iterable[UUID]:
-    """The ids of workers with this name, host or host:pid."""
-    named = _match_name("name", value, plain=Q(name=value.text)) | _match_name("host", value, plain=Q(host=value.text))
+    """Return the ids of the workers with this name, host or host:pid."""
+    condition = _match_name("name", value, plain=Q(name=value.text)) | _match_name(
+        "host", value, plain=Q(host=value.text)
+    )
     host, _, pid = value.text.rpartition(":")
     if host and pid.isdecimal() and int(pid) < 2**31:
-        named |= Q(host=host, pid=int(pid))
+        condition |= Q(host=host, pid=int(pid))
     return list(
-        Worker.objects.using(alias).filter(named).order_by("-heartbeat_at").values_list("id", flat=True)[:MAX_WORKERS]
+        Worker.objects.using(alias)
+        .filter(condition)
+        .order_by("-heartbeat_at")
+        .values_list("id", flat=True)[:MAX_WORKERS]
     )
 
 

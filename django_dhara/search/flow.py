@@ -1,7 +1,7 @@
-"""Reads the tasks and links around one task, up to fixed limits.
+"""Reads the flow that a task belongs to (its tasks and the links between them), up to fixed size limits.
 
-A small flow is read in full. In a large one, only a sample of the links of each *hub* is followed. A hub is a set or
-task with very many links. Its other neighbors are only counted, in the database.
+A small flow is read in full. In a large flow, only a sample of the links of each *hub* is followed. A hub is a task, or
+a set of tasks, with very many links. The hub's other neighbors are counted in the database instead of being read.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from django_dhara.database import sql
 from django_dhara.database.link_sql import ANY_STATUS, CANCELED, COMPLETED, DEAD, OPEN
 from django_dhara.database.schema import supports_held_tasks
 
-#: The maximum numbers of tasks to read, of links per status to follow from a hub, and of neighbors to count.
+#: The maximum number of tasks to read, of links per status to follow from a hub, and of a hub's neighbors to count.
 MAX_READ, SAMPLE, MAX_COUNTED = 3_000, 50, 250_000
 #: Seconds after which a statement is canceled.
 TIMEOUT_SECONDS = 3.0
 
 
 class Member(NamedTuple):
-    """A task, which may represent `number` similar tasks. A deleted task has no function and no state."""
+    """A task in a flow graph. It may stand for `number` similar tasks. A deleted task has no function or state."""
 
     id: str
     function: str
@@ -33,7 +33,7 @@ class Member(NamedTuple):
 
 
 class Edge(NamedTuple):
-    """A link."""
+    """A link in a flow graph: the task or set `owner` waits for `upstream`."""
 
     upstream: str
     owner: str
@@ -42,17 +42,17 @@ class Edge(NamedTuple):
 
 @dataclass(slots=True)
 class Graph:
-    """The graph of a flow. If an end of an edge is not in `members`, it is a set."""
+    """The graph of a flow. An id that appears in an edge but not in `members` identifies a set of tasks."""
 
     members: dict[str, Member]
     edges: set[Edge]
     #: Whether the flow may have tasks that were neither read nor counted.
     is_partial: bool
-    #: Maps each member that was only counted to a similar member of the sample, or to itself if there is none.
+    #: Maps each member that was counted instead of read to a similar sampled member, or to itself if there is none.
     counted: dict[str, str] = field(default_factory=dict)
 
 
-#: The links of the row `node`, failed ones first. Each ORDER BY follows an index.
+#: Selects the links of `node`, starting with the failed ones. Each ORDER BY matches an index.
 _LINKS = f"""LATERAL (
     (SELECT owner_id AS other, true AS is_owner, kind, is_set FROM dhara_link
      WHERE upstream_id = node.id AND kind <> 'WATCH' ORDER BY owner_id LIMIT %(fan)s)
@@ -71,7 +71,7 @@ _EDGES = f"""/* dhara:flow_edges */
 SELECT node.id::text, other::text, is_owner, kind = 'PART', is_set
 FROM unnest(%(ids)s::uuid[]) AS node(id) CROSS JOIN {_LINKS} LIMIT %(most)s
 """
-#: A task between two hubs is counted once.
+#: Counts the neighbors of hubs that are not in the sample. A task that is linked to two hubs is counted once.
 _OTHERS = f"""/* dhara:flow_others */
 WITH near AS MATERIALIZED (
     SELECT other AS id, node.id AS hub, is_owner, kind = 'PART' AS is_part
@@ -88,33 +88,36 @@ def read_graph(alias: str, task: UUID) -> Graph:
     """Read the flow of a task. If the flow is very large, read only the part nearest to the task.
 
     Raises:
-        TooSlow: even that takes longer than `TIMEOUT_SECONDS`.
+        TooSlow: reading the flow takes longer than `TIMEOUT_SECONDS`.
     """
     execute = sql.on(alias)
     with sql.time_limit(alias, TIMEOUT_SECONDS, jit="off"):
-        fan, rows = SAMPLE, execute(_NEAREST, {"id": task, "fan": SAMPLE, "most": MAX_READ})
-        links = _read_links(execute, rows, fan)
-        if len(rows) < MAX_READ and _find_hubs(links, fan):  # the sample is incomplete, but the whole flow may fit
-            whole = execute(_NEAREST, {"id": task, "fan": MAX_READ, "most": MAX_READ})
-            if len(whole) < MAX_READ:
-                fan, rows, links = MAX_READ, whole, _read_links(execute, whole, MAX_READ)
-    found = {row[0]: Member(*row) for row in rows}
-    edges = {_make_edge(*link[:4]) for link in links if link[1] in found}
+        max_links, rows = SAMPLE, execute(_NEAREST, {"id": task, "fan": SAMPLE, "most": MAX_READ})
+        links = _read_links(execute, rows, max_links)
+        if len(rows) < MAX_READ and _find_hubs(
+            links, max_links
+        ):  # the sample is incomplete, but the whole flow may fit
+            all_rows = execute(_NEAREST, {"id": task, "fan": MAX_READ, "most": MAX_READ})
+            if len(all_rows) < MAX_READ:
+                max_links, rows, links = MAX_READ, all_rows, _read_links(execute, all_rows, MAX_READ)
+    nodes = {row[0]: Member(*row) for row in rows}
+    edges = {_make_edge(*link[:4]) for link in links if link[1] in nodes}
     sets = {_make_edge(*link[:4]).upstream for link in links if link[4]}
-    sets |= {edge.owner for edge in edges if not found[edge.owner].state}  # and sets that no task waits for any more
-    members = {id_: member for id_, member in found.items() if id_ not in sets}
+    # An owner that has no task row is also a set, even though no task waits for it any longer.
+    sets |= {edge.owner for edge in edges if not nodes[edge.owner].state}
+    members = {id_: member for id_, member in nodes.items() if id_ not in sets}
     graph = Graph(members, edges, is_partial=len(rows) >= MAX_READ or len(links) >= 10 * MAX_READ)
-    if hubs := _find_hubs(links, fan):
+    if hubs := _find_hubs(links, max_links):
         _count_others(alias, graph, hubs)
     return graph
 
 
-def _read_links(execute: sql.Execute, rows: Sequence[Any], fan: int) -> Sequence[Any]:
-    return execute(_EDGES, {"ids": sql.array([row[0] for row in rows]), "fan": fan, "most": 10 * MAX_READ})
+def _read_links(execute: sql.Execute, rows: Sequence[Any], max_links: int) -> Sequence[Any]:
+    return execute(_EDGES, {"ids": sql.array([row[0] for row in rows]), "fan": max_links, "most": 10 * MAX_READ})
 
 
-def _find_hubs(links: Sequence[Any], fan: int) -> set[str]:
-    return {id_ for id_, count in Counter(link[0] for link in links).items() if count >= fan}
+def _find_hubs(links: Sequence[Any], max_links: int) -> set[str]:
+    return {id_ for id_, count in Counter(link[0] for link in links).items() if count >= max_links}
 
 
 def _make_edge(node: str, other: str, is_owner: bool, is_part: bool) -> Edge:
@@ -134,20 +137,20 @@ def _count_others(alias: str, graph: Graph, hubs: set[str]) -> None:
     linked_further = {end for edge in graph.edges if hubs.isdisjoint(edge[:2]) for end in edge[:2]}
     for hub, is_owner, is_part, is_capped, *values in rows:
         member = Member(*values)
-        alike = samples.get((hub, is_owner, is_part, member.function), [member.id])
-        graph.members[member.id], graph.counted[member.id] = member, min(alike)
+        similar = samples.get((hub, is_owner, is_part, member.function), [member.id])
+        graph.members[member.id], graph.counted[member.id] = member, min(similar)
         graph.edges.add(_make_edge(hub, member.id, is_owner, is_part))
-        graph.is_partial |= is_capped or not linked_further.isdisjoint(alike)
+        graph.is_partial |= is_capped or not linked_further.isdisjoint(similar)
 
 
 def _group_hub_neighbors(graph: Graph, hubs: set[str]) -> dict[tuple[str, bool, bool, str], list[str]]:
-    """The neighbors of hubs, by hub, side, kind of link and function."""
-    found: dict[tuple[str, bool, bool, str], list[str]] = {}
+    """Group the neighbors of hubs by hub, link direction, kind of link and function."""
+    groups: dict[tuple[str, bool, bool, str], list[str]] = {}
     for upstream, owner, is_part in graph.edges:
         for hub, other in ((upstream, owner), (owner, upstream)):
             if hub in hubs and other in graph.members:
-                found.setdefault((hub, other == owner, is_part, graph.members[other].function), []).append(other)
-    return found
+                groups.setdefault((hub, other == owner, is_part, graph.members[other].function), []).append(other)
+    return groups
 
 
 _IS_LINKED = f"""/* dhara:flow_linked */
@@ -157,7 +160,7 @@ SELECT (SELECT true FROM dhara_link WHERE upstream_id = %(id)s AND kind <> 'WATC
 
 
 def is_linked(alias: str, task: UUID) -> bool:
-    """Whether a task waits for other tasks, or they wait for it. Always False on a schema without flows."""
+    """Return whether a task waits for other tasks, or they wait for it. Always False on a schema without flows."""
     execute = sql.on(alias)
     return supports_held_tasks(execute) and bool(execute(_IS_LINKED, {"id": task})[0][0])
 
@@ -168,5 +171,5 @@ SELECT true FROM node CROSS JOIN {_TASK} WHERE queue <> ALL (%(queues)s::text[])
 
 
 def is_within_queues(alias: str, task: UUID, queues: Sequence[str]) -> bool:
-    """Whether all tasks of a flow are in these queues. It may read the whole flow, so give it a time limit."""
+    """Return whether all tasks of a flow are in these queues. This may read the whole flow, so set a time limit."""
     return not sql.on(alias)(_OUTSIDE, {"id": task, "fan": None, "queues": sql.array(queues)})

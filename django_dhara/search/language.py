@@ -1,8 +1,8 @@
 """The search language: `state:dead function:send_receipt -queue:email after:2h payload.order_id:42 "a word"`.
 
 A task must match all terms. A term is a field, a colon and one or more values (`state:dead,canceled`), or a bare word,
-which matches the beginning of an id or a part of a function's path. A minus negates a term. Quoted values must match
-exactly. Anything else is an error that says where it is and what to write instead; it is never ignored.
+which matches the start of an id or part of a function's path. A leading minus negates a term. Quoted values must match
+exactly. Invalid input is never ignored: it raises an error that reports its position and how to correct it.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from django_dhara.access import redaction
 from django_dhara.search.times import parse_moment
 from django_dhara.states import State
 
-#: Limits for one search: characters, terms, and values per term.
+#: The maximum number of characters in a search, of terms in a search, and of values in a term.
 MAX_LENGTH, MAX_TERMS, MAX_VALUES = 2000, 40, 100
 #: The maximum length of a search after `Search.at`, which replaces `after:2h` with a longer text.
 MAX_STORED_LENGTH = MAX_LENGTH + 40 * MAX_TERMS
@@ -32,11 +32,11 @@ TEXT = "text"
 PAYLOAD = "payload."
 _ANY_PAYLOAD = "payload.…"
 
-#: Values of `is:`.
+#: The values that the `is:` field accepts.
 KINDS = ("ready", "scheduled", "retrying", "suspect", "late", "stopping", "awaiting", "in_line")
 STATES = tuple(state.lower() for state in State.values)
 
-#: Names for states in other queues and in Django.
+#: The words that Django and other task queues use for these states. They are used to suggest the right term.
 _SYNONYMS = {
     "state:dead": ("failed", "discarded", "buried"),
     "state:completed": ("successful", "succeeded", "success", "finished", "done"),
@@ -50,12 +50,12 @@ _SYNONYMS = {
 _HEX = re.compile(r"[0-9a-f][0-9a-f-]{3,35}", re.IGNORECASE)
 _NUMBER = re.compile(r"(>=|<=|>|<)?(-?\d{1,9})|(-?\d{1,9})\.\.(-?\d{1,9})")
 _NAME = re.compile(r"payload\.[^\s:\",]+|[A-Za-z_]+(?:\.[^\s:\",]*)?")
-#: Values that need no quotes.
+#: Matches values that can be written without quotes.
 _PLAIN = re.compile(r"[^\s\",\\:*-][^\s\",\\:*]*")
 
 
 class Value(NamedTuple):
-    """A value of a term. `exact` means that it was quoted."""
+    """One value of a search term. `exact` is True if the value was quoted."""
 
     text: str
     exact: bool = False
@@ -99,7 +99,7 @@ class Search:
         return bool(self.terms)
 
     def of(self, field: str) -> list[Term]:
-        """The terms for a field that are not negated."""
+        """Return the terms for this field, except negated ones."""
         return [term for term in self.terms if term.field == field and not term.negated]
 
     def without(self, term: Term) -> Search:
@@ -111,8 +111,7 @@ class Search:
         return Search((*others, Term(field, values)) if values else others)
 
     def at(self, now: datetime) -> Search:
-        """Return the search with relative times replaced by absolute ones, so that its meaning does not change
-        later."""
+        """Return a copy with absolute times instead of relative ones, so that its meaning does not change over time."""
 
         def make_absolute(term: Term) -> Term:
             if FIELDS.get(term.field, _WORD).check is not _check_time:
@@ -125,7 +124,7 @@ class Search:
 
 
 class Problem(NamedTuple):
-    """A part of the text that is not valid."""
+    """An error in the text of a search."""
 
     #: The zero-based offset of the invalid part, and its text.
     position: int
@@ -145,7 +144,7 @@ class SearchError(ValueError):
 
     @property
     def corrected(self) -> str:
-        """The text with all suggestions applied; empty if a problem has no suggestion."""
+        """Return the text with all suggestions applied, or an empty string if that does not make it valid."""
         if not all(problem.instead for problem in self.problems):
             return ""
         text = self.text
@@ -163,8 +162,8 @@ def _is_valid_search(text: str) -> bool:
     return True
 
 
-class _Wrong(Exception):
-    """What is wrong with a word, and a suggestion for a part of it."""
+class _InvalidTerm(Exception):
+    """Raised for an invalid term. It may suggest replacing the substring `part` with `instead`."""
 
     def __init__(self, message: str, part: str = "", instead: str = "") -> None:
         super().__init__(message)
@@ -174,14 +173,14 @@ class _Wrong(Exception):
 class Field(NamedTuple):
     """A field of the search language."""
 
-    #: Returns the normalized value, or raises `_Wrong`.
+    #: Returns the normalized value, or raises `_InvalidTerm`.
     check: Callable[[Value], Value]
     example: str
     help: object
 
 
 def suggest_term(word: str) -> str:
-    """Suggest the term that a bare word probably means, such as `state:dead` for `dead`; empty if there is none."""
+    """Return the term that a bare word probably means, such as `state:dead` for `dead`, or an empty string."""
     lower = word.lower()
     if lower in STATES:
         return f"state:{lower}"
@@ -192,13 +191,13 @@ def suggest_term(word: str) -> str:
 
 def _check_word(value: Value) -> Value:
     if not value.text:
-        raise _Wrong(_("Expected a word here."))
+        raise _InvalidTerm(_("Expected a word here."))
     return value
 
 
 def _check_text(value: Value) -> Value:
     if not value.text:
-        raise _Wrong(_("Expected a value after the colon."))
+        raise _InvalidTerm(_("Expected a value after the colon."))
     return value
 
 
@@ -207,8 +206,12 @@ def _check_choice(field: str, choices: tuple[str, ...]) -> Callable[[Value], Val
         word = _check_text(value).text.lower()
         if word not in choices:
             message = _("“%(word)s” is not a valid value. Choose from: %(choices)s.")
-            near = suggest_term(word) or "".join(f"{field}:{near}" for near in get_close_matches(word, choices, 1))
-            raise _Wrong(message % {"word": value.text, "choices": ", ".join(choices)}, f"{field}:{value.text}", near)
+            suggestion = suggest_term(word) or "".join(
+                f"{field}:{suggestion}" for suggestion in get_close_matches(word, choices, 1)
+            )
+            raise _InvalidTerm(
+                message % {"word": value.text, "choices": ", ".join(choices)}, f"{field}:{value.text}", suggestion
+            )
         return Value(word)
 
     return check
@@ -216,11 +219,11 @@ def _check_choice(field: str, choices: tuple[str, ...]) -> Callable[[Value], Val
 
 def _check_number(value: Value) -> Value:
     if not _NUMBER.fullmatch(value.text):
-        raise _Wrong(_("“%s” is not a number. Use 5, >=5, <5 or 1..5.") % value.text)
+        raise _InvalidTerm(_("“%s” is not a number. Use 5, >=5, <5 or 1..5.") % value.text)
     low, dots, high = value.text.partition("..")
     if dots and int(low) > int(high):
         message = _("The range “%(given)s” is empty. Put the smaller number first: %(instead)s.")
-        raise _Wrong(message % {"given": value.text, "instead": f"{high}..{low}"})
+        raise _InvalidTerm(message % {"given": value.text, "instead": f"{high}..{low}"})
     return Value(value.text)
 
 
@@ -229,13 +232,13 @@ def _check_time(value: Value) -> Value:
         parse_moment(value.text, datetime.now(UTC))
     except ValueError:
         message = _("“%s” is not a valid time. Use 2h or 3d (ago), today, 14:00, 2026-11-30 or 2026-11-30T14:00.")
-        raise _Wrong(message % value.text) from None
+        raise _InvalidTerm(message % value.text) from None
     return value
 
 
 def _check_id(value: Value) -> Value:
     if not is_id(value.text):
-        raise _Wrong(_("“%s” is not a valid id. Enter at least its first four digits.") % value.text)
+        raise _InvalidTerm(_("“%s” is not a valid id. Enter at least its first four digits.") % value.text)
     return Value(value.text.lower())
 
 
@@ -243,11 +246,11 @@ def _check_full_id(value: Value) -> Value:
     try:
         return Value(str(UUID(value.text)))
     except ValueError:
-        raise _Wrong(_("“%s” is not a valid id. This field needs the complete id.") % value.text) from None
+        raise _InvalidTerm(_("“%s” is not a valid id. This field needs the complete id.") % value.text) from None
 
 
 def is_id(text: str) -> bool:
-    """Whether the text is an id or the beginning of one."""
+    """Return whether the text is an id or an id prefix."""
     return bool(_HEX.fullmatch(text)) and 4 <= len(text.replace("-", "")) <= 32
 
 
@@ -265,14 +268,18 @@ FIELDS: Mapping[str, Field] = {
         gettext_lazy("the function's path, or the part after a dot; * matches anything"),
     ),
     "queue": Field(_check_text, "-queue:email", gettext_lazy("the queue's name; a leading minus excludes it")),
-    "error": Field(_check_text, "error:Timeout", gettext_lazy("part of the last error's class name, or any or none")),
+    "error": Field(_check_text, "error:Timeout", gettext_lazy("part of the last error's class name, “any”, or “none”")),
     "after": Field(_check_time, "after:2h", gettext_lazy("enqueued after: 30m, 2h, 3d ago, 14:00, today, 2026-11-30")),
     "before": Field(_check_time, "before:2026-11-30", gettext_lazy("enqueued before")),
     "finished_after": Field(_check_time, "finished_after:30m", gettext_lazy("ended after")),
     "finished_before": Field(_check_time, "finished_before:14:00", gettext_lazy("ended before")),
-    "priority": Field(_check_number, "priority:>=10", gettext_lazy("a number, <, <=, >, >=, or 1..5")),
+    "priority": Field(
+        _check_number, "priority:>=10", gettext_lazy("a number, a comparison (<, <=, >, >=), or a range (1..5)")
+    ),
     "attempts": Field(_check_number, "attempts:>2", gettext_lazy("the number of attempts, as shown in the list")),
-    "worker": Field(_check_text, "worker:box7", gettext_lazy("an id or its beginning, a name, a host, or host:pid")),
+    "worker": Field(
+        _check_text, "worker:box7", gettext_lazy("the worker's id (a prefix is enough), name, host, or host:pid")
+    ),
     "is": Field(
         _check_choice("is", KINDS),
         "is:scheduled",
@@ -301,15 +308,15 @@ def parse(text: str, *, is_kept: bool = False) -> Search:
     """Parse a search.
 
     Args:
-        is_kept: the text comes from `Search.at`, and may be longer.
+        is_kept: True for a stored search, which `Search.at` may have made longer than `MAX_LENGTH`.
 
     Raises:
-        SearchError: with all problems, in the order of the text.
+        SearchError: the text is not valid. The exception lists all errors in the order in which they appear.
     """
-    most = MAX_STORED_LENGTH if is_kept else MAX_LENGTH
-    if len(text) > most:
+    max_length = MAX_STORED_LENGTH if is_kept else MAX_LENGTH
+    if len(text) > max_length:
         message = _("A search can have at most %(most)s characters. This one has %(length)s.")
-        raise SearchError(text, [Problem(0, "", message % {"most": most, "length": len(text)})])
+        raise SearchError(text, [Problem(0, "", message % {"most": max_length, "length": len(text)})])
     terms: list[Term] = []
     problems: list[Problem] = []
     for word in _split_words(text):
@@ -324,7 +331,7 @@ def parse(text: str, *, is_kept: bool = False) -> Search:
 
 
 class _Word(NamedTuple):
-    """The text between two spaces outside of quotes."""
+    """A whitespace-separated part of a search. Spaces inside quotes do not separate words."""
 
     position: int
     text: str
@@ -339,46 +346,52 @@ def _parse_term(word: _Word, problems: list[Problem]) -> Term | None:
     """Parse a word. If it is not valid, add a problem and return None."""
     negated = word.text.startswith("-")
     try:
-        name, colon, given = _split_field(word.text[negated:])
-        values = _parse_values(given, most=1 if name in _SINGLE_VALUE_FIELDS else MAX_VALUES, is_list=bool(colon))
+        name, colon, value_text = _split_field(word.text[negated:])
+        values = _parse_values(
+            value_text, max_values=1 if name in _SINGLE_VALUE_FIELDS else MAX_VALUES, is_list=bool(colon)
+        )
         check = _get_field(name).check if colon else _check_word
-        kept = tuple(check(value) for value in values)
-    except _Wrong as wrong:
-        instead = word.text.replace(wrong.part, wrong.instead, 1) if wrong.instead else ""
-        problems.append(Problem(word.position, word.text, str(wrong), instead))
+        cleaned = tuple(check(value) for value in values)
+    except _InvalidTerm as error:
+        instead = word.text.replace(error.part, error.instead, 1) if error.instead else ""
+        problems.append(Problem(word.position, word.text, str(error), instead))
         return None
-    return Term(name or TEXT, tuple(dict.fromkeys(kept)), negated)
+    return Term(name or TEXT, tuple(dict.fromkeys(cleaned)), negated)
 
 
 def _split_field(text: str) -> tuple[str, str, str]:
     """Split a word into the field, the colon and the rest. A bare word has no field and no colon."""
     if "\x00" in text:
-        raise _Wrong(_("A search cannot contain NUL characters."))
+        raise _InvalidTerm(_("A search cannot contain NUL characters."))
     match = _NAME.match(text)
     if match and text[match.end() : match.end() + 1] == ":":
         name = match.group()
         return (name if name.startswith(PAYLOAD) else name.lower()), ":", text[match.end() + 1 :]
     if ":" in text and not text.startswith('"'):
-        raise _Wrong(_("The text before the colon is not a field name. Use quotes to search for the text itself."))
+        raise _InvalidTerm(
+            _("The text before the colon is not a field name. Use quotes to search for the text itself.")
+        )
     return "", "", text
 
 
 def _get_field(name: str) -> Field:
     if name.startswith(PAYLOAD) and all(name.removeprefix(PAYLOAD).split(".")):
         if redaction.is_redacting():
-            raise _Wrong(_("You cannot search by arguments: they are redacted, and the results would reveal them."))
+            raise _InvalidTerm(
+                _("You cannot search by arguments: they are redacted, and the results would reveal them.")
+            )
         return FIELDS[_ANY_PAYLOAD]
     if name in FIELDS and name != _ANY_PAYLOAD:
         return FIELDS[name]
-    near = get_close_matches(name, FIELDS, 1, 0.5)
-    if near:
-        message = _("There is no field “%(name)s”. Did you mean %(near)s?") % {"name": name, "near": near[0]}
-        raise _Wrong(message, name, near[0] if near[0] != _ANY_PAYLOAD else "")
+    suggestion = get_close_matches(name, FIELDS, 1, 0.5)
+    if suggestion:
+        message = _("There is no field “%(name)s”. Did you mean %(near)s?") % {"name": name, "near": suggestion[0]}
+        raise _InvalidTerm(message, name, suggestion[0] if suggestion[0] != _ANY_PAYLOAD else "")
     message = _("There is no field “%(name)s”. The fields are: %(fields)s. Use quotes to search for the text itself.")
-    raise _Wrong(message % {"name": name, "fields": ", ".join(FIELDS)})
+    raise _InvalidTerm(message % {"name": name, "fields": ", ".join(FIELDS)})
 
 
-def _parse_values(text: str, most: int, *, is_list: bool) -> tuple[Value, ...]:
+def _parse_values(text: str, max_values: int, *, is_list: bool) -> tuple[Value, ...]:
     """Parse the values of a term. In a bare word, commas are ordinary characters."""
     pattern = r'"((?:[^"\\]|\\.)*)"|([^",]+)' if is_list else r'"((?:[^"\\]|\\.)*)"|([^"]+)'
     values: list[Value] = []
@@ -392,10 +405,10 @@ def _parse_values(text: str, most: int, *, is_list: bool) -> tuple[Value, ...]:
         end = match.end()
     if end < len(text) or not values:
         raise _syntax_error(text, is_word=not is_list)
-    if len(values) > most:
-        raise _Wrong(
-            ngettext("This field takes only one value.", "This field takes at most %(most)s values.", most)
-            % {"most": most}
+    if len(values) > max_values:
+        raise _InvalidTerm(
+            ngettext("This field takes only one value.", "This field takes at most %(most)s values.", max_values)
+            % {"most": max_values}
         )
     return tuple(values)
 
@@ -404,11 +417,11 @@ def _unescape(quoted: str) -> str:
     return re.sub(r"\\(.)", r"\1", quoted, flags=re.DOTALL)
 
 
-def _syntax_error(text: str, *, is_word: bool) -> _Wrong:
+def _syntax_error(text: str, *, is_word: bool) -> _InvalidTerm:
     if not text:
-        return _Wrong(_("Expected a word here.") if is_word else _("Expected a value after the colon."))
+        return _InvalidTerm(_("Expected a word here.") if is_word else _("Expected a value after the colon."))
     if text.replace('\\"', "").count('"') % 2:
-        return _Wrong(_("A closing quote is missing."))
+        return _InvalidTerm(_("A closing quote is missing."))
     if '"' in text:
-        return _Wrong(_('Quotes must enclose the whole value. Use \\" for a quote inside a value.'))
-    return _Wrong(_("A value is missing before or after a comma."))
+        return _InvalidTerm(_('Quotes must enclose the whole value. Use \\" for a quote inside a value.'))
+    return _InvalidTerm(_("A value is missing before or after a comma."))

@@ -1,4 +1,4 @@
-"""The choice of rows that a search reads: those of a suitable index, or else the newest rows of the table.
+"""Chooses the rows that a search reads: the rows of a suitable index or, if there is none, the newest rows.
 
 A source with few rows is *gathered*: all of them are read and sorted. Any other source may have millions of rows, so it
 is scanned in the order of its index, one window at a time.
@@ -21,13 +21,13 @@ from django_dhara.search.language import TEXT, Search
 from django_dhara.search.times import parse_moment
 from django_dhara.states import FINAL, QUEUED, State
 
-#: The maximum number of rows in a gathered source.
+#: The maximum number of rows in a source that is read in full instead of one window at a time.
 GATHER = 50_000
 
 #: The time limit, in seconds, for finding out whether a source has more than `GATHER` rows.
 TIMEOUT_SECONDS = 1.0
 
-#: The tolerated error of the time in an id, which comes from the caller's clock.
+#: The allowed clock skew for the timestamp in a task id, which is generated with the enqueuing process's clock.
 CLOCK_TOLERANCE = timedelta(minutes=10)
 
 Key = Literal["id", "finished_at"]
@@ -35,12 +35,13 @@ Key = Literal["id", "finished_at"]
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """The rows to read."""
+    """The set of rows that a search reads."""
 
     #: One queryset, or several whose rows are combined.
     parts: tuple[TaskQuerySet, ...]
-    #: The column by which the list is sorted, before `id`.
+    #: The column by which the list is sorted. Ties are sorted by `id`.
     key: Key = "id"
+    #: Whether the source is small enough to be read in full, instead of one window at a time.
     gathered: bool = False
     #: Whether all rows are known to be in one of the requested states.
     of_states: bool = False
@@ -50,13 +51,13 @@ def choose_source(search: Search, alias: str, now: datetime, *, by_id: bool = Fa
     """Choose the rows to read for a search.
 
     Args:
-        by_id: sort by id, whatever the search is.
+        by_id: always sort by id, even for a search that is normally sorted by finish time.
     """
     tasks = Task.objects.using(alias)
     if any(term.field == "is" and HELD_KINDS.keys() & term.texts for term in search.terms) and supports_held_tasks(
         on(alias)
     ):
-        tasks = tasks.defer(None)  # conditions see only the columns that the source selects
+        tasks = tasks.defer(None)  # select all columns, because the filters can only use those in the subquery
     return (
         _source_by_key(search, tasks, alias)
         or _source_by_parent(search, tasks)
@@ -73,12 +74,12 @@ def remaining_terms(search: Search, where: Source) -> Search:
 
 
 def _source_by_key(search: Search, tasks: TaskQuerySet, alias: str) -> Source | None:
-    """Use the unique index of keys. Its first column is the function, so all functions with keys are tried."""
+    """Use the index of idempotency keys. Its first column is the function, so try every function that has keys."""
     keys = [term for term in search.of("key") if all(value.exact or "*" not in value.text for value in term.values)]
     if not keys:
         return None
     with connections[alias].cursor() as cursor:
-        cursor.execute(_KEYED, {"most": MAX_FUNCTIONS + 1})
+        cursor.execute(_FUNCTIONS_WITH_KEYS, {"most": MAX_FUNCTIONS + 1})
         functions = [function for [function] in cursor.fetchall()]
     if len(functions) > MAX_FUNCTIONS:
         return None
@@ -90,7 +91,7 @@ def _source_by_key(search: Search, tasks: TaskQuerySet, alias: str) -> Source | 
 MAX_FUNCTIONS = 2000
 
 # A skip scan that reads one index entry for each function. The ORM has no WITH RECURSIVE.
-_KEYED = """/* dhara:search_keyed */
+_FUNCTIONS_WITH_KEYS = """/* dhara:search_keyed */
 WITH RECURSIVE keyed AS (
     (SELECT function FROM dhara_task WHERE idempotency_key IS NOT NULL ORDER BY function LIMIT 1)
     UNION ALL
@@ -138,7 +139,7 @@ _IMPLIED_STATES: dict[str, tuple[State, ...]] = {
 
 
 def _possible_states(search: Search) -> set[State]:
-    """The states that a matching task can have."""
+    """Return the states that a matching task can have."""
     states = set(State)
     for term in search.of("state"):
         states &= {State(text.upper()) for text in term.texts}
@@ -148,7 +149,7 @@ def _possible_states(search: Search) -> set[State]:
 
 
 def _gather_if_small(parts: tuple[TaskQuerySet, ...]) -> Source | None:
-    """Return a gathered source, or None if there are too many rows.
+    """Return a source that is read in full, or None if there are too many rows for that.
 
     `enable_sort` is turned off so that the planner reads the index instead of sorting.
     """
@@ -172,7 +173,7 @@ def _running_tasks(search: Search, tasks: TaskQuerySet, alias: str) -> TaskQuery
 
 
 def _pending_querysets(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySet, ...]:
-    """Use the index of ready and scheduled tasks, and the index of suspects."""
+    """Return one queryset for each index of PENDING tasks: ready and scheduled tasks, and tasks with a lost run."""
     pending = _filter_by_queue(search, tasks.pending())
     return (
         pending.trusted().order_by("backend", "queue", "priority", "run_at", "id"),
@@ -181,7 +182,7 @@ def _pending_querysets(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySe
 
 
 def _held_querysets(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySet, ...]:
-    """Use the indexes of tasks that wait under a limit and of tasks that wait for other tasks.
+    """Return querysets for the indexes of HELD tasks: those held by a limit, and those that wait for other tasks.
 
     Tasks that wait for other tasks have never run, so they cannot match `is:retrying`.
     """
@@ -189,8 +190,10 @@ def _held_querysets(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySet, 
         ({"in_line", "retrying"}, tasks.in_line().order_by("backend", "queue", "function", "priority", "line")),
         ({"awaiting"}, tasks.awaiting().order_by("id")),
     ]
-    asked = [set(term.texts) for term in search.of("is")]
-    return tuple(_filter_by_queue(search, part) for kinds, part in parts if all(kinds & each for each in asked))
+    requested_kinds = [set(term.texts) for term in search.of("is")]
+    return tuple(
+        _filter_by_queue(search, part) for kinds, part in parts if all(kinds & each for each in requested_kinds)
+    )
 
 
 def _filter_by_queue(search: Search, tasks: TaskQuerySet) -> TaskQuerySet:
@@ -201,7 +204,7 @@ def _filter_by_queue(search: Search, tasks: TaskQuerySet) -> TaskQuerySet:
 
 
 def _filter_by_finish_time(search: Search, tasks: TaskQuerySet, now: datetime) -> TaskQuerySet:
-    """Use the index of finished tasks. `after` also narrows it, because no task finishes before it is enqueued."""
+    """Filter by finish time. An `after` term also applies, because a task cannot finish before it is enqueued."""
     for term in (*search.of("after"), *search.of("finished_after")):
         tasks = tasks.filter(finished_at__gte=parse_moment(term.texts[0], now))
     for term in search.of("finished_before"):
@@ -229,12 +232,12 @@ def _id_ranges(search: Search) -> Any:
 
 
 def _min_id_at(when: datetime) -> UUID:
-    """The smallest id for this time. It has no version, because it is only compared."""
+    """Return the smallest UUIDv7 for this time. The version bits are not set, since it is only used for comparison."""
     return UUID(int=max(round(when.timestamp() * 1000), 0) << 80)
 
 
 def time_from_id(id_: UUID) -> datetime | None:
-    """The time in an id; None if it is not a UUIDv7."""
+    """Return the timestamp that is embedded in an id, or None if the id is not a UUIDv7."""
     return datetime.fromtimestamp((id_.int >> 80) / 1000, UTC) if id_.version == 7 else None
 
 

@@ -1,4 +1,4 @@
-"""Times in searches: relative (2h, 1d12h), a day, a time of today, or ISO 8601."""
+"""Parses the times in a search: a relative time (2h, 1d12h), a date, a time of day, or an ISO 8601 timestamp."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _TIME_OF_DAY = re.compile(r"\d{1,2}:\d{2}(:\d{2})?")
 
 
 def parse_moment(text: str, now: datetime) -> datetime:
-    """Parse a time relative to `now`. Without an offset it is in Django's current time zone.
+    """Parse a time, which may be relative to `now`. A time without an offset is in Django's current time zone.
 
     Raises:
         ValueError: the text is not a time.
@@ -25,7 +25,7 @@ def parse_moment(text: str, now: datetime) -> datetime:
     try:
         return _parse_moment(text.strip(), to_utc(now))
     except OverflowError as error:
-        raise ValueError("too far away") from error
+        raise ValueError("the time is too far in the past or future") from error
 
 
 def parse_duration_seconds(text: str) -> float:
@@ -40,7 +40,7 @@ def parse_duration_seconds(text: str) -> float:
 
 
 def parse_pause_end(text: str, now: datetime) -> datetime | timedelta:
-    """Parse the end of a pause: a duration from now on, or a time.
+    """Parse the end of a pause, which is either a duration from now or a point in time.
 
     Raises:
         ValueError: the text is neither, or the end is not in the next hundred years.
@@ -56,7 +56,7 @@ def parse_iso_time(text: str) -> datetime:
     """Parse an ISO time from a URL and convert it to UTC, because PostgreSQL accepts no offset of 16 hours or more.
 
     Raises:
-        ValueError: the text is not a time, has no offset, or is out of the range of our columns.
+        ValueError: the text is not a time, has no offset, or is outside the range that the database can store.
     """
     when = datetime.fromisoformat(text)
     if when.tzinfo is None or not READABLE[0] <= when <= READABLE[1]:
@@ -67,16 +67,16 @@ def parse_iso_time(text: str) -> datetime:
 def _parse_moment(text: str, now: datetime) -> datetime:
     if _DURATION.fullmatch(text):
         return now - timedelta(seconds=parse_duration_seconds(text))
-    here = timezone.localtime(now)
+    local_now = timezone.localtime(now)
     if text in ("today", "yesterday"):
-        return _to_checked_utc(datetime.combine(here.date() - timedelta(days=text == "yesterday"), time()))
+        return _to_checked_utc(datetime.combine(local_now.date() - timedelta(days=text == "yesterday"), time()))
     if _TIME_OF_DAY.fullmatch(text):
-        return _to_checked_utc(datetime.combine(here.date(), time.fromisoformat(text.rjust(5, "0"))))
+        return _to_checked_utc(datetime.combine(local_now.date(), time.fromisoformat(text.rjust(5, "0"))))
     return _to_checked_utc(datetime.fromisoformat(text))
 
 
 def _to_checked_utc(when: datetime) -> datetime:
     aware = timezone.make_aware(when) if when.tzinfo is None else when
     if not 1970 <= aware.year <= 9000:
-        raise ValueError("out of the range of what PostgreSQL and an id can hold")
+        raise ValueError("the year must be between 1970 and 9000")
     return aware.astimezone(UTC)  # PostgreSQL accepts no offset of 16 hours or more

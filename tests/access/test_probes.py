@@ -27,7 +27,7 @@ TOKEN = "a-secret-of-the-operators"
 def _site(settings, monkeypatch):
     settings.ROOT_URLCONF = __name__
     settings.DHARA = {"OBSERVE_TOKEN": TOKEN}
-    monkeypatch.setattr(probes, "_recent", probes.ProbeCache())
+    monkeypatch.setattr(probes, "_cache", probes.ProbeCache())
 
 
 def ready(query="", **headers):
@@ -215,7 +215,7 @@ def test_the_answer_cache_is_bounded():
     recent = probes.ProbeCache()
     for number in range(1000):
         recent.get(WorkerFilter(str(number)), list)
-    assert len(recent._known) <= probes.MAX_CACHED_RESULTS
+    assert len(recent._results) <= probes.MAX_CACHED_RESULTS
 
 
 # ------------------------------------------------------------------------------------------------------------- workers

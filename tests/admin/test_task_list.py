@@ -442,7 +442,7 @@ def test_an_action_asks_for_its_argument_and_logs_it_with_the_reason(client, ver
         ("snooze", "soon", "Enter a duration such as 30m, 2h or 1d."),
         ("snooze", "", "Enter a duration such as"),
         ("snooze", "99999w", "The delay must be between 0 and"),
-        ("change_priority", "x", "A priority is a whole number between -100 and 100, not &#x27;x&#x27;."),
+        ("change_priority", "x", "The priority must be a whole number between -100 and 100, not &#x27;x&#x27;."),
         ("change_queue", "a,b\x1b", "Queue"),
         ("change_queue", "", "Queue"),
     ],

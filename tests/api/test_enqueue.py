@@ -323,7 +323,7 @@ def test_a_conflict_in_a_bulk_names_the_task_at_fault(api):
 def test_a_conflict_inside_a_bulk_leaves_nothing(api):
     bulk = [{"type": ADD, "payload": {"a": n}, "idempotency_key": "k"} for n in (1, 2)]
     document = problem(api.post("/tasks/bulk", {"tasks": bulk}), 409, "tasks[1].idempotency_key")
-    assert "is the same as that of tasks[0], with different arguments" in document["detail"]
+    assert "is also used by tasks[0], with different arguments" in document["detail"]
     assert "existing" not in document
     assert Task.objects.count() == 0
 
@@ -337,7 +337,7 @@ def test_all_invalid_values_are_reported(api):
 def test_too_many_digits_give_an_error_that_names_only_the_limit(api):
     data = json.dumps({"type": ADD, "payload": {"a": 0}}).replace("0", "1" * 5001)
     document = problem(api("POST", "/tasks", data=data), 400)
-    assert document["detail"] == "A whole number in the body has more than 4,300 digits."
+    assert document["detail"] == "An integer in the body has more than 4,300 digits."
 
 
 def test_a_bulk_is_bounded(api, settings):

@@ -16,7 +16,7 @@ from django_dhara import enqueue_many, publish, stats
 from django_dhara.access import tokens
 from django_dhara.database import sql
 from django_dhara.metrics import queue, urls
-from django_dhara.metrics.families import ProcessFamilies, of_counts
+from django_dhara.metrics.families import ProcessFamilies, counts_to_metric
 from django_dhara.metrics.queue import QueueFamilies
 from django_dhara.models import Queue
 from django_dhara.stats import Event, Recorder
@@ -352,7 +352,7 @@ def test_labels_may_be_anything(db):
     counters.ENQUEUED.add("default", 'a"b\\c\n', "f")
     text = scrape().content.decode()
     assert samples(text)["dhara_tasks_enqueued_total", "default", "f", 'a"b\\c\n'] == 1
-    assert of_counts("dhara_x", "x", counters.ENQUEUED).samples
+    assert counts_to_metric("dhara_x", "x", counters.ENQUEUED).samples
 
 
 def test_histograms_are_cumulative():

@@ -58,7 +58,7 @@ def test_bulk_changes_ignore_a_replica_router(db, settings):
 
 @pytest.mark.fast
 def test_arguments_are_checked_before_it_begins(db):
-    with pytest.raises(ValueError, match="a priority is a whole number"):
+    with pytest.raises(ValueError, match="the priority must be a whole number"):
         bulk.create("default", "change_priority", parse(""), {"priority": "high"})
     assert not BulkChange.objects.exists()
 

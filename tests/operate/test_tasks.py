@@ -162,11 +162,19 @@ def test_a_log_that_the_project_has_configured_is_left_alone(logger):
         ("snooze", {"seconds": 0}, "the delay must be between 0 and 315360000 seconds, not 0."),
         ("snooze", {"seconds": "nan"}, "the delay must be between"),
         ("snooze", {"seconds": True}, "the delay must be between"),
-        ("change_priority", {"priority": "101"}, "a priority is a whole number between -100 and 100, not '101'."),
-        ("change_priority", {"priority": 0.5}, "a priority is a whole number"),
-        ("change_priority", {"priority": None}, "a priority is a whole number"),
+        (
+            "change_priority",
+            {"priority": "101"},
+            "the priority must be a whole number between -100 and 100, not '101'.",
+        ),
+        ("change_priority", {"priority": 0.5}, "the priority must be a whole number"),
+        ("change_priority", {"priority": None}, "the priority must be a whole number"),
         ("change_queue", {"queue": "a,b"}, "queue 'a,b' must not contain a comma, or start or end with a space"),
-        ("change_queue", {"queue": "mial"}, "no backend in TASKS has a queue 'mial'; they have: default, mail."),
+        (
+            "change_queue",
+            {"queue": "mial"},
+            "no backend in TASKS has a queue 'mial'; the available queues are: default, mail.",
+        ),
     ],
 )
 def test_an_invalid_argument_is_refused_before_any_query(settings, verb, arguments, said):

@@ -441,7 +441,7 @@ def test_a_windowed_search_reports_how_far_it_scanned(db, monkeypatch):
 
 def test_a_slow_payload_search_scans_fewer_rows(db, monkeypatch):
     put(payload={"args": [], "kwargs": {"order_id": 1}})
-    slow = results._keys
+    slow = results._matching_keys
 
     def _keys(alias, *others):
         if others[-1] > 200:
@@ -450,7 +450,7 @@ def test_a_slow_payload_search_scans_fewer_rows(db, monkeypatch):
         return slow(alias, *others)
 
     monkeypatch.setattr(results, "TIMEOUT_SECONDS", 0.1)
-    monkeypatch.setattr(results, "_keys", _keys)
+    monkeypatch.setattr(results, "_matching_keys", _keys)
     page = search.page("default", parse("payload.order_id:1"))
     assert (len(page.ids), page.looked.rows) == (1, 200)
 
