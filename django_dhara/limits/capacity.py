@@ -19,15 +19,16 @@ from django_dhara.limits.keys import make_limit_key, split_key, split_line
 from django_dhara.limits.rules import Rule
 from django_dhara.models import LIMITED, PAUSED
 
-#: Without `burst`, a bucket holds this many seconds' worth of tokens. This is also how late a worker can be before
-#: tokens go to waste.
+#: Without `burst`, a bucket holds this many seconds' worth of tokens. A worker can therefore be this late without any
+#: tokens being lost.
 SLACK_SECONDS = 0.05
 
-#: The current number of tokens in the row `known`. The query must provide `per_second` and `capacity`. `least` ignores
-#: NULL, so a new bucket is full.
+#: An SQL expression for the current number of tokens in the `dhara_limit_key` row aliased as `known`. The query must
+#: provide `per_second` and `capacity`. `least` ignores NULL, so a new bucket is full.
 TOKENS = """least(capacity, known.tokens
                   + per_second * greatest(extract(epoch FROM statement_timestamp() - known.counted_at)::float8, 0))"""
-#: A row is deleted an hour after its bucket is full again, which is assumed to take ten years at most.
+#: An SQL expression for when a key's row may be deleted: an hour after its bucket is full again. The time to refill is
+#: capped at about ten years.
 KEPT_UNTIL = """greatest(known.kept_until, statement_timestamp() + make_interval(
         secs => 3600 + least(coalesce((capacity - least(known.tokens - 1, 0)) / per_second, 0), 3e8)))"""
 #: Selects the overrides that apply to the given keys, to their limits and to the function. The result is a single
@@ -42,12 +43,14 @@ OVERRIDES = f"""
         WHERE backend = %(backend)s AND is_function = asked.is_function AND name = asked.name AND value = asked.value
         OFFSET 0) AS override
     WHERE EXISTS (SELECT FROM dhara_override WHERE backend = %(backend)s)"""
-#: The tasks that occupy a slot. A PENDING task counts too, because a worker of the first release could start it. ORDER
-#: BY leads to a plain index scan, which marks the index entries of finished tasks so that the next scan skips them.
+#: Selects the tasks that occupy a limit's slots. A PENDING task counts too, because a worker of the first release could
+#: start it. ORDER BY leads to a plain index scan, which marks the index entries of finished tasks so that the next scan
+#: skips them.
 SLOT_HOLDERS = f"""SELECT id, line FROM dhara_task WHERE {LIMITED} AND backend = %(backend)s AND state > 'HELD'
               ORDER BY state"""
 
-#: A single statement, because the keys' versions (`stamp`) and the task counts must come from the same snapshot.
+#: Reads the state of the keys. This is a single statement because the keys' versions (`stamp`) and the task counts must
+#: come from the same snapshot.
 _READ = f"""/* dhara:room */
 SELECT extract(epoch FROM statement_timestamp())::float8, ({OVERRIDES}),
        (SELECT string_agg(line, '') FROM ({SLOT_HOLDERS}) AS task),
@@ -82,7 +85,7 @@ class KeyCapacity:
     """The current state of one limit key."""
 
     rule: Rule
-    #: The number that applies: the key's override, or else the limit's override, or else the number in the code.
+    #: The effective maximum: the key's override, or else the limit's override, or else the number in the code.
     number: int | None
     running: int
     pause: Pause | None
@@ -137,12 +140,16 @@ class Capacities(dict[str, KeyCapacity]):
     ) -> None:
         super().__init__()
         names = {key: name for key in keys if (name := split_key(key)[0]) in rules}
-        self._asked = {"backend": backend, "function": function, "asked": array([*{*names, *names.values()}])}
-        [[self._now, self._overrides, holders, rows]] = execute(_READ, self._asked)
-        #: The pause of the function.
+        self._query_parameters = {
+            "backend": backend,
+            "function": function,
+            "asked": array([*{*names, *names.values()}]),
+        }
+        [[self._now, self._overrides, holders, rows]] = execute(_READ, self._query_parameters)
+        #: The pause of the task function itself, or None if it is not paused.
         self.pause: Pause | None = None
         #: Keys whose `counted_at` is in the future, because the server's clock was set back.
-        self._ahead: list[str] = []
+        self._future_keys: list[str] = []
         numbers, pauses = self._read_overrides()
         counts, rows = Counter(split_line(holders or "")), json.loads(rows or "{}")
         for key, name in names.items():
@@ -163,72 +170,78 @@ class Capacities(dict[str, KeyCapacity]):
     def _load_bucket(
         self, key: str, stamp: str | None, tokens: float | None, counted: float, throttled: float | None
     ) -> None:
-        room = self[key]
-        room.stamp, room.throttled_seconds = stamp, max((throttled or 0.0) - self._now, 0.0)
-        if room.per_second and room.capacity:
-            earned = max(self._now - counted, 0.0) * room.per_second
-            room.tokens = room.capacity if tokens is None else min(room.capacity, tokens + earned)
+        state = self[key]
+        state.stamp, state.throttled_seconds = stamp, max((throttled or 0.0) - self._now, 0.0)
+        if state.per_second and state.capacity:
+            earned = max(self._now - counted, 0.0) * state.per_second
+            state.tokens = state.capacity if tokens is None else min(state.capacity, tokens + earned)
             if counted > self._now:
-                self._ahead.append(key)
+                self._future_keys.append(key)
 
-    def share_out(self, lines: Sequence[str], most: int) -> dict[str, int]:
-        """Distribute up to `most` starts among the lines, round-robin, until their keys run out of capacity."""
-        free = {key: room.free for key, room in self.items()}
-        shares: dict[str, int] = {}
+    def allocate(self, lines: Sequence[str], most: int) -> dict[str, int]:
+        """Return how many tasks to claim from each line (a group of waiting tasks with the same limit keys).
+
+        Up to `most` tasks are allocated round-robin, until the keys run out of capacity.
+        """
+        free = {key: state.free for key, state in self.items()}
+        allocation: dict[str, int] = {}
         waiting = [] if self.pause else [(line, [key for key in split_line(line) if key in free]) for line in lines]
-        for line, keys in waiting:  # a line that gets a start is appended again for the next round
+        for line, keys in waiting:  # a line that is allocated a task is appended again for the next round
             if most and all(free[key] >= 1 for key in keys):
-                shares[line], most = shares.get(line, 0) + 1, most - 1
+                allocation[line], most = allocation.get(line, 0) + 1, most - 1
                 for key in keys:
                     free[key] -= 1
                 if self.is_fifo(line):
-                    free[keys[0]] += 1  # only the line with this key's oldest task will really use the slot
+                    free[keys[0]] += 1  # only the line with the key's oldest task will use this slot
                 else:
                     waiting.append((line, keys))
-        return shares
+        return allocation
 
     def use(self, line: str, count: int) -> None:
-        """Subtract `count` claimed tasks from the capacity of the line's keys."""
-        for room in filter(None, map(self.get, split_line(line))):
-            room.running += count
-            room.tokens -= count
+        """Subtract `count` claimed tasks from the capacity of each limit key in `line`."""
+        for state in filter(None, map(self.get, split_line(line))):
+            state.running += count
+            state.tokens -= count
 
     def full_keys(self, line: str) -> list[str]:
-        """Return the line's keys that have no capacity left."""
+        """Return the limit keys in `line` that have no capacity left."""
         return [key for key in split_line(line) if key in self and not self[key].free]
 
     def is_counted(self, key: str) -> bool:
         return key in self and self[key].number is not None
 
     def is_fifo(self, line: str) -> bool:
-        room = self.get(line.partition("\n")[0])
-        return room is not None and room.rule.fifo
+        state = self.get(line.partition("\n")[0])
+        return state is not None and state.rule.fifo
 
     def create_missing(self, execute: Execute, keys: Sequence[str]) -> None:
-        """Insert the missing rows of these keys. A row that another process inserts first gets a different version.
+        """Insert the missing rows of these keys. If another process inserts a row first, the versions will not match.
 
         Args:
-            keys: sorted, so that two workers do not deadlock.
+            keys: the limit keys. They must be sorted, so that two workers do not deadlock.
         """
         if missing := [key for key in keys if self[key].stamp is None]:
             stamp = uuid4()
-            execute(_CREATE, {**self._asked, "key": array(missing), "stamp": stamp})
+            execute(_CREATE, {**self._query_parameters, "key": array(missing), "stamp": stamp})
             for key in missing:
                 self[key].stamp = str(stamp)
 
     def rewind(self, execute: Execute) -> None:
-        """If the clock was set back, let rates earn tokens from now on instead of waiting for it to catch up."""
-        if self._ahead:
-            execute(_REWIND, {**self._asked, "key": array(self._ahead)})
+        """If the clock was set back, refill the buckets from now on instead of waiting for the clock to catch up."""
+        if self._future_keys:
+            execute(_REWIND, {**self._query_parameters, "key": array(self._future_keys)})
 
     def parameters(self, keys: Sequence[str]) -> dict[str, Any]:
         """Return the parameters that the claim statement needs to detect a stale read and to update the keys."""
-        rooms = [self[key] for key in keys]
+        states = [self[key] for key in keys]
         return {
-            **self._asked,
+            **self._query_parameters,
             "overrides": self._overrides,
             "read_at": self._now,
             "new_stamp": uuid4(),
             "key": array(keys),
-            **{name: array([getattr(room, name) for room in rooms]) for name in ("stamp", "per_second", "capacity")},
+            **{name: array([getattr(each, name) for each in states]) for name in ("stamp", "per_second", "capacity")},
         }
+
+    # Released under this name.
+    share_out = allocate

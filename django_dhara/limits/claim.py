@@ -1,10 +1,10 @@
 """Claims limited tasks (HELD -> RUNNING) if their keys have capacity.
 
-A worker reads the keys' capacity (`limits/capacity.py`), decides how many tasks to start from each line, and claims
-them with one statement. This uses optimistic locking: the statement requires each key's version (`stamp`) to be
-unchanged since the read, and then writes a new version. If two workers see the same free slot, only one gets it.
-Nothing else uses up capacity, so the number of used slots can only have fallen since the read. No lock is held between
-statements, so a worker that freezes there blocks no other worker.
+A worker reads the keys' capacity (`limits/capacity.py`), decides how many tasks to start from each line (a group of
+waiting tasks with the same keys), and claims them with one statement. This uses optimistic locking: the statement
+requires each key's version (`stamp`) to be unchanged since the read, and then writes a new version. If two workers see
+the same free slot, only one gets it. Nothing else uses up capacity, so the number of used slots can only have fallen
+since the read. No lock is held between statements, so a worker that freezes between them blocks no other worker.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ _IN_THIS_LINE = """backend = %(backend)s AND queue = %(queue)s AND function = %(
         AND priority = %(priority)s AND line = share.line"""
 
 #: - `locked`: the keys that have not changed since they were read.
-#: - `share`: the lines whose keys are all locked, provided that no override has changed.
+#: - `share`: how many tasks to claim from each line (a group of tasks with the same keys). A line is only included if
+#:   all of its keys are locked and no override has changed.
 #: - `candidate`: the first tasks of those lines. With `fifo`, the key's oldest task, if it is in this line and due.
 #: - `chosen`: the candidates, with no more suspects than the worker can accept.
 #: - `stamped`: gives each used key a new version and subtracts its tokens.
@@ -101,7 +102,8 @@ SELECT ARRAY(SELECT unnest(%(line)s::text[]) EXCEPT SELECT line FROM share), {",
 
 
 class ClaimOutcome(NamedTuple):
-    """The claimed tasks, without their contents, and the lines that were skipped because the read was out of date."""
+    """The claimed tasks, without their contents, and the lines (groups of tasks with the same limit keys) that were
+    skipped because their capacity had changed since it was read."""
 
     claims: list[Claim]
     missed: set[str]
@@ -110,10 +112,13 @@ class ClaimOutcome(NamedTuple):
 def claim_limited(
     execute: Execute, lane: Lane, shares: Mapping[str, int], rooms: Capacities, terms: ClaimSettings
 ) -> ClaimOutcome:
-    """Claim the first tasks of the given lines, changing them from HELD to RUNNING.
+    """Claim the first tasks of the given lines (groups of tasks with the same limit keys): HELD -> RUNNING.
 
     Args:
-        shares: the maximum number of tasks to claim from each line, from `share_out()`.
+        lane: the queue, function and priority of the tasks.
+        shares: the maximum number of tasks to claim from each line, as returned by `Capacities.allocate()`.
+        rooms: the remaining capacity of the lines' keys.
+        terms: the claiming worker's id and settings.
     """
     used = sorted({key for line in shares for key in split_line(line) if rooms.is_counted(key)})
     rooms.create_missing(execute, used)

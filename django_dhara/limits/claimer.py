@@ -1,6 +1,9 @@
-"""Claims limited tasks for one worker: finds the lanes, chooses lines, reads their capacity and claims tasks.
+"""Finds and claims limited tasks for one worker.
 
-A scan (`look()`) picks up changes made by other processes: new tasks, freed slots and changed limits. The worker scans
+Waiting tasks with the same queue, function and priority form a *lane*. Within a lane, tasks with the same limit keys
+form a *line*. The worker finds the lanes, chooses lines, reads their capacity and then claims tasks.
+
+A scan picks up changes made by other processes: new tasks, freed slots and changed limits. The worker scans
 on every poll and wake-up, but less often if there are enough lines for scanning to keep the database busy. A worker
 whose code declares no limits does not scan until the sweep reports that limited tasks are waiting.
 """
@@ -35,9 +38,10 @@ SEARCH_SECONDS = 0.02
 _FIRST_LANE_WHERE = f"""(SELECT queue, function, priority FROM dhara_task
     WHERE {IN_LINE} AND backend = %(backend)s AND {{}}
          ORDER BY queue, function, priority LIMIT 1)"""
-#: The first lane of a backend.
+#: Selects the first lane (a combination of queue, function and priority) that has waiting tasks.
 FIRST_LANE = _FIRST_LANE_WHERE.format("true")
-#: Lists the lanes with a loose index scan. The columns are compared one by one; `lifecycle/lanes.py` explains why.
+#: Lists each combination of queue, function and priority that has waiting tasks, using a loose index scan. The columns
+#: are compared one by one; `lifecycle/lanes.py` explains why.
 _LANES = f"""/* dhara:held_lanes */
 WITH RECURSIVE lane AS (
     {FIRST_LANE}
@@ -50,7 +54,7 @@ WITH RECURSIVE lane AS (
 )
 SELECT *, queue IN (SELECT name FROM dhara_queue WHERE backend = %(backend)s AND paused_at IS NOT NULL) FROM lane
 """
-#: Ids grow with time, so these are the lines of the newest tasks.
+#: Selects the limit keys (`line`) of the waiting tasks among the 100 newest. Ids increase over time.
 _NEWEST_LINES = f"""/* dhara:newest_lines */
 SELECT queue, function, priority, line FROM (SELECT * FROM dhara_task ORDER BY id DESC LIMIT 100) AS task
 WHERE {IN_LINE} AND backend = %(backend)s AND run_at <= statement_timestamp() AND line IS NOT NULL ORDER BY id
@@ -58,7 +62,7 @@ WHERE {IN_LINE} AND backend = %(backend)s AND run_at <= statement_timestamp() AN
 
 
 def waiting_lanes(execute: Execute, backend: str) -> dict[Lane, bool]:
-    """Return the lanes that have waiting tasks, each mapped to whether its queue is paused."""
+    """Map each lane (queue, function and priority) that has waiting tasks to whether its queue is paused."""
     return {Lane(*row[:3]): row[3] for row in execute(_LANES, {"backend": backend})}
 
 
@@ -66,39 +70,43 @@ class LimitClaimer:
     """Tracks the limited tasks that wait in one worker's queues, and claims them. Times use the monotonic clock."""
 
     def __init__(self, wanted: QueueSelection, poll_seconds: float) -> None:
-        self._wanted, self._poll_seconds = wanted, poll_seconds
+        self._selection, self._poll_seconds = wanted, poll_seconds
         #: Whether limited tasks were waiting at the last scan, or have been reported since.
-        self.has_lines = False
-        self._turns: dict[Lane, RoundRobin] = {}
+        self.has_waiting_tasks = False
+        self._rotations: dict[Lane, RoundRobin] = {}
         self._rules: Mapping[str, rules.Rule] = {}
         self._keeps_rules_until = 0.0
-        #: When the last scan began, and how many seconds it took, including the index scans for lines.
-        self._looked_at = self._cost = 0.0
+        #: When the last scan began, and how many seconds it took, including the queries that list each lane's limit
+        #: keys.
+        self._scanned_at = self._cost = 0.0
         self._wakes_at = 0.0
-        #: When full scans are slow, a wake-up first checks only the lines of the newest tasks.
-        self._seeks_newest = False
-        #: How many lines to try at once. The number grows as long as every line that is tried is blocked.
-        self._reach = 0
+        #: When full scans are slow, a wake-up first checks only the newest tasks.
+        self._checks_newest_first = False
+        #: How many lines (groups of tasks with the same limit keys) to try at once. The number grows for as long as all
+        #: the lines that are tried turn out to be blocked.
+        self._batch_size = 0
 
     @property
     def is_needed(self) -> bool:
-        return self.has_lines or bool(registry.limited)
+        return self.has_waiting_tasks or bool(registry.limited)
 
     @property
-    def look_at(self) -> float:
-        if self._seeks_newest:
+    def scan_at(self) -> float:
+        if self._checks_newest_first:
             return 0.0
         cost = min(self._cost, MAX_COST_SECONDS)
-        woken = max(self._wakes_at, self._looked_at + cost * WOKEN_RATIO)
-        return min(woken, self._looked_at + max(self._poll_seconds, cost * POLL_RATIO))
+        woken = max(self._wakes_at, self._scanned_at + cost * WOKEN_RATIO)
+        return min(woken, self._scanned_at + max(self._poll_seconds, cost * POLL_RATIO))
 
     def due_at(self, left_out: Collection[str]) -> float:
-        """Return when the next line can be tried, ignoring the functions in `left_out`."""
-        return min((each.due_at for lane, each in self._turns.items() if lane.function not in left_out), default=inf)
+        """Return when to try claiming a limited task next, ignoring the functions in `left_out`."""
+        return min(
+            (each.due_at for lane, each in self._rotations.items() if lane.function not in left_out), default=inf
+        )
 
-    def goes_on(self, left_out: Collection[str], seconds: float) -> bool:
+    def has_work_within(self, left_out: Collection[str], seconds: float) -> bool:
         """Return whether the worker should not exit yet: a scan is due, or a task may start within `seconds`."""
-        times = [turns.opens_at for lane, turns in self._turns.items() if lane.function not in left_out]
+        times = [rotation.opens_at for lane, rotation in self._rotations.items() if lane.function not in left_out]
         return self.is_needed and (not self._wakes_at or min(times, default=inf) < monotonic() + seconds)
 
     def keep_rules(self, seconds: float) -> None:
@@ -110,119 +118,148 @@ class LimitClaimer:
 
     def wake(self) -> None:
         """Schedule a scan soon."""
-        self._wakes_at, self._seeks_newest = 0.0, self._cost > SEARCH_SECONDS
+        self._wakes_at, self._checks_newest_first = 0.0, self._cost > SEARCH_SECONDS
 
     def free(self, line: str) -> None:
-        """Unblock the lines that share a key with `line`, after one of its runs has been settled."""
+        """Unblock the tasks that wait for any of the limit keys in `line`. Called when a run with these keys ends."""
         for key in split_line(line):
-            for turns in self._turns.values():
-                turns.free(key)
+            for rotation in self._rotations.values():
+                rotation.free(key)
             if (rule := self._rules.get(split_key(key)[0])) and rule.fifo:
-                self.wake()  # the key's next task may be in a line that was dropped because it could not start one
+                self.wake()  # rescan: the key's next task may have been dropped from the rotation while blocked
 
-    def look(self, execute: Execute) -> None:
-        """Scan for lanes with waiting tasks, and reload the rules."""
-        if self._seeks_newest:
+    def scan(self, execute: Execute) -> None:
+        """Find the queues, functions and priorities that have waiting tasks, and reload the limits' rules."""
+        if self._checks_newest_first:
             self._add_newest_lines(execute)
-            if monotonic() < self.look_at:
+            if monotonic() < self.scan_at:
                 return
         began = monotonic()
-        found = {
-            lane: shut for lane, shut in waiting_lanes(execute, self._wanted.backend).items() if self._serves(lane)
+        lanes = {
+            lane: is_paused
+            for lane, is_paused in waiting_lanes(execute, self._selection.backend).items()
+            if self._serves(lane)
         }
-        kept = self._rules if began < self._keeps_rules_until else {}
-        self._rules = {**(rules.current_rules(execute, self._wanted.backend) if found else {}), **kept}
-        self._turns = {
-            lane: self._turns.get(lane) or RoundRobin(self._wanted.backend, lane) for lane in found if not found[lane]
+        kept_rules = self._rules if began < self._keeps_rules_until else {}
+        self._rules = {**(rules.current_rules(execute, self._selection.backend) if lanes else {}), **kept_rules}
+        self._rotations = {
+            lane: self._rotations.get(lane) or RoundRobin(self._selection.backend, lane)
+            for lane in lanes
+            if not lanes[lane]
         }
-        for turns in self._turns.values():
-            turns.look_again()
-        self.has_lines = bool(found)
-        self._looked_at, self._cost, self._wakes_at = began, monotonic() - began, inf
+        for rotation in self._rotations.values():
+            rotation.rescan()
+        self.has_waiting_tasks = bool(lanes)
+        self._scanned_at, self._cost, self._wakes_at = began, monotonic() - began, inf
 
     def _add_newest_lines(self, execute: Execute) -> None:
-        self._seeks_newest = False
-        for *lane, line in execute(_NEWEST_LINES, {"backend": self._wanted.backend}):
-            if turns := self._turns.get(Lane(*lane)):
-                turns.add(line)
+        self._checks_newest_first = False
+        for *lane, line in execute(_NEWEST_LINES, {"backend": self._selection.backend}):
+            if rotation := self._rotations.get(Lane(*lane)):
+                rotation.add(line)
 
     def _serves(self, lane: Lane) -> bool:
-        return self._wanted.takes(lane.queue)
+        return self._selection.takes(lane.queue)
 
     def next_lane(self, left_out: Collection[str]) -> Lane | None:
-        """The lane to try next."""
+        """Return the lane (queue, function and priority) to try next, ignoring the functions in `left_out`."""
         now = monotonic()
-        due = [lane for lane, turns in self._turns.items() if turns.due_at <= now and lane.function not in left_out]
-        return min(due, key=lambda lane: _lane_sort_key(self._turns[lane]), default=None)
+        due = [
+            lane
+            for lane, rotation in self._rotations.items()
+            if rotation.due_at <= now and lane.function not in left_out
+        ]
+        return min(due, key=lambda lane: _lane_sort_key(self._rotations[lane]), default=None)
 
-    def take(self, execute: Execute, terms: ClaimSettings, most: int, left_out: Collection[str] = ()) -> list[Claim]:
-        """Claim at most `most` tasks of one lane, without their contents. Only the highest priority is tried."""
-        ends, first = monotonic() + SEARCH_SECONDS, self.next_lane(left_out)
+    def claim(self, execute: Execute, terms: ClaimSettings, most: int, left_out: Collection[str] = ()) -> list[Claim]:
+        """Claim up to `most` tasks of one function and queue, without loading their contents.
+
+        Only the highest priority that has due tasks is tried. The functions in `left_out` are excluded.
+        """
+        deadline, first = monotonic() + SEARCH_SECONDS, self.next_lane(left_out)
         while first and (lane := self.next_lane(left_out)) and lane.priority >= first.priority:
-            if (claims := self._try(execute, self._turns[lane], terms, min(most, MAX_TASKS))) or monotonic() > ends:
+            claims = self._try_lane(execute, self._rotations[lane], terms, min(most, MAX_TASKS))
+            if claims or monotonic() > deadline:
                 return claims
         return []
 
-    def _try(self, execute: Execute, turns: RoundRobin, terms: ClaimSettings, most: int) -> list[Claim]:
+    def _try_lane(
+        self, execute: Execute, rotation: RoundRobin, claim_settings: ClaimSettings, limit: int
+    ) -> list[Claim]:
         began = monotonic()
-        due_in = turns.walk(execute)
-        walked = monotonic()
-        self._wakes_at = min(self._wakes_at, walked + due_in)
-        lines = turns.pop(max(most, self._reach))
-        claims = self._serve(execute, turns, lines, terms, most) if lines else []
+        due_in = rotation.scan_lines(execute)
+        scanned_at = monotonic()
+        self._wakes_at = min(self._wakes_at, scanned_at + due_in)
+        lines = rotation.pop(max(limit, self._batch_size))
+        claims = self._claim_from_lines(execute, rotation, lines, claim_settings, limit) if lines else []
         if claims:
-            turns.served_at = walked
-        self._reach = 0 if claims else min(len(lines) * 16, SLICE)
-        self._cost += walked - began
+            rotation.served_at = scanned_at
+        self._batch_size = 0 if claims else min(len(lines) * 16, SLICE)
+        self._cost += scanned_at - began
         return claims
 
-    def _serve(
-        self, execute: Execute, turns: RoundRobin, lines: list[str], terms: ClaimSettings, most: int
+    def _claim_from_lines(
+        self, execute: Execute, rotation: RoundRobin, lines: list[str], claim_settings: ClaimSettings, limit: int
     ) -> list[Claim]:
-        rooms = self._rooms(execute, turns.lane, {key for line in lines for key in split_line(line)})
-        rooms.rewind(execute)
-        shares = {} if self._unblock_higher_lanes(turns, rooms) else rooms.share_out(lines, most)
-        taken = claim_limited(execute, turns.lane, shares, rooms, terms) if shares else ClaimOutcome([], set())
-        counts = Counter(claim.line or "" for claim in taken.claims)
+        capacities = self._read_capacities(execute, rotation.lane, {key for line in lines for key in split_line(line)})
+        capacities.rewind(execute)
+        allocation = {} if self._unblock_higher_lanes(rotation, capacities) else capacities.allocate(lines, limit)
+        outcome = (
+            claim_limited(execute, rotation.lane, allocation, capacities, claim_settings)
+            if allocation
+            else ClaimOutcome([], set())
+        )
+        counts = Counter(claim.line or "" for claim in outcome.claims)
         for line, count in counts.items():
-            rooms.use(line, count)
-        # A line that returned fewer tasks than requested is assumed to be empty, and is dropped.
-        waiting = [line for line in lines if line not in shares or line in taken.missed]
-        served = [line for line in turns.served([*filter(counts.get, shares)]) if counts[line] == shares[line]]
-        _requeue_lines(turns, rooms, waiting + served)
-        if taken.missed:
-            turns.skip_ahead()
-        # A key has no rule if its module is not imported yet. Drop such keys, so that `admit` sees they are missing.
-        for claim in taken.claims:
-            claim.line = "".join(f"{key}\n" for key in split_line(claim.line or "") if key in rooms)
-        return taken.claims
+            capacities.use(line, count)
+        # If a line (tasks with the same limit keys) returned fewer tasks than requested, assume that it is empty and
+        # drop it from the rotation.
+        waiting = [line for line in lines if line not in allocation or line in outcome.missed]
+        served = [
+            line for line in rotation.mark_served([*filter(counts.get, allocation)]) if counts[line] == allocation[line]
+        ]
+        _requeue_lines(rotation, capacities, waiting + served)
+        if outcome.missed:
+            rotation.skip_ahead()
+        # A key has no rule if its module is not imported yet. Such keys were not checked, so remove them from the
+        # claim. `execution.admit()` then notices that they are missing.
+        for claim in outcome.claims:
+            claim.line = "".join(f"{key}\n" for key in split_line(claim.line or "") if key in capacities)
+        return outcome.claims
 
-    def _unblock_higher_lanes(self, turns: RoundRobin, rooms: Capacities) -> bool:
-        """Unblock higher-ranked lanes that wait for keys which now have capacity. Returns whether there were any."""
-        before = [other for other in self._turns.values() if _lane_sort_key(other) < _lane_sort_key(turns)]
-        return sum(other.free(key) for other in before for key, room in rooms.items() if room.free) > 0
+    def _unblock_higher_lanes(self, rotation: RoundRobin, capacities: Capacities) -> bool:
+        """Unblock the tasks that take precedence over this lane's and wait for a key that has capacity again. Return
+        whether there were any."""
+        higher_lanes = [other for other in self._rotations.values() if _lane_sort_key(other) < _lane_sort_key(rotation)]
+        return sum(other.free(key) for other in higher_lanes for key, state in capacities.items() if state.free) > 0
 
-    def _rooms(self, execute: Execute, lane: Lane, keys: set[str]) -> Capacities:
-        return Capacities(execute, self._wanted.backend, self._rules, keys, lane.function)
+    def _read_capacities(self, execute: Execute, lane: Lane, keys: set[str]) -> Capacities:
+        return Capacities(execute, self._selection.backend, self._rules, keys, lane.function)
+
+    # Released under these names.
+    look_at = scan_at
+    goes_on = has_work_within
+    look = scan
+    take = claim
 
 
-def _lane_sort_key(turns: RoundRobin) -> tuple[int, float]:
-    """The sort key for lanes: highest priority first, then the lane that has waited longest."""
-    return -turns.lane.priority, turns.served_at
+def _lane_sort_key(rotation: RoundRobin) -> tuple[int, float]:
+    """Return the sort key for a lane: highest priority first, then the lane that has waited longest."""
+    return -rotation.lane.priority, rotation.served_at
 
 
-def _requeue_lines(turns: RoundRobin, rooms: Capacities, lines: list[str]) -> None:
-    """Return lines to the rotation.
+def _requeue_lines(rotation: RoundRobin, capacities: Capacities, lines: list[str]) -> None:
+    """Put lines (groups of tasks with the same limit keys) back into the round-robin rotation.
 
     A full key with a `per` value blocks only the lines that use it. A full key without one blocks the whole lane.
     """
-    if rooms.pause:
-        turns.close("", rooms.pause.seconds)
+    if capacities.pause:
+        rotation.block_lane("", capacities.pause.seconds)
     for line in lines:
-        full = rooms.full_keys(line)
-        if common := next((key for key in full if not split_key(key)[1]), None):
-            turns.close(common, rooms[common].opens_in)
-        if full and not common:
-            turns.set_aside(line, full[0], rooms[full[0]].opens_in)
+        full = capacities.full_keys(line)
+        if shared_key := next((key for key in full if not split_key(key)[1]), None):
+            rotation.block_lane(shared_key, capacities[shared_key].opens_in)
+        if full and not shared_key:
+            rotation.block_line(line, full[0], capacities[full[0]].opens_in)
         else:
-            turns.add(line)
+            rotation.add(line)

@@ -14,34 +14,35 @@ from django_dhara.limits.keys import split_key, split_line
 
 
 def blocking_reasons(execute: Execute, backend: str, function: str, line: str) -> list[str]:
-    """Return the reasons why the tasks of this line cannot start now. Empty if no limit or pause blocks them."""
-    rooms = Capacities(execute, backend, rules.current_rules(execute, backend), split_line(line), function)
-    paused = [describe_pause(isolate_name(function), rooms.pause)] if rooms.pause else []
-    return [*paused, *(describe_key(key, rooms[key]) for key in rooms.full_keys(line))]
+    """Return the reasons why tasks with the limit keys in `line` cannot start now. The list is empty if no limit or
+    pause blocks them."""
+    capacities = Capacities(execute, backend, rules.current_rules(execute, backend), split_line(line), function)
+    paused = [describe_pause(isolate_name(function), capacities.pause)] if capacities.pause else []
+    return [*paused, *(describe_key(key, capacities[key]) for key in capacities.full_keys(line))]
 
 
 def describe_key(key: str, room: KeyCapacity) -> str:
-    """Describe why no task can start under this key."""
+    """Describe why no task with this limit key can start. `room` is the key's current capacity."""
     name, value = split_key(key)
-    shown = (
+    label = (
         _("%(limit)s for %(key)s") % {"limit": isolate_name(name), "key": isolate_name(value)}
         if value
         else isolate_name(name)
     )
     if room.pause:
-        return describe_pause(shown, room.pause)
+        return describe_pause(label, room.pause)
     if room.throttled_seconds:
         return _("%(limit)s is throttled for %(time)s") % {
-            "limit": shown,
+            "limit": label,
             "time": format_duration(room.throttled_seconds),
         }
     if room.rule.seconds:
         return _("%(limit)s allows the next start in %(time)s") % {
-            "limit": shown,
+            "limit": label,
             "time": format_duration(room.opens_in),
         }
     counts = {"taken": format_number(room.running), "slots": format_number(room.number or 0)}
-    return _("%(limit)s has %(taken)s of %(slots)s slots in use") % {**counts, "limit": shown}
+    return _("%(limit)s has %(taken)s of %(slots)s slots in use") % {**counts, "limit": label}
 
 
 def describe_pause(name: str, pause: Pause) -> str:

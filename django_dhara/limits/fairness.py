@@ -1,8 +1,9 @@
-"""The order in which a worker serves the lines of one lane. This is only a plan: the claim rechecks everything.
+"""Decides the order in which a worker serves limited tasks. This is only a plan: the claim rechecks everything.
 
-Lines are served round-robin, so a long line does not delay a short one. A line whose key is full is set aside but keeps
-its position. It comes back when one of this worker's tasks frees the key, when the key's waiting time is over, or after
-the next scan.
+A *line* is a group of waiting tasks with the same limit keys, and a *lane* consists of the lines with the same queue,
+function and priority. A lane's lines are served round-robin, so a long line does not delay a short one. A line whose
+key is full is set aside but keeps its position. It comes back when one of this worker's tasks frees the key, when the
+key's waiting time is over, or after the next scan.
 """
 
 from __future__ import annotations
@@ -17,15 +18,16 @@ from django_dhara.database.sql import Execute
 from django_dhara.limits.keys import Lane, split_line
 from django_dhara.models import IN_LINE
 
-#: How many lines one query returns, and roughly how many are kept in memory. A later index scan finds the rest.
+#: How many lines (distinct sets of limit keys) one query returns, and roughly how many are kept in memory. A later
+#: index scan finds the rest.
 SLICE, MAX_LINES = 2500, 20_000
-#: If more than `SLICE` keys are blocked, they are retried one slice at a time, at this interval.
+#: If more than `SLICE` keys are blocked, they are retried in batches of that size, at this interval.
 RETRY_SECONDS = 2.5
 
 _FIRST_IN_LINE = f"""SELECT line, run_at FROM dhara_task
     WHERE {IN_LINE} AND backend = %(backend)s AND queue = %(queue)s AND function = %(function)s
           AND priority = %(priority)s AND line {{}} ORDER BY line, run_at LIMIT 1"""
-#: A loose index scan: it reads the first task of each line and skips all the others.
+#: A loose index scan: it reads the first task for each distinct `line` (set of limit keys) and skips all the others.
 _SCAN_LINES = f"""/* dhara:lines */
 WITH RECURSIVE head AS (
     ({_FIRST_IN_LINE.format(">= %(start)s")})
@@ -37,123 +39,141 @@ SELECT date_part('epoch', run_at - statement_timestamp()), line FROM head LIMIT 
 
 
 class RoundRobin:
-    """The round-robin order of a lane's lines that may have a task to start. Times use the monotonic clock."""
+    """Rotates through the lines (groups of tasks with the same limit keys) of one queue, function and priority.
+
+    Only lines that may have a task to start are kept. Times use the monotonic clock.
+    """
 
     def __init__(self, backend: str, lane: Lane) -> None:
         self._backend, self.lane = backend, lane
         #: When a task was last claimed from this lane.
         self.served_at = 0.0
-        #: A heap of (position, line) pairs.
-        self._next: list[tuple[int, str]] = []
-        self._tickets = count(1)
+        #: The lines that are ready to be tried, as a heap of (position in the rotation, line) pairs.
+        self._ready: list[tuple[int, str]] = []
+        self._position_counter = count(1)
         #: The blocked lines, by the key that blocks them, and a heap of the times at which those keys unblock.
-        self._aside: dict[str, list[str]] = {}
-        self._openings: list[tuple[float, str]] = []
-        #: When to retry the next slice of blocked keys even if nothing indicates that they have capacity.
+        self._blocked: dict[str, list[str]] = {}
+        self._unblock_times: list[tuple[float, str]] = []
+        #: When to retry the next batch of blocked keys even if nothing indicates that they have capacity.
         self._retry_at = inf
-        #: The positions of the queued and blocked lines, and of the lines that are being tried right now.
-        self._known: dict[str, int] = {}
+        #: Each line's position in the rotation. `_popped` has the lines that are being tried; `_positions` has the
+        #: rest.
+        self._positions: dict[str, int] = {}
         self._popped: dict[str, int] = {}
-        #: The line at which the index scan continues, or None if the scan has finished.
-        self._start: str | None = ""
+        #: The `line` value at which the index scan continues, or None if the scan has finished.
+        self._scan_from: str | None = ""
         #: Whether to scan again afterward, because a new line may have appeared in the part that was already scanned.
-        self._walks_again = False
-        #: What blocks the whole lane, and until when: a full key that all lines share, or "" if the function is paused.
-        self._closed_by, self._closed_until = "", 0.0
+        self._scans_again = False
+        #: The key that blocks all of these tasks, and until when. It is a full key that they all share, or "" if the
+        #: function is paused.
+        self._lane_blocked_by, self._lane_blocked_until = "", 0.0
 
     @property
     def due_at(self) -> float:
-        """When the worker should next try this lane."""
-        return min(self.opens_at, max(self._closed_until, self._retry_at))
+        """When the worker should next try to claim one of these tasks."""
+        return min(self.opens_at, max(self._lane_blocked_until, self._retry_at))
 
     @property
     def opens_at(self) -> float:
         """Like `due_at`, but ignoring the periodic retries of blocked keys."""
-        if self._next or self._start is not None:
-            return self._closed_until
-        return max(self._closed_until, self._openings[0][0]) if self._openings else inf
+        if self._ready or self._scan_from is not None:
+            return self._lane_blocked_until
+        return max(self._lane_blocked_until, self._unblock_times[0][0]) if self._unblock_times else inf
 
-    def look_again(self) -> None:
+    def rescan(self) -> None:
         """Assume that anything may have changed: rescan the lines and retry the blocked keys."""
-        self._closed_until, self._walks_again, self._start = 0.0, bool(self._start), self._start or ""
-        self._retry_at = 0.0 if len(self._aside) <= SLICE else min(self._retry_at, monotonic() + RETRY_SECONDS)
+        self._lane_blocked_until, self._scans_again, self._scan_from = 0.0, bool(self._scan_from), self._scan_from or ""
+        self._retry_at = 0.0 if len(self._blocked) <= SLICE else min(self._retry_at, monotonic() + RETRY_SECONDS)
 
     def _unblock_due_keys(self) -> None:
         now = monotonic()
         if self._retry_at <= now:
-            for key in list(self._aside)[:SLICE]:
+            for key in list(self._blocked)[:SLICE]:
                 self.free(key)
-            self._openings = sorted(each for each in self._openings if each[1] in self._aside)
-            self._retry_at = now + RETRY_SECONDS if self._aside else inf
-        while self._openings and self._openings[0][0] <= now:
-            self.free(heappop(self._openings)[1])
+            self._unblock_times = sorted(each for each in self._unblock_times if each[1] in self._blocked)
+            self._retry_at = now + RETRY_SECONDS if self._blocked else inf
+        while self._unblock_times and self._unblock_times[0][0] <= now:
+            self.free(heappop(self._unblock_times)[1])
 
     def free(self, key: str) -> bool:
-        """Unblock the lines that wait for `key`, which may have capacity again. Returns whether there were any."""
-        lines = self._aside.pop(key, ())
+        """Unblock the tasks that wait for `key`, which may have capacity again. Returns whether there were any."""
+        lines = self._blocked.pop(key, ())
         for line in lines:
-            heappush(self._next, (self._known[line], line))
-        if key != self._closed_by:
+            heappush(self._ready, (self._positions[line], line))
+        if key != self._lane_blocked_by:
             return bool(lines)
-        self._closed_by, self._closed_until = "", 0.0
+        self._lane_blocked_by, self._lane_blocked_until = "", 0.0
         return True
 
-    def walk(self, execute: Execute) -> float:
-        """Continue the index scan for lines, if one is in progress. Returns the seconds until a future line is due."""
-        if self._start is None or len(self._next) >= MAX_LINES:
+    def scan_lines(self, execute: Execute) -> float:
+        """Continue the index scan for lines (distinct sets of limit keys), if one is in progress.
+
+        If the scan finds tasks that are not due yet, return the seconds until the first one is. Otherwise, return inf.
+        """
+        if self._scan_from is None or len(self._ready) >= MAX_LINES:
             return inf
-        found = execute(
-            _SCAN_LINES, {**self.lane._asdict(), "backend": self._backend, "start": self._start, "limit": SLICE}
+        rows = execute(
+            _SCAN_LINES, {**self.lane._asdict(), "backend": self._backend, "start": self._scan_from, "limit": SLICE}
         )
-        if len(found) == SLICE:
-            self._start = found[-1][1]
+        if len(rows) == SLICE:
+            self._scan_from = rows[-1][1]
         else:
-            self._start, self._walks_again = "" if self._walks_again else None, False
-        for _, line in sorted(each for each in found if each[1] not in self._known and each[0] <= 0):
+            self._scan_from, self._scans_again = "" if self._scans_again else None, False
+        for _, line in sorted(each for each in rows if each[1] not in self._positions and each[0] <= 0):
             self.add(line)
-        return min((due_in for due_in, _ in found if due_in > 0), default=inf)
+        return min((due_in for due_in, _ in rows if due_in > 0), default=inf)
 
     def add(self, line: str) -> None:
-        """Add a new line at the back. A line returned by `pop` keeps its position unless it was served."""
-        if line not in self._known:
-            heappush(self._next, (self._assign_position(line), line))
+        """Add a line at the end of the rotation. A line from `pop()` keeps its position unless it was served."""
+        if line not in self._positions:
+            heappush(self._ready, (self._assign_position(line), line))
 
     def _assign_position(self, line: str) -> int:
-        self._known[line] = self._popped.pop(line, 0) or next(self._tickets)
-        return self._known[line]
+        self._positions[line] = self._popped.pop(line, 0) or next(self._position_counter)
+        return self._positions[line]
 
     def pop(self, most: int) -> list[str]:
-        """Remove and return the next lines. Unless added or set aside again, they are dropped until the next scan."""
+        """Remove and return up to `most` lines from the front of the rotation. Unless the caller passes them to `add()`
+        or `block_line()`, they are dropped until the next scan."""
         self._unblock_due_keys()
         self._popped = {}
-        while self._next and len(self._popped) < most:
-            _, line = heappop(self._next)
-            if self._aside and (full := next((key for key in split_line(line) if key in self._aside), None)):
-                self._aside[full].append(line)
+        while self._ready and len(self._popped) < most:
+            _, line = heappop(self._ready)
+            if self._blocked and (full := next((key for key in split_line(line) if key in self._blocked), None)):
+                self._blocked[full].append(line)
             else:
-                self._popped[line] = self._known.pop(line)
+                self._popped[line] = self._positions.pop(line)
         return list(self._popped)
 
-    def served(self, lines: list[str]) -> list[str]:
-        """Mark lines from `pop` as served. Returns those that can be added back without crowding out unserved lines."""
+    def mark_served(self, lines: list[str]) -> list[str]:
+        """Record that tasks were claimed from these lines, so that they lose their position in the rotation. Return
+        those that can be added back while leaving space within `MAX_LINES` for the lines that have not been served."""
         for line in lines:
             del self._popped[line]
-        return lines[: max(MAX_LINES - 1 - len(self._next) - len(self._popped), 0)]
+        return lines[: max(MAX_LINES - 1 - len(self._ready) - len(self._popped), 0)]
 
-    def set_aside(self, line: str, key: str, seconds: float) -> None:
-        """Block the line until `key` has capacity again, which is expected in `seconds`."""
-        if len(self._known) - len(self._next) < MAX_LINES:
-            if key not in self._aside and seconds < inf:
-                heappush(self._openings, (monotonic() + seconds, key))
-            self._aside.setdefault(key, []).append(line)
+    def block_line(self, line: str, key: str, seconds: float) -> None:
+        """Block the tasks in `line` until `key` has capacity again, which is expected in `seconds`."""
+        if len(self._positions) - len(self._ready) < MAX_LINES:
+            if key not in self._blocked and seconds < inf:
+                heappush(self._unblock_times, (monotonic() + seconds, key))
+            self._blocked.setdefault(key, []).append(line)
             self._assign_position(line)
 
-    def close(self, key: str, seconds: float) -> None:
-        """Block the whole lane until `key` has capacity again, which is expected in `seconds`."""
-        self._closed_by, self._closed_until = key, monotonic() + seconds
+    def block_lane(self, key: str, seconds: float) -> None:
+        """Block all tasks of this queue, function and priority until `key` has capacity again, which is expected in
+        `seconds`."""
+        self._lane_blocked_by, self._lane_blocked_until = key, monotonic() + seconds
 
     def skip_ahead(self) -> None:
         """Skip a random number of lines, to avoid colliding with another worker that is serving the same ones."""
-        for _ in range(random.randint(0, len(self._next))):
-            _, line = heappop(self._next)
-            heappush(self._next, (self._assign_position(line), line))
+        for _ in range(random.randint(0, len(self._ready))):
+            _, line = heappop(self._ready)
+            heappush(self._ready, (self._assign_position(line), line))
+
+    # Released under these names.
+    look_again = rescan
+    walk = scan_lines
+    set_aside = block_line
+    close = block_lane
+    served = mark_served

@@ -24,7 +24,7 @@ MAX_VALUE_BYTES, MAX_LINE_BYTES = 100, 1200
 
 
 class Lane(NamedTuple):
-    """The lines of one function with the same queue and priority."""
+    """Identifies the waiting tasks that have the same queue, function and priority."""
 
     queue: str
     function: str
@@ -57,10 +57,11 @@ def format_key_value(given: object) -> str:
 
 
 def line_of(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], *, before: str = "") -> str:
-    """Return the `line` column for a call. If a `per` is a callable, this runs the project's code.
+    """Return a call's limit keys, as stored in the `line` column. If a `per` is a callable, this runs the project's
+    code.
 
     Args:
-        before: the task's current `line`. Keys of limits that this process does not know are kept, because other
+        before: the task's current `line`. Keys of limits that are not defined in this process are kept, because other
             workers may have those limits and would add the keys again.
     """
     keys = {limit.name: make_limit_key(limit.name, _get_per_value(task, limit, args, kwargs)) for limit in task.limits}
@@ -85,6 +86,6 @@ def has_all_limit_keys(line: str | None, limits: Sequence[AnyLimit]) -> bool:
     """Return whether `line` has a key for each limit. The key of a `fifo` limit, always `limits[0]`, must be first."""
     if not line:
         return False
-    found = [(name, bool(value)) for name, value in map(split_key, split_line(line))]
-    wanted = [(limit.name, limit.per is not None) for limit in limits]
-    return all(each in found for each in wanted) and (not limits[0].fifo or found[0] == wanted[0])
+    actual = [(name, bool(value)) for name, value in map(split_key, split_line(line))]
+    expected = [(limit.name, limit.per is not None) for limit in limits]
+    return all(each in actual for each in expected) and (not limits[0].fifo or actual[0] == expected[0])

@@ -77,15 +77,15 @@ def resume(what: DjangoTask | AnyLimit | str, *, key: object = None, backend: st
     return overrides.resume(_subject(what, key, backend))
 
 
-def _subject(what: DjangoTask | AnyLimit | str, key: object, alias: str) -> Subject:
+def _subject(target: DjangoTask | AnyLimit | str, key: object, alias: str) -> Subject:
     from django_dhara.limits.overrides import Subject
 
-    if not isinstance(what, DjangoTask):  # type: ignore[misc]  # a plain class at run time
-        return _limit_subject(what, key, alias)
+    if not isinstance(target, DjangoTask):  # type: ignore[misc]  # a plain class at run time
+        return _limit_subject(target, key, alias)
     if key is not None:
-        raise ValueError(f"{what.module_path} is a function, which has no keys: pass the limit or its name.")
-    alias = what.backend if alias == "default" else alias
-    return Subject(get_dhara_backend(alias).settings.database, alias, what.module_path, is_function=True)
+        raise ValueError(f"{target.module_path} is a function, which has no keys: pass the limit or its name.")
+    alias = target.backend if alias == "default" else alias
+    return Subject(get_dhara_backend(alias).settings.database, alias, target.module_path, is_function=True)
 
 
 def _limit_subject(limit: object, key: object, alias: str) -> Subject:
@@ -98,9 +98,9 @@ def _limit_subject(limit: object, key: object, alias: str) -> Subject:
         registry.discover()
         known = rules.limits_in_code(alias) | rules.read_declared_limits(sql.on(database), alias)
         if not isinstance(limit, str) or limit not in known:
-            shown = getattr(limit, "module_path", limit)
+            label = getattr(limit, "module_path", limit)
             raise ValueError(
-                f"{shown!r} is not the name of a limit. Known limits: {', '.join(sorted(known)) or 'none'}."
+                f"{label!r} is not the name of a limit. Known limits: {', '.join(sorted(known)) or 'none'}."
             )
         name, rule = limit, known[limit].rule
     if key is not None and not rule.per:

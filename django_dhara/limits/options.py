@@ -39,8 +39,8 @@ class AnyLimit(LimitOption):
     fifo = False
 
     def __init__(self, number: int | None, per: Per, name: str) -> None:
-        given: object = per
-        if not (given is None or isinstance(given, str) or callable(given)):
+        value: object = per
+        if not (value is None or isinstance(value, str) or callable(value)):
             raise ValueError(f"per must be the name of an argument, or a callable that returns the key, not {per!r}.")
         self.number, self.per = number, per
         self.name = check_text(name, "name", max_length=MAX_NAME_LENGTH) if name else ""
@@ -57,7 +57,7 @@ class AnyLimit(LimitOption):
 
     @staticmethod
     def of_task(task: DjangoTask, given: Sequence[AnyLimit]) -> TaskLimits:
-        """Call the module's `of_task()`. A task calls this on its first limit, so it need not import this module."""
+        """Validate a task's limits. Tasks call this through their first limit to avoid importing this module."""
         return of_task(task, given)
 
     line_of = staticmethod(line_of)
@@ -67,7 +67,7 @@ class AnyLimit(LimitOption):
 
         Args:
             seconds: a number, a timedelta, or the value of a Retry-After header, which may be a date.
-            key: the value of `per`, if the limit has it.
+            key: the `per` value to throttle. Required if the limit has `per`.
         """
         from django_dhara.limits import rate_tokens
 
@@ -77,7 +77,8 @@ class AnyLimit(LimitOption):
         if not self.name:
             raise ValueError(f"{self!r} needs a name to be used outside of @task: add name=...")
         if (value is None) != (self.per is None):
-            raise ValueError(f"{self!r} needs a key." if self.per else f"{self!r} has no per=..., so it takes no key.")
+            problem = "has per=..., so it needs a key" if self.per else "has no per=..., so it takes no key"
+            raise ValueError(f"{self!r} {problem}.")
         return make_limit_key(self.name, "" if value is None else format_key_value(value))
 
 
@@ -85,7 +86,8 @@ class Limit(AnyLimit):
     """At most `number` tasks run at once, across all workers.
 
     Args:
-        number: the maximum. If it is omitted, there is no maximum, and the keys of `per` only take turns.
+        number: the maximum. If it is omitted, there is no maximum, and tasks with different `per` values are only
+            started round-robin.
         per: the limit applies separately to each value of this argument. It can also be a callable that takes the
             arguments and returns the value.
         name: functions whose limits have the same name share the slots. The default is based on the function's path.
@@ -109,7 +111,7 @@ class Rate(AnyLimit):
         seconds: a number or a timedelta.
         burst: how many tasks may start at once after an idle period. The default is one, or as many as the rate allows
             in 50 ms if that is more.
-        per, name: as for `Limit`.
+        per, name: the same as for `Limit`.
 
     Raises:
         ValueError: a value is not valid.
@@ -125,19 +127,19 @@ class Rate(AnyLimit):
         self.seconds, self.burst = length, None if burst is None else check_number(burst, "burst")
 
     def take(self, key: object = None, *, timeout: float | timedelta | None = None, backend: str = "default") -> None:
-        """Wait for a token of a named rate, in a function that makes many calls.
+        """Wait until this named rate has a token, and take it. Use this in a task that makes many API calls.
 
         If an exception interrupts the wait, the token is returned.
 
         Args:
-            key: the value of `per`, if the rate has it.
-            timeout: seconds or a timedelta. None waits without a limit.
+            key: the `per` value to take a token for. Required if the rate has `per`.
+            timeout: seconds or a timedelta. If None, wait indefinitely.
 
         Raises:
             TimeoutError: there will be no token within `timeout`.
         """
-        with closing(self._token_delays(key, timeout, backend)) as waits:
-            for seconds in waits:
+        with closing(self._token_delays(key, timeout, backend)) as delays:
+            for seconds in delays:
                 time.sleep(seconds)
 
     async def atake(
@@ -147,13 +149,13 @@ class Rate(AnyLimit):
         timeout: float | timedelta | None = None,  # noqa: ASYNC109
         backend: str = "default",
     ) -> None:
-        """See `take()`."""
-        waits = self._token_delays(key, timeout, backend)
+        """The asynchronous version of `take()`."""
+        delays = self._token_delays(key, timeout, backend)
         try:
-            while (seconds := await sync_to_async(lambda: next(waits, None))()) is not None:  # noqa: ASYNC110
+            while (seconds := await sync_to_async(lambda: next(delays, None))()) is not None:  # noqa: ASYNC110
                 await asyncio.sleep(seconds)
         except (Exception, asyncio.CancelledError):
-            await sync_to_async(waits.close)()  # runs on the same thread, so it waits for a `next()` in progress
+            await sync_to_async(delays.close)()  # runs on the same thread, so it waits for a `next()` in progress
             raise
 
     def _token_delays(
@@ -175,15 +177,15 @@ def check_number(number: object, label: str = "the number of a limit") -> int:
 
 
 def of_task(task: DjangoTask, given: Any) -> TaskLimits:
-    """Check the value of `@task(limits=...)`.
+    """Validate `given`, the value of `@task(limits=...)`, and return the task's limits with their names set.
 
     Raises:
         ValueError: the limits conflict with each other or with the function's parameters.
     """
     limits = [_copy_with_name(task, each) for each in (given if isinstance(given, (list, tuple)) else [given])]
     names = [limit.name for limit in limits]
-    if twice := next((name for name in names if names.count(name) > 1), None):
-        raise ValueError(f"two limits are called {twice!r}: give one of them another name=...")
+    if duplicate := next((name for name in names if names.count(name) > 1), None):
+        raise ValueError(f"two limits are named {duplicate!r}: pass a different name=... to one of them.")
     if sum(limit.fifo for limit in limits) > 1:
         raise ValueError("only one limit of a task can have fifo=True.")
     if sum(len(each.name.encode()) + 2 + MAX_VALUE_BYTES * bool(each.per) for each in limits) > MAX_LINE_BYTES:
@@ -193,12 +195,13 @@ def of_task(task: DjangoTask, given: Any) -> TaskLimits:
     return TaskLimits(sorted(limits, key=lambda limit: not limit.fifo))
 
 
-def _copy_with_name(task: DjangoTask, given: AnyLimit) -> AnyLimit:
+def _copy_with_name(task: DjangoTask, original: AnyLimit) -> AnyLimit:
     parameters = list(signature(task.func).parameters.values())[bool(task.takes_context) :]
     names = [each.name for each in parameters if each.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)]
-    if isinstance(given.per, str) and given.per not in names:
-        raise ValueError(f"per={given.per!r} is not one of its arguments ({', '.join(names)}).")
-    limit = copy(given)
-    time_, per = f"@{limit.seconds:.10g}s" if limit.seconds else "", f":{limit.per_name}" if limit.per else ""
-    limit.name = limit.name or f"{task.module_path}{time_}{per}"
+    if isinstance(original.per, str) and original.per not in names:
+        raise ValueError(f"per={original.per!r} is not one of its arguments ({', '.join(names)}).")
+    limit = copy(original)
+    period_suffix = f"@{limit.seconds:.10g}s" if limit.seconds else ""
+    per_suffix = f":{limit.per_name}" if limit.per else ""
+    limit.name = limit.name or f"{task.module_path}{period_suffix}{per_suffix}"
     return limit

@@ -72,8 +72,10 @@ def pause(subject: Subject, reason: str = "", until: datetime | timedelta | floa
         until = timezone.make_aware(until)
     span = until - datetime.now(UTC) if isinstance(until, datetime) else to_timedelta(until)
     if until is not None and not (span and timedelta(0) < span <= MAX_DELAY):
-        shown = until if isinstance(until, datetime | timedelta) else repr(until)
-        raise ValueError(f"until must be a datetime, a timedelta or seconds within a hundred years, not {shown}.")
+        label = until if isinstance(until, datetime | timedelta) else repr(until)
+        raise ValueError(
+            f"until must be a datetime, a timedelta or a number of seconds, within the next hundred years, not {label}."
+        )
     if isinstance(until, datetime):
         return _write(subject, _PAUSE, reason=reason or "", until=until.astimezone(UTC), seconds=None)
     return _write(subject, _PAUSE, reason=reason or "", until=None, seconds=span and span.total_seconds())
@@ -84,9 +86,9 @@ def resume(subject: Subject) -> bool:
     return _write(subject, _RESUME)
 
 
-def _write(subject: Subject, statement: str, **given: object) -> bool:
+def _write(subject: Subject, statement: str, **parameters: object) -> bool:
     execute = sql.on(subject.database)
-    rows = execute(statement, {**subject._asdict(), **given})
+    rows = execute(statement, {**subject._asdict(), **parameters})
     for queue in {lane.queue for lane in waiting_lanes(execute, subject.backend)} if rows else ():
         wake_at_commit(subject.database, subject.backend, queue)
     return any(is_changed for (is_changed,) in rows)

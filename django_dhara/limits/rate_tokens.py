@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
     from django_dhara.limits.options import AnyLimit, Rate
 
-#: How often `take()` checks whether a pause has ended, and how often it records its rate for the admin to show.
+#: How often `take()` checks whether a pause has ended, and how often it saves its rate so that the admin can show it.
 POLL_SECONDS, DECLARE_SECONDS = 1.0, 3600.0
 #: False while `testing.run_all()` runs a function: tests do not wait for tokens.
 is_enforced: ContextVar[bool] = ContextVar("is_enforced", default=True)
@@ -62,15 +62,17 @@ def waits(alias: str, rate: Rate, key: str, timeout: float | None) -> Generator[
 
 
 def _poll_for_token(backend: DharaBackend, rate: Rate, waiter: Waiter, timeout: float | None) -> Iterator[float]:
-    ends = monotonic() + (inf if timeout is None else timeout)
+    deadline = monotonic() + (inf if timeout is None else timeout)
     while True:
-        time_left = max(ends - monotonic(), 0.0)
+        time_left = max(deadline - monotonic(), 0.0)
         with _outside_transaction(backend) as execute:
-            rooms = Capacities(execute, backend.alias, _load_rate_rules(execute, backend.alias, rate), [waiter.key])
-            if closed := rooms[waiter.key].closed_seconds:  # paused or throttled, perhaps after a token was reserved
-                seconds, waiter.token = min(closed, POLL_SECONDS), None
+            rate_rules = _load_rate_rules(execute, backend.alias, rate)
+            capacities = Capacities(execute, backend.alias, rate_rules, [waiter.key])
+            if blocked_seconds := capacities[waiter.key].closed_seconds:
+                # The key is paused or throttled, so any token that was already reserved is dropped.
+                seconds, waiter.token = min(blocked_seconds, POLL_SECONDS), None
             else:
-                seconds = 0.0 if waiter.token else waiter.reserve(execute, rooms, time_left)
+                seconds = 0.0 if waiter.token else waiter.reserve(execute, capacities, time_left)
         if not seconds:
             return
         if seconds > time_left:
@@ -84,17 +86,17 @@ def _return_token(backend: DharaBackend, rate: Rate, waiter: Waiter) -> None:
         return
     try:
         with _outside_transaction(backend) as execute:
-            waiter.give_back(execute)
+            waiter.return_token(execute)
     except (Error, psycopg.Error, Busy, Disconnected) as error:
         log_lines.TOKEN_LOST.log_throttled(rate.name, rate=rate.name, reason=error)
 
 
 def _load_rate_rules(execute: sql.Execute, alias: str, rate: Rate) -> dict[str, rules.Rule]:
-    own = rules.make_rule(rate)
+    local_rule = rules.make_rule(rate)
     if monotonic() > _declared_at.get((alias, rate.name), -inf) + DECLARE_SECONDS:
-        rules.declare(execute, alias, {rate.name: rules.DeclaredLimit(own, [])})
+        rules.declare(execute, alias, {rate.name: rules.DeclaredLimit(local_rule, [])})
         _declared_at[alias, rate.name] = monotonic()
-    rule = rules.current_rules(execute, alias).get(rate.name, own)
+    rule = rules.current_rules(execute, alias).get(rate.name, local_rule)
     if rule.seconds is None:
         raise ValueError(f"{rate.name!r} is the name of a Limit, which has no tokens: give the Rate another name.")
     return {rate.name: rule}
@@ -111,7 +113,7 @@ SET stamp = excluded.stamp, throttled_until = greatest(known.throttled_until, ex
 
 
 def throttle(alias: str, keys: Sequence[str], delay: Any) -> None:
-    """Prevent tasks with these keys from starting for `delay`; see `throttle_seconds`."""
+    """Prevent tasks with these keys from starting for `delay`, which is parsed by `throttle_seconds()`."""
     seconds = throttle_seconds(delay)
     backend = task_backends[alias]
     if isinstance(backend, backend_class()):
@@ -144,7 +146,7 @@ def _parse_retry_after(header: str) -> float:
 
 
 def keys_to_throttle(limits: Sequence[AnyLimit], line: str) -> list[str]:
-    """Return the keys to throttle.
+    """Return which of a task's limit keys (`line`) to throttle.
 
     If the task has rates, only they are considered. If any of the remaining limits have `per`, only those are used.
     """

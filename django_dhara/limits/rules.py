@@ -45,12 +45,12 @@ def make_rule(limit: AnyLimit) -> Rule:
 
 
 def limits_in_code(backend: str) -> dict[str, DeclaredLimit]:
-    """The limits of the functions that this process has imported, by name."""
-    found: dict[str, DeclaredLimit] = {}
+    """Return the limits of the functions that this process has imported, by name."""
+    limits: dict[str, DeclaredLimit] = {}
     for path, task in sorted(registry.limited.copy().items()):
         for limit in task.limits if task.backend == backend else ():
-            found.setdefault(limit.name, DeclaredLimit(make_rule(limit), [])).functions.append(path)
-    return found
+            limits.setdefault(limit.name, DeclaredLimit(make_rule(limit), [])).functions.append(path)
+    return limits
 
 
 #: A killed worker counts as alive for four more lease periods, which gives its replacement time to start.
@@ -94,5 +94,7 @@ def read_declared_limits(execute: Execute, backend: str) -> dict[str, DeclaredLi
 
 def current_rules(execute: Execute, backend: str) -> dict[str, Rule]:
     """Return the current rules by name. If no live worker has declared a limit, this process's own rule is used."""
-    own = {limit.name: make_rule(limit) for task in list(registry.limited.values()) for limit in task.limits}
-    return own | {name: each.rule for name, each in read_declared_limits(execute, backend).items() if each.is_live}
+    local_rules = {limit.name: make_rule(limit) for task in list(registry.limited.values()) for limit in task.limits}
+    return local_rules | {
+        name: each.rule for name, each in read_declared_limits(execute, backend).items() if each.is_live
+    }

@@ -27,8 +27,8 @@ AHEAD_SECONDS, AHEAD_TOKENS = 1.0, 2
 #: The shortest pause between two attempts.
 PAUSE_SECONDS = 0.05
 #: A waiter that cannot reserve a token sleeps for at least half the time that the existing reservations cover, so that
-#: many waiters do not flood the database. It wakes before the last reserved token is due. That time is capped at this
-#: many seconds, because tokens can be returned.
+#: many waiters do not flood the database. It wakes before the last reserved token is due. The sleep is based on at most
+#: this many seconds of reservations, because tokens can be returned early.
 BACK_OFF_SECONDS = 4.0
 
 
@@ -49,7 +49,7 @@ class Token(NamedTuple):
 _spare_tokens: list[Token] = []
 _lock = threading.Lock()
 
-#: When the last reserved token of the row `known` is due.
+#: An SQL expression for when the last reserved token is due, for the `dhara_limit_key` row aliased as `known`.
 _LAST_DUE = "extract(epoch FROM known.counted_at)::float8 - known.tokens / %(per_second)s::float8"
 _RESERVE = f"""/* dhara:token */
 UPDATE dhara_limit_key AS known
@@ -58,7 +58,8 @@ FROM (SELECT %(per_second)s::float8 AS per_second, %(capacity)s::float8 AS capac
 WHERE key = %(key)s AND backend = %(backend)s AND (1 - {TOKENS}) / per_second <= %(within)s::float8
 RETURNING greatest(-tokens / per_second, 0), {_LAST_DUE}
 """
-#: This does not change the key's version (`stamp`): a claim that counted fewer tokens still stays within the rate.
+#: Returning a token does not change the key's version (`stamp`), because a claim that counted fewer tokens still stays
+#: within the rate.
 _RETURN = f"""/* dhara:return_token */
 UPDATE dhara_limit_key AS known SET tokens = known.tokens + 1
 WHERE key = %(key)s AND backend = %(backend)s AND abs({_LAST_DUE} - %(due)s::float8) * %(per_second)s::float8 < 0.5
@@ -74,29 +75,30 @@ class Waiter:
         self.token: Token | None = None
         self._factor = _random_factor()
 
-    def reserve(self, execute: Execute, rooms: Capacities, patience: float) -> float:
+    def reserve(self, execute: Execute, capacities: Capacities, timeout: float) -> float:
         """Try to reserve a token. Returns the seconds until it is due, or else until the next attempt.
 
-        A result greater than `patience` means that no token will be available within that many seconds.
+        A result greater than `timeout` means that no token will be available within that many seconds.
         """
-        room = rooms[self.key]
-        assert room.per_second is not None
-        bound = max(AHEAD_SECONDS, AHEAD_TOKENS / room.per_second)
+        state = capacities[self.key]
+        assert state.per_second is not None
+        bound = max(AHEAD_SECONDS, AHEAD_TOKENS / state.per_second)
         left_in_run = _seconds_left_in_run()
-        most = min(patience, left_in_run)
-        self.token = self._take_spare(most) or self._reserve_next(execute, rooms, min(bound * self._factor, most))
+        max_wait = min(timeout, left_in_run)
+        within = min(bound * self._factor, max_wait)
+        self.token = self._take_spare(max_wait) or self._reserve_next(execute, capacities, within)
         if self.token:
             return max(self.token.due_here - monotonic(), 0.0)
-        if room.opens_in > patience:
-            return room.opens_in
+        if state.opens_in > timeout:
+            return state.opens_in
         self._factor = _random_factor()
-        if room.opens_in > left_in_run:
+        if state.opens_in > left_in_run:
             # Sleep until the run's timeout. If that has already passed, sleep until a token is available.
-            return max(left_in_run or room.opens_in, PAUSE_SECONDS)
-        back_off = min(room.opens_in, BACK_OFF_SECONDS) * random.uniform(0.5, 1)
-        return max(room.opens_in - bound * self._factor, back_off, PAUSE_SECONDS)
+            return max(left_in_run or state.opens_in, PAUSE_SECONDS)
+        back_off = min(state.opens_in, BACK_OFF_SECONDS) * random.uniform(0.5, 1)
+        return max(state.opens_in - bound * self._factor, back_off, PAUSE_SECONDS)
 
-    def give_back(self, execute: Execute) -> None:
+    def return_token(self, execute: Execute) -> None:
         """Return the reserved token to the bucket, along with any spare tokens reserved just before it."""
         token, self.token = self.token, None
         assert token is not None
@@ -118,12 +120,17 @@ class Waiter:
                     return token
         return None
 
-    def _reserve_next(self, execute: Execute, rooms: Capacities, within: float) -> Token | None:
-        room = rooms[self.key]
-        rooms.create_missing(execute, [self.key])
-        given = {"key": self.key, "backend": self._backend, "per_second": room.per_second, "capacity": room.capacity}
-        for seconds, due in execute(_RESERVE, {**given, "within": within}):
-            return Token(due, monotonic() + seconds, self._backend, self.key, room.per_second or inf)
+    def _reserve_next(self, execute: Execute, capacities: Capacities, within: float) -> Token | None:
+        state = capacities[self.key]
+        capacities.create_missing(execute, [self.key])
+        parameters = {
+            "key": self.key,
+            "backend": self._backend,
+            "per_second": state.per_second,
+            "capacity": state.capacity,
+        }
+        for seconds, due in execute(_RESERVE, {**parameters, "within": within}):
+            return Token(due, monotonic() + seconds, self._backend, self.key, state.per_second or inf)
         return None
 
 

@@ -36,8 +36,8 @@ LEASE_SECONDS = 86_400.0
 class _ClaimerWithoutRates(LimitClaimer):
     """Ignores rates and throttles, so that a test's outcome does not depend on how fast it runs."""
 
-    def _rooms(self, execute: sql.Execute, lane: Lane, keys: set[str]) -> Capacities:
-        capacities = super()._rooms(execute, lane, keys)
+    def _read_capacities(self, execute: sql.Execute, lane: Lane, keys: set[str]) -> Capacities:
+        capacities = super()._read_capacities(execute, lane, keys)
         for capacity in capacities.values():
             capacity.number, capacity.throttled_seconds = None if capacity.rule.seconds else capacity.number, 0.0
         return capacities
@@ -67,11 +67,11 @@ class DatabaseStore:
 
     def _claim_next(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
         """Claim the task with the highest priority. At equal priority, pending tasks come before held ones."""
-        self._claimer.look(self._execute)
+        self._claimer.scan(self._execute)
         while lane := self._claimer.next_lane(unknown):
             if claim := self._claim_pending(worker, unknown, ClaimNotes(lane.priority)):
                 return claim
-            for claim in self._claimer.take(self._execute, ClaimSettings(worker, LEASE_SECONDS), 1, unknown):
+            for claim in self._claimer.claim(self._execute, ClaimSettings(worker, LEASE_SECONDS), 1, unknown):
                 lifecycle.read_contents(self._execute, claim)
                 return claim
         return self._claim_pending(worker, unknown, ClaimNotes())

@@ -1,4 +1,4 @@
-"""How many rows one statement changes: as many as possible, fewer if the server is slow.
+"""Adapts the number of rows per statement: as many as possible, but fewer if the server is slow.
 
 A statement that times out changes nothing. If the same statement were retried, it would keep timing out until the
 leases that it is meant to renew had expired.
@@ -21,23 +21,24 @@ class BatchSize:
         most: the maximum number of rows, which is also the initial size.
     """
 
-    LEAST = 10
+    MIN_SIZE = 10
 
     def __init__(self, most: int) -> None:
-        self.size = self._most = most
+        self.size = self._max_size = most
 
-    def each(self, rows: Sequence[T], say: Callable[[Sequence[T]], None]) -> None:
-        """Call `say` with each batch of rows. It is called at least once, even if there are no rows.
+    def for_each_batch(self, rows: Sequence[T], say: Callable[[Sequence[T]], None]) -> None:
+        """Pass each batch of rows to the callback `say`. The callback is called at least once, even if there are no
+        rows.
 
         Raises:
-            Busy: from `say`; the caller tries the remaining rows again later.
+            Busy: the callback's statement timed out. The caller retries the remaining rows later.
         """
         while True:
-            part, rows = rows[: self.size], rows[self.size :]
+            batch, rows = rows[: self.size], rows[self.size :]
             try:
-                say(part)
+                say(batch)
             except Busy:
-                self.failed(len(part))
+                self.failed(len(batch))
                 raise
             self.succeeded()
             if not rows:
@@ -46,10 +47,15 @@ class BatchSize:
     def failed(self, size: int) -> None:
         """Record that a statement with `size` rows timed out. The next batch is a quarter of that size.
 
-        Each failure takes almost a third of a lease, so there is time for only a few.
+        The size drops quickly because each timeout uses up almost a third of a lease, which leaves time for only a few
+        attempts.
         """
-        self.size = max(size // 4, self.LEAST)
+        self.size = max(size // 4, self.MIN_SIZE)
 
     def succeeded(self) -> None:
         """Increase the batch size a little after a successful statement."""
-        self.size = min(self.size + self.size // 4 + 1, self._most)
+        self.size = min(self.size + self.size // 4 + 1, self._max_size)
+
+    # Released under these names.
+    LEAST = MIN_SIZE
+    each = for_each_batch

@@ -30,7 +30,9 @@ class Burst:
     transactions have locked.
 
     Args:
-        fail: called with a reason when tasks stay locked.
+        wanted: the queues that the worker serves.
+        intake: the object that makes the worker's claims.
+        fail: called with an error message if due tasks stay locked for too long.
     """
 
     def __init__(
@@ -41,36 +43,42 @@ class Burst:
         intake: ClaimCoordinator,
         fail: FailCallback,
     ) -> None:
-        self._alias, self._wanted, self._fail = options.database, wanted, fail
-        self._claimed, self._claim_scope, self._intake = claimed, intake.scope, intake
+        self._alias, self._queues, self._fail = options.database, wanted, fail
+        self._claimed, self._claim_scope, self._coordinator = claimed, intake.scope, intake
         self.is_over = False
-        self._gives_up_at = inf
+        self._deadline = inf
 
-    def goes_on(self, execute: Execute) -> bool:
+    def has_skipped_tasks(self, execute: Execute) -> bool:
         """Return whether the last claim skipped a due task. This is only checked when the worker is idle and the last
         claim found nothing."""
         demand = self._claimed.demand(None)
         if self._claimed.is_busy or self._claimed.endings:
-            self._gives_up_at = inf
+            self._deadline = inf
             return False
-        if self._intake.has_settled:  # the last runs may have enqueued held tasks, or freed their slots
-            self._intake.has_settled = False
-            self._intake.wake()
-        if not self._claimed.is_ready or not demand.kinds <= self._claim_scope.found_none_of:
+        if self._coordinator.has_settled:  # the last runs may have enqueued held tasks, or freed their slots
+            self._coordinator.has_settled = False
+            self._coordinator.wake()
+        if not self._claimed.is_ready or not demand.kinds <= self._claim_scope.exhausted_kinds:
             return False
-        if self._intake.notes and self._intake.taker.goes_on(demand.left_out, MAX_WAIT_SECONDS):
+        limit_claimer = self._coordinator.limit_claimer
+        if self._coordinator.notes and limit_claimer.has_work_within(demand.left_out, MAX_WAIT_SECONDS):
             return False
-        found = lifecycle.get_due_tasks(
-            execute, self._alias, self._wanted, limit=MAX_LISTED_TASKS, unknown=demand.left_out
+        due_tasks = lifecycle.get_due_tasks(
+            execute, self._alias, self._queues, limit=MAX_LISTED_TASKS, unknown=demand.left_out
         )
-        self.is_over = not found
-        self._gives_up_at = min(self._gives_up_at, monotonic() + MAX_WAIT_SECONDS)
-        if found and monotonic() >= self._gives_up_at:
-            self._fail(f"other transactions have locked due tasks for {MAX_WAIT_SECONDS:g} s: {_format_tasks(found)}")
-        self._claim_scope.forget()
-        return bool(found)
+        self.is_over = not due_tasks
+        self._deadline = min(self._deadline, monotonic() + MAX_WAIT_SECONDS)
+        if due_tasks and monotonic() >= self._deadline:
+            self._fail(
+                f"other transactions have locked due tasks for {MAX_WAIT_SECONDS:g} s: {_format_tasks(due_tasks)}"
+            )
+        self._claim_scope.reset()
+        return bool(due_tasks)
+
+    # Released under this name.
+    goes_on = has_skipped_tasks
 
 
-def _format_tasks(found: list[DueTask]) -> str:
-    named = ", ".join(f"{task.id} ({task.function})" for task in found)
-    return f"{named}, maybe more" if len(found) == MAX_LISTED_TASKS else named
+def _format_tasks(due_tasks: list[DueTask]) -> str:
+    listed = ", ".join(f"{task.id} ({task.function})" for task in due_tasks)
+    return f"{listed}, maybe more" if len(due_tasks) == MAX_LISTED_TASKS else listed

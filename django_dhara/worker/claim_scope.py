@@ -1,14 +1,15 @@
-"""Which part of the queue a worker's next claim scans: usually from a saved position, sometimes the whole queue.
+"""Decides where a worker's next claim starts to scan: usually at a saved position, sometimes at the beginning.
 
 While a transaction holds an old snapshot (a dump, a report, a forgotten session), PostgreSQL cannot remove the index
 entries of claimed tasks. A claim that began at the head of the index would scan all of them again. So a claim begins at
 a saved position in each part of the index. A task can appear before that position, because its transaction was slow to
-commit or it was requeued. The next full scan finds such tasks. A saved position is always at least
-`lifecycle.claim.LATE_SECONDS` old. The pause between full scans is proportional to their cost: usually a few
+commit or it was requeued. The next full scan finds such tasks. A saved position always points to a `run_at` that is at
+least `lifecycle.claim.LATE_SECONDS` old. The pause between full scans is proportional to their cost: usually a few
 milliseconds, and a second once dead entries make a scan take a hundred milliseconds.
 
 When the worker has no capacity for one kind of function (plain or async), a claim excludes those functions and has to
-scan past all of their waiting tasks. If it finds nothing, the next such claim is delayed in the same proportion.
+scan past all of their waiting tasks. If it finds nothing, the next such claim is also delayed in proportion to its
+cost.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 
 #: The pause after a full scan, or after an empty claim that excluded functions, as a multiple of its duration.
 PAUSE_RATIO = 10.0
-#: The pause is capped, because a claim may have been slow only because the worker was frozen.
+#: The maximum pause between scans. Without it, a claim during which the worker was frozen would cause a long pause.
 MAX_PAUSE_SECONDS = 10.0
 
 
@@ -34,61 +35,75 @@ class ClaimScope:
     """The index positions and scan pauses that a worker keeps between claims."""
 
     def __init__(self) -> None:
-        self.forget()
+        self.reset()
 
-    def forget(self) -> None:
-        """Reset everything, so that the next claim is a full scan. The worker may be on a different server now."""
+    def reset(self) -> None:
+        """Discard the saved positions and pauses, so that the next claim is a full scan."""
         self._view, self._claimed_at = ClaimView(), 0.0
-        #: When the next full scan is allowed, and when claims may exclude functions again.
-        self.whole_at = self.rests_until = 0.0
-        #: Was the last claim a full scan?
+        #: The earliest times for the next full scan, and for the next claim that excludes functions.
+        self.full_scan_at = self.exclusions_paused_until = 0.0
+        #: Whether the last claim was a full scan.
         self._was_full_scan = False
-        #: The kinds of tasks (see `Demand`) that seem to have nothing waiting, and how long to assume that: until the
-        #: next full scan, or until something wakes the worker.
-        self._absent: dict[str, float] = {}
-        #: The kinds that the last claim asked for, if it was a full scan and found nothing.
-        self.found_none_of: frozenset[str] = frozenset()
+        #: For each kind of task (see `Demand`) that a claim did not find, the time until which none is assumed to be
+        #: waiting. This is the next full scan or, after a full scan, infinity: the worker then waits for a wake-up or a
+        #: poll.
+        self._empty_until: dict[str, float] = {}
+        #: The kinds of tasks that the last claim requested, if it was a full scan and found nothing.
+        self.exhausted_kinds: frozenset[str] = frozenset()
 
-    def look(self) -> ClaimView:
+    def next_view(self) -> ClaimView:
         """Return the part of the index that the next claim should scan."""
         self._claimed_at = monotonic()
-        self._was_full_scan = self._view.is_whole or self._claimed_at >= self.whole_at
+        self._was_full_scan = self._view.is_whole or self._claimed_at >= self.full_scan_at
         return ClaimView(places=self._view.places) if self._was_full_scan else self._view
 
-    def learn(self, demand: Demand, haul: ClaimResult, *, has_left_some: bool = False) -> None:
-        """Record the result of a claim. `has_left_some` is true if it skipped tasks in favor of held ones."""
+    def record_claim(self, demand: Demand, haul: ClaimResult, *, has_left_some: bool = False) -> None:
+        """Record the result of a claim.
+
+        Args:
+            haul: the claim's result.
+            has_left_some: whether the claim skipped pending tasks because held tasks take precedence.
+        """
         self._view = haul.view
         now = monotonic()
         pause_ends = now + min((now - self._claimed_at) * PAUSE_RATIO, MAX_PAUSE_SECONDS)
         if self._was_full_scan:
-            self.whole_at = pause_ends
+            self.full_scan_at = pause_ends
         for kind in _get_claimed_kinds(haul.claims):
-            self._absent.pop(kind, None)
-        self.found_none_of = frozenset()
+            self._empty_until.pop(kind, None)
+        self.exhausted_kinds = frozenset()
         if has_left_some:
-            self._absent.clear()
+            self._empty_until.clear()
         elif not haul.claims:
-            self._absent |= dict.fromkeys(demand.kinds, inf if self._was_full_scan else self.whole_at)
+            self._empty_until |= dict.fromkeys(demand.kinds, inf if self._was_full_scan else self.full_scan_at)
             if self._was_full_scan:
-                self.found_none_of = demand.kinds
+                self.exhausted_kinds = demand.kinds
             if demand.left_out:
-                self.rests_until = pause_ends
+                self.exclusions_paused_until = pause_ends
 
-    def rests(self, demand: Demand) -> bool:
-        """Return whether this claim has to wait, because it excludes functions and the last such claim was empty."""
-        return bool(demand.left_out) and monotonic() < self.rests_until
+    def must_wait(self, demand: Demand) -> bool:
+        """Return whether a claim must be delayed because it excludes functions and the last such claim was empty."""
+        return bool(demand.left_out) and monotonic() < self.exclusions_paused_until
 
-    def may_bring(self, demand: Demand) -> bool:
+    def may_find_tasks(self, demand: Demand) -> bool:
         """Return whether a claim for `demand` might find a task, judging by earlier claims."""
         now = monotonic()
-        return not self.rests(demand) and any(self._absent.get(kind, 0.0) <= now for kind in demand.kinds)
+        return not self.must_wait(demand) and any(self._empty_until.get(kind, 0.0) <= now for kind in demand.kinds)
 
     @property
-    def look_again_at(self) -> float:
+    def retry_at(self) -> float:
         """When to claim again after a partial scan that found nothing."""
-        return min((until for until in self._absent.values() if until > self._claimed_at), default=inf)
+        return min((until for until in self._empty_until.values() if until > self._claimed_at), default=inf)
+
+    # Released under these names.
+    forget = reset
+    look = next_view
+    learn = record_claim
+    rests = must_wait
+    may_bring = may_find_tasks
+    look_again_at = retry_at
 
 
 def _get_claimed_kinds(claims: Iterable[Claim]) -> set[str]:
-    found = {"async" if claim.function in registry.async_paths else "plain" for claim in claims}
-    return found | {kind for claim in claims if claim.is_suspect for kind in ("suspect", "repeated suspect")}
+    kinds = {"async" if claim.function in registry.async_paths else "plain" for claim in claims}
+    return kinds | {kind for claim in claims if claim.is_suspect for kind in ("suspect", "repeated suspect")}

@@ -1,4 +1,4 @@
-"""The runs that a worker holds, from the claim until the database has accepted their outcomes.
+"""Tracks a worker's runs from the moment they are claimed until their outcomes are stored in the database.
 
 Only the control loop calls this module. Threads that run functions append ended runs to the outbox and wake the loop.
 """
@@ -49,7 +49,7 @@ class ClaimedRuns:
 
     Args:
         reporter: receives the progress, checkpoints and start reports of running functions.
-        alarm: wakes the control loop.
+        alarm: the `Waker` that wakes the control loop.
         fail: called with a reason when the worker cannot run functions, or a thread that it needs has died.
     """
 
@@ -64,13 +64,13 @@ class ClaimedRuns:
         fail: Callable[[str], None],
     ) -> None:
         self._worker, self._backend, self._options = worker, backend, options
-        self._reporter, self._waker, self._ring = reporter, alarm, alarm.ring
+        self._reporter, self._waker, self._wake = reporter, alarm, alarm.wake
         #: The outcomes that the database has not accepted yet.
         self.endings = Endings()
 
-        self._runs: dict[Run, None] = {}  # an ordered set: identity is cheaper to hash than a UUID
-        self._open: set[Run] = set()
-        self._open_async: set[Run] = set()
+        self._runs: dict[Run, None] = {}  # used as an ordered set; a Run is cheaper to hash than its UUID
+        self._active: set[Run] = set()
+        self._active_async: set[Run] = set()
         self._abandoned: set[Run] = set()
         self._suspended: list[Run] = []
         self._unknown = UnknownFunctions()
@@ -84,13 +84,13 @@ class ClaimedRuns:
 
         self._prefetch = Prefetch(options.slots, options.max_prefetch)
         self._async_prefetch = Prefetch(options.async_concurrency, options.max_prefetch)
-        self._kind_share = MixedClaimSizer()
+        self._claim_sizer = MixedClaimSizer()
         self._lease_backup = LeaseBackup(options, alarm, max_held_runs(options))
         self._signal_thread = SignalThread(fail)
         self._loop = AsyncExecutor(max(options.async_concurrency, 1), self._on_ended, fail)
         self._plain = self._create_plain_executor(fail)
         max_tasks = options.max_tasks_per_child
-        new_process = partial(SuspectProcess, self._on_ended, ring=self._ring, fail=fail, max_tasks=max_tasks)
+        new_process = partial(SuspectProcess, self._on_ended, ring=self._wake, fail=fail, max_tasks=max_tasks)
         self._suspects = HeldSuspects(options.max_suspects, new_process)
 
     def _create_plain_executor(self, fail: Callable[[str], None]) -> PlainExecutor:
@@ -100,13 +100,13 @@ class ClaimedRuns:
         from django_dhara.run.process_executor import ProcessExecutor
 
         max_tasks = options.max_tasks_per_child
-        return ProcessExecutor(options.processes, done, submit_async, ring=self._ring, fail=fail, max_tasks=max_tasks)
+        return ProcessExecutor(options.processes, done, submit_async, ring=self._wake, fail=fail, max_tasks=max_tasks)
 
     # -------------------------------------------------------------------------------------------------------- state
 
     @property
     def is_ready(self) -> bool:
-        """Can plain functions run yet? Child processes need a moment to start."""
+        """Whether plain (non-async) functions can run yet. Child processes need a moment to start."""
         return self._plain.is_ready
 
     @property
@@ -117,8 +117,8 @@ class ClaimedRuns:
     @property
     def free_slots(self) -> int:
         """How many more functions could start immediately, whether they are plain or async."""
-        coroutines = len(self._open_async)
-        return min(self.slots - len(self._open) + coroutines, self._options.async_concurrency - coroutines)
+        coroutines = len(self._active_async)
+        return min(self.slots - len(self._active) + coroutines, self._options.async_concurrency - coroutines)
 
     @property
     def children(self) -> list[int]:
@@ -132,31 +132,32 @@ class ClaimedRuns:
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._open)
+        return bool(self._active)
 
     @property
     def _can_block_interpreter(self) -> bool:
-        """Do functions run in this process, where one could block the interpreter?"""
-        return bool(self._open_async if self._options.processes else self._open)
+        """Whether any function is running in this process, where it could block the interpreter."""
+        return bool(self._active_async if self._options.processes else self._active)
 
     @property
-    def has_news(self) -> bool:
+    def has_ended_runs(self) -> bool:
         return bool(self._outbox)
 
     @property
     def is_urgent(self) -> bool:
-        """Has a run ended that the control loop should see before the next flush?
+        """Whether a run has ended that the control loop should process before its next scheduled write of outcomes.
 
-        This is the case if no flush is scheduled, or if there is capacity for another claim. Waking the loop for every
+        This is the case if no write is scheduled, or if there is capacity for another claim. Waking the loop for every
         run would make the loop and the executor threads wait for each other after each task.
         """
         ended = len(self._outbox)
-        enough = self._prefetch.enough + (self._async_prefetch.enough if self._open_async else 0)
-        return ended > 0 and (not self.endings or len(self._open) - ended <= enough)
+        threshold = self._prefetch.refill_threshold
+        threshold += self._async_prefetch.refill_threshold if self._active_async else 0
+        return ended > 0 and (not self.endings or len(self._active) - ended <= threshold)
 
     @property
     def running(self) -> int:
-        return len(self._open)
+        return len(self._active)
 
     @property
     def abandoned(self) -> int:
@@ -165,10 +166,10 @@ class ClaimedRuns:
 
     def load(self) -> Load:
         """Return the counts for the metrics. Safe to call from any thread."""
-        held = list(self._open)
+        active = list(self._active)
         return Load(
-            running=sum(run.started is not None for run in held),
-            waiting=sum(run.started is None for run in held),
+            running=sum(run.started is not None for run in active),
+            waiting=sum(run.started is None for run in active),
             ended=len(self.endings),
             abandoned=len(self._abandoned),
             receivers=self._signal_thread.waiting,
@@ -187,33 +188,34 @@ class ClaimedRuns:
         """Return how many tasks to claim now, and of which kinds.
 
         If there is capacity for only one kind of function (plain or async), the other kind is excluded. Such a claim
-        has to scan past all excluded tasks, so it is skipped if capacity for them will be free in a moment.
+        has to scan past all excluded tasks, so it is skipped if they will soon have capacity too.
         """
-        plain = self._prefetch.room(len(self._open) - len(self._open_async)) if self._plain.is_ready else 0
-        coroutines = self._async_prefetch.room(len(self._open_async))
-        limit, no_room, kinds = self._kind_share.choose(plain, coroutines)
-        waits = (not plain and self._prefetch.has_room_soon) or (not coroutines and self._async_prefetch.has_room_soon)
-        if waits or self._signal_thread.is_full or len(self.endings) >= MAX_ENDINGS:
+        plain = self._prefetch.free_capacity(len(self._active) - len(self._active_async)) if self._plain.is_ready else 0
+        coroutines = self._async_prefetch.free_capacity(len(self._active_async))
+        limit, excluded, kinds = self._claim_sizer.choose(plain, coroutines)
+        wait_for_plain = not plain and self._prefetch.has_capacity_soon
+        wait_for_async = not coroutines and self._async_prefetch.has_capacity_soon
+        if wait_for_plain or wait_for_async or self._signal_thread.is_full or len(self.endings) >= MAX_ENDINGS:
             limit = 0
         if at_most is not None:
             limit = min(limit, at_most)
-        return self._suspects.demand(limit, [*self._unknown.paths(), *no_room], kinds)
+        return self._suspects.demand(limit, [*self._unknown.paths(), *excluded], kinds)
 
     def take(self, claims: Iterable[Claim], lease_ends: float) -> None:
         """Add claimed tasks and start them as soon as an executor has a free slot."""
         common = (self._worker, type(self._backend), self._backend.alias, self._options, self._reporter)
-        on_begin, now = self._lease_backup.show, monotonic()
+        on_begin, now = self._lease_backup.add, monotonic()
         runs = [Run(claim, *common, lease_ends, on_begin, now) for claim in claims]
         coroutines = {run for run in runs if run.claim.function in registry.async_paths}
         suspects = [run for run in runs if run.claim.lost and run.claim.is_suspect]
-        self._kind_share.brought(len(coroutines), len(runs))
-        size = sum([len(run.claim.payload or "") for run in runs])  # no payload if the row was deleted first
+        self._claim_sizer.record_claim(len(coroutines), len(runs))
+        size = sum([len(run.claim.payload or "") for run in runs])  # a row deleted meanwhile has no payload
         for prefetch in (self._prefetch, self._async_prefetch):
-            prefetch.brought(len(runs), size)
+            prefetch.record_claim(len(runs), size)
         self._runs |= dict.fromkeys(runs)
-        self._open.update(runs)
-        self._open_async |= coroutines
-        for run in suspects:  # with PROCESSES, a plain function has a child of its own anyway
+        self._active.update(runs)
+        self._active_async |= coroutines
+        for run in suspects:  # with PROCESSES, plain functions already run in child processes
             self._suspects.add(run, needs_child=not self._options.processes or run in coroutines)
         if self._can_block_interpreter:
             self._lease_backup.start()
@@ -226,7 +228,7 @@ class ClaimedRuns:
 
     def _get_executor(self, run: Run) -> Executor:
         """Return the executor in which the run is running or waiting."""
-        shared = self._loop if run in self._open_async or run.is_async else self._plain
+        shared = self._loop if run in self._active_async or run.is_async else self._plain
         return self._suspects.get_child_executor(run) or shared
 
     def _take_unstarted_runs(self) -> list[Run]:
@@ -239,32 +241,32 @@ class ClaimedRuns:
         run.exception = None
         self._outbox.append((run, run.outcome, raised, False))
         if self._waker.is_asleep and self.is_urgent:
-            self._ring()
+            self._wake()
 
-    def gather(self) -> None:
+    def collect_ended_runs(self) -> None:
         """Process the runs that have ended since the last call."""
-        self._lease_backup.turn()
+        self._lease_backup.record_iteration()
         while self._outbox:
             run, outcome, raised, is_timeout = self._outbox.popleft()
             if not is_timeout:
                 self._abandoned.discard(run)
-            is_wanted = not run.lost and run in self._open and (is_timeout or not run.abandoned)
-            if is_wanted and raised is not None:
+            is_accepted = not run.lost and run in self._active and (is_timeout or not run.abandoned)
+            if is_accepted and raised is not None:
                 self._raised[run] = raised
             elif raised is not None:
-                self.tell(raised.forget)
+                self.run_on_signal_thread(raised.forget)
             if run.lost:
                 self._close_run(run)
-                self._lease_backup.drop(run)  # its function may have started while the lease was being lost
-            elif outcome is not None and is_wanted:
+                self._lease_backup.drop(run)  # the function may have started just as the lease was lost
+            elif outcome is not None and is_accepted:
                 self._record_outcome(run, outcome)
         self._plain.are_brief = self._prefetch.is_brief
 
     def _record_outcome(self, run: Run, outcome: Outcome) -> None:
-        if run not in self._open:
+        if run not in self._active:
             return
         if (seconds := run.seconds) is not None:
-            (self._async_prefetch if run in self._open_async else self._prefetch).ended(seconds)
+            (self._async_prefetch if run in self._active_async else self._prefetch).record_duration(seconds)
         self._close_run(run)
         if run.unknown:
             self._unknown.add(run.claim.function, self._raised[run].exception)
@@ -272,8 +274,8 @@ class ClaimedRuns:
         self.endings.add(run, Ending(run.claim.id, run.claim.lease, outcome, seconds, monotonic()))
 
     def _close_run(self, run: Run) -> None:
-        self._open.discard(run)
-        self._open_async.discard(run)
+        self._active.discard(run)
+        self._active_async.discard(run)
         self._suspects.end(run)
         self._reported_blocked.discard(run)
 
@@ -288,7 +290,7 @@ class ClaimedRuns:
         self._lease_backup.drop(run)
 
     def take_raised(self, run: Run) -> announcements.HeldException | None:
-        """Remove and return what this run raised. The caller must have the signal thread call `forget` on it."""
+        """Remove and return the run's exception. The caller must schedule its `forget()` on the signal thread."""
         return self._raised.pop(run, None)
 
     def lose(self, run: Run) -> None:
@@ -313,7 +315,7 @@ class ClaimedRuns:
     # ------------------------------------------------------------------------------------------------------- checks
 
     def show_stack(self, run: Run, tell: stacks.AnswerCallback) -> None:
-        """Call `tell` with the current stack of this run's function, without waiting for it here."""
+        """Request the current stack of the run's function. It is passed to the callback `tell`, possibly later."""
         if run in self.endings or run.outcome is not None:
             tell(stacks.ENDED)
         elif run.picked is None:
@@ -322,9 +324,8 @@ class ClaimedRuns:
             self._get_executor(run).show_stack(run, tell)
 
     def check(self, now: float) -> None:
-        """Look for overdue functions, tasks that have waited too long to start, and functions that block the event
-        loop."""
-        for run in list(self._open):
+        """Check for timeouts, tasks that have waited too long to start, and functions that block the event loop."""
+        for run in list(self._active):
             started_at = run.picked if run.started is None else run.started
             if started_at is not None and not run.abandoned and now - started_at > run.timeout:
                 self._time_out(run)
@@ -337,33 +338,33 @@ class ClaimedRuns:
         if self._can_block_interpreter:
             self._lease_backup.start()
 
-    def _check_waiting(self, waiting: Executor, prefetch: Prefetch, now: float) -> None:
-        oldest = waiting.oldest()
+    def _check_waiting(self, executor: Executor, prefetch: Prefetch, now: float) -> None:
+        oldest = executor.oldest()
         if oldest is not None and now - oldest.taken > STALE_SECONDS:
             prefetch.stalled()
-            self._requeue(waiting.take_back())
+            self._requeue(executor.take_back())
 
     def _time_out(self, run: Run) -> None:
         run.abandoned = True
         executor = self._get_executor(run)
-        place = executor.place(run)
+        traceback = executor.place(run)
         if not executor.replace(run):
             self._abandoned.add(run)
         if run.lost:
-            run.is_superseded = True  # see `run/overdue.py`
+            run.is_superseded = True  # the task may be running again; see `run/overdue.py`
             self._close_run(run)
         elif isinstance(run.task, Task) and run.task.backoff is not None:
             self._signal_thread.submit(
-                partial(self._build_timeout_outcome, run, place)  # the function's own backoff is user code
+                partial(self._build_timeout_outcome, run, traceback)  # a custom backoff is user code
             )
         else:
-            stacks.run_in_thread(partial(self._build_timeout_outcome, run, place))
+            stacks.run_in_thread(partial(self._build_timeout_outcome, run, traceback))
 
-    def _build_timeout_outcome(self, run: Run, place: TracebackType | None) -> None:
-        outcome, error = execution.time_out(run, place)
+    def _build_timeout_outcome(self, run: Run, traceback: TracebackType | None) -> None:
+        outcome, error = execution.time_out(run, traceback)
         overdue.supersede_if_retried(run, outcome)
         self._outbox.append((run, outcome, announcements.HeldException(error), True))
-        self._ring()
+        self._wake()
 
     def _check_receivers(self) -> None:
         if self._signal_thread.is_full and not self._reported_full:
@@ -378,8 +379,8 @@ class ClaimedRuns:
         self.is_stuck = run.abandoned
         if run not in self._reported_blocked:
             self._reported_blocked.add(run)
-            named = {"function": run.claim.function, "task_id": run.claim.id, "queue": run.claim.queue}
-            log_lines.LOOP_BLOCKED.log_throttled(run.claim.function, duration=seconds, **named)
+            log_fields = {"function": run.claim.function, "task_id": run.claim.id, "queue": run.claim.queue}
+            log_lines.LOOP_BLOCKED.log_throttled(run.claim.function, duration=seconds, **log_fields)
 
     def _requeue(self, runs: Iterable[Run]) -> None:
         for run in runs:
@@ -388,7 +389,7 @@ class ClaimedRuns:
     # ------------------------------------------------------------------------------------------------ stopping
 
     def suspend(self) -> None:
-        """Handle a database outage: start no more runs, and tell running functions that their leases are at risk."""
+        """Handle a database outage: stop starting runs, and mark all leases as at risk."""
         self._suspended += self._take_unstarted_runs()
         for run in self._runs:
             run.at_risk = True
@@ -401,32 +402,31 @@ class ClaimedRuns:
             self._submit(run)
 
     def drain(self) -> None:
-        """Requeue the tasks that have not started, and tell running functions that the worker is stopping."""
+        """Requeue the tasks that have not started, and notify running functions that the worker is stopping."""
         suspended, self._suspended = self._suspended, []
         self._requeue([*suspended, *self._take_unstarted_runs()])
-        for run in self._open:
+        for run in self._active:
             run.stopping = True
 
     def release(self) -> None:
-        """Return all tasks to the queue. Functions that still run are interrupted, and their later outcomes are
-        ignored."""
+        """Requeue all tasks. Running functions are interrupted, and any outcome they return later is ignored."""
         self.drain()
-        for run in list(self._open):
+        for run in list(self._active):
             executor = self._get_executor(run)
-            run.abandoned = True  # set before `started` is read; see `executors._try_mark_started`
+            run.abandoned = True  # must be set before `started` is read; see `executors._try_mark_started`
             if run.lost:
                 self._close_run(run)
             else:
                 self._record_outcome(run, HandedBack() if run.started is None else execution.interrupt(run))
             executor.stop(run)
 
-    def tell(self, *calls: Callable[[], Any]) -> None:
-        """Have the signal thread make these calls; see `run/announcements.py`."""
+    def run_on_signal_thread(self, *calls: Callable[[], Any]) -> None:
+        """Schedule these calls on the thread that runs signal receivers; see `run/announcements.py`."""
         for call in calls:
             self._signal_thread.submit(call)
 
-    def is_heard(self) -> bool:
-        """Return whether the signal thread, which makes the calls passed to `tell`, is alive."""
+    def is_signal_thread_alive(self) -> bool:
+        """Return whether the thread that runs signal receivers is alive."""
         return self._signal_thread.lives
 
     def close(self) -> None:
@@ -436,3 +436,9 @@ class ClaimedRuns:
         self._plain.close()
         self._loop.close()
         self._signal_thread.close(timeout=2.0)
+
+    # Released under these names.
+    has_news = has_ended_runs
+    gather = collect_ended_runs
+    tell = run_on_signal_thread
+    is_heard = is_signal_thread_alive

@@ -1,7 +1,7 @@
-"""Carries out commands to this worker: rows of `dhara_command`, which the claiming statement returns.
+"""Executes the commands sent to this worker. They are rows of `dhara_command`, which each claim also fetches.
 
-Most commands are answered at once. Stacks are collected on another thread, so that the control loop never waits, and
-the answer is written later. Until then each claim returns the same command again, which is ignored.
+Most commands get an immediate response. Stacks are collected on another thread, so that the control loop never waits,
+and that response is written later. Until then each claim returns the same command again, which is ignored.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from django_dhara.models import Command
 from django_dhara.run import stacks
 from django_dhara.worker.claimed_runs import ClaimedRuns
 
-#: If collecting a stack takes longer than this, the answer is "silent".
+#: If collecting a stack takes longer than this, the worker responds with "silent" instead of the stack.
 ANSWER_SECONDS = 1.5
 
 _ANSWER = """/* dhara:answer */
@@ -31,58 +31,58 @@ WHERE command.id = reply.id AND command.answered_at IS NULL
 
 
 class Commands:
-    """Carries out commands to this worker and writes the answers.
+    """Executes the commands sent to this worker and stores the responses.
 
     Args:
-        hand: the worker's runs.
-        stop: drains the worker.
-        ring: wakes the control loop.
+        hand: the runs that the worker has claimed.
+        stop: a callback that starts a graceful shutdown.
+        ring: a callback that wakes the control loop.
     """
 
     def __init__(self, hand: ClaimedRuns, stop: Callable[[], None], ring: Callable[[], None]) -> None:
-        self._claimed, self._stop, self._ring = hand, stop, ring
-        #: The deadline of each command that is still waiting for its answer, by id.
-        self._awaited: dict[int, float] = {}
-        #: Answers from other threads.
-        self._arrived: deque[tuple[int, Any]] = deque()
-        self._answers: dict[int, str] = {}
+        self._claimed, self._stop, self._wake = hand, stop, ring
+        #: The deadline of each command that is still waiting for its response, by command id.
+        self._deadlines: dict[int, float] = {}
+        #: The (command id, response) pairs that other threads have produced.
+        self._incoming: deque[tuple[int, Any]] = deque()
+        self._responses: dict[int, str] = {}
 
     @property
-    def has_news(self) -> bool:
-        return bool(self._arrived)
+    def has_responses(self) -> bool:
+        return bool(self._incoming)
 
-    def obey(self, execute: Execute, orders: Iterable[WorkerCommand]) -> None:
-        """Carry out these commands, and write the answers that are already available."""
+    def execute_commands(self, execute: Execute, orders: Iterable[WorkerCommand]) -> None:
+        """Execute the commands in `orders`, and write the responses that are already available."""
         for command in orders:
-            if command.id not in self._awaited and command.id not in self._answers:
+            if command.id not in self._deadlines and command.id not in self._responses:
                 self._handle(command)
-        self.answer(execute)
+        self.write_responses(execute)
 
-    def answer(self, execute: Execute) -> None:
-        """Write new answers in one statement. If it fails, they are kept for the next attempt."""
-        while self._arrived:
-            id_, answer = self._arrived.popleft()
-            if self._awaited.pop(id_, None) is not None:
-                self._answers[id_] = json.dumps(answer)
+    def write_responses(self, execute: Execute) -> None:
+        """Write new responses in one statement. If it fails, they are kept for the next attempt."""
+        while self._incoming:
+            id_, response = self._incoming.popleft()
+            if self._deadlines.pop(id_, None) is not None:
+                self._responses[id_] = json.dumps(response)
         self._expire_unanswered()
-        if answers := dict(self._answers):
-            execute(_ANSWER, {"id": list(answers), "answer": list(answers.values())})
-            self._answers.clear()
+        if responses := dict(self._responses):
+            execute(_ANSWER, {"id": list(responses), "answer": list(responses.values())})
+            self._responses.clear()
 
     def _expire_unanswered(self) -> None:
         now = monotonic()
-        for id_ in [id_ for id_, until in self._awaited.items() if until < now]:
-            del self._awaited[id_]
-            self._answers[id_] = json.dumps(stacks.SILENT)
+        for id_ in [id_ for id_, until in self._deadlines.items() if until < now]:
+            del self._deadlines[id_]
+            self._responses[id_] = json.dumps(stacks.SILENT)
 
     def _handle(self, command: WorkerCommand) -> None:
-        """Carry out one command. Its row can contain anything, and a malformed command must not stop the worker."""
+        """Execute one command. Its row can contain anything, and a malformed command must not stop the worker."""
         try:
-            answer = self._dispatch(command)
+            response = self._dispatch(command)
         except (LookupError, TypeError, ValueError, AttributeError) as error:
-            answer = f"this worker does not understand the argument: {type(error).__name__}"
-        if command.id not in self._awaited:
-            self._answers[command.id] = json.dumps(answer)
+            response = f"the command has an invalid argument: {type(error).__name__}"
+        if command.id not in self._deadlines:
+            self._responses[command.id] = json.dumps(response)
 
     def _dispatch(self, command: WorkerCommand) -> Any:
         match command.verb:
@@ -93,7 +93,7 @@ class Commands:
                 return "draining"
             case Command.Verb.STACKS:
                 return self._collect_stacks(command)
-        return f"this worker does not know the command {command.verb}"
+        return f"this worker does not support the command {command.verb}"
 
     def _find_run(self, argument: Any) -> Any:
         return self._claimed.find(UUID(argument["task"]), int(argument["lease"]))
@@ -111,18 +111,23 @@ class Commands:
             run = self._find_run(command.argument)
             if run is None:
                 return stacks.ELSEWHERE
-            self._request_stacks(command, lambda tell: self._claimed.show_stack(run, tell))
+            self._request_stacks(command, lambda callback: self._claimed.show_stack(run, callback))
         else:
-            self._request_stacks(command, lambda tell: stacks.request_stack(tell, stacks.format_all_stacks))
+            self._request_stacks(command, lambda callback: stacks.request_stack(callback, stacks.format_all_stacks))
         return None
 
-    def _request_stacks(self, command: WorkerCommand, ask: Callable[[stacks.AnswerCallback], None]) -> None:
-        self._awaited[command.id] = monotonic() + ANSWER_SECONDS
+    def _request_stacks(self, command: WorkerCommand, request: Callable[[stacks.AnswerCallback], None]) -> None:
+        self._deadlines[command.id] = monotonic() + ANSWER_SECONDS
         try:
-            ask(partial(self._on_answer, command.id))
+            request(partial(self._on_response, command.id))
         except RuntimeError:  # the system cannot start a thread
-            self._on_answer(command.id, stacks.SILENT)
+            self._on_response(command.id, stacks.SILENT)
 
-    def _on_answer(self, id_: int, answer: Any) -> None:
-        self._arrived.append((id_, answer))
-        self._ring()
+    def _on_response(self, id_: int, response: Any) -> None:
+        self._incoming.append((id_, response))
+        self._wake()
+
+    # Released under these names.
+    has_news = has_responses
+    obey = execute_commands
+    answer = write_responses

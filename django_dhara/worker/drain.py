@@ -20,45 +20,50 @@ class Drain:
     """Tracks whether a worker is stopping, and how far the drain has progressed.
 
     Args:
-        worker: writes the worker's row.
+        worker: the `Registration` that updates the worker's database row.
         seconds: how long functions have to finish.
     """
 
     def __init__(self, worker: Registration, seconds: float) -> None:
-        self._worker, self._seconds = worker, seconds
-        #: Should the worker stop? Set from any thread.
-        self.is_wanted = False
+        self._registration, self._seconds = worker, seconds
+        #: Whether the worker has been asked to stop. Any thread may set this.
+        self.is_requested = False
         #: The number of stop signals received. The second one interrupts the running functions at once.
         self.signals = 0
-        #: When functions are interrupted, by the monotonic clock. It is None until the drain begins.
-        self._ends: float | None = None
+        #: The monotonic time at which running functions will be interrupted, or None until the drain begins.
+        self._deadline: float | None = None
         self._is_written = False
 
     @property
     def is_due(self) -> bool:
         """Whether a drain was requested and has not begun yet."""
-        return self.is_wanted and self._ends is None
+        return self.is_requested and self._deadline is None
 
-    def follow(self, held: ClaimedRuns) -> None:
-        """Begin the drain if it is due, and interrupt functions after its deadline. Call this in every iteration."""
+    def update(self, held: ClaimedRuns) -> None:
+        """Begin the drain if it was requested, and interrupt the worker's runs (`held`) once the deadline has passed.
+        The control loop calls this in every iteration."""
         if self.is_due:
-            log_lines.WORKER_DRAINS.log(worker=self._worker.name, running=held.running, seconds=self._seconds)
-            self._ends = monotonic() + self._seconds
+            log_lines.WORKER_DRAINS.log(worker=self._registration.name, running=held.running, seconds=self._seconds)
+            self._deadline = monotonic() + self._seconds
             held.drain()
         if held.is_busy and self._is_past_deadline:
-            log_lines.WORKER_RELEASES.log(worker=self._worker.name, running=held.running)
+            log_lines.WORKER_RELEASES.log(worker=self._registration.name, running=held.running)
             held.release()
 
     @property
     def _is_past_deadline(self) -> bool:
-        return self._ends is not None and (self.signals > 1 or monotonic() >= self._ends)
+        return self._deadline is not None and (self.signals > 1 or monotonic() >= self._deadline)
 
     def write(self, execute: Execute) -> None:
         """Mark the worker's row as draining, unless that was already done."""
-        if self._ends is not None and not self._is_written:
+        if self._deadline is not None and not self._is_written:
             self._is_written = True
-            self._worker.draining(execute)
+            self._registration.mark_draining(execute)
 
-    def may_leave(self, held: ClaimedRuns) -> bool:
+    def can_exit(self, held: ClaimedRuns) -> bool:
         """Return whether an idle worker may exit: its outcomes are written, or the time for that has run out."""
-        return self._ends is not None and (not held.endings or monotonic() > self._ends + FINAL_WRITE_SECONDS)
+        return self._deadline is not None and (not held.endings or monotonic() > self._deadline + FINAL_WRITE_SECONDS)
+
+    # Released under these names.
+    follow = update
+    may_leave = can_exit

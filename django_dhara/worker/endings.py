@@ -26,6 +26,9 @@ class Endings(dict[Run, Ending]):
         self.waiting_since = monotonic()
         return self.pop(run)
 
-    def remain(self, since: float) -> None:
-        """Backdate the wait to `since`, because a write that began then may have left outcomes unwritten."""
+    def backdate(self, since: float) -> None:
+        """Treat the remaining outcomes as waiting since `since`, the start of a write that may have skipped them."""
         self.waiting_since = since
+
+    # Released under this name.
+    remain = backdate

@@ -32,28 +32,28 @@ class CheckResult(NamedTuple):
 
 
 def get_valid_backends() -> list[DharaBackend]:
-    """The queue backends of this project whose settings are valid. System checks report the others."""
-    found = []
+    """Return the project's Dhara backends whose settings are valid. System checks report the invalid ones."""
+    backends = []
     for alias in task_backends.settings:
         with suppress(ImproperlyConfigured):
             backend = task_backends[alias]
             if isinstance(backend, DharaBackend):
                 _ = backend.settings
-                found.append(backend)
-    return found
+                backends.append(backend)
+    return backends
 
 
 _DATABASE = "/* dhara:health */ SELECT pg_is_in_recovery()"
 
 
 def database(execute: Execute, alias: str) -> Iterator[CheckResult]:
-    """Check that the database answers and accepts writes, and has the migrations that this version needs.
+    """Check that the database is reachable, accepts writes, and has the migrations that this version needs.
 
     Raises:
         Exception: whatever `execute` raises; see `unreachable_result`.
     """
     [(recovering,)] = execute(_DATABASE, {})
-    reason = f"database '{alias}' is a read-only standby" if recovering else f"database '{alias}' answers"
+    reason = f"database '{alias}' is a read-only standby" if recovering else f"database '{alias}' is reachable"
     yield CheckResult("database", not recovering, reason)
     missing = registration.missing_migrations(execute)
     reason = f"missing: {', '.join(missing)}" if missing else "all required migrations are applied"
@@ -61,12 +61,12 @@ def database(execute: Execute, alias: str) -> Iterator[CheckResult]:
 
 
 def unreachable_result(alias: str, error: BaseException) -> CheckResult:
-    """The result of a check that got no answer."""
-    return CheckResult("database", False, f"database '{alias}' does not answer: {one_line(error)}")
+    """Return the failed check result for a database that did not respond."""
+    return CheckResult("database", False, f"database '{alias}' is not responding: {one_line(error)}")
 
 
-#: By default, a heartbeat is too old after one lease, during which a worker sends at least three. Workers that can run
-#: functions are sorted first.
+#: Selects the healthiest matching worker. Workers that can run functions are sorted first. By default, a heartbeat is
+#: stale after one lease period, during which a live worker sends at least three.
 _WORKERS = """/* dhara:health_workers */
 SELECT name, extract(epoch FROM statement_timestamp() - heartbeat_at)::float8, lease_seconds, stopped_at IS NOT NULL,
        draining_at IS NOT NULL, concurrency
@@ -97,16 +97,18 @@ class WorkerFilter(NamedTuple):
 
 
 def check_worker(execute: Execute, backends: list[str], wanted: WorkerFilter) -> CheckResult:
-    """Check that the control loop of a worker runs and that it can run functions.
+    """Check that a worker matching the filter `wanted` is alive and can run functions.
 
-    The worker may be idle, busy or draining. It must not hang or be cut off, and its child processes, if it has any,
-    must have started.
+    The worker may be idle, busy or draining. It must not be hung or disconnected, and its child processes, if it has
+    any, must have started.
     """
     rows = execute(_WORKERS, {"backends": backends, **wanted._asdict()})
     if not rows:
-        what = f" matching {wanted.who}" if wanted.who else ""
-        served = f" that serves queue '{wanted.queue}'" if wanted.queue else ""
-        return CheckResult("worker", False, f"there is no worker{what}{served} for backend {' or '.join(backends)}")
+        name_text = f" matching {wanted.who}" if wanted.who else ""
+        queue_text = f" that serves queue '{wanted.queue}'" if wanted.queue else ""
+        return CheckResult(
+            "worker", False, f"there is no worker{name_text}{queue_text} for backend {' or '.join(backends)}"
+        )
     [(name, heartbeat_age, lease, has_stopped, is_draining, slots)] = rows
     limit = lease if wanted.max_age is None else wanted.max_age
     if has_stopped:
@@ -117,14 +119,15 @@ def check_worker(execute: Execute, backends: list[str], wanted: WorkerFilter) ->
         )
     if not slots:
         return CheckResult(
-            "worker", False, f"worker {name} is alive, but cannot run tasks: its child processes do not start"
+            "worker", False, f"worker {name} is alive, but cannot run tasks: its child processes have not started"
         )
     state = "is draining" if is_draining else "is alive"
     return CheckResult("worker", True, f"worker {name} {state}, last heartbeat {max(heartbeat_age, 0):.0f} s ago")
 
 
-#: An expired lease is rescued within one sweep. After an outage, or while its worker sends heartbeats, it takes up to
-#: one lease longer. If a task is still not rescued after twice that time, no reaper is running.
+#: A task whose lease has expired is normally rescued within one sweep interval. After an outage, or if its worker is
+#: still sending heartbeats, this takes up to one lease period longer. If a task has still not been rescued after twice
+#: that total, no reaper is running.
 _OVERDUE = """/* dhara:health_overdue */
 SELECT 1 FROM dhara_task
 WHERE state = 'RUNNING' AND backend = %(backend)s
@@ -152,29 +155,30 @@ def run_health_checks(
 
     Args:
         connect: returns a function that runs statements on a database. Either function may raise any exception.
+        chosen: the backends to check.
         wanted: the worker to check for, or None to skip the worker and reaper checks.
     """
     if not chosen:
         return [CheckResult("settings", False, "TASKS has no DharaBackend with valid OPTIONS; run `manage.py check`")]
-    found: list[CheckResult] = []
+    results: list[CheckResult] = []
     for alias in dict.fromkeys(backend.settings.database for backend in chosen):
         database_backends = [backend for backend in chosen if backend.settings.database == alias]
         try:
-            found += _run_checks_on_database(connect(alias), alias, database_backends, wanted)
+            results += _run_checks_on_database(connect(alias), alias, database_backends, wanted)
         except Exception as error:  # noqa: BLE001  # the project's own database engine may raise anything
-            found.append(unreachable_result(alias, error))
-    return found
+            results.append(unreachable_result(alias, error))
+    return results
 
 
 def _run_checks_on_database(
-    execute: Execute, alias: str, chosen: list[DharaBackend], wanted: WorkerFilter | None
+    execute: Execute, alias: str, backends: list[DharaBackend], worker_filter: WorkerFilter | None
 ) -> Iterator[CheckResult]:
     is_healthy = True
-    for finding in database(execute, alias):
-        is_healthy = is_healthy and finding.is_good
-        yield finding
-    if is_healthy and wanted is not None:
-        names = [backend.alias for backend in chosen]
-        for group in [names] if wanted.who else [[name] for name in names]:
-            yield check_worker(execute, group, wanted)
-        yield from (check_reaper(execute, backend) for backend in chosen)
+    for result in database(execute, alias):
+        is_healthy = is_healthy and result.is_good
+        yield result
+    if is_healthy and worker_filter is not None:
+        names = [backend.alias for backend in backends]
+        for group in [names] if worker_filter.who else [[name] for name in names]:
+            yield check_worker(execute, group, worker_filter)
+        yield from (check_reaper(execute, backend) for backend in backends)

@@ -1,5 +1,5 @@
-"""The heartbeat file: a probe can tell from its modification time when the control loop last ran, without starting
-Python."""
+"""The heartbeat file. Its modification time shows when the control loop last ran, so a probe can check the worker
+without starting Python."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from django_dhara.telemetry import log_lines
 BEAT_SECONDS = 1.0
 #: The first bytes of a heartbeat file.
 _FILE_PREFIX = b'{"pid": '
-#: An idle loop, which may otherwise sleep longer, runs at least this often to update the file.
+#: Even when it is idle, the control loop wakes at least this often to update the file.
 IDLE_SECONDS = 5.0
 
 
@@ -28,10 +28,10 @@ class HeartbeatFile:
     """
 
     def __init__(self, path: str = "") -> None:
-        self._path = Path(path).absolute() if path else None  # a function may change the working directory
+        self._path = Path(path).absolute() if path else None  # a task may change the working directory
         self._next_at = 0.0 if path else float("inf")
         #: When the control loop last ran, by the monotonic clock.
-        self.turned_at = monotonic()
+        self.last_iteration_at = monotonic()
 
     @property
     def due_at(self) -> float:
@@ -40,9 +40,9 @@ class HeartbeatFile:
 
     def beat(self) -> None:
         """Record that the control loop is running."""
-        self.turned_at = monotonic()
-        if self.turned_at >= self._next_at:
-            self._next_at = self.turned_at + BEAT_SECONDS
+        self.last_iteration_at = monotonic()
+        if self.last_iteration_at >= self._next_at:
+            self._next_at = self.last_iteration_at + BEAT_SECONDS
             self._touch()
 
     def _touch(self) -> None:

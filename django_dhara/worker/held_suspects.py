@@ -1,9 +1,10 @@
-"""The suspects that a worker holds, the child processes that run them, and how many more it may claim.
+"""Tracks a worker's suspect tasks and the child processes that run them, and limits how many more it may claim.
 
-A suspect is a task whose run was lost with its worker, and which may have caused the crash. Most workers die because
-their machine does, and none of their tasks is to blame. So after a first loss, suspects run concurrently. But a task
-can kill its worker even from a child process, for example by using up a container's memory. So a worker holds only one
-repeatedly lost task at a time, and a harmless task loses at most two consecutive runs to a task that kills workers.
+A suspect is a task whose run was lost with its worker, and which may have caused the crash. Usually a worker dies
+because its machine has failed, and none of its tasks is to blame. So after a first loss, suspects run concurrently. But
+a task can kill its worker even from a child process, for example by using up a container's memory. So a worker holds
+only one repeatedly lost task at a time, and a harmless task loses at most two consecutive runs to a task that kills
+workers.
 """
 
 from __future__ import annotations
@@ -18,47 +19,48 @@ from django_dhara.run.suspects import SuspectProcess
 from django_dhara.worker import memory
 from django_dhara.worker.prefetch import Demand
 
-#: The memory that a new child is expected to need, as a multiple of the worker's own memory.
+#: The memory that a new child process is expected to need, as a multiple of the worker's own memory.
 CHILD_MEMORY_FACTOR = 1.5
 
 
 class HeldSuspects:
-    """The suspects of one worker.
+    """Tracks the suspects that one worker has claimed. A suspect is a task that may have killed a previous worker.
 
     Args:
         most: the maximum number of suspects to hold at once.
-        new_process: makes a `SuspectProcess`, which starts its child on demand.
+        new_process: creates a `SuspectProcess`, which starts its child on demand.
     """
 
     def __init__(self, most: int, new_process: Callable[[], SuspectProcess]) -> None:
         self._processes = [new_process() for _ in range(most)]
         #: The suspicion level of each run, from its claim until it is settled.
-        self._held: dict[Run, int] = {}
+        self._suspicion_levels: dict[Run, int] = {}
         #: The runs that have their own process, until their functions have ended.
         self._isolated: dict[Run, SuspectProcess] = {}
-        #: How many children fit in memory. This is measured when the first suspect arrives.
-        self._most_children = 1
+        #: How many child processes fit in memory. This is measured when the first suspect arrives.
+        self._max_children = 1
 
     @property
     def children(self) -> list[int]:
         return [pid for process in self._processes for pid in process.children]
 
     def demand(self, limit: int, left_out: list[str], kinds: frozenset[str]) -> Demand:
-        """Return the `Demand` for a claim of `limit` tasks. Cleared tasks do not count toward the suspect limit."""
-        if not self._held and not self._isolated:
+        """Return the `Demand` for a claim of `limit` tasks, excluding the functions in `left_out`. Tasks that have been
+        cleared of suspicion do not count toward the maximum number of suspects."""
+        if not self._suspicion_levels and not self._isolated:
             return Demand(limit, 1, left_out, kinds | {"suspect", "repeated suspect"}, REPEATED)
-        room = min(len(self._processes) - len(self._held), self._most_children - len(self._isolated))
-        if room <= 0:
+        capacity = min(len(self._processes) - len(self._suspicion_levels), self._max_children - len(self._isolated))
+        if capacity <= 0:
             return Demand(limit, limit, left_out, kinds, CLEARED)
-        if REPEATED in self._held.values():
-            return Demand(limit, room, left_out, kinds | {"suspect"}, FIRST)
-        return Demand(limit, room, left_out, kinds | {"suspect", "repeated suspect"}, REPEATED)
+        if REPEATED in self._suspicion_levels.values():
+            return Demand(limit, capacity, left_out, kinds | {"suspect"}, FIRST)
+        return Demand(limit, capacity, left_out, kinds | {"suspect", "repeated suspect"}, REPEATED)
 
     def add(self, run: Run, *, needs_child: bool) -> None:
-        """Add a claimed suspect. If it needs a child and none can start, it runs together with other functions."""
+        """Add a claimed suspect. If it needs a child process and none can be started, it runs without isolation."""
         if not self._isolated:
-            self._most_children = max(len(self.children) + _max_children_in_memory(len(self._processes)), 1)
-        self._held[run] = run.claim.suspicion
+            self._max_children = max(len(self.children) + _max_children_in_memory(len(self._processes)), 1)
+        self._suspicion_levels[run] = run.claim.suspicion
         if needs_child:
             runs = Counter(self._isolated.values())
             process = min(self._processes, key=lambda each: (runs[each], each.ground is None))
@@ -66,7 +68,7 @@ class HeldSuspects:
                 self._isolated[run] = process
 
     def get_child_executor(self, run: Run) -> Executor | None:
-        """The executor of the run's own child, if it has one."""
+        """Return the executor of the child process that isolates the run, or None if the run is not isolated."""
         process = self._isolated.get(run)
         return process.ground if process else None
 
@@ -76,10 +78,10 @@ class HeldSuspects:
 
     def drop(self, run: Run) -> None:
         """Forget a run that is settled or has lost its lease."""
-        self._held.pop(run, None)
+        self._suspicion_levels.pop(run, None)
 
     def check(self, now: float) -> list[Run]:
-        """Stop idle children. Return the runs that have to run elsewhere because their child failed to start."""
+        """Stop idle child processes. Return the runs that must run elsewhere because their process failed to start."""
         busy = set(self._isolated.values())
         runs = [run for process in self._processes for run in process.check(now, is_busy=process in busy)]
         for run in runs:
@@ -96,7 +98,7 @@ class HeldSuspects:
 
 
 def _max_children_in_memory(default: int) -> int:
-    """Return how many children fit in memory. Too many would kill this worker too, and its tasks would then kill the
-    next worker in the same way."""
+    """Return how many child processes fit in memory. Starting too many would get this worker killed, and the same tasks
+    would then kill the next worker."""
     available, own = memory.available(), memory.resident()
     return default if available is None or not own else int(available / (own * CHILD_MEMORY_FACTOR))

@@ -1,4 +1,4 @@
-"""Releases held tasks between claims, as soon as their upstreams end in this worker.
+"""Releases held tasks as soon as the tasks they depend on (their upstreams) end in this worker.
 
 A periodic sweep covers the upstreams that ended elsewhere, and cancels expired tasks.
 """
@@ -35,9 +35,9 @@ if TYPE_CHECKING:
 #: The time limits for one round of releasing tasks, on the control loop and on the settle thread. They keep the
 #: worker's other duties from being delayed.
 STEP_SECONDS, THREAD_STEP_SECONDS = 0.02, 0.2
-#: The pause after a slice of the sweep, as a multiple of its duration.
+#: The pause after each batch of the sweep, as a multiple of the time that the batch took.
 PAUSE_RATIO = 20.0
-#: How often a worker declares its limits again, so that their rows are kept.
+#: How often a worker saves the limits in its code to the database again, so that their rows are not pruned.
 DECLARE_SECONDS = 60.0
 
 #: In a project without limits and flows, this is the only statement that the sweep runs, once every SWEEP_SECONDS.
@@ -50,7 +50,8 @@ class Releaser:
     """Releases tasks whose upstreams have ended, cancels expired ones, and declares the limits of the worker's code.
 
     Args:
-        run_aside: runs calls of the project's code on another thread.
+        intake: the object that makes the worker's claims.
+        run_aside: a callback that runs user code on another thread.
     """
 
     def __init__(
@@ -61,51 +62,53 @@ class Releaser:
         recorder: stats.Recorder,
         run_aside: Callable[..., None],
     ) -> None:
-        self._worker, self._options, self._intake = worker, options, intake
-        self._backend, self._recorder, self._run_aside = intake.wanted.backend, recorder, run_aside
+        self._worker, self._options, self._coordinator = worker, options, intake
+        self._backend, self._recorder, self._run_on_signal_thread = intake.wanted.backend, recorder, run_aside
         self._advance = Advance()
         #: Results from the settle thread: the ended tasks that it has processed, and the work that remains.
-        self._done_aside: deque[tuple[list[UUID], Advance]] = deque()
-        #: Backends and queues that have new tasks: released tasks, or followers of a task that has ended.
+        self._thread_results: deque[tuple[list[UUID], Advance]] = deque()
+        #: Backends and queues that have new tasks: released tasks, or `@on(task)` tasks triggered by a task that has
+        #: ended.
         self._to_wake: set[tuple[str, str]] = set()
         self._sweep_at = self._declare_at = 0.0
         #: How many functions had limits at the last declaration. The number can grow, because a worker imports some
         #: functions only when it claims their tasks.
-        self._declared = 0
+        self._declared_count = 0
         #: True until this worker has finished its first sweep.
         self._is_starting = True
 
     @property
     def due_at(self) -> float:
         """When to call `tick` next, by the monotonic clock."""
-        if self._intake.notes is None:
+        if self._coordinator.notes is None:
             return inf
-        return 0.0 if self._advance or (self._intake.ended and self._intake.notes.has_links) else self._sweep_at
+        has_work = self._advance or (self._coordinator.ended and self._coordinator.notes.has_links)
+        return 0.0 if has_work else self._sweep_at
 
     @property
     def is_waiting(self) -> bool:
-        """Is there work that a burst has to wait for?"""
-        return self._intake.notes is not None and (self._is_starting or not self.due_at)
+        """Whether there is unfinished work that a `--burst` worker must do before it exits."""
+        return self._coordinator.notes is not None and (self._is_starting or not self.due_at)
 
     def settled(self, claim: Claim, state: State) -> None:
         """Record that a run's outcome was written, so that the tasks waiting for it or its limits can proceed."""
-        self._intake.has_settled = True
+        self._coordinator.has_settled = True
         if claim.line:
-            self._intake.taker.free(claim.line)
+            self._coordinator.limit_claimer.free(claim.line)
         if state is State.HELD:
-            self._intake.expect_lines()
+            self._coordinator.expect_held_tasks()
         elif state is not State.PENDING:
-            self._intake.ended.append(claim.id)
+            self._coordinator.ended.append(claim.id)
             if registry.followers and (followers := registry.followers.get((claim.function, state))):
                 self._to_wake |= {(each.backend, each.queue_name) for each in followers.values()}
 
     def tick(self, execute: Execute) -> None:
-        """Do a short step of the work that is due."""
+        """Do a small part of the work that is due: wake workers, declare limits, release tasks and sweep."""
         self._wake_workers(execute)
-        if self._intake.notes is None:
+        if self._coordinator.notes is None:
             return
-        if registry.limited and (len(registry.limited) != self._declared or monotonic() >= self._declare_at):
-            self._declared, self._declare_at = len(registry.limited), monotonic() + BUSY_SECONDS
+        if registry.limited and (len(registry.limited) != self._declared_count or monotonic() >= self._declare_at):
+            self._declared_count, self._declare_at = len(registry.limited), monotonic() + BUSY_SECONDS
             rules.declare(execute, self._backend, rules.limits_in_code(self._backend), [self._worker])
             self._declare_at = monotonic() + DECLARE_SECONDS
         self.follow_up(execute)
@@ -115,70 +118,75 @@ class Releaser:
 
     def follow_up(self, execute: Execute) -> None:
         """Release or cancel the tasks that depend on tasks that have ended in this worker."""
-        if self._intake.notes and self._intake.notes.has_links:
-            self._advance.ended.update(self._intake.ended)
-            self._intake.ended.clear()
-        while self._done_aside:
-            ended, left = self._done_aside.popleft()
-            self._advance.ended = self._advance.ended.difference(ended) | left.ended
-            self._advance.progressed |= left.progressed
-            self._advance.waiters |= left.waiters
-            self._advance.decided += left.decided
+        if self._coordinator.notes and self._coordinator.notes.has_links:
+            self._advance.ended.update(self._coordinator.ended)
+            self._coordinator.ended.clear()
+        while self._thread_results:
+            ended, remaining = self._thread_results.popleft()
+            self._advance.ended = self._advance.ended.difference(ended) | remaining.ended
+            self._advance.progressed |= remaining.progressed
+            self._advance.waiters |= remaining.waiters
+            self._advance.decided += remaining.decided
         if self._advance:
             self._announce_decisions(execute, self._advance.run(execute, STEP_SECONDS))
 
-    def follow_up_aside(self, execute: Execute, ended: list[UUID]) -> None:
+    def follow_up_in_thread(self, execute: Execute, ended: list[UUID]) -> None:
         """Like `follow_up`, but on the settle thread, so that the control loop can keep claiming."""
-        if (notes := self._intake.notes) and notes.has_links:
+        if (notes := self._coordinator.notes) and notes.has_links:
             advance = Advance(ended)
             try:
                 advance.decided = advance.run(execute, THREAD_STEP_SECONDS)
             finally:
-                self._done_aside.append((ended, advance))
+                self._thread_results.append((ended, advance))
 
     def _sweep(self, execute: Execute) -> None:
         is_starting, self._is_starting = self._is_starting, False
-        [[has_lines, has_strays, has_overdue, has_waiting]] = execute(_HAS_SWEEP_WORK, {"backend": self._backend})
-        strays = hold_again(execute, self._backend, limit=BATCH) if has_strays else 0
-        if strays or (has_lines and not self._intake.taker.has_lines):
-            self._intake.expect_lines()
+        [[has_limited, has_pending_limited, has_overdue, has_waiting]] = execute(
+            _HAS_SWEEP_WORK, {"backend": self._backend}
+        )
+        held_again = hold_again(execute, self._backend, limit=BATCH) if has_pending_limited else 0
+        if held_again or (has_limited and not self._coordinator.limit_claimer.has_waiting_tasks):
+            self._coordinator.expect_held_tasks()
         expired = expire(execute, self._backend, limit=BATCH) if has_overdue else []
         self._advance.ended.update(task.id for task in expired)
         self._announce_decisions(execute, expired)
         has_more = has_waiting and self._sweep_links(execute)
-        if BATCH in (strays, len(expired)):
+        if BATCH in (held_again, len(expired)):
             self._sweep_at, has_more = monotonic() + STEP_SECONDS, True
         self._is_starting = is_starting and has_more
 
     def _sweep_links(self, execute: Execute) -> bool:
-        """Sweep one slice, if it is this worker's turn. Returns whether another one follows."""
-        began, longest = monotonic(), self._options.sweep_seconds
-        place = sweep.reserve_slice(execute, longest)
-        if place is None:
+        """Sweep one batch of task dependencies, if this worker can reserve it. Return whether more batches remain."""
+        began, max_pause = monotonic(), self._options.sweep_seconds
+        position = sweep.reserve_slice(execute, max_pause)
+        if position is None:
             return False
-        place = sweep.sweep_slice(execute, place, self._advance)
+        position = sweep.sweep_slice(execute, position, self._advance)
         self.follow_up(execute)
-        pause = min((monotonic() - began) * PAUSE_RATIO, longest) if place else longest
-        sweep.finish_slice(execute, place, pause)
+        pause = min((monotonic() - began) * PAUSE_RATIO, max_pause) if position else max_pause
+        sweep.finish_slice(execute, position, pause)
         self._sweep_at = monotonic() + pause
-        return place is not None
+        return position is not None
 
     def _announce_decisions(self, execute: Execute, decided: list[DecidedTask]) -> None:
-        """Count and announce the canceled tasks, and wake the workers of the released ones."""
+        """Record statistics and send signals for the canceled tasks, and wake workers for the released tasks."""
         if canceled := [task for task in decided if task.reason]:
-            self._run_aside(partial(announce_decided, self._options.database, canceled))
+            self._run_on_signal_thread(partial(announce_decided, self._options.database, canceled))
         for task in canceled:
             self._recorder.add(stats.Event(task.backend, task.queue, task.function, "canceled"))
         if any(task.state == State.HELD for task in decided):
-            self._intake.expect_lines()
+            self._coordinator.expect_held_tasks()
         if decided:
-            self._intake.wake()
+            self._coordinator.wake()
         self._to_wake |= {(task.backend, task.queue) for task in decided if not task.reason}
         self._wake_workers(execute)
 
     def _wake_workers(self, execute: Execute) -> None:
         while self._to_wake:
             backend, queue = self._to_wake.pop()
-            self._intake.wake()
+            self._coordinator.wake()
             if self._options.notify:
                 notify.send_on(execute, backend, [queue])
+
+    # Released under this name.
+    follow_up_aside = follow_up_in_thread

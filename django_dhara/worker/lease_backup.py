@@ -1,9 +1,10 @@
 """Starts a process that renews leases while a function blocks the interpreter.
 
-One call in C, such as a bad regular expression, can hold the GIL for minutes. Meanwhile no thread of the
-worker runs, not even the control loop. If the loop has not run for a sixth of a lease, the backup process sends the
-worker a signal, which a live process can answer without the GIL. The backup process then renews the leases of the runs
-that have started, each up to its timeout. A frozen or dead process does not answer, and its tasks are rescued.
+A single call into C code, such as matching a pathological regular expression, can hold the GIL for minutes. Meanwhile
+no thread of the worker runs, not even the control loop. If the loop has not run for a sixth of a lease, the backup
+process sends the worker a signal, which a live process can respond to without the GIL. The backup process then renews
+the leases of the runs that have started, each up to its timeout. A frozen or dead process does not respond, and its
+tasks are rescued.
 
 The process (`lease_backup_process.py`) is a bare interpreter that connects to the database only when needed. It starts
 with the first task.
@@ -42,7 +43,8 @@ class LeaseBackup:
 
     Args:
         options: the worker's options.
-        alarm: owns the pipe to which signals are written. If it receives no signals, there is no backup process.
+        alarm: the `Waker` whose pipe receives a byte for each OS signal. The backup process is only started if the
+            waker handles signals.
         size: the maximum number of runs that have started and are not settled.
     """
 
@@ -52,25 +54,25 @@ class LeaseBackup:
         self._process: subprocess.Popen[bytes] | None = None
         self._start_at = 0.0
 
-    def show(self, run: Run) -> None:
+    def add(self, run: Run) -> None:
         """Share a run with the backup process when its function starts. Safe to call from any thread."""
         if self._shared_runs is not None:
-            self._shared_runs.show(run)
+            self._shared_runs.add(run)
 
     def drop(self, run: Run) -> None:
         """Remove a run that is settled, or whose lease is lost."""
         if self._shared_runs is not None:
             self._shared_runs.drop(run)
 
-    def turn(self) -> None:
+    def record_iteration(self) -> None:
         """Record that the control loop is running."""
         if self._shared_runs is not None:
-            self._shared_runs.turn(monotonic())
+            self._shared_runs.record_iteration(monotonic())
 
     def start(self) -> None:
         """Start the backup process unless it is running. This is checked at most once every `RESTART_SECONDS`."""
         now = monotonic()
-        if now >= self._start_at and self._waker.hears_signals:
+        if now >= self._start_at and self._waker.handles_signals:
             self._start_at = now + RESTART_SECONDS
             if self._process is None or self._process.poll() is not None:
                 self._start_process()
@@ -128,12 +130,16 @@ class LeaseBackup:
             "deadline": options.deadline_seconds,
         }
 
+    # Released under these names.
+    show = add
+    turn = record_iteration
+
 
 class SharedRuns:
     """Memory shared with the backup process: when the loop last ran, and the started runs that are not settled.
 
     Args:
-        size: how many runs fit; further ones are not shared.
+        size: the maximum number of runs. Any further runs are not shared with the backup process.
     """
 
     def __init__(self, size: int) -> None:
@@ -142,12 +148,12 @@ class SharedRuns:
         self._memory = mmap(self.file, 0)
         self._free = deque(range(LOOP_TIMESTAMP.size, LOOP_TIMESTAMP.size + size * ROW.size, ROW.size))
         self._offsets: dict[Run, int] = {}
-        self.turn(monotonic())
+        self.record_iteration(monotonic())
 
-    def turn(self, now: float) -> None:
+    def record_iteration(self, now: float) -> None:
         LOOP_TIMESTAMP.pack_into(self._memory, 0, now)
 
-    def show(self, run: Run) -> None:
+    def add(self, run: Run) -> None:
         try:
             offset = self._offsets[run] = self._free.popleft()
         except IndexError:
@@ -164,6 +170,10 @@ class SharedRuns:
     def close(self) -> None:
         """Close the file. The memory stays mapped, since threads that still run may write to it."""
         os.close(self.file)
+
+    # Released under these names.
+    show = add
+    turn = record_iteration
 
 
 def _create_memory_file() -> int:

@@ -23,12 +23,13 @@ from uuid import UUID
 LOOP_TIMESTAMP = struct.Struct("d")
 #: Each row holds a run's task id, its lease number, and when it times out. The rows follow `LOOP_TIMESTAMP`.
 ROW = struct.Struct("16sqd")
-#: Sent to the worker, which answers with a byte. A process without a handler ignores this signal.
+#: The signal used to check that the worker is alive. The worker responds by writing a byte to a pipe. A process without
+#: a handler ignores this signal.
 SIGNAL = signal.SIGURG
-#: How long the answer may take, and how long to wait before another attempt to renew.
+#: How long to wait for the worker to respond to the signal, and how long to wait before retrying a failed renewal.
 ANSWER_SECONDS, RETRY_SECONDS = 1.0, 0.5
-#: A placeholder id. The renewal must not count as the worker's heartbeat, so that other workers get the tasks that have
-#: not started.
+#: A placeholder worker id. With the real id, a renewal would count as the worker's heartbeat, which would delay the
+#: rescue of the tasks that the blocked worker has not started.
 _NO_WORKER = UUID(int=0)
 
 
@@ -36,19 +37,19 @@ class Renewer:
     """Renews leases while the worker is alive and its control loop is blocked.
 
     Args:
-        given: settings from `LeaseBackup`.
+        given: the settings that `LeaseBackup` sends to this process.
     """
 
     def __init__(self, given: dict[str, Any]) -> None:
-        self._given = given
+        self._config = given
         self._memory = mmap(given["memory"], 0)
         self._connection: Any = None
 
-    def look(self) -> float:
-        """Renew leases if necessary; returns the seconds until the next check."""
-        pause = float(self._given["silence"])
-        [turned_at] = LOOP_TIMESTAMP.unpack_from(self._memory)
-        if monotonic() - turned_at < pause:
+    def check(self) -> float:
+        """Renew the leases if necessary, and return the number of seconds until the next check."""
+        pause = float(self._config["silence"])
+        [last_iteration_at] = LOOP_TIMESTAMP.unpack_from(self._memory)
+        if monotonic() - last_iteration_at < pause:
             self._close()
             return pause
         runs = self._get_active_runs()
@@ -57,31 +58,31 @@ class Renewer:
         return pause if self._renew(runs) else RETRY_SECONDS
 
     def _get_active_runs(self) -> list[tuple[UUID, int]]:
-        """The runs whose timeout has not passed."""
+        """Return the task id and lease number of each run that has not timed out."""
         now = monotonic()
         rows = ROW.iter_unpack(self._memory[LOOP_TIMESTAMP.size :])
-        return [(UUID(bytes=id_), lease) for id_, lease, ends in rows if ends > now]
+        return [(UUID(bytes=id_), lease) for id_, lease, timeout_at in rows if timeout_at > now]
 
     def _is_worker_alive(self) -> bool:
-        """Return whether the worker answers a signal. Python's C handler writes to the worker's pipe no matter which
-        thread holds the GIL. A stopped process runs no handler."""
+        """Return whether the worker responds to a signal. Python's C handler writes to the worker's pipe no matter
+        which thread holds the GIL. A stopped process runs no handler."""
         before, until = self._count_unread_bytes(), monotonic() + ANSWER_SECONDS
-        os.kill(self._given["worker"], SIGNAL)
+        os.kill(self._config["worker"], SIGNAL)
         while self._count_unread_bytes() == before and monotonic() < until:
             sleep(0.01)
         return self._count_unread_bytes() != before
 
     def _count_unread_bytes(self) -> int:
-        [count] = struct.unpack("i", fcntl.ioctl(self._given["answers"], termios.FIONREAD, bytes(4)))
+        [count] = struct.unpack("i", fcntl.ioctl(self._config["answers"], termios.FIONREAD, bytes(4)))
         return int(count)
 
     def _renew(self, runs: list[tuple[UUID, int]]) -> bool:
-        signal.setitimer(signal.ITIMER_REAL, self._given["deadline"])
+        signal.setitimer(signal.ITIMER_REAL, self._config["deadline"])
         try:
             self._connect()
             values = {"id": [id_ for id_, _ in runs], "lease": [lease for _, lease in runs], "worker": _NO_WORKER}
-            self._connection.execute(self._given["statement"], {**values, "seconds": self._given["lease"]})
-        except Exception:  # noqa: BLE001 - the database is away or too slow
+            self._connection.execute(self._config["statement"], {**values, "seconds": self._config["lease"]})
+        except Exception:  # noqa: BLE001 - the database is unavailable or too slow
             self._close()
             return False
         finally:
@@ -93,27 +94,33 @@ class Renewer:
             return
         import psycopg
 
-        own: dict[str, Any] = {"application_name": f"dhara lease {self._given['worker']}", "prepare_threshold": None}
+        overrides: dict[str, Any] = {
+            "application_name": f"dhara lease {self._config['worker']}",
+            "prepare_threshold": None,
+        }
         try:
-            self._connection = psycopg.connect(autocommit=True, **self._given["parameters"] | own)
+            self._connection = psycopg.connect(autocommit=True, **self._config["parameters"] | overrides)
         except psycopg.OperationalError:
-            self._connection = psycopg.connect(autocommit=True, **self._reload_parameters() | own)
-        if role := self._given["role"]:
+            self._connection = psycopg.connect(autocommit=True, **self._reload_parameters() | overrides)
+        if role := self._config["role"]:
             self._connection.execute(psycopg.sql.SQL("SET ROLE {}").format(psycopg.sql.Identifier(role)))
 
     def _reload_parameters(self) -> dict[str, Any]:
-        """Fresh parameters from Django, because some services issue passwords that expire within minutes."""
+        """Reload the connection parameters from Django, because some services issue short-lived passwords."""
         import site
 
         site.main()
         from django.db import connections
 
-        return dict(connections[self._given["database"]].get_connection_params())
+        return dict(connections[self._config["database"]].get_connection_params())
 
     def _close(self) -> None:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.close()
+
+    # Released under this name.
+    look = check
 
 
 def _on_alarm(number: int, frame: Any) -> None:
@@ -121,18 +128,22 @@ def _on_alarm(number: int, frame: Any) -> None:
 
 
 def main() -> None:
-    """Keep checking until the worker exits. Its exit closes our stdin, unless a process forked by a task keeps the pipe
-    open, so the parent's id is checked too."""
-    for number in (signal.SIGINT, signal.SIGTERM):  # a supervisor signals the whole group; the worker still drains
+    """Check the worker periodically until it exits.
+
+    The worker's exit normally closes this process's stdin. A process forked by a task can keep that pipe open, so the
+    parent process id is checked too.
+    """
+    # A supervisor may signal the whole process group. This process must keep running while the worker drains.
+    for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
     signal.signal(signal.SIGALRM, _on_alarm)
-    given = json.loads(sys.stdin.buffer.readline())
-    sys.path[:] = given["path"]
-    renewer, end = Renewer(given), select.poll()
-    end.register(sys.stdin.fileno(), select.POLLIN)
-    pause = float(given["silence"])
-    while not end.poll(1000 * pause) and os.getppid() == given["worker"]:
-        pause = renewer.look()
+    config = json.loads(sys.stdin.buffer.readline())
+    sys.path[:] = config["path"]
+    renewer, poller = Renewer(config), select.poll()
+    poller.register(sys.stdin.fileno(), select.POLLIN)
+    pause = float(config["silence"])
+    while not poller.poll(1000 * pause) and os.getppid() == config["worker"]:
+        pause = renewer.check()
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Renews leases after a third of their length, in one statement that is also the worker's heartbeat."""
+"""Renews each lease once a third of it has elapsed. The same statement also records the worker's heartbeat."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ class Leases:
     """The leases of a worker's runs.
 
     Args:
-        hand: the runs that the worker holds.
+        hand: the runs that the worker has claimed.
         on_lost: called with a run whose lease another process has taken.
-        register: inserts the worker's row if the heartbeat does not find it.
+        register: called to insert the worker's row if it turns out to be missing.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class Leases:
         self.is_late = False
 
     def renew(self, execute: Execute) -> None:
-        """Renew leases that are older than a third of their length."""
+        """Renew the leases that have less than two thirds of their time left."""
         now = monotonic()
         if now < self.due_at:
             return
@@ -76,7 +76,7 @@ class Leases:
         refused = reclaim(execute, self._worker, leases, lease_seconds=options.lease_seconds, max_lost=options.max_lost)
         self._mark_refused_as_lost(runs, refused)
         for run, ending in endings.items():
-            if run.key in refused:  # this worker's next claim of the task may get the same number
+            if run.key in refused:  # a new claim of this task could reuse the lease number
                 endings[run] = ending._replace(lease=NO_LEASE)
 
     def _mark_refused_as_lost(self, runs: Iterable[Run], refused: set[tuple[UUID, int]]) -> None:
@@ -90,9 +90,9 @@ class Leases:
         """Renew in one statement if the server is fast enough. Otherwise, start with the leases that expire first."""
         try:
             if self.is_late:
-                lifecycle.write_heartbeat(execute, self._worker)  # a heartbeat makes the reapers wait
-            self._batch_size.each(
-                sorted(runs, key=lambda run: run.lease_ends), lambda part: self._renew_batch(execute, part)
+                lifecycle.write_heartbeat(execute, self._worker)  # reapers allow extra time after a heartbeat
+            self._batch_size.for_each_batch(
+                sorted(runs, key=lambda run: run.lease_ends), lambda batch: self._renew_batch(execute, batch)
             )
         except Busy:
             self.due_at, self.is_late = monotonic() + BUSY_SECONDS, True
@@ -102,11 +102,11 @@ class Leases:
     def _renew_batch(self, execute: Execute, runs: Sequence[Run]) -> None:
         sent_at = monotonic()
         leases = [run.key for run in runs]
-        answer = lifecycle.renew(execute, self._worker, leases, lease_seconds=self._options.lease_seconds)
+        result = lifecycle.renew(execute, self._worker, leases, lease_seconds=self._options.lease_seconds)
         self._heartbeat_at = sent_at + self._options.renew_seconds
         for run in runs:
-            if run.key in answer.renewed:
+            if run.key in result.renewed:
                 run.lease_ends, run.at_risk = sent_at + self._options.lease_seconds, False
-        self._mark_refused_as_lost(runs, answer.refused)
-        if not answer.registered:
+        self._mark_refused_as_lost(runs, result.refused)
+        if not result.registered:
             self._register(execute)

@@ -15,8 +15,8 @@ from django_dhara.telemetry import log_lines
 
 #: The initial and maximum pause before a lost session is reopened. The pause doubles with each failure.
 RETRY_SECONDS, MAX_RETRY_SECONDS = 1.0, 15.0
-#: The deadline for statements of this session. It is short, because the control loop waits for them and can also work
-#: without wake-ups.
+#: The timeout for this session's statements. It is short because they block the control loop, and the worker can fall
+#: back to polling.
 DEADLINE_SECONDS = 2.0
 
 
@@ -24,7 +24,8 @@ class ListeningSession:
     """Receives the names of queues with new tasks.
 
     Args:
-        options: without NOTIFY the session is never opened; LISTEN_DSN bypasses a pooler.
+        options: the worker's options. If NOTIFY is off, the session is never opened. LISTEN_DSN can be used to bypass a
+            connection pooler.
     """
 
     def __init__(self, options: Options, alias: str, name: str) -> None:
@@ -45,20 +46,24 @@ class ListeningSession:
         return self._listener.connection.fileno() if self._listener else None
 
     @property
-    def hears(self) -> bool | None:
+    def is_receiving(self) -> bool | None:
         """Whether notifications arrive on this connection, or None if that is not known yet."""
         return self._listener.hears if self._listener else None
 
     @property
     def only_task(self) -> UUID | None:
-        """See `Listener.only_task`."""
+        """The task's id, if the latest notifications announced a single task; see `Listener.only_task`."""
         return self._listener.only_task if self._listener else None
 
     def open(self, other: Session) -> bool:
-        """Open or test the session if either is due.
+        """Open the session if an attempt is due. If it is already open, send a test notification if one is due.
+
+        Args:
+            other: the session that sends the test notification.
 
         Returns:
-            Whether it has just been opened. Earlier notifications are lost, so the caller has to claim.
+            Whether the session has just been opened. If so, the caller must check for tasks, because earlier
+            notifications were missed.
         """
         if self._listener is not None:
             if monotonic() >= self._listener.test_at:
@@ -84,8 +89,8 @@ class ListeningSession:
         self._listener.test(other)
         self._pause = RETRY_SECONDS
 
-    def heard(self) -> list[str]:
-        """The queues that were announced since the last call."""
+    def read_notified_queues(self) -> list[str]:
+        """Return the names of the queues for which notifications have arrived since the last call."""
         if self._listener is None:
             return []
         try:
@@ -95,7 +100,7 @@ class ListeningSession:
             self.close()
             return []
         if self._listener.overdue():
-            if self._listener.hears:  # notifications used to arrive, so the connection was silently dropped
+            if self._listener.hears:  # earlier notifications arrived, so the connection was silently dropped
                 log_lines.LISTEN_LOST.log_throttled("", reason="notifications have stopped arriving")
                 self.close()
             else:
@@ -114,3 +119,7 @@ class ListeningSession:
     def close(self) -> None:
         self._listener = None
         self._session.close()
+
+    # Released under these names.
+    hears = is_receiving
+    heard = read_notified_queues

@@ -17,17 +17,17 @@ logger = logging.getLogger("django_dhara.worker")
 
 
 class _RedirectFilter(logging.Filter):
-    """Passes records of the thread that created it to `tell`, as long as `is_heard` returns True."""
+    """Hands the log records of the thread that created this filter to another thread, while that one is alive."""
 
-    def __init__(self, tell: Callable[[Callable[[], Any]], None], is_heard: Callable[[], bool]) -> None:
+    def __init__(self, submit: Callable[[Callable[[], Any]], None], is_alive: Callable[[], bool]) -> None:
         super().__init__()
         self._thread = threading.get_ident()
-        self._tell, self._is_heard = tell, is_heard
+        self._submit, self._is_alive = submit, is_alive
 
     def filter(self, record: logging.LogRecord) -> bool:
-        if threading.get_ident() != self._thread or not self._is_heard():
+        if threading.get_ident() != self._thread or not self._is_alive():
             return True
-        self._tell(partial(logger.callHandlers, record))
+        self._submit(partial(logger.callHandlers, record))
         return False
 
 
@@ -36,8 +36,9 @@ def redirect_records(tell: Callable[[Callable[[], Any]], None], is_heard: Callab
     """Within this context, pass the current thread's log records to another thread, which writes them.
 
     Args:
-        tell: schedules a call on the other thread.
-        is_heard: returns whether that thread is alive. If it is not, the current thread writes its own records.
+        tell: a callback that schedules a call on the other thread.
+        is_heard: a callback that returns whether that thread is alive. If it is not, the current thread writes its own
+            records.
     """
     redirect = _RedirectFilter(tell, is_heard)
     logger.addFilter(redirect)

@@ -1,9 +1,9 @@
 """The control loop of a worker: claim tasks, pass them to the executors, collect ended runs, settle them, wait.
 
-The loop runs on one thread and runs no user code: functions run in the executors, receivers of signals on the signal
-thread. It sends single statements with a deadline on a session of its own. Under load a second thread settles on
-another session. While the database is unavailable, the loop starts nothing and keeps the outcomes of ended runs; it
-continues when the database is back.
+The loop runs on one thread and runs no user code: functions run in the executors, and signal receivers run on the
+signal thread. The loop has its own database session, on which every statement has a timeout. Under load a second thread
+settles on another session. While the database is unavailable, the loop starts nothing and keeps the outcomes of ended
+runs; it continues when the database is back.
 """
 
 from __future__ import annotations
@@ -54,11 +54,11 @@ class Worker:
     """One worker process.
 
     Args:
-        backend: the queue backend whose tasks it runs.
+        backend: the backend whose tasks the worker runs.
         options: the backend's options, with the worker's flags applied.
-        wanted: the queues that it serves.
+        wanted: the queues that the worker serves.
         name: the display name. The worker's id is separate, and new in every process.
-        burst: stop when nothing is ready.
+        burst: stop when no task is ready.
         max_tasks: stop after this many tasks.
     """
 
@@ -74,43 +74,46 @@ class Worker:
     ) -> None:
         self.id: UUID = uuid4()
         self.backend, self.options, self.wanted = backend, options, wanted
-        self.presence = registration.Registration(self.id, name, options, wanted)
-        #: Shows probes that the control loop is alive.
+        self.registration = registration.Registration(self.id, name, options, wanted)
+        self.presence = self.registration  # released under this name
+        #: The heartbeat file, which lets health probes check that the control loop is alive.
         self.pulse = HeartbeatFile()
-        #: Maintenance that the loop runs between claims.
+        #: The maintenance services, such as the reaper, that the loop runs between claims.
         self.services: list[Service] = []
         self.exit_code = 0
 
-        self._drain = Drain(self.presence, options.drain_seconds)
+        self._drain = Drain(self.registration, options.drain_seconds)
         self._session, settle_session = (
-            Session(options.database, f"dhara {what} {self.id}"[:21], deadline_seconds=options.deadline_seconds)
-            for what in ("worker", "settle")
+            Session(options.database, f"dhara {role} {self.id}"[:21], deadline_seconds=options.deadline_seconds)
+            for role in ("worker", "settle")
         )
         self._waker = Waker()
         self._settle_thread: SettleThread[SettleResult | Exception] = SettleThread(
-            settle_session, self._waker.ring, self.fail, self._redirect_logs
+            settle_session, self._waker.wake, self.fail, self._redirect_logs
         )
         self._listening = ListeningSession(options, backend.alias, str(self.id))
-        self._reports = Reports(self._waker.ring)
+        self._reports = Reports(self._waker.wake)
         self._recorder = stats.Recorder(self.id)
         self._claimed = ClaimedRuns(self.id, backend, options, self._reports, alarm=self._waker, fail=self.fail)
-        self._commands = Commands(self._claimed, self.stop, self._waker.ring)
+        self._commands = Commands(self._claimed, self.stop, self._waker.wake)
         self._settler = Settler(self.id, self._claimed, self._reports, self._recorder, self._settle_thread, options)
         self._leases = Leases(
-            self.id, self._claimed, options, on_lost=self._settler.on_lost, register=self.presence.register
+            self.id, self._claimed, options, on_lost=self._settler.on_lost, register=self.registration.register
         )
-        self._summary = Summary(type(backend), self.presence.name, self._recorder, self._settler.count, self._claimed)
-        self._connector = Connector(self._session, self.presence, options, self._on_reconnected)
+        self._summary = Summary(
+            type(backend), self.registration.name, self._recorder, self._settler.count, self._claimed
+        )
+        self._connector = Connector(self._session, self.registration, options, self._on_reconnected)
 
-        self._intake = ClaimCoordinator(self.id, wanted, options, self._claimed, self._listening, self._commands)
-        self._intake.tasks_left = max_tasks
-        self._releaser = Releaser(self.id, options, self._intake, self._recorder, self.run_aside)
+        self._coordinator = ClaimCoordinator(self.id, wanted, options, self._claimed, self._listening, self._commands)
+        self._coordinator.tasks_left = max_tasks
+        self._releaser = Releaser(self.id, options, self._coordinator, self._recorder, self.run_on_signal_thread)
         self._settler.on_settled = self._releaser.settled
-        self._settler.on_ended_aside = self._releaser.follow_up_aside
-        self._burst = Burst(options, wanted, self._claimed, self._intake, self.fail) if burst else None
+        self._settler.on_ended_in_thread = self._releaser.follow_up_in_thread
+        self._burst = Burst(options, wanted, self._claimed, self._coordinator, self.fail) if burst else None
         self._is_stopping = False
         self._report_at = self._check_at = 0.0
-        self._unanswered_at: list[float] = []
+        self._requeue_times: list[float] = []
 
     # ---------------------------------------------------------------------------------------------------------- running
 
@@ -131,22 +134,24 @@ class Worker:
 
     def _send_signal(self, signal: Signal) -> None:
         if signal.receivers:
-            signals.send_signal(signal, type(self.backend), worker=self.presence.name, processes=self.options.processes)
+            signals.send_signal(
+                signal, type(self.backend), worker=self.registration.name, processes=self.options.processes
+            )
             isolation.close_all()
 
     def _announce_stopping(self) -> None:
         if not self._is_stopping:
             self._is_stopping = True
-            self.run_aside(lambda: self._send_signal(signals.worker_stopping))
+            self.run_on_signal_thread(lambda: self._send_signal(signals.worker_stopping))
 
     def _redirect_logs(self) -> AbstractContextManager[None]:
-        return log_queue.redirect_records(self._claimed.tell, self._claimed.is_heard)
+        return log_queue.redirect_records(self._claimed.run_on_signal_thread, self._claimed.is_signal_thread_alive)
 
     def _serve(self) -> None:
         try:
             while not self._is_done():
                 self._iterate()
-                if not self._is_done():  # a burst does not wait for its last poll
+                if not self._is_done():  # a finished burst worker exits without sleeping first
                     self._waker.wait(self._next_due_at() - monotonic(), self._listening.socket, self._has_pending_work)
         except BaseException:
             self.exit_code = 1
@@ -155,12 +160,12 @@ class Worker:
             self._shut_down()
 
     def stop(self) -> None:
-        """Start the drain: claim nothing more, let functions finish, then exit. Safe to call from any thread, and more
-        than once."""
-        self._drain.is_wanted = self._intake.is_draining = True
+        """Start a graceful shutdown: stop claiming, let running functions finish, then exit. Safe to call from any
+        thread, and more than once."""
+        self._drain.is_requested = self._coordinator.is_draining = True
         for session in (self._session, self._settle_thread.session, self._listening):
             session.hurry()
-        self._waker.ring()
+        self._waker.wake()
 
     def on_signal(self) -> None:
         """Stop the worker. A second signal interrupts the running functions immediately. A drain command does not count
@@ -171,20 +176,20 @@ class Worker:
     def fail(self, reason: str) -> None:
         """Stop with exit code 1, so that the supervisor starts a new process."""
         if self.exit_code == 0:
-            log_lines.WORKER_FAILS.log(worker=self.presence.name, reason=reason)
+            log_lines.WORKER_FAILS.log(worker=self.registration.name, reason=reason)
             self.exit_code = 1
             self.stop()
 
     def _iterate(self) -> None:
         self.pulse.beat()
-        self._claimed.gather()
+        self._claimed.collect_ended_runs()
         self._check_runs()
         if self._drain.is_due:
             self._announce_stopping()
-        self._drain.follow(self._claimed)
+        self._drain.update(self._claimed)
         try:
-            self._call_and_log_errors(self._settler.take_in)
-            if self._connector.is_there():
+            self._call_and_log_errors(self._settler.process_finished_job)
+            if self._connector.ensure_connected():
                 self._run_due_statements()
         except Disconnected as error:
             self._on_disconnected(error)
@@ -192,8 +197,8 @@ class Worker:
     def _has_pending_work(self) -> bool:
         return (
             self._claimed.is_urgent
-            or self._settler.has_news
-            or (self._commands.has_news and self._session.is_open)
+            or self._settler.has_finished_job
+            or (self._commands.has_responses and self._session.is_open)
             or (self._reports.is_urgent and self._session.is_open)
             or self._drain.is_due
         )
@@ -205,7 +210,7 @@ class Worker:
         for action in (
             self._write_resources,
             self._write_reports,
-            self._answer_commands,
+            self._write_command_responses,
             self._requeue_unconfirmed_claims,
             self._release_held_tasks,
             self._claim,
@@ -214,7 +219,7 @@ class Worker:
             self._write_draining,
             self._check_burst,
         ):
-            if monotonic() >= self._leases.due_at:  # any earlier statement may have waited until its deadline
+            if monotonic() >= self._leases.due_at:  # checked before each action, since any of them can be slow
                 self._call_and_log_errors(self._renew)
             if self._leases.is_late:
                 return
@@ -224,10 +229,10 @@ class Worker:
         try:
             action()
         except Busy as busy:
-            log_lines.STATEMENT_BUSY.log_throttled(action.__name__, worker=self.presence.name, reason=busy)
+            log_lines.STATEMENT_BUSY.log_throttled(action.__name__, worker=self.registration.name, reason=busy)
         except (psycopg.Error, UnicodeError) as error:
             log_lines.STATEMENT_FAILED.log_throttled(
-                (action.__name__, type(error).__name__), worker=self.presence.name, exc_info=True
+                (action.__name__, type(error).__name__), worker=self.registration.name, exc_info=True
             )
 
     def _next_due_at(self) -> float:
@@ -236,24 +241,24 @@ class Worker:
             return min([self._connector.due_at, *due])
         due.append(self._leases.due_at)
         if self._claimed.endings:
-            due.append(self._settler.due_at(at_once=self._drain.is_wanted))
+            due.append(self._settler.due_at(at_once=self._drain.is_requested))
         if self._leases.is_late:
             return min(due)
-        due += [self._intake.due_at, self._releaser.due_at, self._summary.due_at]
+        due += [self._coordinator.due_at, self._releaser.due_at, self._summary.due_at]
         due += [service.due_at for service in self.services]
-        return min([*due, *self._unanswered_at[:1], *([self._report_at] if self._reports else [])])
+        return min([*due, *self._requeue_times[:1], *([self._report_at] if self._reports else [])])
 
     # ------------------------------------------------------------------------------------------- claiming and settling
 
     def _release_held_tasks(self) -> None:
-        self._intake.check_tables(self._session.execute)
+        self._coordinator.check_tables(self._session.execute)
         self._releaser.tick(self._session.execute)
 
     def _claim(self) -> None:
-        self._intake.claim(self._session)
+        self._coordinator.claim(self._session)
 
     def _settle(self) -> None:
-        self._settler.settle(self._session.execute, at_once=self._drain.is_wanted)
+        self._settler.settle(self._session.execute, at_once=self._drain.is_requested)
 
     # ------------------------------------------------------------------------------------------------- other statements
 
@@ -261,19 +266,19 @@ class Worker:
         self._leases.renew(self._session.execute)
 
     def _write_resources(self) -> None:
-        self.presence.tell_slots(self._session.execute, self._claimed.slots)
-        self.presence.tell_memory(self._session.execute, self._claimed.children)
+        self.registration.update_slots(self._session.execute, self._claimed.slots)
+        self.registration.update_memory(self._session.execute, self._claimed.children)
 
     def _write_reports(self) -> None:
         if self._reports and (self._reports.is_urgent or monotonic() >= self._report_at):
             self._report_at = monotonic() + 0.5
             self._reports.write(self._session.execute)
 
-    def _answer_commands(self) -> None:
-        self._commands.answer(self._session.execute)
+    def _write_command_responses(self) -> None:
+        self._commands.write_responses(self._session.execute)
 
     def _check_runs(self) -> None:
-        """Check the running functions, and stop the worker if it cannot go on."""
+        """Check the running functions, and stop the worker if it cannot continue."""
         now = monotonic()
         if now < self._check_at:
             return
@@ -289,14 +294,14 @@ class Worker:
     # ------------------------------------------------------------------------------------------------------- connection
 
     def _on_reconnected(self) -> None:
-        """Renew all leases first, even expired ones: until a reaper takes the tasks, they are still this worker's."""
+        """Resume work after an outage. Even expired leases are renewed, unless a reaper has rescued their tasks."""
         self._leases.renew_all(self._session.execute)
         self._claimed.resume()
-        self._intake.forget()
-        self._unanswered_at = [monotonic(), monotonic() + self._session.deadline_seconds]
+        self._coordinator.reset()
+        self._requeue_times = [monotonic(), monotonic() + self._session.deadline_seconds]
 
     def _on_disconnected(self, error: Disconnected) -> None:
-        """Start no new runs, warn the running functions, and keep outcomes until the database is back."""
+        """Stop starting runs, mark the leases as at risk, and keep the outcomes until the database is back."""
         if error.is_shortage:
             for service in self.services:
                 service.on_shortage()
@@ -307,15 +312,15 @@ class Worker:
     def _requeue_unconfirmed_claims(self) -> None:
         """Requeue the tasks of a claim that got no response.
 
-        This runs when the database is back, and again after one deadline: a claim that was still waiting in the server
-        has ended by then.
+        This runs right after a reconnect, and again one statement timeout later. By then, any claim that was still
+        executing on the server has ended.
         """
-        if self._intake.may_have_strays and not self._unanswered_at:
-            self._intake.may_have_strays, self._unanswered_at = False, [0.0]
-        if self._unanswered_at and monotonic() >= self._unanswered_at[0]:
-            self._unanswered_at[0] = monotonic() + BUSY_SECONDS
-            self._settler.hand_back_strays(self._session.execute)
-            self._unanswered_at.pop(0)
+        if self._coordinator.may_have_unconfirmed_claims and not self._requeue_times:
+            self._coordinator.may_have_unconfirmed_claims, self._requeue_times = False, [0.0]
+        if self._requeue_times and monotonic() >= self._requeue_times[0]:
+            self._requeue_times[0] = monotonic() + BUSY_SECONDS
+            self._settler.requeue_unconfirmed_claims(self._session.execute)
+            self._requeue_times.pop(0)
 
     def _tick_services(self) -> None:
         for service in self.services:
@@ -323,29 +328,31 @@ class Worker:
                 service.due_at = monotonic() + BUSY_SECONDS
                 service.tick(self._session.execute)
 
-    def glance(self) -> WorkerState:
+    def get_state(self) -> WorkerState:
         """Return the worker's state for the metrics. Safe to call from any thread."""
         return WorkerState(
             totals=self._recorder.totals(),
             load=self._claimed.load(),
-            silent_seconds=max(monotonic() - self.pulse.turned_at, 0.0),
+            silent_seconds=max(monotonic() - self.pulse.last_iteration_at, 0.0),
             has_database=self._session.is_open,
-            is_draining=self._drain.is_wanted,
+            is_draining=self._drain.is_requested,
         )
 
     def rescued(self, rescued: list[RescuedTask]) -> None:
-        """Count and announce the tasks that the reaper of this process rescued."""
+        """Record statistics and send signals for the tasks that this process's reaper has rescued."""
         for task in rescued:
-            what = "dead" if task.state is State.DEAD else "lost"
-            self._recorder.add(stats.Event(self.wanted.backend, task.queue, task.function, what))
+            outcome = "dead" if task.state is State.DEAD else "lost"
+            self._recorder.add(stats.Event(self.wanted.backend, task.queue, task.function, outcome))
             counters.RESCUED.add(self.wanted.backend, task.queue)
-        self._claimed.tell(*announcements.rescued_task_signals(type(self.backend), self.options.database, rescued))
-        self._intake.ended += [task.id for task in rescued]
-        self._intake.wake()
+        self._claimed.run_on_signal_thread(
+            *announcements.rescued_task_signals(type(self.backend), self.options.database, rescued)
+        )
+        self._coordinator.ended += [task.id for task in rescued]
+        self._coordinator.wake()
 
-    def run_aside(self, *calls: Callable[[], None]) -> None:
-        """Run calls of the project's code on the signal thread."""
-        self._claimed.tell(*calls)
+    def run_on_signal_thread(self, *calls: Callable[[], None]) -> None:
+        """Run user code on the signal thread, so that it cannot block the control loop."""
+        self._claimed.run_on_signal_thread(*calls)
 
     def _write_stats(self) -> None:
         self._summary.write(self._session.execute)
@@ -356,34 +363,34 @@ class Worker:
         self._drain.write(self._session.execute)
 
     def _is_done(self) -> bool:
-        if self._claimed.is_busy or self._claimed.has_news:
+        if self._claimed.is_busy or self._claimed.has_ended_runs:
             return False
-        if self._drain.is_wanted:
-            return self._drain.may_leave(self._claimed)
+        if self._drain.is_requested:
+            return self._drain.can_exit(self._claimed)
         is_idle = not self._claimed.endings and self._connector.is_registered
-        return is_idle and (self._intake.tasks_left == 0 or (self._burst is not None and self._burst.is_over))
+        return is_idle and (self._coordinator.tasks_left == 0 or (self._burst is not None and self._burst.is_over))
 
     def _check_burst(self) -> None:
-        if self._burst is None or self._intake.rechecks_left or self._releaser.is_waiting:
+        if self._burst is None or self._coordinator.rechecks_left or self._releaser.is_waiting:
             return
         if any(service.is_waiting for service in self.services):
             return
-        if self._burst.goes_on(self._session.execute):
-            self._intake.rest(LOCK_POLL_SECONDS)
+        if self._burst.has_skipped_tasks(self._session.execute):
+            self._coordinator.pause(LOCK_POLL_SECONDS)
 
     def _shut_down(self) -> None:
-        """Release the remaining runs, write their outcomes if the database answers, and close everything."""
+        """Release the remaining runs, write their outcomes if the database is reachable, and close everything."""
         self._announce_stopping()
         self._session.hurry()
         self._claimed.release()
         try:
             self._write_remaining()
         except (Disconnected, Busy, psycopg.Error, UnicodeError) as error:
-            log_lines.LEAVE_FAILED.log(worker=self.presence.name, reason=error)
+            log_lines.LEAVE_FAILED.log(worker=self.registration.name, reason=error)
         if self._claimed.endings:
-            log_lines.OUTCOMES_UNWRITTEN.log(worker=self.presence.name, count=len(self._claimed.endings))
+            log_lines.OUTCOMES_UNWRITTEN.log(worker=self.registration.name, count=len(self._claimed.endings))
             self.exit_code = 1
-        self._summary.sum_up()
+        self._summary.log_summary()
         self._claimed.close()
         self._settle_thread.close(self._session.deadline_seconds)
         self._listening.close()
@@ -394,18 +401,24 @@ class Worker:
             return
         self._session.open()
         self._leases.reclaim(self._session.execute)
-        self._claimed.gather()
-        ends = monotonic() + FINAL_WRITE_SECONDS
-        while self._claimed.endings and monotonic() < ends:
+        self._claimed.collect_ended_runs()
+        deadline = monotonic() + FINAL_WRITE_SECONDS
+        while self._claimed.endings and monotonic() < deadline:
             with suppress(Busy):
                 self._settle()
-            with suppress(Busy, Disconnected):  # from the settle thread, which has its own session
-                self._settler.take_in()
-            until = min(self._settler.due_at(at_once=True), ends)
-            self._waker.wait(until - monotonic(), None, lambda: not self._claimed.endings or self._settler.has_news)
+            with suppress(Busy, Disconnected):  # these errors come from the settle thread's separate session
+                self._settler.process_finished_job()
+            until = min(self._settler.due_at(at_once=True), deadline)
+            self._waker.wait(
+                until - monotonic(), None, lambda: not self._claimed.endings or self._settler.has_finished_job
+            )
         self._releaser.follow_up(self._session.execute)
         self._recorder.flush(self._session.execute)
-        self.presence.stopped(self._session.execute)
+        self.registration.mark_stopped(self._session.execute)
         if self._drain.signals < 2:
             for service in self.services:
                 service.finish(self._session.execute)
+
+    # Released under these names.
+    glance = get_state
+    run_aside = run_on_signal_thread

@@ -22,7 +22,7 @@ from django_dhara.lifecycle import ReaperCheckIn, RescuedTask
 from django_dhara.lifecycle.rescue import prune_batch
 from django_dhara.states import State
 from django_dhara.telemetry import log_lines
-from django_dhara.unique import keys as twins
+from django_dhara.unique import keys as unique_keys
 from django_dhara.worker.waker import Waker
 
 
@@ -31,7 +31,7 @@ class Service(Protocol):
 
     #: When to call `tick` next, by the monotonic clock.
     due_at: float
-    #: Whether there is work that is not due yet, but that the process has to wait for before it exits.
+    #: Whether the service has upcoming work that a `--burst` worker must wait for before it exits.
     is_waiting: bool
 
     def tick(self, execute: Execute) -> None:
@@ -54,17 +54,20 @@ class Reaper:
     """Rescues the tasks of runs whose lease has expired.
 
     An outage does not mean that workers are dead. If no reaper could reach the database for a while, workers could not
-    either. So no task is rescued for one lease after an outage, which gives workers time to reconnect and renew. The
-    database stores when a reaper last reached it, so a reaper that starts after the outage waits, too. Reapers also
-    wait after a restart of the server, and when only their own process was cut off.
+    either. So no task is rescued for one lease period after an outage, which gives workers time to reconnect and renew.
+    The database stores when a reaper last reached it, so a reaper that starts after the outage waits, too. Reapers also
+    wait after a restart of the server, and when only their own process was disconnected.
 
     After a network outage, a delayed rescue statement may reach the server before any worker has been able to renew. So
     each rescue statement carries an expiry time, after which it does nothing: the last contact plus the longest gap
     that does not count as an outage.
 
-    While the disk is full, reads and some writes succeed. So for one lease after such a shortage the reaper renews the
-    expired leases of all workers instead of rescuing their tasks. Once it can write, the workers have time to renew,
-    too.
+    While the disk is full, reads and some writes succeed. So for one lease period after such a shortage the reaper
+    renews the expired leases of all workers instead of rescuing their tasks. This gives the workers time to renew their
+    leases themselves once writes succeed again.
+
+    Args:
+        told: a callback that receives each batch of rescued tasks.
     """
 
     def __init__(
@@ -72,18 +75,19 @@ class Reaper:
     ) -> None:
         self.due_at, self.is_waiting = 0.0, False
         self._alias, self._backend, self._options, self._on_rescued = alias, backend, options, told
-        #: Starts at the current time, so that failing to reach the database at startup also counts as an outage.
+        #: When the database was last reached. This starts at the current time, so that failing to reach the database at
+        #: startup also counts as an outage.
         self._last_contact = monotonic()
         self._grace_ends = self._sweep_at = 0.0
         self._has_table = False
-        #: The time at which a rescue statement expires, by the database's clock, in seconds since 1970.
-        self._good_until = 0.0
-        #: After a shortage, expired leases are renewed instead of rescued, until a pass that began after this time has
-        #: completed. 0 means that they are rescued as usual.
+        #: The time at which a rescue statement expires, by the database's clock, as a Unix timestamp.
+        self._rescue_expires_at = 0.0
+        #: After the server has run out of disk space, memory or connections, expired leases are renewed instead of
+        #: rescued, until a pass that began after this time has completed. 0 means that they are rescued as usual.
         self._renews_until = 0.0
         #: The longest time without contact that does not count as an outage: a third of a lease. Workers renew a lease
-        #: at the latest when half of it is left. So after such a gap a sixth of it remains to connect and renew. The
-        #: reaper contacts the database at least twice in this time, even if its sweeps are rarer.
+        #: before half of it has elapsed, so after such a gap they still have a sixth of it in which to reconnect and
+        #: renew. The reaper contacts the database at least twice in this interval, even if it sweeps less often.
         self._longest_gap = options.lease_seconds / 3
 
     def tick(self, execute: Execute) -> None:
@@ -106,21 +110,24 @@ class Reaper:
         """Record that the database is reachable, and return whether any lease has expired."""
         gap = monotonic() - self._last_contact
         contact = self._check_in(execute)
-        self._good_until = contact.now + self._longest_gap
+        self._rescue_expires_at = contact.now + self._longest_gap
         grace = self._options.lease_seconds if gap > self._longest_gap else contact.grace_seconds
         self._last_contact = monotonic()
         self._grace_ends = max(self._grace_ends, self._last_contact + grace)
         return contact.has_abandoned
 
     def _check_in(self, execute: Execute) -> ReaperCheckIn:
-        """Check in with the database. Before migration 0005 no grace period is stored, but `rescue` still checks when
-        the server started."""
+        """Record in the database that a reaper has reached it.
+
+        Until migration 0005 is applied, there is no table to store this in. `rescue` then still waits after a server
+        restart.
+        """
         if not self._has_table:
             [[now, has_table]] = execute(_CONTACT, {})
             if not has_table:
                 return ReaperCheckIn(now, 0.0, lifecycle.has_abandoned(execute, self._alias, self._backend))
         lease, gap = self._options.lease_seconds, self._longest_gap
-        self._has_table = False  # look again after an error: the migration may have been reversed
+        self._has_table = False  # if the next call fails, check again: the migration may have been reversed
         contact = lifecycle.check_in_reaper(execute, self._alias, self._backend, lease_seconds=lease, longest_gap=gap)
         self._has_table = True
         return contact
@@ -129,7 +136,7 @@ class Reaper:
         self._renews_until = monotonic() + self._options.lease_seconds
 
     def finish(self, execute: Execute) -> None:
-        """Do nothing: other reapers take over."""
+        """Do nothing. The reapers of other processes continue the work."""
 
     def _renew_expired(self, execute: Execute) -> None:
         began = monotonic()
@@ -148,7 +155,7 @@ class Reaper:
                 self._backend,
                 max_lost=self._options.max_lost,
                 grace_seconds=self._options.lease_seconds,
-                until=self._good_until,
+                until=self._rescue_expires_at,
             )
             self._last_contact = monotonic()
             if not rescued:
@@ -161,9 +168,9 @@ class Pruner:
     """Deletes old finished tasks, bulk changes and records of workers, and rolls up statistics. Each batch takes only
     milliseconds."""
 
-    #: Rows deleted by one statement.
+    #: The maximum number of rows that one statement deletes.
     BATCH = 1000
-    #: The time that an exiting process spends on the jobs that it has never completed.
+    #: The maximum time that an exiting process spends on pruning jobs that it has not completed at least once.
     FINISH_SECONDS = 1.0
     #: A process never delays its exit to wait for pruning. The next process deletes what is left.
     is_waiting = False
@@ -188,18 +195,20 @@ class Pruner:
             self.due_at = monotonic() + 0.05
 
     def on_shortage(self) -> None:
-        """Nothing to do: pruning continues when the server has recovered."""
+        """Do nothing. Pruning continues when the server has recovered."""
 
     def finish(self, execute: Execute) -> None:
         """Run the jobs that were never completed, in random order and one batch at a time, until time runs out."""
-        ends = monotonic() + self.FINISH_SECONDS
+        deadline = monotonic() + self.FINISH_SECONDS
         random.shuffle(self._unfinished)
         while self._unfinished:
-            self._unfinished = [job for job in self._unfinished if monotonic() < ends and job(execute) >= self.BATCH]
+            self._unfinished = [
+                job for job in self._unfinished if monotonic() < deadline and job(execute) >= self.BATCH
+            ]
 
 
 class TaskPruningJob:
-    """The job that prunes the tasks of one state, which are kept for `seconds`.
+    """Prunes the tasks in one final state once they have been finished for `seconds`.
 
     Tasks that are still needed stay at the front of the index. So each batch begins where the previous one ended, and
     those tasks are examined once per round instead of once per batch.
@@ -232,17 +241,17 @@ def run_services(services: list[Service], options: Options, name: str) -> int:
         The exit code.
     """
     session = Session(options.database, name, deadline_seconds=options.deadline_seconds)
-    alarm, stops = Waker(), [False]
+    waker, is_stopping = Waker(), [False]
 
     def stop() -> None:
-        stops[0] = True
+        is_stopping[0] = True
         session.hurry()
 
-    with alarm.on_signals(stop):
-        while not stops[0]:
+    with waker.on_signals(stop):
+        while not is_stopping[0]:
             for service in services:
                 _tick_if_due(service, session)
-            alarm.wait(min(s.due_at for s in services) - monotonic(), None, lambda: stops[0])
+            waker.wait(min(s.due_at for s in services) - monotonic(), None, lambda: is_stopping[0])
     session.close()
     return 0
 
@@ -261,7 +270,7 @@ def _tick_if_due(service: Service, session: Session) -> None:
 
 
 def get_retention_periods(options: Options) -> Iterable[tuple[State, float]]:
-    """How long tasks are kept after they end, in seconds by state."""
+    """Yield each final state with the number of seconds for which tasks in that state are kept."""
     yield State.COMPLETED, options.retain_completed_seconds
     yield State.CANCELED, options.retain_canceled_seconds
     yield State.DEAD, options.retain_dead_seconds
@@ -291,7 +300,7 @@ def prune(execute: Execute, *, alias: str, backend: str, options: Options, state
 #: days to keep answered commands.
 STATISTICS_DAYS, COMMANDS_DAYS = 8, 7
 #: How many days to keep unanswered commands and the rows of stopped or lost workers. A worker that comes back later
-#: inserts its row again, and must not obey a drain command from days ago.
+#: inserts its row again, and must not execute a drain command from days ago.
 STALE_RECORD_DAYS = 1
 
 _PRUNE_RECORDS = f"""/* dhara:prune_records */
@@ -320,7 +329,7 @@ SELECT greatest((SELECT count(*) FROM minute), (SELECT count(*) FROM worker), (S
 
 
 def prune_records(execute: Execute) -> int:
-    """Delete one batch of each kind of old record; returns the largest count."""
+    """Delete one batch each of old statistics, worker rows and commands, and return the largest count."""
     [[count]] = execute(_PRUNE_RECORDS, {"limit": Pruner.BATCH})
     return int(count)
 
@@ -383,16 +392,17 @@ def prune_events(execute: Execute) -> int:
 
 
 def prune_keys(execute: Execute) -> int:
-    """Delete one batch each of the keys and the recorded starts of unique tasks; returns the larger count."""
-    keys = twins.prune(execute, limit=Pruner.BATCH) if _has_table(execute, "dhara_unique") else 0
+    """Delete one batch each of unique tasks' keys and start records. Return the larger count."""
+    keys = unique_keys.prune(execute, limit=Pruner.BATCH) if _has_table(execute, "dhara_unique") else 0
     return max(keys, _prune_by_time(execute, "dhara_unique_start", "key", "kept_until"))
 
 
-#: The time since which an override has had no effect, or NULL while it sets a number or pauses indefinitely.
+#: An SQL expression for when an override stops having any effect. It is NULL if the override sets a number or pauses
+#: indefinitely.
 _OBSOLETE_SINCE = "CASE WHEN number IS NOT NULL THEN NULL WHEN paused_at IS NULL THEN '-infinity' ELSE paused_until END"
 
 
 def prune_limits(execute: Execute) -> int:
-    """Delete one batch each of unused keys, undeclared rules, and obsolete overrides; returns the largest count."""
+    """Delete one batch each of unused keys, undeclared rules, and obsolete overrides. Return the largest count."""
     tables = {"dhara_limit_key": "kept_until", "dhara_limit": "kept_until", "dhara_override": _OBSOLETE_SINCE}
     return max(_prune_by_time(execute, table, "ctid", time) for table, time in tables.items())

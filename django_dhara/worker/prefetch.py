@@ -1,5 +1,5 @@
-"""How many tasks a worker claims: enough to fill its slots, plus a prefetch. The prefetch is zero while functions are
-slow, and large while they are fast."""
+"""Decides how many tasks a worker claims: enough to fill its slots, plus some that are prefetched. Nothing is
+prefetched while functions are slow, and many tasks are prefetched while they are fast."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ PREFETCH_SECONDS = 0.05
 PREFETCH_BYTES = 32_000_000
 #: Functions that take less than this many seconds are assumed not to block on I/O.
 BRIEF_SECONDS = 0.001
-#: The weight of the newest run in the moving average.
+#: The weight of the newest run in the moving average of run durations.
 _WEIGHT = 0.05
-#: The maximum combined weight of all runs of one claim. The control loop delays a few runs of each claim, and without
-#: this cap they would shrink the next claim.
+#: The maximum combined weight of one claim's runs in that average. A few runs of each claim appear slow only because
+#: the control loop delays them. Without this cap, they would make the next claim too small.
 _CLAIM_WEIGHT = 4.0
 #: The duration assumed before any run has been measured, in seconds. It is long, so that the first claim takes no more
 #: than can start at once.
@@ -28,12 +28,12 @@ _UNKNOWN_MEAN = 1.0
 
 
 class Demand(NamedTuple):
-    """How many tasks the next claim asks for, and of which kinds."""
+    """How many tasks the next claim requests, and of which kinds."""
 
     limit: int
-    #: How many of the claimed tasks may be suspects, that is, have a lost run.
+    #: How many of the claimed tasks may be suspects (tasks that may have killed a previous worker).
     suspects: int
-    #: Paths of functions that this process cannot import, or has no capacity for.
+    #: The paths of the functions to exclude, because this process cannot import them or has no capacity for them.
     left_out: list[str]
     #: The kinds of tasks that may be claimed: "plain", "async", "suspect", "repeated suspect".
     kinds: frozenset[str]
@@ -57,53 +57,62 @@ class Prefetch:
 
     Args:
         slots: how many functions run at once.
-        limit: the largest prefetch.
+        limit: the maximum number of tasks to prefetch.
     """
 
     def __init__(self, slots: int, limit: int) -> None:
         self.slots, self.limit = slots, limit
-        self._mean = _UNKNOWN_MEAN
-        self._most, self._weight = limit, _WEIGHT
+        self._mean_seconds = _UNKNOWN_MEAN
+        self._max_prefetch, self._weight = limit, _WEIGHT
 
     @property
     def is_brief(self) -> bool:
         """Whether running a function takes less time, on average, than passing it to another thread."""
-        return self._mean < BRIEF_SECONDS
+        return self._mean_seconds < BRIEF_SECONDS
 
     @property
     def prefetch(self) -> int:
         work = (min(self.slots, BRIEF_THREADS) if self.is_brief else self.slots) * PREFETCH_SECONDS
-        return self._most if work > self._mean * self._most else int(work / max(self._mean, 1e-6))
+        if work > self._mean_seconds * self._max_prefetch:
+            return self._max_prefetch
+        return int(work / max(self._mean_seconds, 1e-6))
 
     @property
-    def has_room_soon(self) -> bool:
-        """Whether capacity is expected to free up in a moment. If it doesn't, waiting tasks trigger `stalled`."""
+    def has_capacity_soon(self) -> bool:
+        """Whether a slot is expected to be free very soon. If that proves wrong, `stalled()` corrects the estimate."""
         return self.is_brief and self.prefetch > 0
 
-    def brought(self, tasks: int, size: int) -> None:
+    def record_claim(self, tasks: int, size: int) -> None:
         """Record that a claim returned `tasks` tasks, whose arguments total `size` bytes."""
         if size:
-            self._most = min(self.limit, PREFETCH_BYTES * tasks // size)
+            self._max_prefetch = min(self.limit, PREFETCH_BYTES * tasks // size)
             self._weight = min(_WEIGHT, _CLAIM_WEIGHT / tasks)
 
-    def ended(self, seconds: float) -> None:
+    def record_duration(self, seconds: float) -> None:
         """Record that a function took `seconds`."""
-        self._mean += (seconds - self._mean) * self._weight
+        self._mean_seconds += (seconds - self._mean_seconds) * self._weight
 
     def stalled(self) -> None:
         """Record that no task has started for a while, which means that the running functions are slow."""
-        self._mean = max(self._mean, _UNKNOWN_MEAN)
+        self._mean_seconds = max(self._mean_seconds, _UNKNOWN_MEAN)
 
     @property
-    def enough(self) -> int:
-        """The worker claims nothing while it holds more tasks than this, that is, until half the prefetch is used."""
+    def refill_threshold(self) -> int:
+        """The worker claims again once it holds at most this many tasks, that is, when half the prefetch is used."""
         return self.slots + self.prefetch // 2
 
-    def room(self, held: int) -> int:
+    def free_capacity(self, held: int) -> int:
         """Return how many more tasks to claim when `held` tasks are running or waiting in this worker."""
-        if held > self.enough:
+        if held > self.refill_threshold:
             return 0
         return max(self.slots + self.prefetch - held, 0)
+
+    # Released under these names.
+    has_room_soon = has_capacity_soon
+    brought = record_claim
+    ended = record_duration
+    enough = refill_threshold
+    room = free_capacity
 
 
 class MixedClaimSizer:
@@ -114,14 +123,14 @@ class MixedClaimSizer:
     """
 
     def __init__(self) -> None:
-        #: The share of coroutines among recently claimed tasks, or None if nothing has been claimed yet.
-        self._share: float | None = None
+        #: The fraction of async functions among recently claimed tasks, or None if nothing has been claimed yet.
+        self._async_fraction: float | None = None
 
-    def brought(self, coroutines: int, total: int) -> None:
-        """Record a claim of `total` tasks."""
+    def record_claim(self, coroutines: int, total: int) -> None:
+        """Record that a claim returned `total` tasks, of which `coroutines` were async."""
         if total:
-            share = coroutines / total
-            self._share = share if self._share is None else (self._share + share) / 2
+            fraction = coroutines / total
+            self._async_fraction = fraction if self._async_fraction is None else (self._async_fraction + fraction) / 2
 
     def choose(self, plain: int, coroutines: int) -> tuple[int, Collection[str], frozenset[str]]:
         """Given the free capacity for each kind, return how many tasks to claim, which functions to exclude, and the
@@ -132,13 +141,17 @@ class MixedClaimSizer:
             return coroutines, registry.plain_paths, frozenset({"async"})
         if not coroutines:
             return plain, registry.async_paths, frozenset({"plain"})
-        return self.fitting(plain, coroutines), (), frozenset({"plain", "async"})
+        return self.mixed_claim_size(plain, coroutines), (), frozenset({"plain", "async"})
 
-    def fitting(self, plain: int, coroutines: int) -> int:
+    def mixed_claim_size(self, plain: int, coroutines: int) -> int:
         """Return how many tasks to claim, given the free capacity for each kind."""
-        if self._share is None:
+        if self._async_fraction is None:
             return min(plain, coroutines)
-        # A share below 0.1% counts as zero, so that claims soon return to full size after the mix has changed.
-        fits = [plain / (1 - self._share)] if self._share < 0.999 else []
-        fits += [coroutines / self._share] if self._share > 0.001 else []
-        return int(min(fits))
+        # A fraction below 0.1% counts as zero, so that claims soon return to full size after the mix has changed.
+        sizes = [plain / (1 - self._async_fraction)] if self._async_fraction < 0.999 else []
+        sizes += [coroutines / self._async_fraction] if self._async_fraction > 0.001 else []
+        return int(min(sizes))
+
+    # Released under these names.
+    brought = record_claim
+    fitting = mixed_claim_size

@@ -13,7 +13,7 @@ from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.telemetry import log_lines
 from django_dhara.worker import registration
 
-#: The pause between connection attempts starts at twice the first value, and doubles up to the second value.
+#: The pause between connection attempts starts at twice `CONNECT_SECONDS` and doubles up to `RECONNECT_SECONDS`.
 CONNECT_SECONDS, RECONNECT_SECONDS = 0.05, 3.0
 
 
@@ -22,22 +22,22 @@ class Connector:
 
     Args:
         session: the control loop's session.
-        worker: writes the worker's row after each connect.
-        on_back: called after each connect; it has to renew the leases first.
+        worker: the `Registration` that inserts the worker's row each time a connection is made.
+        on_back: called each time a connection is made. It must renew the leases before it does anything else.
     """
 
     def __init__(
         self, session: Session, worker: registration.Registration, options: Options, on_back: Callable[[], None]
     ) -> None:
-        self._session, self._worker, self._options, self._on_back = session, worker, options, on_back
+        self._session, self._registration, self._options, self._on_connected = session, worker, options, on_back
         #: When to try again, and when the worker was last connected, both by the monotonic clock.
         self.due_at, self.seen_at = 0.0, monotonic()
         self._pause = CONNECT_SECONDS
-        #: Does the worker have a row? If not, it was never connected.
+        #: Whether the worker's row has been inserted. This is False until the first successful connection.
         self.is_registered = False
-        self._logged_away = self._logged_migrations = False
+        self._logged_outage = self._logged_migrations = False
 
-    def is_there(self) -> bool:
+    def ensure_connected(self) -> bool:
         """Return whether the worker is connected, after trying to connect if an attempt is due.
 
         Raises:
@@ -48,7 +48,7 @@ class Connector:
             return True
         if monotonic() < self.due_at:
             return False
-        # The pause must be shorter than one lease, the time that reapers give workers after an outage.
+        # After an outage, reapers give workers one lease period to reconnect, so the pause must be shorter than that.
         self._pause = min(self._pause * 2, RECONNECT_SECONDS, self._options.lease_seconds / 4)
         self.due_at = monotonic() + self._pause * random.uniform(0.5, 1.0)
         self._session.open()
@@ -62,12 +62,12 @@ class Connector:
         if not self.is_registered:
             if not self._is_migrated():
                 return False
-            self._worker.doubt_queues(self._session.execute)
-        self._worker.register(self._session.execute)
-        self._on_back()
-        if self._logged_away:
-            log_lines.DATABASE_BACK.log(worker=self._worker.name)
-        self.is_registered, self._logged_away, self._pause = True, False, CONNECT_SECONDS
+            self._registration.warn_about_unknown_queues(self._session.execute)
+        self._registration.register(self._session.execute)
+        self._on_connected()
+        if self._logged_outage:
+            log_lines.DATABASE_BACK.log(worker=self._registration.name)
+        self.is_registered, self._logged_outage, self._pause = True, False, CONNECT_SECONDS
         return True
 
     def _is_migrated(self) -> bool:
@@ -75,7 +75,7 @@ class Connector:
         if missing:
             self._session.close()
             if not self._logged_migrations:
-                log_lines.MIGRATIONS_MISSING.log(worker=self._worker.name, migrations=", ".join(missing))
+                log_lines.MIGRATIONS_MISSING.log(worker=self._registration.name, migrations=", ".join(missing))
             self._logged_migrations = True
         return not missing
 
@@ -83,5 +83,8 @@ class Connector:
         """Close the session and log the loss. Each failed attempt calls this, so the log is throttled."""
         self._session.close()
         event = log_lines.DATABASE_LOST if self.is_registered else log_lines.DATABASE_AWAY
-        if event.log_throttled("", worker=self._worker.name, reason=error):
-            self._logged_away = True
+        if event.log_throttled("", worker=self._registration.name, reason=error):
+            self._logged_outage = True
+
+    # Released under this name.
+    is_there = ensure_connected

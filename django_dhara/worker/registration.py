@@ -1,7 +1,7 @@
 """The worker's row in `dhara_worker`: its display name, and the heartbeat that reapers check.
 
-While the heartbeat is recent, reapers give the worker one extra lease period in which to renew. Without the row, only
-the leases of its tasks count.
+While the heartbeat is recent, reapers give the worker one extra lease period in which to renew. If the row is missing,
+the worker's tasks are rescued as soon as their leases expire.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ UPDATE dhara_worker SET memory_bytes = %(memory)s
 WHERE id = (SELECT id FROM dhara_worker WHERE id = %(id)s FOR NO KEY UPDATE SKIP LOCKED)
 RETURNING 1
 """
-#: How often to look for the column `memory_bytes`, which tables of the first release lack.
+#: How often to check whether the `memory_bytes` column exists. The first release's schema does not have it.
 COLUMN_CHECK_SECONDS = 60.0
 #: Memory usage is only written when it has changed by more than this fraction.
 MEMORY_STEP = 0.01
@@ -67,9 +67,9 @@ class Registration:
     def __init__(self, id_: UUID, name: str, options: Options, wanted: QueueSelection) -> None:
         self.host, self.pid = socket.gethostname(), os.getpid()
         self.name = name or f"{self.host}:{self.pid}"
-        self._id, self._options, self._wanted = id_, options, wanted
-        self._memory_at = self._look_at = 0.0
-        self._has_memory = False
+        self._id, self._options, self._selection = id_, options, wanted
+        self._memory_at = self._check_column_at = 0.0
+        self._has_memory_column = False
         #: The memory usage last written to the row, in bytes.
         self._memory = 0
         #: The number of slots stored in the row, or None if unknown.
@@ -83,32 +83,32 @@ class Registration:
             _REGISTER,
             {
                 "id": self._id,
-                "backend": self._wanted.backend,
+                "backend": self._selection.backend,
                 "name": self.name,
                 "host": self.host,
                 "pid": self.pid,
                 "version": __version__,
-                "queues": json.dumps(self._wanted.queues),
-                "exclude": json.dumps(self._wanted.exclude),
+                "queues": json.dumps(self._selection.queues),
+                "exclude": json.dumps(self._selection.exclude),
                 "concurrency": self._options.slots,
                 "lease": self._options.lease_seconds,
             },
         )
 
-    def doubt_queues(self, execute: Execute) -> None:
-        """Warn about queue names that appear only in the worker's options, and may be typos. Rows of workers are
-        ignored, because an earlier start of this worker had the same command line."""
-        named = {*self._wanted.queues, *self._wanted.exclude}
+    def warn_about_unknown_queues(self, execute: Execute) -> None:
+        """Warn about queue names that appear only in the worker's options, since they may be typos. Names in
+        `dhara_worker` are ignored, because a previous start of this worker would have stored the same typo."""
+        named = {*self._selection.queues, *self._selection.exclude}
         if not named:
             return
-        backend = self._wanted.backend
+        backend = self._selection.backend
         known = {*task_backends[backend].queues, *registry.queues(backend)}
-        with suppress(Busy, psycopg.Error):  # only a hint, and tables of the previous version may lack something
+        with suppress(Busy, psycopg.Error):  # the warning is optional, and the query may fail on an older schema
             for queue in sorted(named - known):
                 if not fleet.is_in_tables(execute, backend, queue, workers=False):
                     log_lines.QUEUE_UNKNOWN.log(worker=self.name, queue=queue)
 
-    def tell_slots(self, execute: Execute, slots: int) -> None:
+    def update_slots(self, execute: Execute, slots: int) -> None:
         """Update the number of plain functions that can run at once, if it has changed. Child processes that hang
         during startup do not count."""
         if slots == self._slots:
@@ -119,17 +119,17 @@ class Registration:
         execute(_SLOTS, {"id": self._id, "slots": slots})
         self._slots = slots
 
-    def tell_memory(self, execute: Execute, children: Iterable[int]) -> None:
+    def update_memory(self, execute: Execute, children: Iterable[int]) -> None:
         """Update the memory usage of this process and its children if it has changed, at most once per heartbeat. This
         is a separate statement, so that its failure cannot make a lease renewal fail."""
         now = monotonic()
         if now < self._memory_at:
             return
         self._memory_at = now + self._options.renew_seconds
-        if not self._has_memory and now >= self._look_at:
-            self._look_at = now + COLUMN_CHECK_SECONDS
-            self._has_memory = bool(execute(_HAS_MEMORY, {}))
-        resident = memory.resident(children) if self._has_memory else None
+        if not self._has_memory_column and now >= self._check_column_at:
+            self._check_column_at = now + COLUMN_CHECK_SECONDS
+            self._has_memory_column = bool(execute(_HAS_MEMORY, {}))
+        resident = memory.resident(children) if self._has_memory_column else None
         if resident is not None and abs(resident - self._memory) > resident * MEMORY_STEP:
             self._write_memory(execute, resident)
 
@@ -138,17 +138,24 @@ class Registration:
             if execute(_MEMORY, {"id": self._id, "memory": resident}):
                 self._memory = resident
         except psycopg.errors.UndefinedColumn:  # the migration was reversed
-            self._has_memory, self._memory = False, 0
+            self._has_memory_column, self._memory = False, 0
 
-    def draining(self, execute: Execute) -> None:
+    def mark_draining(self, execute: Execute) -> None:
         execute(_DRAINING, {"id": self._id})
 
-    def stopped(self, execute: Execute) -> None:
+    def mark_stopped(self, execute: Execute) -> None:
         execute(_STOPPED, {"id": self._id})
+
+    # Released under these names.
+    doubt_queues = warn_about_unknown_queues
+    tell_slots = update_slots
+    tell_memory = update_memory
+    draining = mark_draining
+    stopped = mark_stopped
 
 
 def missing_migrations(execute: Execute) -> list[str]:
-    """The missing migrations that a worker has to wait for, in order. Unknown newer ones are ignored."""
+    """Return the required migrations that are not applied yet, in order. Newer migrations are ignored."""
     known = [module.name for module in pkgutil.iter_modules(migrations.__path__) if module.name <= REQUIRED_MIGRATION]
     try:
         applied = {name for (name,) in execute(_APPLIED_MIGRATIONS, {})}

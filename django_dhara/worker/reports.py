@@ -1,4 +1,4 @@
-"""Writes what running functions report: progress and checkpoints go from the functions' threads to the database."""
+"""Passes the progress and checkpoints of running functions from their threads to the database."""
 
 from __future__ import annotations
 
@@ -17,48 +17,48 @@ from django_dhara.worker.settling import UNSTORABLE_ERRORS
 
 
 class _PendingReport:
-    """A thread that waits until its checkpoint is stored or refused. If `text` is empty, it waits until the start of
-    its run is stored."""
+    """A checkpoint that has not been written yet. The function's thread blocks until it is stored or refused. If `text`
+    is empty, the report records the start of the run instead."""
 
     def __init__(self, run: Run, text: str = "") -> None:
         self.run, self.text = run, text
-        self.answered = threading.Event()
+        self.done = threading.Event()
         self.accepted = False
 
-    def answer(self, accepted: bool) -> None:
+    def resolve(self, accepted: bool) -> None:
         self.accepted = accepted
-        self.answered.set()
+        self.done.set()
 
 
 class Reports:
     """The `Reporter` of a worker: functions' threads add reports, the control loop writes them.
 
     Args:
-        ring: wakes the control loop.
+        ring: a callback that wakes the control loop.
     """
 
     def __init__(self, ring: Callable[[], None]) -> None:
-        self._ring = ring
+        self._wake = ring
         self._progress: dict[Run, str] = {}
         self._checkpoints: deque[_PendingReport] = deque()
         self._starts: deque[_PendingReport] = deque()
 
     def start(self, run: Run) -> bool:
-        waiting = _PendingReport(run)
-        self._starts.append(waiting)
-        self._ring()
-        waiting.answered.wait()
-        return waiting.accepted
+        pending = _PendingReport(run)
+        self._starts.append(pending)
+        self._wake()
+        pending.done.wait()
+        return pending.accepted
 
     def progress(self, run: Run, text: str) -> None:
         self._progress[run] = text
 
     def checkpoint(self, run: Run, text: str) -> None:
-        waiting = _PendingReport(run, text)
-        self._checkpoints.append(waiting)
-        self._ring()
-        waiting.answered.wait()
-        if not waiting.accepted:
+        pending = _PendingReport(run, text)
+        self._checkpoints.append(pending)
+        self._wake()
+        pending.done.wait()
+        if not pending.accepted:
             raise lease_lost_error(run)
 
     @property
@@ -69,7 +69,7 @@ class Reports:
     def __bool__(self) -> bool:
         return bool(self._progress or self._checkpoints or self._starts)
 
-    def concern(self, runs: Iterable[Run]) -> bool:
+    def has_progress_for(self, runs: Iterable[Run]) -> bool:
         """Return whether any of these runs has unwritten progress."""
         return any(run in self._progress for run in runs)
 
@@ -77,37 +77,41 @@ class Reports:
         """Write all reports in one statement. They are kept if the database is unavailable or busy."""
         self._write_starts(execute)
         progress, checkpoints = dict(self._progress), list(self._checkpoints)
-        newest = {waiting.run: waiting.text for waiting in checkpoints}
+        newest = {pending.run: pending.text for pending in checkpoints}
         reports = {run: Report(*run.key, progress.get(run), newest.get(run)) for run in [*progress, *newest]}
         # Skip lost runs: after a server crash has undone a claim, the next run gets the same lease number.
-        wanted = [report for run, report in reports.items() if not run.lost]
-        taken = self._store_reports(execute, wanted) if wanted else set()
+        to_store = [report for run, report in reports.items() if not run.lost]
+        stored = self._store_reports(execute, to_store) if to_store else set()
         for run, text in progress.items():
             if self._progress.get(run) == text:
                 del self._progress[run]
-        self._unblock_waiters(execute, self._checkpoints, checkpoints, taken)
+        self._unblock_waiters(execute, self._checkpoints, checkpoints, stored)
 
     def _write_starts(self, execute: Execute) -> None:
         if starts := list(self._starts):
-            leases = [waiting.run.key for waiting in starts if not waiting.run.lost]
+            leases = [pending.run.key for pending in starts if not pending.run.lost]
             self._unblock_waiters(execute, self._starts, starts, lifecycle.record_starts(execute, leases))
 
     def _unblock_waiters(
-        self, execute: Execute, queue: deque[_PendingReport], asked: list[_PendingReport], taken: set[tuple[UUID, int]]
+        self,
+        execute: Execute,
+        queue: deque[_PendingReport],
+        attempted: list[_PendingReport],
+        stored: set[tuple[UUID, int]],
     ) -> None:
-        missing = [waiting.run for waiting in asked if waiting.run.key not in taken]
+        missing = [pending.run for pending in attempted if pending.run.key not in stored]
         # If another transaction has the task's row locked, the run still has its lease, and the report is tried again.
         locked = lifecycle.get_owned_runs(execute, missing[0].worker) if missing else set()
-        for waiting in asked:
-            if waiting.run.lost or waiting.run.key in taken or waiting.run.key not in locked:
-                queue.remove(waiting)
-                waiting.answer(waiting.run.key in taken and not waiting.run.lost)
+        for pending in attempted:
+            if pending.run.lost or pending.run.key in stored or pending.run.key not in locked:
+                queue.remove(pending)
+                pending.resolve(pending.run.key in stored and not pending.run.lost)
 
     def _store_reports(self, execute: Execute, reports: list[Report]) -> set[tuple[UUID, int]]:
         try:
             return lifecycle.store_reports(execute, reports)
         except UNSTORABLE_ERRORS:
-            if len(reports) > 1:  # one by one, so that only the bad one is refused
+            if len(reports) > 1:  # retry them one by one, so that only the invalid report is refused
                 return {key for report in reports for key in self._store_reports(execute, [report])}
             log_lines.REPORT_REFUSED.log_throttled(reports[0].id, task_id=reports[0].id, exc_info=True)
             return set()
@@ -116,6 +120,9 @@ class Reports:
         """Drop all reports of a run that has ended or lost its lease."""
         self._progress.pop(run, None)
         for queue in (self._checkpoints, self._starts):
-            for waiting in [waiting for waiting in list(queue) if waiting.run is run]:
-                queue.remove(waiting)
-                waiting.answer(False)
+            for pending in [pending for pending in list(queue) if pending.run is run]:
+                queue.remove(pending)
+                pending.resolve(False)
+
+    # Released under this name.
+    concern = has_progress_for

@@ -1,4 +1,4 @@
-"""Claims tasks in such a way that a row that is unreadable, or too slow to read, does not block the other tasks.
+"""Claims tasks in such a way that a row that is unreadable, or too slow to load, does not block the other tasks.
 
 The claiming statement returns whole rows. If the contents of a row make it fail, tasks are claimed one by one, and each
 is read after its claim, until the bad row is found.
@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 
 #: Errors raised when the server cannot return a row, such as one with more than 1 GB of text.
 UNREADABLE_ERRORS = (psycopg.DataError, psycopg.InternalError, psycopg.errors.ProgramLimitExceeded)
-#: A task that could not be read in time is available again after this many seconds: the server may have been slow.
+#: A task that took too long to load is postponed by this many seconds. It is not failed, because the server may just
+#: have been slow.
 POSTPONE_SECONDS = 300.0
 
 
@@ -37,7 +38,7 @@ class SafeClaimer:
     """Runs a worker's claim statements, and isolates rows that cannot be read."""
 
     def __init__(self, worker: UUID, wanted: QueueSelection, options: Options) -> None:
-        self._worker, self._wanted, self._options = worker, wanted, options
+        self._worker, self._queues, self._options = worker, wanted, options
         #: Whether a claim waits until its commit is flushed to disk.
         self.is_durable = True
         #: How many more tasks to claim one by one.
@@ -52,7 +53,7 @@ class SafeClaimer:
             lifecycle.claim,
             execute,
             self._options.database,
-            self._wanted,
+            self._queues,
             self._worker,
             suspects=demand.suspects,
             suspicion=demand.suspicion,
@@ -71,24 +72,29 @@ class SafeClaimer:
             except (Busy, Disconnected) as error:
                 self._one_by_one = demand.limit if error.is_overdue else 0
                 raise
-        found = claim(limit=1, with_contents=False)
-        self._one_by_one -= len(found.claims)  # if none was found, the failed claim may still have the row locked
-        return found._replace(claims=[claimed for claimed in found.claims if self._read_or_postpone(execute, claimed)])
+        result = claim(limit=1, with_contents=False)
+        # An empty claim leaves the count unchanged, because the failed claim may still have the bad row locked.
+        self._one_by_one -= len(result.claims)
+        return result._replace(
+            claims=[claimed for claimed in result.claims if self._read_or_postpone(execute, claimed)]
+        )
 
     def claim_one(self, execute: Execute, task: UUID, demand: Demand) -> list[Claim]:
-        """Claim the task that a notification has named. One that cannot be read is left to the next `claim`."""
-        terms = self._get_claim_settings(demand)
+        """Claim the task named in a notification. If its row cannot be read, it is left to the next `claim()`."""
+        claim_settings = self._get_claim_settings(demand)
         with suppress(*UNREADABLE_ERRORS):
-            return claim_one(execute, task, self._wanted, terms, unknown=demand.left_out, durable=self.is_durable)
+            return claim_one(
+                execute, task, self._queues, claim_settings, unknown=demand.left_out, durable=self.is_durable
+            )
         return []
 
     def _get_claim_settings(self, demand: Demand) -> ClaimSettings:
         options = self._options
         return ClaimSettings(self._worker, options.lease_seconds, demand.suspects, options.max_lost, demand.suspicion)
 
-    def take(self, execute: Execute, taker: LimitClaimer, demand: Demand) -> list[Claim]:
-        """Claim tasks that wait under limits, handling unreadable rows as `claim` does."""
-        claims = taker.take(
+    def claim_held(self, execute: Execute, taker: LimitClaimer, demand: Demand) -> list[Claim]:
+        """Use the `LimitClaimer` (`taker`) to claim tasks with limits. Unreadable rows are handled as in `claim()`."""
+        claims = taker.claim(
             execute, self._get_claim_settings(demand), 1 if self._one_by_one else demand.limit, demand.left_out
         )
         if len(claims) > 1:
@@ -114,7 +120,7 @@ class SafeClaimer:
             except Busy:
                 pass
         if not is_read:
-            self._report_unreadable(claimed, "reading it takes too long")
+            self._report_unreadable(claimed, "it took too long to load")
             ending = Ending(claimed.id, claimed.lease, HandedBack(POSTPONE_SECONDS), None)
             lifecycle.settle(execute, self._worker, [ending], max_interrupted=1)
         self._reading = None
@@ -125,3 +131,6 @@ class SafeClaimer:
         log_lines.TASK_UNREADABLE.log_throttled(
             claimed.id, task_id=claimed.id, function=claimed.function, reason=reason
         )
+
+    # Released under this name.
+    take = claim_held

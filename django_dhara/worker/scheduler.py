@@ -26,35 +26,35 @@ if TYPE_CHECKING:
 
 #: The maximum number of schedules per statement. The worker claims tasks between batches.
 BATCH = 500
-#: How often to poll for changed schedules. This does not delay known slots, because a worker knows when the next one is
-#: due.
+#: How often to poll for changed schedules. This does not delay the schedules that are already loaded, because the
+#: worker wakes up when the next one is due.
 SCHEDULE_POLL_SECONDS = 10.0
 #: The pause when no due schedule could be advanced, for example because a user's transaction has locked it.
 LOCKED_SECONDS = 0.5
 #: The pause while the limit keys of a schedule are being computed.
 COMPUTING_SECONDS = 0.05
-#: How often to look for the tables, before migration 0007 is applied.
+#: How often to check whether the schedule tables exist, until migration 0007 has created them.
 NO_TABLE_SECONDS = 60.0
 
 
 class Scheduler:
-    """Saves the schedules declared in code at startup, and enqueues a task for each slot that is due.
+    """Saves the schedules declared in code at startup, and enqueues a task for each slot (scheduled time) that is due.
 
     Args:
-        backend: the backend whose schedules it serves.
-        run_aside: runs calls of the project's code on another thread.
+        backend: the backend whose schedules are run.
+        run_aside: a callback that runs user code on another thread.
     """
 
     def __init__(self, backend: DharaBackend, options: Options, run_aside: Callable[..., None]) -> None:
         self.due_at = 0.0
-        #: Whether more slots may be due. A burst worker enqueues their tasks before it exits.
+        #: Whether more schedules may be due. A burst worker enqueues their tasks before it exits.
         self.is_waiting = False
-        self._backend, self._options, self._run_aside = backend, options, run_aside
+        self._backend, self._options, self._run_on_signal_thread = backend, options, run_aside
         self._has_declared = False
-        #: Paths of functions that this process does not have. It leaves their slots to others.
+        #: The paths of functions that this process has not imported. Their schedules are left to other workers.
         self._unknown: set[str] = set()
         #: The limit keys of due schedules whose `per` is a callable; None until they are computed.
-        self._lines: dict[DueSchedule, str | None] = {}
+        self._limit_keys: dict[DueSchedule, str | None] = {}
 
     def tick(self, execute: Execute) -> None:
         """Enqueue the tasks for one batch of due slots. If more are due, the next batch follows immediately."""
@@ -67,8 +67,9 @@ class Scheduler:
             wait = self._enqueue_due_slots(execute, now)
             self.is_waiting = wait < LOCKED_SECONDS
         else:
-            self._lines, self.is_waiting = {}, False
-            # Follow renames now, because the row with the old name is not paused and could become due.
+            self._limit_keys, self.is_waiting = {}, False
+            # Apply renames even though nothing is due: the row with a schedule's old name is not paused, so it could
+            # become due.
             renames.apply_renames(execute, self._backend.alias)
         self.due_at = monotonic() + min(wait, SCHEDULE_POLL_SECONDS)
 
@@ -91,29 +92,29 @@ class Scheduler:
         self._import_functions({each.function for each in schedules} - {each.function for each in known})
         current = renames.exclude_renamed(execute, alias, known)
         ready = self._get_ready_schedules(current)
-        started, has_moved = tick.take_slots(execute, alias, self._options, now, ready)
+        started, has_advanced = tick.take_slots(execute, alias, self._options, now, ready)
         if started:
             self._announce(execute, started)
-        if has_moved or not schedules or len(known) < len(schedules):
+        if has_advanced or not schedules or len(known) < len(schedules):
             return 0.0
         return COMPUTING_SECONDS if len(ready) < len(current) else LOCKED_SECONDS
 
     def _get_ready_schedules(self, schedules: list[DueSchedule]) -> dict[DueSchedule, str | None]:
-        """The schedules that are ready, for `tick.take_slots`.
+        """Return the schedules that can be enqueued now, each mapped to its precomputed limit keys or None.
 
-        A callable `per` is user code and must not run on the control loop. Its schedule stays due until
-        another thread has called it.
+        A limit's callable `per` is user code and must not run on the control loop. Its schedule stays due until another
+        thread has called it.
         """
         ready: dict[DueSchedule, str | None] = {}
         for schedule in schedules:
             task: Any = registry.known(schedule.function)
             if not any(callable(limit.per) for limit in getattr(task, "limits", ())):
                 ready[schedule] = None
-            elif self._lines.get(schedule) is not None:
-                ready[schedule] = self._lines[schedule]
-            elif schedule not in self._lines:
-                self._lines[schedule] = None
-                self._run_aside(partial(_compute_limit_keys, self._lines, task, schedule))
+            elif self._limit_keys.get(schedule) is not None:
+                ready[schedule] = self._limit_keys[schedule]
+            elif schedule not in self._limit_keys:
+                self._limit_keys[schedule] = None
+                self._run_on_signal_thread(partial(_compute_limit_keys, self._limit_keys, task, schedule))
         return ready
 
     def _announce(self, execute: Execute, started: list[StartedTask]) -> None:
@@ -121,27 +122,29 @@ class Scheduler:
             notify.send_on(execute, self._backend.alias, {task.queue for task in started})
         for task in started:
             counters.ENQUEUED.add(self._backend.alias, task.queue, task.function)
-        self._run_aside(*announcements.scheduled_task_signals(type(self._backend), self._options.database, started))
+        self._run_on_signal_thread(
+            *announcements.scheduled_task_signals(type(self._backend), self._options.database, started)
+        )
 
     def _import_functions(self, paths: set[str]) -> None:
         """Import the modules of functions that are not known yet. Only an import shows whether they exist here."""
         self._unknown |= paths
-        self._run_aside(*(partial(_try_import_function, path) for path in paths))
+        self._run_on_signal_thread(*(partial(_try_import_function, path) for path in paths))
 
     def on_shortage(self) -> None:
-        """Nothing to do: slots run late once the server has recovered."""
+        """Do nothing. Due tasks are enqueued late, once the server has recovered."""
 
     def finish(self, execute: Execute) -> None:
-        """Do nothing: other workers take over."""
+        """Do nothing. Other workers continue to run the schedules."""
 
 
-def _compute_limit_keys(lines: dict[DueSchedule, str | None], task: Task, schedule: DueSchedule) -> None:
+def _compute_limit_keys(limit_keys: dict[DueSchedule, str | None], task: Task, schedule: DueSchedule) -> None:
     try:
-        lines[schedule] = line_of(task, *payload.decode(schedule.payload))
-    except BaseException:  # noqa: BLE001 - the run calls `per` again, and fails with this error where people can see it
-        lines[schedule] = ""
+        limit_keys[schedule] = line_of(task, *payload.decode(schedule.payload))
+    except BaseException:  # noqa: BLE001 - the run calls `per` again, and records the error on the task
+        limit_keys[schedule] = ""
 
 
 def _try_import_function(path: str) -> None:
-    with suppress(Exception):  # a worker that has the function takes the slot
+    with suppress(Exception):  # a worker that can import the function will run the schedule
         registry.resolve(path)

@@ -22,27 +22,28 @@ from django_dhara.run.executors import FailCallback, start_thread
 T = TypeVar("T")
 Job = Callable[[Execute], Iterable[T]]
 
-#: If no second session can be opened, the control loop settles alone for this many seconds.
+#: If no second session can be opened, the control loop writes all outcomes itself for this many seconds.
 SESSION_RETRY_SECONDS = 5.0
 #: The thread holds its current job and the next one, so that it does not wait for the control loop.
 MAX_JOBS = 2
 
 
 class JobResult(NamedTuple, Generic[T]):
-    """A job's results and the error that ended it. If both are empty, no session could be opened for the job."""
+    """A job's results (`answers`) and the error that ended it, if any. If both are empty, no session could be opened
+    for the job."""
 
     answers: list[T]
     error: BaseException | None
 
 
 class SettleThread(Generic[T]):
-    """A thread that does one job after the other on its own session.
+    """A thread that runs jobs one at a time on its own database session.
 
     Args:
         session: used only by this thread; it is opened for the first job.
-        ring: wakes the control loop.
+        ring: a callback that wakes the control loop.
         fail: called when the thread has died.
-        voice: returns a context manager that redirects the thread's log records; see `log_queue.py`.
+        voice: a callable that returns a context manager that redirects the thread's log records; see `log_queue.py`.
     """
 
     def __init__(
@@ -52,7 +53,7 @@ class SettleThread(Generic[T]):
         fail: FailCallback,
         voice: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
-        self.session, self._ring, self._fail, self._redirect_logs = session, ring, fail, voice
+        self.session, self._wake, self._fail, self._redirect_logs = session, ring, fail, voice
         self._jobs: SimpleQueue[Job[T] | None] = SimpleQueue()
         self._thread: Thread | None = None
         self._done: deque[JobResult[T]] = deque()
@@ -65,12 +66,12 @@ class SettleThread(Generic[T]):
         return self._pending < MAX_JOBS and monotonic() >= self._without_session_until
 
     @property
-    def has_done(self) -> bool:
-        """Is there a finished job that `take` has not returned yet?"""
+    def has_finished_job(self) -> bool:
+        """Whether there is a finished job that `take()` has not returned yet."""
         return bool(self._done)
 
     def start(self, job: Job[T]) -> None:
-        """Add a job. It is called with the session's `execute`, and may yield answers before it fails."""
+        """Add a job. It is called with the session's `execute`, and may yield results before it fails."""
         self._pending += 1
         self._jobs.put(job)
         if self._thread is None:
@@ -94,15 +95,15 @@ class SettleThread(Generic[T]):
 
     def _run_jobs(self) -> None:
         while (job := self._jobs.get()) is not None:
-            answers: list[T] = []
+            results: list[T] = []
             failure: BaseException | None = None
             try:
                 if self._try_open_session():
-                    answers.extend(job(self.session.execute))
+                    results.extend(job(self.session.execute))
             except BaseException as error:  # noqa: BLE001  # the control loop handles it
                 failure = error
-            self._done.append(JobResult(answers, failure))
-            self._ring()
+            self._done.append(JobResult(results, failure))
+            self._wake()
 
     def _try_open_session(self) -> bool:
         try:
@@ -111,3 +112,6 @@ class SettleThread(Generic[T]):
             self._without_session_until = monotonic() + SESSION_RETRY_SECONDS
             return False
         return True
+
+    # Released under this name.
+    has_done = has_finished_job

@@ -39,7 +39,7 @@ _COMPLETED = SettleResult(State.COMPLETED)
 
 #: While other functions are running, an outcome waits this long so that it can be batched with theirs.
 FLUSH_SECONDS = 0.005
-#: Pause before outcomes are tried again: after a failed statement, and for an outcome that was refused on its own.
+#: How long to wait before a retry: after a failed statement, and after the database has rejected a single outcome.
 RETRY_SECONDS, REFUSED_SECONDS = 0.1, 1.0
 #: The maximum number of runs and bytes in one statement. PostgreSQL accepts no value above 1 GB, and a statement has to
 #: finish within its deadline.
@@ -65,8 +65,8 @@ class Settler:
     """Settles the ended runs of a worker.
 
     Args:
-        hand: the runs that the worker holds.
-        reports: progress that is written before the outcome.
+        hand: the runs that the worker has claimed.
+        reports: the runs' progress reports, which are written before their outcomes.
         clerk: the settle thread, which writes outcomes while the control loop claims.
     """
 
@@ -88,15 +88,15 @@ class Settler:
         self._batch_size = BatchSize(MAX_RUNS)
         self._settle_at = 0.0
         self._settled = self._failed = 0
-        #: Is each run logged? Checked once for each batch.
+        #: Whether a log line is written for each run. This is checked once per batch.
         self._logs_runs = False
         #: Called with the claim and the new state of each task that was settled.
         self.on_settled: Callable[[Claim, State], None] = lambda claim, state: None
-        #: Called on the settle thread, with the ids of the tasks that it has ended.
-        self.on_ended_aside: Callable[[Execute, list[UUID]], None] = lambda execute, ids: None
+        #: Called on the settle thread, with the ids of the tasks that it has moved to a final state.
+        self.on_ended_in_thread: Callable[[Execute, list[UUID]], None] = lambda execute, ids: None
 
     def due_at(self, *, at_once: bool) -> float:
-        """When to settle next, by the monotonic clock. The settle thread wakes the loop itself.
+        """Return the monotonic time at which to settle next. The settle thread wakes the loop when a job is done.
 
         Args:
             at_once: do not wait for more runs to end.
@@ -106,16 +106,16 @@ class Settler:
             return inf
         if self._jobs and not at_once and (remaining < MIN_RUNS_FOR_THREAD or not self._settle_thread.is_free):
             return max(self._settle_at, self._jobs[0][0] + RETRY_SECONDS)  # the settle thread may be waiting for a lock
-        waits = self._claimed.is_busy and len(self._claimed.endings) < MAX_RUNS and not at_once
-        return max(self._settle_at, self._claimed.endings.waiting_since + FLUSH_SECONDS if waits else 0.0)
+        should_wait = self._claimed.is_busy and len(self._claimed.endings) < MAX_RUNS and not at_once
+        return max(self._settle_at, self._claimed.endings.waiting_since + FLUSH_SECONDS if should_wait else 0.0)
 
     def count(self) -> tuple[int, int]:
-        """How many runs were settled since the last call, and how many of them failed."""
-        counted, self._settled, self._failed = (self._settled, self._failed), 0, 0
-        return counted
+        """Return how many runs were settled since the last call, and how many of them failed."""
+        counts, self._settled, self._failed = (self._settled, self._failed), 0, 0
+        return counts
 
     def settle(self, execute: Execute, *, at_once: bool) -> None:
-        """Write the outcomes that are due, many in one statement, but without delay when nothing else runs."""
+        """Write the outcomes that are due as one batch. If no function is running, they are written without delay."""
         endings = self._claimed.endings
         now = monotonic()
         if not endings or now < self.due_at(at_once=at_once):
@@ -123,10 +123,10 @@ class Settler:
         self._settle_at = now + RETRY_SECONDS
         self._logs_runs = log_lines.RUN_ENDED.is_enabled
         runs = select_batch(endings, now, without=self._in_settle_thread, most=self._batch_size.size)
-        if self._reports.concern(runs):
+        if self._reports.has_progress_for(runs):
             self._reports.write(execute)
         for run in [run for run in runs if run.settled is not None]:
-            self._on_answer(run, SettleResult(run.settled))
+            self._on_result(run, SettleResult(run.settled))
         remaining = [run for run in runs if run in endings]
         job = partial(
             write_outcomes,
@@ -141,8 +141,8 @@ class Settler:
             self._settle_at = 0.0
             return
         try:
-            for run, answer in zip(remaining, job(execute), strict=True):
-                self._on_answer(run, answer)
+            for run, result in zip(remaining, job(execute), strict=True):
+                self._on_result(run, result)
         except Busy:
             self._batch_size.failed(len(remaining))
             raise
@@ -151,81 +151,81 @@ class Settler:
 
     def _write_in_thread(self, job: Job[Answer], runs: list[Run], execute: Execute) -> Iterator[Answer]:
         ended = []
-        for run, answer in zip(runs, job(execute), strict=True):
-            if isinstance(answer, SettleResult) and answer.state in FINAL:
+        for run, result in zip(runs, job(execute), strict=True):
+            if isinstance(result, SettleResult) and result.state in FINAL:
                 ended.append(run.claim.id)
-            yield answer
-        self.on_ended_aside(execute, ended)
+            yield result
+        self.on_ended_in_thread(execute, ended)
 
     @property
-    def has_news(self) -> bool:
-        """Has the settle thread finished a job?"""
-        return self._settle_thread.has_done
+    def has_finished_job(self) -> bool:
+        """Whether the settle thread has finished a job that has not been processed yet."""
+        return self._settle_thread.has_finished_job
 
-    def take_in(self) -> None:
+    def process_finished_job(self) -> None:
         """Process a finished job of the settle thread, if there is one.
 
         Raises:
-            Exception: what failed in that thread.
+            Exception: any error that the job raised on the settle thread.
         """
-        if not self._settle_thread.has_done:
+        if not self._settle_thread.has_finished_job:
             return
         began, runs = self._jobs.popleft()
         self._in_settle_thread.difference_update(runs)
-        answers, error = self._settle_thread.take()
-        self._on_answers(runs, answers)
+        results, error = self._settle_thread.take()
+        self._on_results(runs, results)
         if isinstance(error, Busy):
             self._batch_size.failed(len(runs))
-        elif answers:
+        elif results:
             self._batch_size.succeeded()
-        if error is None and not answers:
+        if error is None and not results:
             return  # the settle thread has no session; the control loop settles these
         self._pause_if_none_settled(True, runs, monotonic())
-        self._claimed.endings.remain(since=began)
+        self._claimed.endings.backdate(since=began)
         if error is not None:
             raise error
 
-    def _pause_if_none_settled(self, anything: bool, runs: Sequence[Run], now: float) -> None:
+    def _pause_if_none_settled(self, had_runs: bool, runs: Sequence[Run], now: float) -> None:
         """Pause only if nothing was settled. Another worker's claim often locks a few rows of a batch briefly."""
-        is_done = anything and not (runs and all(run in self._claimed.endings for run in runs))
-        self._settle_at = 0.0 if is_done else now + RETRY_SECONDS
+        has_progressed = had_runs and not (runs and all(run in self._claimed.endings for run in runs))
+        self._settle_at = 0.0 if has_progressed else now + RETRY_SECONDS
 
-    def hand_back_strays(self, execute: Execute) -> None:
-        """Requeue the tasks that this worker has claimed without knowing it, because the claim got no response."""
+    def requeue_unconfirmed_claims(self, execute: Execute) -> None:
+        """Requeue tasks that the database has assigned to this worker in a claim whose response never arrived."""
         held = {run.key for run in self._claimed.runs}
         unknown = [Ending(*key, HandedBack(), None) for key in lifecycle.get_owned_runs(execute, self._worker) - held]
         if unknown:
             log_lines.STRAYS_RETURNED.log(count=len(unknown))
             lifecycle.settle(execute, self._worker, unknown, max_interrupted=self._max_interrupted)
 
-    def _on_answers(self, runs: Sequence[Run], answers: Sequence[Answer]) -> None:
-        """Process a job's answers. Successful runs are only counted, unless they are logged or have signal receivers. A
-        failed job has fewer answers than runs."""
+    def _on_results(self, runs: Sequence[Run], results: Sequence[Answer]) -> None:
+        """Process a job's results. Successful runs are only counted, unless they are logged or have signal receivers. A
+        failed job has fewer results than runs."""
         is_silent = not self._logs_runs and not has_active_receivers(task_finished, INFO)
-        for run, answer in zip(runs, answers, strict=False):
-            if is_silent and answer == _COMPLETED and type(run.outcome) is Completed and not run.abandoned:
+        for run, result in zip(runs, results, strict=False):
+            if is_silent and result == _COMPLETED and type(run.outcome) is Completed and not run.abandoned:
                 self._settled += 1
                 self._recorder.add_completed(run, self._claimed.forget(run).seconds)
                 self.on_settled(run.claim, State.COMPLETED)
             else:
-                self._on_answer(run, answer)
+                self._on_result(run, result)
 
-    def _on_answer(self, run: Run, answer: SettleResult | Exception) -> None:
-        if isinstance(answer, Exception):
-            self._on_refused(run, answer)
-        elif answer.state is not None:
+    def _on_result(self, run: Run, result: SettleResult | Exception) -> None:
+        if isinstance(result, Exception):
+            self._on_refused(run, result)
+        elif result.state is not None:
             ending = self._claimed.forget(run)
             self._settled += 1
-            self.on_settled(run.claim, answer.state)
-            for event in stats.events_for_run(run, ending, answer.state, run.alias):
+            self.on_settled(run.claim, result.state)
+            for event in stats.events_for_run(run, ending, result.state, run.alias):
                 self._failed += event.what == "failed"
                 self._recorder.add(event)
             if self._logs_runs:
-                log_lines.RUN_ENDED.log(**announcements.run_log_fields(run, ending.outcome, answer.state))
-            self._claimed.tell(
-                *announcements.settled_run_signals(run, ending.outcome, answer.state, self._claimed.take_raised(run))
+                log_lines.RUN_ENDED.log(**announcements.run_log_fields(run, ending.outcome, result.state))
+            self._claimed.run_on_signal_thread(
+                *announcements.settled_run_signals(run, ending.outcome, result.state, self._claimed.take_raised(run))
             )
-        elif answer.refused:
+        elif result.refused:
             self._claimed.forget(run)
             self.on_lost(run)
         # else another transaction has the row locked; the outcome is tried again
@@ -237,22 +237,27 @@ class Settler:
         run.is_hopeless = not isinstance(error, psycopg.ProgrammingError)
 
     def on_lost(self, run: Run) -> None:
-        """Announce that the run has lost its lease, and drop its reports."""
+        """Send the signals for a run that has lost its lease, and drop its reports."""
         self._reports.refuse(run)
         counters.LEASES_LOST.add(run.alias, run.claim.queue)
-        self._claimed.tell(*announcements.lost_lease_signals(run))
+        self._claimed.run_on_signal_thread(*announcements.lost_lease_signals(run))
         if raised := self._claimed.take_raised(run):
-            self._claimed.tell(raised.forget)
+            self._claimed.run_on_signal_thread(raised.forget)
+
+    # Released under these names.
+    has_news = has_finished_job
+    take_in = process_finished_job
+    hand_back_strays = requeue_unconfirmed_claims
 
 
 def select_batch(
     endings: dict[Run, Ending], now: float, without: Collection[Run] = (), most: int = MAX_RUNS
 ) -> list[Run]:
-    """The runs whose outcomes fit into one statement, the oldest first.
+    """Return the runs whose outcomes fit into one statement, oldest first.
 
     Args:
         without: runs to leave out.
-        most: the largest number of runs.
+        most: the maximum number of runs.
     """
     chosen: list[Run] = []
     size = 0
@@ -277,13 +282,13 @@ def _outcome_size(ending: Ending) -> int:
 def write_outcomes(
     execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_interrupted: int
 ) -> Iterator[SettleResult | Exception]:
-    """Settle runs and yield the answers in the order of `endings`.
+    """Settle runs and yield the results in the order of `endings`.
 
-    Each answer is yielded as soon as it is known, so that a later failure does not lose it. An exception in place of an
-    answer means that not even a minimal outcome could be stored.
+    Each result is yielded as soon as it is known, so that a later failure does not lose it. An exception in place of a
+    result means that not even a minimal outcome could be stored.
     """
     try:
-        answers = _settle(execute, worker, endings, max_interrupted) if endings else []
+        results = _settle(execute, worker, endings, max_interrupted) if endings else []
     except UNSTORABLE_ERRORS as error:
         if len(endings) == 1:
             yield _write_minimal(execute, worker, endings[0], error, max_interrupted=max_interrupted)
@@ -291,15 +296,15 @@ def write_outcomes(
             for ending in endings:
                 yield from write_outcomes(execute, worker, [ending], max_interrupted=max_interrupted)
         return
-    yield from answers
+    yield from results
 
 
 def _settle(execute: Execute, worker: UUID, endings: Sequence[Ending], max_interrupted: int) -> list[SettleResult]:
     sent_at = monotonic()
-    answers = lifecycle.settle(execute, worker, endings, max_interrupted=max_interrupted)
+    results = lifecycle.settle(execute, worker, endings, max_interrupted=max_interrupted)
     counters.SETTLE_SECONDS.observe(monotonic() - sent_at)
     counters.SETTLE_RUNS.observe(len(endings))
-    return answers
+    return results
 
 
 def _write_minimal(

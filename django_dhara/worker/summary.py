@@ -18,9 +18,9 @@ STATS_SECONDS, SUMMARY_SECONDS = 10.0, 60.0
 
 
 class WorkerState(NamedTuple):
-    """The state of a worker."""
+    """A snapshot of a worker's state, for its metrics and liveness probe."""
 
-    #: Settled runs since the worker started, by backend, queue and function.
+    #: The counts of runs settled since the worker started, by backend, queue and function.
     totals: dict[tuple[str, str, str], stats.Counts]
     load: Load
     #: Seconds since the control loop last ran.
@@ -33,9 +33,9 @@ class Summary:
     """The statistics and summary of a worker.
 
     Args:
-        recorder: adds up settled runs.
+        recorder: accumulates the statistics of settled runs.
         count: returns how many runs were settled since the last call, and how many of them failed.
-        hand: the worker's runs, whose signal thread calls the receivers of the summary signal.
+        hand: the worker's `ClaimedRuns`, which is used to send the summary signal on the signal thread.
     """
 
     def __init__(
@@ -47,7 +47,7 @@ class Summary:
         hand: ClaimedRuns,
     ) -> None:
         self._backend, self._worker, self._recorder = backend, worker, recorder
-        self._count, self._tell = count, hand.tell
+        self._count, self._run_on_signal_thread = count, hand.run_on_signal_thread
         #: When to write next, by the monotonic clock.
         self.due_at = monotonic() + STATS_SECONDS
         self._summary_at = monotonic() + SUMMARY_SECONDS
@@ -60,11 +60,14 @@ class Summary:
             self._recorder.flush(execute)
         if now >= self._summary_at:
             self._summary_at = now + SUMMARY_SECONDS
-            self.sum_up()
+            self.log_summary()
 
-    def sum_up(self) -> None:
-        """Log and announce how many runs were settled since the last summary."""
+    def log_summary(self) -> None:
+        """Log how many runs were settled since the last summary, and send the summary signal."""
         settled, failed = self._count()
         if settled:
             log_lines.WORKER_SUMMARY.log(worker=self._worker, settled=settled, failed=failed)
-        self._tell(*announcements.summary_signals(self._backend, self._worker, settled, failed))
+        self._run_on_signal_thread(*announcements.summary_signals(self._backend, self._worker, settled, failed))
+
+    # Released under this name.
+    sum_up = log_summary

@@ -15,20 +15,20 @@ from django_dhara.worker import lease_backup_process
 
 
 class Waker:
-    """Waits on a pipe to this process and, if there is one, on the socket of the listening session."""
+    """Lets the control loop sleep until a byte arrives on an internal pipe, or a notification on the LISTEN socket."""
 
     def __init__(self) -> None:
         #: The read end of the pipe.
         self.reader, self._writer = os.pipe()
         #: Whether each OS signal writes a byte to the pipe.
-        self.hears_signals = False
+        self.handles_signals = False
         os.set_blocking(self.reader, False)
         os.set_blocking(self._writer, False)
         self._selector = DefaultSelector()
         self._selector.register(self.reader, EVENT_READ)
         self.is_asleep = False
 
-    def ring(self) -> None:
+    def wake(self) -> None:
         """Wake the loop, from any thread. It costs nothing while the loop is awake or has been woken already."""
         if self.is_asleep:
             self.is_asleep = False
@@ -38,10 +38,10 @@ class Waker:
                 return  # a full pipe wakes the loop as well
 
     def wait(self, seconds: float, socket: int | None, anything: Callable[[], bool]) -> None:
-        """Sleep for at most `seconds`, unless `anything` returns True.
+        """Sleep for at most `seconds`, unless the callback `anything` reports that there is pending work.
 
-        `anything` is called after the loop is marked as asleep. So either it sees a change, or the change wakes the
-        loop.
+        The callback runs after the loop is marked as asleep. So any new work is either seen by the callback or wakes
+        the loop.
         """
         self.is_asleep = True
         try:
@@ -70,7 +70,7 @@ class Waker:
 
     @contextmanager
     def on_signals(self, handler: Callable[[], Any]) -> Iterator[None]:
-        """Call `handler` on SIGTERM and SIGINT. Python allows that on the main thread only; on others this does
+        """Call `handler` on SIGTERM and SIGINT. Python allows that on the main thread only; on other threads this does
         nothing."""
         if threading.current_thread() is not threading.main_thread():
             yield
@@ -80,20 +80,20 @@ class Waker:
             handler()
 
         def ignore(number: int, frame: FrameType | None) -> None:
-            """The lease backup process checks whether this one is alive. The byte that Python writes to the pipe is the
-            answer."""
+            """Do nothing. The lease backup process sends this signal to check that the worker is alive, and only needs
+            the byte that Python writes to the pipe."""
 
         handlers = {signal.SIGTERM: handle, signal.SIGINT: handle, lease_backup_process.SIGNAL: ignore}
-        before = {number: signal.signal(number, handler) for number, handler in handlers.items()}
-        # Python resumes an interrupted select(). The byte that is written to this descriptor ends it.
+        previous_handlers = {number: signal.signal(number, handler) for number, handler in handlers.items()}
+        # Python retries select() after a signal, so each signal must also write a byte to the pipe to wake the loop.
         wakeup_fd = signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)
-        self.hears_signals = True
+        self.handles_signals = True
         try:
             yield
         finally:
-            self.hears_signals = False
+            self.handles_signals = False
             signal.set_wakeup_fd(wakeup_fd)
-            for number, old in before.items():
+            for number, old in previous_handlers.items():
                 signal.signal(number, old)
 
     def close(self) -> None:
@@ -102,3 +102,6 @@ class Waker:
         self._selector.close()
         os.close(self.reader)
         os.close(self._writer)
+
+    # Released under this name.
+    ring = wake

@@ -171,7 +171,7 @@ def test_a_database_that_does_not_answer_is_503_with_the_reason(db, monkeypatch)
     monkeypatch.setattr(health, "database", refuse)
     response = ready()
     assert (response.status_code, response["Content-Type"]) == (503, "application/problem+json")
-    assert response.json()["detail"] == "database 'default' does not answer: no route"
+    assert response.json()["detail"] == "database 'default' is not responding: no route"
 
 
 def test_missing_migrations_are_503_and_named(db):

@@ -166,45 +166,45 @@ def clock(monkeypatch):
 
 def test_pause_between_full_scans_is_proportional_to_their_cost(clock):
     mine, view = claim_scope.ClaimScope(), ClaimView("2026-01-01", "[1]")
-    assert mine.look() == ClaimView()
+    assert mine.next_view() == ClaimView()
     clock[0] += 0.1  # the duration of the scan
-    mine.learn(EVERYTHING, a_haul("f", view=view))
-    assert mine.whole_at == pytest.approx(101.1)
-    assert mine.look() == view
-    mine.learn(EVERYTHING, a_haul(view=view))
-    assert not mine.found_none_of
-    assert not mine.may_bring(EVERYTHING)
-    assert mine.look_again_at == mine.whole_at
+    mine.record_claim(EVERYTHING, a_haul("f", view=view))
+    assert mine.full_scan_at == pytest.approx(101.1)
+    assert mine.next_view() == view
+    mine.record_claim(EVERYTHING, a_haul(view=view))
+    assert not mine.exhausted_kinds
+    assert not mine.may_find_tasks(EVERYTHING)
+    assert mine.retry_at == mine.full_scan_at
     clock[0] = 101.2
-    assert mine.may_bring(EVERYTHING)
-    assert mine.look() == ClaimView(places="[1]")
-    mine.learn(EVERYTHING, a_haul(view=view))
-    assert mine.found_none_of == EVERYTHING.kinds
-    assert not mine.may_bring(EVERYTHING)
-    mine.forget()
-    assert mine.look() == ClaimView()
-    assert mine.may_bring(EVERYTHING)
+    assert mine.may_find_tasks(EVERYTHING)
+    assert mine.next_view() == ClaimView(places="[1]")
+    mine.record_claim(EVERYTHING, a_haul(view=view))
+    assert mine.exhausted_kinds == EVERYTHING.kinds
+    assert not mine.may_find_tasks(EVERYTHING)
+    mine.reset()
+    assert mine.next_view() == ClaimView()
+    assert mine.may_find_tasks(EVERYTHING)
 
 
 def test_empty_claim_for_one_kind_of_function_does_not_delay_other_kinds(clock, monkeypatch):
     monkeypatch.setattr(registry, "async_paths", {"a"})
     mine = claim_scope.ClaimScope()
     one_sided = a_demand("async", "suspect", left_out=["p"])
-    mine.look()
+    mine.next_view()
     clock[0] += 0.1  # the scan passed over all waiting plain tasks
-    mine.learn(one_sided, a_haul())
-    assert mine.rests(one_sided)
-    assert not mine.may_bring(one_sided)
-    assert not mine.rests(EVERYTHING)
-    assert mine.may_bring(EVERYTHING)
-    mine.look()
-    mine.learn(EVERYTHING, a_haul("p"))
+    mine.record_claim(one_sided, a_haul())
+    assert mine.must_wait(one_sided)
+    assert not mine.may_find_tasks(one_sided)
+    assert not mine.must_wait(EVERYTHING)
+    assert mine.may_find_tasks(EVERYTHING)
+    mine.next_view()
+    mine.record_claim(EVERYTHING, a_haul("p"))
     clock[0] = 102.0
-    assert not mine.rests(one_sided)
-    assert not mine.may_bring(one_sided)  # no async task has been seen since
-    mine.look()
-    mine.learn(EVERYTHING, a_haul("p", "a"))
-    assert mine.may_bring(one_sided)
+    assert not mine.must_wait(one_sided)
+    assert not mine.may_find_tasks(one_sided)  # no async task has been seen since
+    mine.next_view()
+    mine.record_claim(EVERYTHING, a_haul("p", "a"))
+    assert mine.may_find_tasks(one_sided)
 
 
 @pytest.mark.thorough

@@ -423,7 +423,7 @@ def plain(a): ...
         (lambda: PDF.throttle("soon"), "not 'soon'"),
         (lambda: task(limits=5)(plain), "plain: limits must be created with"),
         (lambda: task(limits=Limit(1, per="b"))(plain), "per='b' is not one of its arguments (a)"),
-        (lambda: task(limits=[Limit(1), Limit(2)])(plain), "another name"),
+        (lambda: task(limits=[Limit(1), Limit(2)])(plain), "a different name"),
         (lambda: task(limits=[Limit(1, fifo=True, name=name) for name in "ab"])(plain), "only one"),
         (lambda: task(limits=[Limit(1, name=name * 255) for name in "abcde"])(plain), "too long in total"),
         (lambda: limits.set("pfd", 1), "'pfd' is not the name of a limit. Known limits: api,"),

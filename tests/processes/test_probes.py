@@ -34,7 +34,7 @@ def is_fresh(path, seconds):
 def test_health_answers_in_one_line(crew):
     assert ask(crew) == (
         0,
-        "ok: database 'default' answers; migrations of database 'default': all required migrations are applied",
+        "ok: database 'default' is reachable; migrations of database 'default': all required migrations are applied",
     )
     code, line = ask(crew, "--worker", "--format", "json")
     assert code == 1
@@ -164,12 +164,12 @@ def test_an_empty_or_leftover_heartbeat_file_is_replaced(tmp_path):
 def test_an_unreachable_database_is_reported_in_time(crew, database, proxy):
     proxy.refuses = True
     code, line = ask(crew, **proxy.env)
-    assert (code, line.startswith("failed: database 'default' does not answer: ")) == (1, True)
+    assert (code, line.startswith("failed: database 'default' is not responding: ")) == (1, True)
     proxy.refuses = False
     proxy.freeze()
     began = time.monotonic()
     code, line = ask(crew, "--timeout", "1", **proxy.env)
-    assert (code, line.startswith("failed: database 'default' does not answer: ")) == (1, True)
+    assert (code, line.startswith("failed: database 'default' is not responding: ")) == (1, True)
     assert time.monotonic() - began < 15
 
 

@@ -26,7 +26,7 @@ def runs(request):
     backend = task_backends["default"]
     options = replace(backend.settings, lease_seconds=600.0, **getattr(request, "param", {}))
     with closing(Waker()) as waker:
-        waker.hears_signals = True
+        waker.handles_signals = True
         reports = Reports(waker.ring)
         with closing(ClaimedRuns(WORKER, backend, options, reports, alarm=waker, fail=pytest.fail)) as runs:
             yield runs
@@ -42,7 +42,7 @@ def take(runs, execute):
 def gather_all(runs):
     """Wait for all runs to end, and treat their functions as fast even if the machine was busy."""
     until(lambda: runs.gather() or not runs.is_busy)
-    runs._prefetch._mean = 0.0
+    runs._prefetch._mean_seconds = 0.0
 
 
 def test_large_arguments_reduce_the_prefetch(runs, take):

@@ -122,13 +122,13 @@ class Command(flags.Command):
         if self._called_from_command_line:  # type: ignore[attr-defined]
             gc.freeze()  # imported objects live forever, so the garbage collector can skip them
         reloader = Reloader(worker.stop) if _should_reload(options) else None
-        self._report(log_lines.WORKER_STARTED, introduction=_describe_worker(worker), worker=worker.presence.name)
+        self._report(log_lines.WORKER_STARTED, introduction=_describe_worker(worker), worker=worker.registration.name)
         if options["metrics_port"] is not None:
             self._serve_metrics(worker, options["metrics_host"], options["metrics_port"])
         code = self._run(worker)
         if reloader is not None and reloader.changed:
             reloader.restart()
-        self._report(log_lines.WORKER_STOPPED, worker=worker.presence.name, exit_code=code)
+        self._report(log_lines.WORKER_STOPPED, worker=worker.registration.name, exit_code=code)
         if self._called_from_command_line:  # type: ignore[attr-defined]
             _end_process(code)
         sys.exit(code)
@@ -151,7 +151,7 @@ class Command(flags.Command):
         except OSError as error:
             raise CommandError(f"--metrics-port: cannot listen on {host} port {port}: {error.strerror}.") from None
         server.start()
-        self._report(log_lines.METRICS_SERVED, worker=worker.presence.name, host=host, port=server.server_port)
+        self._report(log_lines.METRICS_SERVED, worker=worker.registration.name, host=host, port=server.server_port)
 
     def _run(self, worker: Worker) -> int:
         """Run the worker. If the control loop raises an exception, log it and return 1."""
@@ -160,7 +160,7 @@ class Command(flags.Command):
         except Exception:
             if not self._called_from_command_line:  # type: ignore[attr-defined]
                 raise
-            log_lines.WORKER_DIED.log(worker=worker.presence.name, exc_info=True)
+            log_lines.WORKER_DIED.log(worker=worker.registration.name, exc_info=True)
             return 1
 
     def _build_worker(self, options: dict[str, Any]) -> Worker:
@@ -187,7 +187,7 @@ class Command(flags.Command):
         if options["prune"]:
             worker.services.append(Pruner(backend_options.database, backend.alias, backend_options))
         if options["schedule"]:
-            worker.services.append(Scheduler(backend, backend_options, worker.run_aside))
+            worker.services.append(Scheduler(backend, backend_options, worker.run_on_signal_thread))
         return worker
 
     def _open_heartbeat_file(self, path: str) -> HeartbeatFile:
@@ -246,7 +246,7 @@ def _describe_worker(worker: Worker) -> str:
     else:
         queues = "all queues" + (f" but {', '.join(selection.exclude)}" if selection.exclude else "")
     return (
-        f"Worker {worker.presence.name} serves {queues} of {selection.backend!r}: "
+        f"Worker {worker.registration.name} serves {queues} of {selection.backend!r}: "
         f"{options.slots} {'processes' if options.processes else 'threads'}, "
         f"{options.async_concurrency} coroutines, lease {options.lease_seconds:g} s. Ctrl-C stops it."
     )
