@@ -72,17 +72,10 @@ class WorkerFamilies(Collector):
         return ()
 
     def collect(self) -> Iterator[Metric]:
-<<<<<<< HEAD
-        state, worker_filter = self._worker.glance(), self._worker.wanted
+        state, worker_filter = self._worker.get_state(), self._worker.wanted
         functions = {each for each in enqueueable_functions() if each[0] == worker_filter.backend}
         queues = {each[:2] for each in functions} | {(worker_filter.backend, queue) for queue in worker_filter.queues}
         yield from _run_metrics(state.totals, functions)
-=======
-        glance, wanted = self._worker.get_state(), self._worker.wanted
-        functions = {each for each in enqueueable_functions() if each[0] == wanted.backend}
-        queues = {each[:2] for each in functions} | {(wanted.backend, queue) for queue in wanted.queues}
-        yield from _run_metrics(glance.totals, functions)
->>>>>>> 8d611b68 (Use plain names and comments in the worker and limits packages)
         text = "Tasks of lost workers that the reaper in this process rescued."
         yield counts_to_metric("dhara_tasks_rescued", text, counters.RESCUED, zeros=queues)
         text = "Runs that lost their lease, because the task was claimed again or changed."

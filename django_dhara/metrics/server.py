@@ -72,13 +72,8 @@ class _Handler(BaseHTTPRequestHandler):
         if path == "/metrics":
             encoder, content_type = choose_encoder(self.headers.get("Accept", ""))
             self._respond(HTTPStatus.OK, content_type, encoder(self.server.registry))
-<<<<<<< HEAD
         elif path == "/livez":
-            self._respond_livez(self.server.worker.glance().silent_seconds)
-=======
-        elif where == "/livez":
             self._respond_livez(self.server.worker.get_state().silent_seconds)
->>>>>>> 8d611b68 (Use plain names and comments in the worker and limits packages)
         else:
             self._respond(
                 HTTPStatus.NOT_FOUND, "text/plain", b"Not found. The available paths are /metrics and /livez.\n"
