@@ -28,7 +28,15 @@ _STATUS_HEADERS = {"401": ("WWW-Authenticate",), "405": ("Allow",), "429": ("Ret
 #: Matches text in backticks, which is rendered as code. It is applied to HTML that has already been escaped.
 _CODE = re.compile(r"`([^`<>]+)`")
 #: Models that only define query parameters. They are removed from the document's list of schemas.
-_QUERY_MODELS = ("TaskListQuery", "BackendQuery", "StatsQuery", "ScheduleListQuery", "EventListQuery")
+_QUERY_MODELS = (
+    "TaskListQuery",
+    "BackendQuery",
+    "StatsQuery",
+    "ScheduleListQuery",
+    "EventListQuery",
+    "LimitQuery",
+    "LimitDetailQuery",
+)
 #: The order of the tags in the document.
 _TAGS = ("tasks", "changes", "flows", "limits", "schedules", "events", "queues", "workers", "stats")
 #: OpenAPI links from an enqueued task to the operations on it.

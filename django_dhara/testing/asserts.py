@@ -62,11 +62,11 @@ def assert_enqueued(
     __tracebackhide__ = True
     matches = [result for result in enqueued(task, backend=backend) if _matches(result, args, kwargs, queue)]
     if not matches if times is None else len(matches) != times:
-        expected = "at least once" if times is None else f"{times} times"
+        expected = "at least once" if times is None else format_times(times)
         raise AssertionError(
             f"{_format_call(_function_path(task), args, kwargs, queue)} should have been enqueued {expected}, "
             f"but was enqueued "
-            f"{len(matches)} times. {_format_enqueued(task, backend)}"
+            f"{format_times(len(matches))}. {_format_enqueued(task, backend)}"
         )
     return matches
 
@@ -93,6 +93,10 @@ def assert_not_enqueued(
         raise AssertionError(
             f"{subject} have been enqueued, but found {len(matches)}. {_format_enqueued(task, backend)}"
         )
+
+
+def format_times(count: int) -> str:
+    return "once" if count == 1 else f"{count} times"
 
 
 def _function_path(task: DjangoTask | str | None) -> str | None:

@@ -9,7 +9,7 @@ from django_dhara.compat import task_backends
 from django_dhara.encoding import payload
 from django_dhara.events.topics import Topic
 from django_dhara.models import Event, Task
-from django_dhara.testing.asserts import MAX_SHOWN
+from django_dhara.testing.asserts import MAX_SHOWN, format_times
 from django_dhara.testing.backends import MemoryBackend
 
 
@@ -32,10 +32,10 @@ def assert_published(topic: str | Topic, /, *, times: int | None = None, **argum
     __tracebackhide__ = True
     count = _count_published(topic, arguments)
     if not count if times is None else count != times:
-        expected = "at least once" if times is None else f"{times} times"
+        expected = "at least once" if times is None else format_times(times)
         raise AssertionError(
             f"{_format_event(_topic_name(topic), arguments)} should have been published {expected}, "
-            f"but was published {count} times. "
+            f"but was published {format_times(count)}. "
             f"{_format_published(topic)}"
         )
 
@@ -50,7 +50,7 @@ def assert_not_published(topic: str | Topic, /, **arguments: Any) -> None:
     if count := _count_published(topic, arguments):
         raise AssertionError(
             f"{_format_event(_topic_name(topic), arguments)} should not have been published, "
-            f"but was published {count} times. "
+            f"but was published {format_times(count)}. "
             f"{_format_published(topic)}"
         )
 

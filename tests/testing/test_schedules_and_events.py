@@ -211,7 +211,7 @@ def test_a_failing_assertion_lists_the_published_events(mode):
         "publish('paid', order_id=7) should have been published at least once, but was published 0 times. Published:\n"
         "  publish('paid', order_id=8)"
     )
-    with pytest.raises(AssertionError, match="should not have been published, but was published 1 times"):
+    with pytest.raises(AssertionError, match="should not have been published, but was published once"):
         assert_not_published("paid")
 
 

@@ -132,12 +132,12 @@ class EventAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         location = event_data.locate_topic(unquote(object_id), databases.selected_alias(request))
         if location is None:
-            return self.gone(request, _("Topic %s does not exist.") % visible(unquote(object_id)))
+            return self.redirect_with_warning(request, _("Topic %s does not exist.") % visible(unquote(object_id)))
         try:
             with databases.time_limit(location[0], TIMEOUT_SECONDS):
                 context = self._topic_context(request, unquote(object_id), *location)
         except databases.TooSlow:
-            return self.gone(request, _timeout_message(location[2]))
+            return self.redirect_with_warning(request, _timeout_message(location[2]))
         return self.render_page(request, "admin/dhara/event/page.html", {**context, **(extra_context or {})})
 
     def _topic_context(self, request: HttpRequest, key: str, alias: str, backend: str, topic: str) -> dict[str, Any]:
@@ -182,7 +182,7 @@ class EventAdmin(ReadOnlyAdmin):
         key = unquote(object_id)
         page_url = self._topic_url(key)
         if request.method != "POST":
-            return self.not_pressed(request, page_url)
+            return self.handle_non_post(request, page_url)
         if not self.may_replay(request):
             raise PermissionDenied
         location = event_data.locate_topic(key, databases.selected_alias(request))
@@ -214,7 +214,7 @@ class EventAdmin(ReadOnlyAdmin):
             "subscriber": format_name(form.cleaned_data["subscriber"]),
             "form_data": form.cleaned_data,
             "back": page_url,
-            "trail": self.trail((visible(topic), page_url)),
+            "trail": self.breadcrumbs((visible(topic), page_url)),
         }
         return self.render_page(request, "admin/dhara/event/confirm.html", context)
 

@@ -130,7 +130,7 @@ class LimitAdmin(ReadOnlyAdmin):
                     tasks=MAX_TASKS_SHOWN,
                 )
         except databases.TooSlow:
-            return self.gone(request, _("The limit %s took too long to load.") % visible(limit.name))
+            return self.redirect_with_warning(request, _("The limit %s took too long to load.") % visible(limit.name))
         if detail is None:
             return self._limit_not_found(request, object_id)
         page = Paginator(range(detail.key_count), KEYS_PER_PAGE).get_page(page_number)
@@ -201,7 +201,7 @@ class LimitAdmin(ReadOnlyAdmin):
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
         """Redirect to the limit's page, which already shows its history."""
-        return HttpResponseRedirect(self.page_of(object_id))
+        return HttpResponseRedirect(self.object_url(object_id))
 
     def change_limit_view(self, request: HttpRequest, object_id: str, verb: str) -> HttpResponse:
         """Change, reset, pause or resume a limit or one of its keys."""
@@ -217,7 +217,7 @@ class LimitAdmin(ReadOnlyAdmin):
         context = {
             "subtitle": visible(limit.name),
             "description": _("In the code: %s") % limit_text.describe_rule(declared.rule),
-            "trail": self.trail((visible(limit.name), back_url), **databases.query_params(limit.database)),
+            "trail": self.breadcrumbs((visible(limit.name), back_url), **databases.query_params(limit.database)),
         }
         return self._process_form(request, form, back_url, context)
 
@@ -226,13 +226,13 @@ class LimitAdmin(ReadOnlyAdmin):
         if not self._has_form_permission(request, verb):
             raise PermissionDenied
         alias = databases.selected_alias(request)
-        back_url = _url_with_database(self.list_address, alias)
+        back_url = _url_with_database(self.changelist_url, alias)
         if not supports_held_tasks(sql.on(alias)):
             return HttpResponseRedirect(back_url)
         functions = {
             queue_data.make_key(subject.backend, subject.name): subject for subject in _pausable_functions(alias)
         }
-        context = {"title": _("Pause a function"), "trail": self.trail(**databases.query_params(alias))}
+        context = {"title": _("Pause a function"), "trail": self.breadcrumbs(**databases.query_params(alias))}
         return self._process_form(request, FORMS[verb](_post_data(request), functions=functions), back_url, context)
 
     def _process_form(
@@ -249,7 +249,7 @@ class LimitAdmin(ReadOnlyAdmin):
                 " ".join(visible(error) for errors in form.errors.values() for error in errors),
             )
         else:
-            return self.not_pressed(request, back_url)
+            return self.handle_non_post(request, back_url)
         self.message_user(request, message, level)
         return HttpResponseRedirect(back_url)
 
@@ -262,8 +262,8 @@ class LimitAdmin(ReadOnlyAdmin):
 
     def _limit_not_found(self, request: HttpRequest, object_id: str) -> HttpResponse:
         if object_id == FUNCTIONS_LOG_ID:  # the admin's "Recent actions" box links to this id
-            return HttpResponseRedirect(self.list_address)
-        return self.gone(request, _("Limit %s does not exist.") % visible(unquote(object_id)))
+            return HttpResponseRedirect(self.changelist_url)
+        return self.redirect_with_warning(request, _("Limit %s does not exist.") % visible(unquote(object_id)))
 
     def _limit_url(self, backend: str, limit: str, verb: str = "change") -> str:
         return links.admin_url(self.admin_site.name, f"limit_{verb}", quote(queue_data.make_key(backend, limit)))

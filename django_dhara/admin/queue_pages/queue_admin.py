@@ -120,7 +120,7 @@ class QueueAdmin(ReadOnlyAdmin):
     def button_view(self, request: HttpRequest, object_id: str, *, paused: bool) -> HttpResponse:
         """Pause or resume a queue. It requires a POST; `admin_view` checks the CSRF token."""
         if request.method != "POST":
-            return self.not_pressed(request, self._reverse("change", object_id))
+            return self.handle_non_post(request, self._reverse("change", object_id))
         if not self.may_pause(request):
             raise PermissionDenied
         queues, row = self._find_queue(request, unquote(object_id))

@@ -62,7 +62,7 @@ class EditingAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         row = self.find(request, object_id)
         if row is None:
-            return self.gone(request, missing_schedule_message(object_id))
+            return self.redirect_with_warning(request, missing_schedule_message(object_id))
         if not self.may_edit(request, row):
             raise PermissionDenied
         return self._edit(request, row, _("Edit"))
@@ -91,8 +91,8 @@ class EditingAdmin(ReadOnlyAdmin):
             form=form,
             preview_errors=[*errors, *(recurrence.warnings() if recurrence else ())],
             runs=schedule_text.preview(recurrence, databases.now(alias)) if recurrence else None,
-            trail=self.trail((visible(row.name), page_url)) if row else self.trail(),
-            back=page_url or self.list_address,
+            trail=self.breadcrumbs((visible(row.name), page_url)) if row else self.breadcrumbs(),
+            back=page_url or self.changelist_url,
             media=self.media + form.media,
             jsi18n=reverse("admin:jsi18n", current_app=self.admin_site.name),
         )

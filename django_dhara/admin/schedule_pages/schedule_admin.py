@@ -190,7 +190,7 @@ class ScheduleAdmin(EditingAdmin):
             "ids": [row.pk for row in rows],
             "form_url": request.get_full_path(),
             "back": request.get_full_path(),
-            "trail": self.trail(),
+            "trail": self.breadcrumbs(),
             **context,
         }
         return self.render_schedule_page(request, "confirm", **full_context)
@@ -220,19 +220,19 @@ class ScheduleAdmin(EditingAdmin):
     def button_view(self, request: HttpRequest, object_id: str, verb: str) -> HttpResponse:
         """Handle a button on the detail page. It requires a POST; `admin_view` checks the CSRF token."""
         if request.method != "POST":
-            return self.not_pressed(request, self.address(unquote(object_id)))
+            return self.handle_non_post(request, self.address(unquote(object_id)))
         if not self.may(request, ACTIONS[verb]):
             raise PermissionDenied
         row = self.find(request, object_id)
         if row is None:
-            return self.gone(request, missing_schedule_message(unquote(object_id)))
+            return self.redirect_with_warning(request, missing_schedule_message(unquote(object_id)))
         back_url = self.address(row.key)
         if verb == "remove" and "confirmed" not in request.POST:
             return self._render_confirmation(
-                request, ACTIONS[verb], [row], back=back_url, trail=self.trail((visible(row.name), back_url))
+                request, ACTIONS[verb], [row], back=back_url, trail=self.breadcrumbs((visible(row.name), back_url))
             )
         self._apply_and_report(request, ACTIONS[verb], [row])
-        return HttpResponseRedirect(back_url if self.find(request, object_id) else self.list_address)
+        return HttpResponseRedirect(back_url if self.find(request, object_id) else self.changelist_url)
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
         """Redirect to the schedule's page, which already shows its history."""
@@ -247,7 +247,7 @@ class ScheduleAdmin(EditingAdmin):
             raise PermissionDenied
         row = self.find(request, object_id)
         if row is None:
-            return self.gone(request, missing_schedule_message(unquote(object_id)))
+            return self.redirect_with_warning(request, missing_schedule_message(unquote(object_id)))
         slots = CappedPaginator(schedule_data.history(row), SLOTS_PER_PAGE).get_page(request.GET.get("p"))
         site = self.admin_site.name if request.user.has_perm("dhara.view_task") else None
         context = {

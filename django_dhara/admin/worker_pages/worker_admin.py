@@ -232,7 +232,7 @@ class WorkerAdmin(ReadOnlyAdmin):
             "ids": [worker.pk for worker in workers],
             "action": request.get_full_path(),
             "back": request.get_full_path(),
-            "trail": self.trail(),
+            "trail": self.breadcrumbs(),
             **extra_context,
         }
         return self.render_page(request, "admin/dhara/worker/confirm.html", context)
@@ -257,16 +257,16 @@ class WorkerAdmin(ReadOnlyAdmin):
     def button_view(self, request: HttpRequest, worker_id: UUID, verb: Command.Verb) -> HttpResponse:
         """Handle a button on a worker's page. It requires a POST; `admin_view` checks the CSRF token."""
         if request.method != "POST":
-            return self.not_pressed(request, self._reverse("change", worker_id))
+            return self.handle_non_post(request, self._reverse("change", worker_id))
         if not self.may(request, verb):
             raise PermissionDenied
         worker = self.get_object(request, str(worker_id))
         if worker is None:
-            return self.gone(request, _missing_worker_message(worker_id))
+            return self.redirect_with_warning(request, _missing_worker_message(worker_id))
         page_url = self._reverse("change", worker.pk)
         if verb == Command.Verb.DRAIN and "confirmed" not in request.POST:
             return self._render_confirmation(
-                request, [worker], back=page_url, trail=self.trail((worker.name, page_url))
+                request, [worker], back=page_url, trail=self.breadcrumbs((worker.name, page_url))
             )
         self._send_command(request, worker.database, verb, [worker.pk])
         return HttpResponseRedirect(page_url)
@@ -283,7 +283,7 @@ class WorkerAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         worker = self.get_object(request, object_id)
         if worker is None:
-            return self.gone(request, _missing_worker_message(object_id))
+            return self.redirect_with_warning(request, _missing_worker_message(object_id))
         context = {**self._page_context(request, worker), **(extra_context or {})}
         return self.render_page(request, "admin/dhara/worker/page.html", context)
 
