@@ -54,7 +54,7 @@ def test_beat_must_be_stopped():
         ({"minute": "0", "hour": "4", "timezone": "Asia/Tokyo"}, "0 4 * * * in Asia/Tokyo, due since 2020-01-02 04:00"),
         ({"hour": "4"}, "every minute during the listed hours"),
         ({"day_of_month": "8-14", "day_of_week": "mon"}, "cron * * * * 1#2"),
-        ({"day_of_month": "13", "day_of_week": "fri"}, "needs both day_of_month and day_of_week"),
+        ({"day_of_month": "13", "day_of_week": "fri"}, "requires both day_of_month and day_of_week"),
         ({"minute": "61"}, "1 row stays  crontab(minute='61')"),
     ],
 )

@@ -22,10 +22,10 @@ def accepted_signature(task: Task) -> Signature:
 
     `__wrapped__` is not followed past the task's function, because a decorator may supply some of the arguments.
     """
-    is_checked = task.app.strict_typing if task.typing is None else task.typing
+    checks_arguments = task.app.strict_typing if task.typing is None else task.typing
     try:
-        return signature(task.__wrapped__, follow_wrapped=False) if is_checked else _ANY_SIGNATURE
-    except (AttributeError, NameError, ValueError):  # a class-based task, a lazy annotation or a builtin
+        return signature(task.__wrapped__, follow_wrapped=False) if checks_arguments else _ANY_SIGNATURE
+    except (AttributeError, NameError, ValueError):  # raised for class-based tasks, lazy annotations and builtins
         return _ANY_SIGNATURE
 
 
@@ -41,7 +41,10 @@ def worker_signature(task: Task) -> Signature:
 
 def encode(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
     if not (isinstance(args, (list, tuple)) and issubclass(type(kwargs), Mapping)):
-        raise TypeError(f"{task.name}: args must be a list or a tuple and kwargs a dict, not {args!r} and {kwargs!r}.")
+        raise TypeError(
+            f"{task.name}: args must be a list or a tuple, and kwargs must be a dict. "
+            f"Got args={args!r}, kwargs={kwargs!r}."
+        )
     encoded_kwargs = {
         _STORED_NAMES.get(key, key): _values.encode(each, f"{task.name}: {key}") for key, each in kwargs.items()
     }
@@ -49,7 +52,7 @@ def encode(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[
 
 
 def build_order_note(task: Task, args: list[Any], kwargs: dict[str, Any]) -> list[Any]:
-    """Return the data that restores the key order and large floats of encoded arguments; see `_order`.
+    """Return the data needed to undo the changes that `jsonb` makes to the encoded arguments; see `_order`.
 
     Positional arguments are listed last to first, so that prepending the result of an earlier step does not shift their
     entries.
@@ -64,7 +67,7 @@ def build_order_note(task: Task, args: list[Any], kwargs: dict[str, Any]) -> lis
 def decode(
     args: Sequence[Any], kwargs: Mapping[str, Any], metadata: Mapping[str, Any] | None = None
 ) -> tuple[list[Any], dict[str, Any]]:
-    """Decode a row's stored arguments into those that the function receives."""
+    """Decode the stored arguments of a task, and return the args and kwargs to pass to its function."""
     restored_kwargs, *reversed_args = _order.apply_note(
         [dict(kwargs), *reversed(args)], (metadata or {}).get(_metadata.ORDER)
     )

@@ -35,10 +35,10 @@ def check_celery(**kwargs: Any) -> list[CheckMessage]:
         problems = _loading.load()
     except Exception as error:  # noqa: BLE001 - importing a module can raise anything
         message = f"The Celery tasks cannot be loaded: {type(error).__name__}: {error}"
-        hint = "Workers cannot run them until this is corrected."
+        hint = "Workers cannot run these tasks until the error is fixed."
         return [Error(message, hint=hint, id="dhara.E101")] if _loading.is_used() else []
     return [
-        *(Error(problem, hint="Correct it, or remove it.", id="dhara.E102") for problem in problems),
+        *(Error(problem, hint="Fix or remove the task or entry.", id="dhara.E102") for problem in problems),
         *(message for task in _state.declared.tasks.values() for message in _check_task(task)),
         *(message for app in _state.apps() for message in _check_settings(app)),
         *(
@@ -61,7 +61,7 @@ def _check_task(task: Task) -> Iterator[CheckMessage]:
     attributes = {name for cls in type(task).__mro__ for name, value in vars(cls).items() if not callable(value)}
     for name in sorted(name for name in attributes - {*dir(Task)} if not name.startswith("_")):
         if hint := _suggest_name(name, _OPTIONS):
-            yield Warning(f"{task.name} has the unknown option {name!r}.", hint=hint, id="dhara.W101")
+            yield Warning(f"{task.name} has an unknown option {name!r}.", hint=hint, id="dhara.W101")
     for name in _UNMAPPED_OPTIONS:
         if getattr(task, name, None) not in (None, False, "json"):
             yield Warning(f"The option {name!r} of {task.name} has no effect.", hint=REMEDIES[name], id="dhara.W102")
@@ -72,12 +72,16 @@ def _check_task(task: Task) -> Iterator[CheckMessage]:
 def _check_time_limits(task: Task) -> Iterator[CheckMessage]:
     soft, hard = _options.get_option(task, "soft_time_limit"), _options.get_option(task, "time_limit")
     if isinstance(soft, (int, float)) and isinstance(hard, (int, float)) and soft > hard > 0:
-        message = f"The soft_time_limit of {task.name} ({soft}) exceeds its time_limit ({hard}). Celery rejects that."
+        message = (
+            f"The soft_time_limit of {task.name} ({soft}) exceeds its time_limit ({hard}). Celery does not allow this."
+        )
         yield Warning(
-            message, hint="Lower soft_time_limit. Until then, both limits fire at time_limit.", id="dhara.W131"
+            message,
+            hint="Lower soft_time_limit. Otherwise, both limits take effect when time_limit is reached.",
+            id="dhara.W131",
         )
     if hard and not soft and getattr(task.on_failure, "__func__", None) is not Task.on_failure:
-        message = f"on_failure of {task.name} is not called if the task exceeds its time_limit. Celery 5.7 calls it."
+        message = f"Unlike in Celery 5.7, on_failure() is not called if {task.name} exceeds its time_limit."
         hint = "Set a lower soft_time_limit, or use link_error or @django_dhara.on(task.native, 'dead')."
         yield Warning(message, hint=hint, id="dhara.W132")
 
@@ -90,12 +94,14 @@ def _check_rate(task: Task) -> Iterator[CheckMessage]:
         yield Warning(f"The option 'rate_limit' of {task.name} has no effect.", hint=str(error), id="dhara.W102")
         return
     if rate and _options.has_own_rate(task):
-        message = f"The option 'rate_limit' of {task.name} has no effect, because its option 'dhara' has a Rate."
+        message = (
+            f"The option 'rate_limit' of {task.name} has no effect, because its 'dhara' option already sets a Rate."
+        )
         yield Warning(message, hint="Remove rate_limit.", id="dhara.W102")
     elif rate:
         yield Warning(
             f"The rate_limit of {task.name} ({limit}) is shared by all workers instead of applying to each one.",
-            hint="Multiply it by your number of Celery workers if you need the same total. "
+            hint="To keep the same overall rate, multiply the limit by the number of Celery workers that you ran. "
             "Then add 'dhara.W130' to SILENCED_SYSTEM_CHECKS.",
             id="dhara.W130",
         )
@@ -103,7 +109,7 @@ def _check_rate(task: Task) -> Iterator[CheckMessage]:
 
 def _check_settings(app: Celery) -> Iterator[CheckMessage]:
     for old, new in app.conf.outdated().items():
-        message = f"The setting {old} is honored here and in Celery 5.7, but Celery 5.6 ignores it."
+        message = f"The setting {old} is honored by django_dhara and Celery 5.7, but Celery 5.6 ignores it."
         yield Warning(message, hint=f"Rename it to {new}, or remove it.", id="dhara.W110")
     unused_settings = []
     for name, spelling in sorted(app.conf.given().items()):
@@ -125,11 +131,11 @@ def _check_settings(app: Celery) -> Iterator[CheckMessage]:
 
 
 def _check_entry(app: Celery, name: str, entry: Mapping[str, Any]) -> Iterator[CheckMessage]:
-    label, task, schedule = f"The entry {name!r} of beat_schedule", str(entry.get("task")), entry.get("schedule")
+    label, task, schedule = f"The beat_schedule entry {name!r}", str(entry.get("task")), entry.get("schedule")
     if task not in _state.declared.tasks:
         remedy = "Add its module to CELERY_IMPORTS. For a native django_dhara task, use @task(schedule=...) instead."
         hint = f"{_suggest_name(task, _state.declared.tasks) or ''} {remedy}".strip()
-        yield Warning(f"{label} never runs: no Celery task is called {task!r}.", hint=hint, id="dhara.W105")
+        yield Warning(f"{label} never runs: there is no Celery task named {task!r}.", hint=hint, id="dhara.W105")
     if len(getattr(schedule, "minute", ())) == 60 and len(getattr(schedule, "hour", ())) < 24:
         hint = "To run it only once in each of these hours, add minute=0."
         message = f"{label} runs every minute during the selected hours, as in Celery: {schedule!r}."

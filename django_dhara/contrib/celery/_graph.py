@@ -71,9 +71,9 @@ def _get_states(ids: Collection[UUID]) -> dict[UUID, str]:
 def find_followers(task: str, celery_id: str, roles: Collection[str]) -> dict[UUID, dict[str, Any]]:
     """Return the metadata of the chain steps or callbacks that wait for a task, keyed by their ids.
 
-    This includes those that wait for an earlier row which this task retries or replaces.
+    If this task retries or replaces an earlier task, the steps and callbacks that wait for that task are included.
     """
-    candidates = _load_metadata(_find_waiters(UUID(task)))
+    candidates = _load_metadata(_find_waiting_tasks(UUID(task)))
     return {
         id_: each for id_, each in candidates.items() if _get_parent_id(each) == celery_id and _get_role(each) in roles
     }
@@ -98,26 +98,26 @@ def _get_role(metadata: dict[str, Any]) -> Any:
     return _metadata.get_section(metadata, _metadata.FLOW).get("role")
 
 
-def _find_waiters(task: UUID) -> set[UUID]:
+def _find_waiting_tasks(task: UUID) -> set[UUID]:
     """Return the ids of the tasks that wait for the given task, or for any task or set that contains it."""
-    waiters, containers = set(), {task}
+    waiting_ids, containers = set(), {task}
     while containers:
         owners = _find_link_owners(containers)
-        waiters |= {owner for owner, kind in owners if kind == "AFTER"}
+        waiting_ids |= {owner for owner, kind in owners if kind == "AFTER"}
         containers = {owner for owner, kind in owners if kind == "PART"}
-    return waiters
+    return waiting_ids
 
 
 def _find_link_owners(ids: Collection[UUID]) -> list[tuple[UUID, str]]:
     if _lookup.uses_database():
         return list(_link_queryset().filter(upstream_id__in=ids).values_list("owner_id", "kind"))
     entries = _lookup.memory_store().entries
-    linked = [
-        (each.id, kind, upstreams_of_kind)
+    links = [
+        (each.id, kind, upstreams)
         for each in entries
-        for kind, upstreams_of_kind in (("AFTER", each.after), ("PART", each.parts))
+        for kind, upstreams in (("AFTER", each.after), ("PART", each.parts))
     ]
-    return [(owner, kind) for owner, kind, upstreams in linked if any(each.id in ids for each in upstreams)]
+    return [(owner, kind) for owner, kind, upstreams in links if any(each.id in ids for each in upstreams)]
 
 
 def _load_metadata(ids: Any) -> dict[UUID, dict[str, Any]]:

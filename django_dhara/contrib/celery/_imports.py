@@ -1,4 +1,4 @@
-"""Adds advice to the error that is raised on importing a module or a name that this package does not have.
+"""Adds a hint to the error raised when code imports a module or name that this package does not provide.
 
 Only the messages change. Each error has the class that Python would raise, so `hasattr`, `mock.patch`, `find_spec` and
 `except ImportError` work as they do for any other package.

@@ -17,7 +17,8 @@ from django_dhara.contrib.celery import _loading, _state, signals
 from django_dhara.contrib.celery.app import Celery
 
 _STAND_IN_HINT = "Call stand_in_for_celery() at the top of the project's __init__.py"
-_PING = "health_check.contrib.celery.Ping"
+_STAND_IN_ALTERNATIVE = "Alternatively, call stand_in_for_celery() at the top of the project's __init__.py."
+_PING_CHECK_PATH = "health_check.contrib.celery.Ping"
 
 
 def check_libraries() -> Iterator[CheckMessage]:
@@ -38,13 +39,13 @@ def _real_celery() -> Any:
 
 
 def _check_unmigrated_tasks() -> Iterator[CheckMessage]:
-    """Tasks declared with Celery's own `shared_task` are sent to its default broker if there is no real Celery app."""
+    """Warn about tasks that still use Celery's `shared_task`. Without a Celery app, they go to its default broker."""
     celery_app = _real_celery().current_app
     if celery_app.main != "default":
         return
     if names := sorted(name for name in celery_app.tasks if not name.startswith("celery.")):
         yield Warning(
-            f"These tasks still belong to Celery, which has no app: {', '.join(names)}.",
+            f"These tasks are still registered with Celery, but no Celery app is configured: {', '.join(names)}.",
             hint=(
                 "Change their imports. For tasks defined by libraries, call adopt_shared_tasks() from "
                 "django_dhara.contrib.celery at the top of the project's __init__.py, before they are imported. "
@@ -65,11 +66,11 @@ def _check_unmigrated_receivers() -> Iterator[CheckMessage]:
     by_package.pop("celery", None)
     for package, paths in sorted(by_package.items()):
         yield Warning(
-            f"These receivers of {package} are connected to Celery's own signals, which django_dhara does not send: "
+            f"These receivers in {package} are connected to Celery's own signals, which django_dhara does not send: "
             f"{', '.join(sorted(paths))}.",
             hint=(
                 "In your own code, import the signals from django_dhara.contrib.celery.signals. "
-                f"For a library, connect its receivers to those signals too. Or: {_STAND_IN_HINT}."
+                f"For a library, connect its receivers to those signals too. {_STAND_IN_ALTERNATIVE}"
             ),
             id="dhara.W111",
         )
@@ -87,15 +88,15 @@ def _iter_receivers(signal: object) -> Iterator[Any]:
 def _check_celery_clients() -> Iterator[CheckMessage]:
     if apps.is_installed("celery_progress") or "celery_progress.views" in sys.modules:
         yield Warning(
-            "The views of celery-progress read Celery's result backend, which does not contain django_dhara's tasks.",
+            "The celery-progress views read from Celery's result backend, which does not contain django_dhara's tasks.",
             hint=f"{_STAND_IN_HINT}.",
             id="dhara.W112",
         )
     has_urls = apps.is_installed("health_check") and getattr(settings, "ROOT_URLCONF", None)
     if has_urls and any(map(_pings_celery, _iter_health_checks(get_resolver().url_patterns))):
         yield Warning(
-            "The Ping check of django-health-check uses Celery's broker, so it cannot reach django_dhara's workers.",
-            hint=f"Pass your app to it: ({_PING!r}, {{'app': app}}). Or: {_STAND_IN_HINT}.",
+            "django-health-check's Ping check uses Celery's broker, so it cannot reach django_dhara's workers.",
+            hint=f"Pass your app to the check: ({_PING_CHECK_PATH!r}, {{'app': app}}). {_STAND_IN_ALTERNATIVE}",
             id="dhara.W112",
         )
 
@@ -113,22 +114,22 @@ def _pings_celery(entry: Any) -> bool:
     check, options = entry if isinstance(entry, (list, tuple)) else (entry, {})
     path = f"{check.__module__}.{check.__name__}" if isinstance(check, type) else check
     app = options.get("app")
-    return path == _PING and not (isinstance(app, Celery) or app is _state.current_app)
+    return path == _PING_CHECK_PATH and not (isinstance(app, Celery) or app is _state.current_app)
 
 
 def _check_unused_tables() -> Iterator[CheckMessage]:
     if apps.is_installed("django_celery_beat"):
         yield Warning(
-            "django_dhara's workers do not run the periodic tasks of django-celery-beat.",
+            "django_dhara's workers do not run periodic tasks stored by django-celery-beat.",
             hint=(
-                "Move its rows with `manage.py dhara_import celery-beat`, and create new ones with "
+                "Import them with `manage.py dhara_import celery-beat`, and create new ones with "
                 "django_dhara.schedules.set(). Remove the app once you are sure that you will not switch back."
             ),
             id="dhara.W116",
         )
     if apps.is_installed("django_celery_results"):
         yield Warning(
-            "django_dhara's results do not appear in the tables or the admin of django-celery-results.",
+            "django_dhara's results do not appear in django-celery-results' tables or admin pages.",
             hint=(
                 "Read results with AsyncResult, django_dhara.models.Task or django_dhara's admin pages. "
                 "Remove the app once you no longer need its old rows."
@@ -144,7 +145,7 @@ def _check_sentry() -> Iterator[CheckMessage]:
             yield Warning(
                 f"{receiver.__qualname__} sets up Sentry in worker_process_init. With --processes, task errors "
                 "are reported by the main worker process, which does not receive that signal.",
-                hint="Call sentry_sdk.init() in the settings, or also in a receiver of celeryd_init.",
+                hint="Call sentry_sdk.init() in your settings, or add a second call in a celeryd_init receiver.",
                 id="dhara.W114",
             )
 
@@ -160,10 +161,10 @@ def _check_tenants() -> Iterator[CheckMessage]:
         return
     if names := sorted(name for name, task in _state.declared.tasks.items() if not hasattr(task, "tenant_databases")):
         yield Warning(
-            f"These tasks run in the public schema, whichever tenant calls them: {', '.join(names)}.",
+            f"These tasks run in the public schema, regardless of which tenant calls them: {', '.join(names)}.",
             hint=(
-                f"{_STAND_IN_HINT}, and create the CeleryApp of tenant-schemas-celery before any task is imported. "
-                "A class given as base= must inherit from TenantTask."
+                f"{_STAND_IN_HINT}, and create the tenant-schemas-celery CeleryApp before any task is imported. "
+                "Any class passed as base= must inherit from TenantTask."
             ),
             id="dhara.W115",
         )
@@ -171,7 +172,7 @@ def _check_tenants() -> Iterator[CheckMessage]:
         is_per_tenant = "TenantAware" in str(app.conf.beat_scheduler)
         if is_per_tenant or (isinstance(entry, Mapping) and "tenant_schemas" in entry):
             yield Warning(
-                f"The entry {name!r} of beat_schedule runs once, in the public schema, and not for each tenant.",
+                f"The beat_schedule entry {name!r} runs once in the public schema, rather than once per tenant.",
                 hint=(
                     "Schedule a task that calls delay() in the schema_context() of each tenant. "
                     "Then remove beat_scheduler and tenant_schemas."

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from django_dhara.results import TaskResult
 
 ERRBACK = "celery.errback"
-#: The longest polling interval for a chord header in which one task has failed while others are still running.
+#: The maximum time between checks when an errback is waiting for the remaining tasks of a chord header to finish.
 MAX_PAUSE_SECONDS = 30
 
 
@@ -60,23 +60,23 @@ def relay_failure(self: Task, errback: Mapping[str, Any], row_id: str) -> None:
     context = self.request.dhara
     assert context is not None
     linked_task, dead_task = _lookup.find(row_id), _graph.find_dead_upstream(context.task_result.id)
-    is_header = linked_task is not None and _failed_as_chord_body(linked_task, dead_task)
+    header_failed = linked_task is not None and _failed_as_chord_body(linked_task, dead_task)
     # Celery calls the errback only after every task in the header has finished.
-    if is_header and _graph.has_runnable_upstream(row_id):
+    if header_failed and _graph.has_runnable_upstream(row_id):
         raise Snooze(min(context.lease / 2, MAX_PAUSE_SECONDS))
     request = Context(id=self.request.parent_id, root_id=self.request.root_id, args=(), kwargs={})
-    if failed := linked_task if is_header else dead_task or linked_task:
+    if failed := linked_task if header_failed else dead_task or linked_task:
         request = _metadata.build_request(failed, _metadata.get_metadata(failed))
         request.args, request.kwargs = _arguments.decode_from_result(failed)
     call = signature(errback)
     if _takes_exception(call):
-        call(request, *_build_failure(dead_task, is_header=is_header))
+        call(request, *_build_failure(dead_task, header_failed=header_failed))
     else:
         call.apply_async((request.id,), parent_id=request.id)
 
 
 def _failed_as_chord_body(linked_task: TaskResult, dead_task: TaskResult | None) -> bool:
-    """Return whether the task failed as a chord's body, or was replaced by a group that has a DEAD member."""
+    """Return whether the task is a chord body whose header failed, or was replaced by a group with a DEAD member."""
     if dead_task is None or linked_task.started_at is None:
         return linked_task.started_at is None and (dead_task is None or dead_task.id != linked_task.id)
     linked_group, dead_group = (
@@ -85,12 +85,12 @@ def _failed_as_chord_body(linked_task: TaskResult, dead_task: TaskResult | None)
     return dead_group not in (None, linked_group)
 
 
-def _build_failure(dead: TaskResult | None, *, is_header: bool) -> tuple[Exception, str | None]:
+def _build_failure(dead: TaskResult | None, *, header_failed: bool) -> tuple[Exception, str | None]:
     """Return the exception and the traceback to pass to an errback."""
     if dead is None or not dead.errors:
         return TaskError("The task failed, but has since been retried or deleted."), None
     cause = _status.rebuild_exception(dead)
-    if not is_header:
+    if not header_failed:
         return cause, dead.errors[-1].traceback
     error = ChordError(f"Dependency {_metadata.get_celery_id(dead)} raised {cause!r}")
     error.__cause__ = cause
@@ -116,7 +116,7 @@ def run_eager_errbacks(request: Context, error: Exception) -> None:
 def _takes_exception(errback: Signature) -> bool:
     """Return whether the errback should receive the exception rather than just the task id.
 
-    As in Celery, it does if it is not a bound task and accepts more than one positional argument.
+    As in Celery, this is the case if the errback is not a bound task and accepts more than one positional argument.
     """
     if errback.immutable or isinstance(errback, (chain, group)):
         return False

@@ -61,7 +61,7 @@ def load() -> list[str]:
         app.finalize()
     changes, schedules = declared.changes, dict[str, list[Recurrence]]()
     for app, name, entry in beat_entries():
-        with _collect_errors(problems, f"The entry {name!r} of beat_schedule"):
+        with _collect_errors(problems, f"The beat_schedule entry {name!r}"):
             if entry.get("task") in declared.tasks:  # a system check reports entries with an unknown task
                 schedules.setdefault(declared.tasks[entry["task"]].name, []).append(_build_recurrence(app, name, entry))
     declared.schedules = schedules
@@ -106,9 +106,14 @@ def _build_recurrence(app: Celery, name: str, entry: Mapping[str, Any]) -> Recur
 
 def _build_entry_metadata(task: Task, options: Mapping[str, Any], order: list[Any]) -> Any:
     if links := [name for name in ("link", "link_error") if options.get(name)]:
-        raise ScheduleError(f"{links[0]} is not supported here. Schedule a task that makes the call with that option.")
+        raise ScheduleError(
+            f"{links[0]} is not supported in a schedule. "
+            "Instead, schedule a task that calls apply_async() with that option."
+        )
     if per_task_options := options.keys() & {"eta", "task_id"}:
-        raise ScheduleError(f"each scheduled task gets its own {min(per_task_options)}. Remove that option.")
+        raise ScheduleError(
+            f"each scheduled task gets its own {min(per_task_options)} automatically. Remove that option."
+        )
     expires = options.get("expires") or options.get("expire_seconds") or task.expires
     lifetime, countdown = (
         _options.to_timedelta(expires or 0, "expires"),

@@ -1,7 +1,7 @@
-"""Frees the locks of celery-once and celery-singleton for calls that will never run.
+"""Releases celery-once and celery-singleton locks that are held for tasks that will never run.
 
 Both libraries take a lock outside the database before the enqueue, and release it when the task has run. With a broker,
-the task always runs. Here the enqueue can be rolled back, and a whole chain can be canceled.
+the task always runs. In django_dhara, the enqueue can be rolled back, and a whole chain can be canceled.
 """
 
 from __future__ import annotations
@@ -101,8 +101,8 @@ def install_lock_guard(task: Task) -> None:
                 (task_class, guarded),
                 {"__module__": task_class.__module__, "__doc__": task_class.__doc__},
             )
-            signals.task_canceled.connect(_free_lock_of_ended_task)
-            signals.task_dead.connect(_free_lock_of_ended_task)
+            signals.task_canceled.connect(_free_finished_task_lock)
+            signals.task_dead.connect(_free_finished_task_lock)
             return
 
 
@@ -121,9 +121,11 @@ class _LockGuardMixin:
         with_lock: Any = super()
         if self.app.conf.task_always_eager or options.get("retries"):
             return with_lock.apply_async(args, kwargs, *extra_args, **options)
-        if self._key_needs_inputs(args or (), kwargs or {}, _sending.get_position(cast("Task", self), options).inputs):
+        if self._key_depends_on_inputs(
+            args or (), kwargs or {}, _sending.get_position(cast("Task", self), options).inputs
+        ):
             warn(
-                f"{self.name} runs without its lock, because the key depends on the result of an earlier step. "
+                f"{self.name} runs without its lock, because the lock key depends on the result of an earlier step. "
                 "Use .si(), or replace the lock with dhara={'limits': Limit(1, per=...)}."
             )
             without_lock: Any = super(self._library, self)
@@ -136,19 +138,19 @@ class _LockGuardMixin:
             lock.free(None)
             raise
         if getattr(result, "enqueued", None) is not None and _lookup.uses_database():
-            _free_unless_committed(lock, result.id)
+            _free_on_rollback(lock, result.id)
         return result
 
-    def _key_needs_inputs(self, args: Sequence[Any], kwargs: Mapping[str, Any], inputs: Sequence[Any]) -> bool:
+    def _key_depends_on_inputs(self, args: Sequence[Any], kwargs: Mapping[str, Any], inputs: Sequence[Any]) -> bool:
         if not inputs:
             return False
         try:
             return self._lock_class(self, args, kwargs).key != self._lock_class(self, ["input", *args], kwargs).key
-        except (TypeError, KeyError):  # an argument is missing
+        except (TypeError, KeyError):  # the key needs an argument that only the earlier step provides
             return True
 
 
-def _free_unless_committed(lock: _Lock, task_id: str) -> None:
+def _free_on_rollback(lock: _Lock, task_id: str) -> None:
     """Free the lock if the current transaction is rolled back.
 
     Django has no rollback hook, but a rollback discards the `on_commit` callbacks, which a finalizer can detect. Django
@@ -171,7 +173,7 @@ def _free_unless_committed(lock: _Lock, task_id: str) -> None:
     connection.on_commit(on_commit, robust=True)
 
 
-def _free_lock_of_ended_task(task_result: TaskResult, **signal_kwargs: Any) -> None:
+def _free_finished_task_lock(task_result: TaskResult, **signal_kwargs: Any) -> None:
     """Free the lock of a CANCELED or DEAD task, because the library's own hooks may not have run."""
     task = cast("object", _state.declared.tasks.get(task_result.task.module_path))
     if isinstance(task, _LockGuardMixin):

@@ -1,4 +1,4 @@
-"""Finds the rows for a Celery task id. The caller may have chosen the id, and the task may have been replaced."""
+"""Looks up tasks by their Celery id, including custom ids and tasks that were replaced with `Task.replace()`."""
 
 from __future__ import annotations
 
@@ -30,14 +30,15 @@ def get_backend() -> QueueBackend:
     Raises:
         ImproperlyConfigured: the configured backend is not a django_dhara backend.
     """
-    from django_dhara.backend import QueueBackend  # importing it reads the settings
+    from django_dhara.backend import QueueBackend  # imported here because the module reads settings
 
     alias = _state.get_current_app().conf.dhara_backend
     backend = task_backends[alias]
     if not isinstance(backend, QueueBackend):
         raise ImproperlyConfigured(
-            f"TASKS[{alias!r}] is {type(backend).__name__}, but Celery tasks need django_dhara.backend.DharaBackend. "
-            "Change it, or set CELERY_DHARA_BACKEND to another alias."
+            f"TASKS[{alias!r}] uses {type(backend).__name__}, but Celery tasks require "
+            "django_dhara.backend.DharaBackend. "
+            "Change its BACKEND, or set CELERY_DHARA_BACKEND to another alias."
         )
     return backend
 
@@ -59,7 +60,7 @@ def memory_store() -> Any:
 
 
 def make_idempotency_key(task_id: object) -> str:
-    """Return the idempotency key under which a caller-chosen task id is stored."""
+    """Return the idempotency key under which a custom task id is stored."""
     return f"celery:{payload.plain(task_id)}"
 
 
@@ -73,7 +74,7 @@ def find(task_id: object) -> TaskResult | None:
 
 
 def release_task_id(task_id: object) -> None:
-    """Let a caller-chosen id be used again, as Celery does, unless its task is still queued."""
+    """Allow a custom task id to be reused, as Celery does, unless the task with that id is still queued."""
     if uses_database():
         _find_by_custom_id(task_id).exclude(state__in=QUEUED).update(idempotency_key=None)
         return
@@ -115,7 +116,7 @@ def iter_successors(result: TaskResult) -> Iterator[TaskResult]:
 
 
 def decode(stored: Any) -> Any:
-    """Decode a stored value, substituting the results of replacement tasks for those of the tasks they replaced."""
+    """Decode a stored value. If it is the result of a task that was replaced, use the replacement's result."""
     return _values.decode(stored, lambda ids: map_nested(ids, _load_result_value))
 
 

@@ -1,4 +1,4 @@
-"""Reads and writes a row's metadata, which holds the parts of a Celery request that have no column."""
+"""Reads and writes a row's metadata, which stores the Celery request fields that have no database column."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The native django_dhara task behind each Celery task. It is created on first use, once settings are available."""
+"""Creates the native django_dhara task for each Celery task. This happens on first use, once settings are loaded."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def get_native_task(task: Task) -> tasks.Task:
 
 
 def using(task: Task, **options: Any) -> DjangoTask:
-    """Return the native task with the options of one call applied."""
+    """Return a copy of the native task with the given per-call options applied."""
     from django_dhara import results
 
     if not task.is_foreign:
@@ -43,7 +43,8 @@ def using(task: Task, **options: Any) -> DjangoTask:
     options = _options.without_none(options)
     if registered := registry.known(task.name):
         return registered.using(**options)
-    # `using()` would register the name, and this project's workers would then claim tasks that they cannot run.
+    # Avoid `using()` here. It would register the task name, and this project's workers would then claim tasks that they
+    # cannot run.
     if isinstance(options.get("run_after"), timedelta):
         options["delay"] = options.pop("run_after")
     return results.copy_task(

@@ -1,6 +1,7 @@
-"""Stores details of a run that have no column: the key order of its result and the `args` of its exception.
+"""Stores run details that have no database column: the key order of the result and the `args` of the exception.
 
-This "note" is added to the run's progress, which the worker writes just before the outcome. Most runs need none.
+These details, called a "note", are added to the run's progress data, which the worker saves just before it saves the
+outcome. Most runs do not need a note.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Translates Celery's options and routes into those of `@task` and `using()`."""
+"""Translates Celery's options and routes into arguments for `@task` and `using()`."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task
     from django_dhara.limits import Rate
 
-#: The minimum gap between the soft and the hard time limit if only the soft one is set.
+#: If a task sets only a soft time limit, its hard time limit is at least this many seconds longer.
 GRACE_SECONDS = 60
 #: A value for `expires` that is already in the past.
-_PAST = datetime(2000, 1, 1, tzinfo=UTC)
+_PAST_DATETIME = datetime(2000, 1, 1, tzinfo=UTC)
 _RATE_UNITS = {"s": 1, "m": 60, "h": 3600}
 
 
@@ -36,7 +36,7 @@ def task_options(task: Task) -> dict[str, Any]:
         "aliases": [alias for alias, name in _state.declared.aliases.items() if name == task.name],
         "backend": backend.alias,
         **_retry_options(task, backend.settings.max_lost),
-        **_routing_options(task, defaults | _find_route(task, None) | _own_routing_options(task)),
+        **_routing_options(task, defaults | _find_route(task, None) | _task_routing_options(task)),
         **_time_limits(task, {}),
         **(task.dhara or {}),
         **_limit_options(task),
@@ -46,11 +46,11 @@ def task_options(task: Task) -> dict[str, Any]:
 def call_options(
     task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the queue, priority and time limits for `using()`, where the call overrides the task's defaults."""
-    routed = _find_route(task, (args, kwargs, options))
-    routed = {} if routed == _find_route(task, None) else routed | _own_routing_options(task)
+    """Return the queue, priority and time limits that this call overrides, as arguments for `using()`."""
+    route = _find_route(task, (args, kwargs, options))
+    route = {} if route == _find_route(task, None) else route | _task_routing_options(task)
     has_limits = options.get("time_limit") or options.get("soft_time_limit")
-    return _routing_options(task, routed | without_none(options)) | (_time_limits(task, options) if has_limits else {})
+    return _routing_options(task, route | without_none(options)) | (_time_limits(task, options) if has_limits else {})
 
 
 def timing_options(task: Task, options: Mapping[str, Any]) -> dict[str, Any]:
@@ -59,7 +59,7 @@ def timing_options(task: Task, options: Mapping[str, Any]) -> dict[str, Any]:
     delay = max(to_timedelta(countdown or 0, "countdown"), timedelta())
     if expires is not None and not isinstance(expires, (datetime, str)):
         expires = to_timedelta(expires, "expires")
-        expires = expires if expires > delay else _PAST
+        expires = expires if expires > delay else _PAST_DATETIME
     return {"run_after": delay or to_datetime(eta), "expires": to_datetime(expires)}
 
 
@@ -79,7 +79,7 @@ def to_datetime(value: Any) -> Any:
 
 
 def ensure_aware(when: datetime) -> datetime:
-    """Make a datetime from Django aware. It is naive if USE_TZ is False."""
+    """Return an aware datetime. This is needed because Django returns naive datetimes if USE_TZ is False."""
     return when if when.tzinfo else timezone.make_aware(when, timezone.get_default_timezone())
 
 
@@ -117,7 +117,7 @@ def parse_rate_limit(limit: str) -> Rate | None:
     Raises:
         ValueError: the value is not in Celery's format.
     """
-    from django_dhara.limits import Rate  # importing it reads the settings
+    from django_dhara.limits import Rate  # imported here because the module reads settings
 
     text, _, unit = limit.partition("/")
     try:
@@ -126,7 +126,7 @@ def parse_rate_limit(limit: str) -> Rate | None:
             return Rate(int(number), seconds=seconds) if number else None
         return Rate(1, seconds=seconds / number)
     except (KeyError, ValueError):
-        raise ValueError(f"rate_limit must be like '10/s', '10/m' or '10/h', not {limit!r}.") from None
+        raise ValueError(f"rate_limit must be a rate such as '10/s', '10/m' or '10/h', not {limit!r}.") from None
 
 
 def _limit_options(task: Task) -> dict[str, Any]:
@@ -137,14 +137,14 @@ def _limit_options(task: Task) -> dict[str, Any]:
     rate = None
     with suppress(ValueError):
         rate = parse_rate_limit(str(get_rate_limit(task) or 0))
-    return {"limits": [*_own_limits(task), rate]} if rate and not has_own_rate(task) else {}
+    return {"limits": [*_native_limits(task), rate]} if rate and not has_own_rate(task) else {}
 
 
 def has_own_rate(task: Task) -> bool:
-    return any(getattr(each, "seconds", None) for each in _own_limits(task))
+    return any(getattr(each, "seconds", None) for each in _native_limits(task))
 
 
-def _own_limits(task: Task) -> list[Any]:
+def _native_limits(task: Task) -> list[Any]:
     return as_list((task.dhara or {}).get("limits"))
 
 
@@ -168,7 +168,7 @@ def _retry_options(task: Task, max_lost: int) -> dict[str, Any]:
     return {"backoff": _retries.backoff, "max_attempts": attempts, "max_lost": max_lost if acks_late else 1}
 
 
-def _own_routing_options(task: Task) -> dict[str, Any]:
+def _task_routing_options(task: Task) -> dict[str, Any]:
     return without_none({"queue": task.queue, "priority": task.priority})
 
 

@@ -1,4 +1,4 @@
-"""Preserves two things that PostgreSQL's `jsonb` loses: the order of keys, and that a large number was a float.
+"""Preserves two things that PostgreSQL's `jsonb` loses: the order of dict keys, and the type of large floats.
 
 The stored value stays plain JSON, so searches, limits and older workers can read it. A separate list, the "note", has
 one entry for each dict with several keys and for each large number: the positions of the keys, 1 for a float, or 0 if
@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-#: PostgreSQL returns a float of at least this size from `jsonb` as an integer.
+#: Floats this large or larger are read back from a `jsonb` column as integers.
 _LARGE_NUMBER = 1e16
 
 

@@ -47,13 +47,13 @@ class Context:
     callbacks: Any = None
     errbacks: Any = None
     reply_to = shadow = taskset = None
-    # Fields of a Celery message that have no equivalent here.
+    # These Celery message fields have no equivalent in django_dhara.
     chord = origin = None
 
     #: django_dhara's own task context. None outside a worker.
     dhara: context.Context | None = None
-    #: The latest retry, and all retries, that this run has requested. `retry()` and `replace()` record their requests
-    #: here and in `replaced_by`, so that they take effect even if the function catches their exceptions.
+    #: `next_tries` lists the retries that this run has requested, and `next_try` is the latest one. `retry()` records
+    #: them here, and `replace()` sets `replaced_by`, so both work even if the function catches the exception.
     next_try: Retry | None = None
     next_tries: list[Retry] | None = None
     #: The last `max_retries` that the function passed to `retry()`. It also applies to `autoretry_for`.
@@ -82,8 +82,8 @@ class FollowerPlaceholder(dict[str, Any]):
     def __init__(self, attribute: str) -> None:
         super().__init__(task=None, args=(), kwargs={}, options={})
         self._message = (
-            f"request.{attribute} can be counted, emptied or set to None, but its tasks cannot be read or changed: "
-            "they are already enqueued. To decide what runs next, use self.replace()."
+            f"request.{attribute} supports len() and can be emptied or set to None, but its tasks cannot be read or "
+            "changed, because they are already enqueued. To decide what runs next, use self.replace()."
         )
 
     def __getitem__(self, key: str) -> Any:

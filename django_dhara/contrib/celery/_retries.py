@@ -26,7 +26,7 @@ _DELAY_ATTRIBUTE = "_dhara_retry_delay"
 
 
 def max_attempts(task: Task) -> int:
-    """Return the number of attempts that the task's options allow. Any further retries use a new row."""
+    """Return the number of attempts that the task's options allow. Any further retry is enqueued as a new task."""
     if not (task.autoretry_for or ismethod(task.run)):
         return 1
     retries = (task.retry_kwargs or {}).get("max_retries")
@@ -93,8 +93,12 @@ def _positional_names(task: Task) -> list[Any]:
         parameters = signature(task.run).parameters.values()
     except (NameError, ValueError):  # the function has a lazy annotation, or is a builtin
         return []
-    by_name = Parameter.POSITIONAL_OR_KEYWORD
-    return [each.name if each.kind == by_name else None for each in parameters if each.kind <= by_name]
+    positional_or_keyword = Parameter.POSITIONAL_OR_KEYWORD
+    return [
+        each.name if each.kind == positional_or_keyword else None
+        for each in parameters
+        if each.kind <= positional_or_keyword
+    ]
 
 
 def record_retry(request: Context, retry: Retry) -> None:

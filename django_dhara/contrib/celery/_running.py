@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
 
 def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    """Run a claimed task, and return or raise so that the worker records the same outcome as Celery would."""
+    """Run a claimed task. Return a value or raise an exception so that the outcome is the same as in Celery."""
     metadata = context.metadata
     request = _build_worker_request(task, context, metadata)
     _keep_times(request, context, metadata)
@@ -76,8 +76,10 @@ def _build_worker_request(task: Task, context: RunContext, metadata: Mapping[str
     request.ignore_result = request.ignore_result or _sending.ignores_result(task, {})
     if context.failures:
         request.eta = _options.ensure_aware(claim.run_at).astimezone(UTC).isoformat()
-    countdown_snoozes = int(request.get("pause") is not None and context.checkpoint is not None)
-    request.delivery_info["redelivered"] = bool(claim.lost or claim.interrupted or claim.snoozed > countdown_snoozes)
+    countdown_snooze_count = int(request.get("pause") is not None and context.checkpoint is not None)
+    request.delivery_info["redelivered"] = bool(
+        claim.lost or claim.interrupted or claim.snoozed > countdown_snooze_count
+    )
     request.delivery_info["priority"] *= _options.priority_sign(task)
     request.properties["priority"] = request.delivery_info["priority"]
     return request
@@ -86,8 +88,8 @@ def _build_worker_request(task: Task, context: RunContext, metadata: Mapping[str
 def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, Any]) -> None:
     """Apply the timing options that are stored in the metadata rather than in a column.
 
-    These are the countdown of a later step in a flow (stored as "pause"), and the expiry of a beat task (stored as
-    "lasts") or of a retry.
+    There are three: the countdown of a step that waits for other steps (stored as "pause"), the lifetime of a task
+    created by a beat entry (stored as "lasts"), and the expiry time of a retry.
     """
     attributes, result = _metadata.get_section(metadata, _metadata.REQUEST), context.task_result
     if "pause" in attributes and context.checkpoint is None:
@@ -125,7 +127,8 @@ def _cancel_dropped_followers(request: Context, context: RunContext, flow: Mappi
             len(followers) == flow.get(name) and all(isinstance(each, FollowerPlaceholder) for each in followers)
         ):
             FollowerPlaceholder(name).raise_read_only()
-    # A unique task can have more followers than its metadata counts, because duplicate calls add theirs to it.
+    # Don't rely on the counts in the metadata. A unique task can have more tasks waiting for it, because the callbacks
+    # and chain steps of duplicate calls are attached to it too.
     if dropped := [name for name in _metadata.FOLLOWERS if name in vars(request) and not request.get(name)]:
         _lookup.cancel(list(_graph.find_followers(context.task_result.id, request.id, dropped)))
 
@@ -148,14 +151,14 @@ def _encode_result(request: Context, value: Any) -> Any:
     try:
         stored = _values.encode(value.as_tuple() if isinstance(value, (AsyncResult, GroupResult)) else value, "result")
     except PayloadError:
-        return value  # the worker stores as much of it as it can, and logs a warning
+        return value  # the worker stores as much of the value as it can, and logs a warning
     if request.dhara is not None and (order := _order.build_note(stored)):
         _notes.save_note(request.dhara, order=order)
     return stored
 
 
 def _retry(task: Task, request: Context, retries: list[Retry], arguments: tuple[Any, Any]) -> Any:
-    """Retry in the same row if possible. Otherwise (e.g. changed arguments or no attempts left) enqueue new rows."""
+    """Retry the same task row if possible, or else enqueue new tasks (for example, if the arguments have changed)."""
     context, last = request.dhara, retries[-1]
     assert context is not None
     calls = [(each.sig or task.signature(*arguments), _retry_delay_seconds(each)) for each in retries]
@@ -185,7 +188,7 @@ def _retry_delay_seconds(retry: Retry) -> float:
 
 
 def enqueue_replacement(request: Context, replacement: Signature) -> dict[str, Any]:
-    """Enqueue a replacement as part of this run. Return a marker with the new tasks' ids, which becomes the result."""
+    """Enqueue the tasks that replace this one. Return a marker with their ids, to be stored as this task's result."""
     attributes = {"parent_id": request.id, "replaced_task_nesting": request.replaced_task_nesting + 1}
     return _replacement_marker(enqueue_whole(replacement, _successor_position(request, **attributes)))
 
@@ -283,7 +286,7 @@ def _call(task: Task, request: Context, propagates: bool) -> tuple[str, Any]:
 def _add_pydantic_hint(task: Task, error: Exception) -> None:
     """Add a hint to the AttributeError of a function that expected a pydantic model but received a dict."""
     if isinstance(error, AttributeError) and isinstance(error.obj, dict) and getattr(task, "pydantic", False):
-        error.args = (f"{error}. Celery's option pydantic=True is not supported. {REMEDIES['pydantic']}",)
+        error.args = (f"{error}. Celery's pydantic=True option is not supported. {REMEDIES['pydantic']}",)
 
 
 def _report_error(task: Task, request: Context, error: Exception) -> str:

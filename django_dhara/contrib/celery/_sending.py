@@ -57,7 +57,7 @@ _KNOWN_OPTIONS = {
 class FlowPosition:
     """A call's position in a flow.
 
-    It is passed as the `dhara_place` option, so that it survives a project's override of `apply_async`.
+    It is passed as the `dhara_place` option, so that it is preserved when a project overrides `apply_async`.
     """
 
     after: After | None = None
@@ -80,7 +80,7 @@ class FlowPosition:
 
     @property
     def is_required(self) -> bool:
-        """Whether the call needs this position. Without it, the call would run too early or with wrong arguments."""
+        """Return True if losing this position would make the task run too early or with the wrong arguments."""
         return bool(self.after or self.inputs or self.part_of)
 
     def following(self, result: Any, role: str) -> FlowPosition:
@@ -162,21 +162,21 @@ def prepare_eager_arguments(
 
 
 def _warn_about_options(task: Task, options: Mapping[str, Any], position: FlowPosition) -> None:
-    """Warn about options that behave differently here. Unknown options do not raise, because Celery accepts them."""
+    """Warn about options that work differently than in Celery. Like Celery, don't reject unknown options."""
     for name in sorted(options.keys() - _KNOWN_OPTIONS):
         remedy = REMEDIES.get(name, f"The supported options are {', '.join(OPTIONS)}, link and link_error.")
         warn(f"The option {name!r} in a call to {task.name} has no effect. {remedy}")
     if position.after and isinstance(options.get("expires", task.expires), (int, float, timedelta)):
         warn(
-            f"{task.name} waits for another task. Its `expires` counts from now, whereas Celery counts from the end "
-            "of that task. Pass a datetime as `expires` to set a fixed deadline."
+            f"{task.name} waits for another task. Its `expires` counts from now, whereas in Celery it counts from "
+            "when that task finishes. Pass a datetime as `expires` to set a fixed deadline."
         )
 
 
 def _send_before_publish(
     task: Task, args: Any, kwargs: Any, options: dict[str, Any], position: FlowPosition
 ) -> dict[str, Any]:
-    """Send `before_task_publish`, whose receivers read the id and add headers. Returns the signal's arguments."""
+    """Send `before_task_publish`, and return its arguments. Receivers can read the task id and add headers."""
     headers = {**options.get("headers", {}), "task": task.name}
     queue = options.get("queue") or task.queue or task.app.conf.task_default_queue
     message = {"body": (args, kwargs, {}), "headers": headers, "exchange": "", "routing_key": queue}

@@ -19,7 +19,7 @@ _BLOCKED_MODULES = {
         "Remove CeleryInstrumentor and its import, and add 'django_dhara.contrib.otel' to INSTALLED_APPS."
     ),
     "sentry_sdk.integrations.celery": (
-        "Remove CeleryIntegration and its import: workers report task errors to Sentry without it."
+        "Remove CeleryIntegration and its import. Workers report task errors to Sentry without it."
     ),
 }
 
@@ -33,7 +33,7 @@ def stand_in_for_celery() -> None:
     package = sys.modules[__package__]
     if sys.modules.setdefault("celery", package) is not package:
         raise ImproperlyConfigured(
-            "Celery is already imported. Call stand_in_for_celery() earlier: at the top of the project's __init__.py."
+            "Celery is already imported. Call stand_in_for_celery() earlier, at the top of the project's __init__.py."
         )
     for module in walk_packages(package.__path__, f"{__package__}."):
         sys.modules["celery" + module.name.removeprefix(__package__)] = import_module(module.name)

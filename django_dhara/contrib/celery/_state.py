@@ -19,7 +19,7 @@ class Tasks(dict[str, "Task"]):
     """A registry that maps task names to tasks."""
 
     def __missing__(self, name: str) -> Never:
-        raise NotRegistered(f"No Celery task is called {name}. Add its module to CELERY_IMPORTS.")
+        raise NotRegistered(f"There is no Celery task named {name}. Add its module to CELERY_IMPORTS.")
 
     def __setitem__(self, name: str, task: Task) -> None:
         super().__setitem__(name, task)
@@ -49,7 +49,8 @@ class Declarations:
     shadowed: dict[str, str] = field(default_factory=dict)
     #: The entries of `beat_schedule`, keyed by task name.
     schedules: dict[str, list[Recurrence]] = field(default_factory=dict)
-    #: `changes` counts changes to tasks and settings. `loaded` is its value when the tasks were last registered.
+    #: `changes` is incremented whenever a task or setting changes. `loaded` is the value that `changes` had when the
+    #: tasks were last registered.
     changes: int = 0
     loaded: int = 0
 

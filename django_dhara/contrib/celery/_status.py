@@ -1,4 +1,4 @@
-"""Translates the rows of a task into Celery's state and result."""
+"""Translates a stored task into the state and result that Celery would report."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ class Status(NamedTuple):
 
 
 class MissingValue(NamedTuple):
-    """Marks a successful task whose result could not be stored. Reading `result` raises; `state` still works."""
+    """Marks a successful task whose result could not be stored.
+
+    Reading `result` raises an exception, but reading `state` still works.
+    """
 
     error: ResultMissing
 

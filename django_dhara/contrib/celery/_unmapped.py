@@ -14,12 +14,15 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 _REMEDIES = {
     "then": "Use a chain: first.s() | second.s().",
-    "rate_limit": "Set rate_limit='10/m' on the task. You can change its Rate in the admin while workers run.",
-    "serializer": "Use JSON values, dates, times, Decimals, UUIDs or bytes. Pass the id of any other object.",
+    "rate_limit": "Set rate_limit='10/m' on the task. You can change the rate in the admin while workers are running.",
+    "serializer": "Use JSON values, dates, times, Decimals, UUIDs or bytes. For any other object, pass its id.",
     "pydantic": "Pass model.model_dump(), and validate it in the function.",
-    "bind": "Use app.register_task() and on_bound(). With Dhara's own API, use task.native.bind(...).",
+    "bind": "Use app.register_task() and on_bound(). With django_dhara's native API, use task.native.bind(...).",
     "annotations annotate add_around": "Pass these options to the decorator, or set them on a task class.",
-    "broadcast": "A task runs in one worker. To reach all workers, give each its own queue and enqueue a task in each.",
+    "broadcast": (
+        "Each task runs on a single worker. "
+        "To reach all workers, give each worker its own queue and enqueue one task per queue."
+    ),
     "exchange routing_key": "Pass the queue name instead, such as queue='mail'.",
     "purge discard_all": "Cancel the tasks in the admin, or with django_dhara.cancel(ids).",
     "add_consumer cancel_consumer": "Use django_dhara.pause(queue) and resume(queue), or dhara_worker --queues.",
@@ -27,19 +30,21 @@ _REMEDIES = {
     "start worker_main Worker Beat": "Run `manage.py dhara_worker`, which also runs the schedules.",
     "concurrency pool_grow pool_shrink autoscale": "Use dhara_worker --concurrency or --processes.",
     "max_tasks_per_child max_memory_per_child": "Use dhara_worker --processes with OPTIONS['MAX_TASKS_PER_CHILD'].",
-    "worker_pool": "Use dhara_worker --processes, or threads, which are the default.",
+    "worker_pool": "Workers use threads by default. Use dhara_worker --processes to run tasks in child processes.",
     "result_expires": "Use OPTIONS['RETAIN_COMPLETED_SECONDS'].",
-    "beat_scheduler": "Move the rows of django-celery-beat with `manage.py dhara_import`.",
-    "save restore": "Store the ids of the members, and build GroupResult(results=[AsyncResult(id), ...]).",
-    "solar": "Have a daily task compute the time, and enqueue the work with eta=.",
+    "beat_scheduler": "Import your django-celery-beat schedules with `manage.py dhara_import`.",
+    "save restore": (
+        "Store the ids of the group's tasks, and rebuild it with GroupResult(results=[AsyncResult(id), ...])."
+    ),
+    "solar": "Schedule a daily task that computes the time of the solar event and enqueues the work with eta=.",
     "steps heartbeat_sent": "Use the worker_ready signal, or dhara_worker --heartbeat-file for a liveness probe.",
     "Request": "To be notified of timeouts and lost workers, use a task with @django_dhara.on(task.native, 'dead').",
     "setup_logging after_setup_logger after_setup_task_logger log": "Workers use Django's LOGGING setting.",
     "task_received": "Use task_prerun.",
-    "task_unknown task_rejected task_internal_error": "Workers log such problems to the logger 'django_dhara'.",
+    "task_unknown task_rejected task_internal_error": "Workers log such problems to the 'django_dhara' logger.",
 }
 REMEDIES = {name: remedy for names, remedy in _REMEDIES.items() for name in names.split()}
-#: Every message contains this sentence, so that users can search for it.
+#: This sentence is included in errors about missing Celery features, so that users can search for it.
 UNSUPPORTED = "This part of Celery is not supported."
 
 
@@ -95,5 +100,5 @@ def format_advice(name: str, remedy: str | None, valid_names: Iterable[str]) -> 
 
 @lru_cache(maxsize=256)  # cached because some libraries call `hasattr` on every task run
 def _did_you_mean(name: str, valid_names: tuple[str, ...]) -> str:
-    others = [each for each in valid_names if each != name and not each.startswith("_")]
-    return "".join(f" Did you mean {each!r}?" for each in get_close_matches(name, others, n=1, cutoff=0.75))
+    candidates = [each for each in valid_names if each != name and not each.startswith("_")]
+    return "".join(f" Did you mean {each!r}?" for each in get_close_matches(name, candidates, n=1, cutoff=0.75))

@@ -42,7 +42,8 @@ def encode(value: Any, path: str) -> Any:
     """Return a copy of the value that contains only JSON types.
 
     Raises:
-        PayloadError: the value cannot be encoded. The message locates the invalid part, starting at `path`.
+        PayloadError: the value cannot be encoded. The message includes the path to the invalid item, prefixed with
+            `path`.
     """
     try:
         return json.loads(json.dumps(_encode_value(value, path)))

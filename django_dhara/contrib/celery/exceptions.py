@@ -38,11 +38,14 @@ class NotRegistered(TaskError, KeyError):
 
 
 class ChordError(TaskError):
-    """Passed to the errback of a chord's body if the header failed. `get()` raises the member's own exception."""
+    """Passed to the errback of a chord's body if a task in the header failed.
+
+    `get()` raises that task's own exception instead.
+    """
 
 
 class MaxRetriesExceededError(TaskError):
-    """`retry()` was called without an exception, and no retry is left."""
+    """`retry()` was called without an exception, and no retries are left."""
 
     def __init__(self, *args: Any, task_args: Any = (), task_kwargs: Any = None) -> None:
         super().__init__(*args)

@@ -41,11 +41,11 @@ class AsyncResult:
     """The result of the task with this id. Every attribute access reads the task again; an unknown id is PENDING."""
 
     TimeoutError = WaitTimeout
-    #: The native result, if this object was returned by an enqueue.
+    #: The native result. It is set only if this object was returned by enqueuing a task.
     enqueued: TaskResult | None = None
-    #: Whether the `dhara_place` option, the task's position in a flow, was passed through to the enqueue.
+    #: True if the task was enqueued with the `dhara_place` option, which holds its position in a flow.
     is_placed = False
-    #: Whether the call had `ignore_result`. The result is stored anyway.
+    #: True if the task was enqueued with `ignore_result`. The result is stored anyway.
     ignored = False
 
     __getattr__ = missing_attribute
@@ -82,7 +82,7 @@ class AsyncResult:
     @property
     def state(self) -> str:
         state = str(self._get_task_meta()["status"])
-        if state == states.STARTED and is_called_by_project() and not _tracks_starts():
+        if state == states.STARTED and is_called_by_project() and not _is_track_started_enabled():
             log_lines.CELERY_STARTED_UNTRACKED.log_throttled("")
         return state
 
@@ -127,7 +127,7 @@ class AsyncResult:
     @property
     @blocking
     def children(self) -> list[Any] | None:
-        """The results of the tasks that this task enqueued, and of the steps and callbacks that follow its success."""
+        """The results of the tasks that this task enqueued and, if it succeeded, of its next steps and callbacks."""
         native = self.native
         if native is None or not native.is_finished:
             return None
@@ -180,7 +180,10 @@ class AsyncResult:
             NotCommitted: the task was enqueued in a transaction that is still open.
         """
         if self.ignored:
-            warn("get() waits for the result here, but returns None at once in Celery. Remove ignore_result or get().")
+            warn(
+                "get() waits for the result even though ignore_result is set, whereas Celery returns None "
+                "immediately. Remove either ignore_result or the call to get()."
+            )
         observe = self._make_observer(on_message, on_interval) if on_message or on_interval else None
         status = self._final_status(inf if timeout is None else timeout, interval, observe)
         if isinstance(status.value, MissingValue):
@@ -243,12 +246,12 @@ class AsyncResult:
                 observe(status)
             if status.state in states.READY_STATES:
                 return status
-            # A canceled task keeps its custom state, which never becomes ready.
+            # A canceled task may keep a custom state, which is never in READY_STATES, so stop waiting here.
             if status.source and status.source.is_canceled:
                 return revoked_status(status.source)
             if (remaining := started_at + timeout - monotonic()) <= 0:
                 state = status.state if status.source else "unknown"
-                raise WaitTimeout(f"Task {self.id} did not finish within {timeout:g} s: its state is {state}.")
+                raise WaitTimeout(f"Task {self.id} did not finish within {timeout:g} s. Its state is {state}.")
             _wait_for_change(status.source, min(remaining, interval) if observe else remaining, interval)
 
     def _make_observer(
@@ -398,7 +401,7 @@ def result_from_tuple(r: Any, app: Any = None) -> Any:
 
 
 def with_parents(result: object) -> Iterator[Any]:
-    """Yield a result and those of the earlier steps. Yields nothing if `apply_async` returned some other object."""
+    """Yield a result, followed by the results of the earlier steps. Yield nothing for any other type of object."""
     while isinstance(result, (AsyncResult, GroupResult)):
         yield result
         result = result.parent
@@ -412,7 +415,7 @@ def _collect_ids(result: AsyncResult | GroupResult) -> list[str]:
 
 
 def _build_child_results(requests: dict[str, dict[str, Any]], exclude_id: str) -> list[Any]:
-    """Build results from the request metadata of rows: one for each group, and one for each task outside a group."""
+    """Build a `GroupResult` for each group and an `AsyncResult` for each other task, from their request metadata."""
     results: dict[str, Any] = {}
     for row_id, attributes in requests.items():
         result, group = AsyncResult(attributes.get("id", row_id)), attributes.get("group")
@@ -423,7 +426,7 @@ def _build_child_results(requests: dict[str, dict[str, Any]], exclude_id: str) -
     return list(results.values())
 
 
-def _tracks_starts() -> bool:
+def _is_track_started_enabled() -> bool:
     tasks = _state.declared.tasks.values()
     return any(app.conf.task_track_started for app in _state.apps()) or any(each.track_started for each in tasks)
 
@@ -436,5 +439,6 @@ def native_result_of(result: object) -> Any:
         return native
     raise NotSupported(
         f"Cannot make a step wait for a task whose apply_async() returned {result!r}. "
-        "Return super().apply_async(...) directly, without on_commit(): the task is already part of the transaction."
+        "Return super().apply_async(...) directly, without on_commit(), because the task is already enqueued as part "
+        "of the transaction."
     )

@@ -1,4 +1,4 @@
-"""`crontab` and `schedule`, and their translation into `cron()` and `every()`."""
+"""Provides Celery's `crontab` and `schedule` classes, and converts them to `cron()` and `every()` schedules."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ _NAMES = {
     "month_of_year": ("", "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"),
     "day_of_week": ("sun", "mon", "tue", "wed", "thu", "fri", "sat"),
 }
-_PART = re.compile(r"(?P<single>\w+)|(?:\*|(?P<first>\w+)-(?P<last>\w+))(?:/(?P<step>0*[1-9]\d*))?")
+_FIELD_PART_RE = re.compile(r"(?P<single>\w+)|(?:\*|(?P<first>\w+)-(?P<last>\w+))(?:/(?P<step>0*[1-9]\d*))?")
 
 
 class schedstate(NamedTuple):  # noqa: N801 - Celery's name
@@ -57,7 +57,7 @@ class schedstate(NamedTuple):  # noqa: N801 - Celery's name
 
 
 class BaseSchedule:
-    """The base class of schedules. Its methods are for project code only; workers use `recurrence_of` instead."""
+    """The base class of schedules. Workers never call its methods; they convert it with `recurrence_of`."""
 
     #: An optional callable that returns the current time.
     nowfun: Any = None
@@ -235,7 +235,7 @@ def _parse_field(name: str, spec: Field) -> frozenset[int]:
 
 
 def _parse_field_part(name: str, part: str) -> list[int]:
-    match, values = _PART.fullmatch(part), list(_FIELDS[name])
+    match, values = _FIELD_PART_RE.fullmatch(part), list(_FIELDS[name])
     if match is None:
         raise ValueError(part)
     if match["single"]:
@@ -265,7 +265,8 @@ def recurrence_of(schedule: Any, *, timezone: str | tzinfo | None = None, **opti
     schedule_class = type(schedule)
     if _overrides_method(schedule, "is_due"):
         raise ScheduleError(
-            f"{schedule_class.__name__} overrides is_due(): use an interval, and check the condition in the task."
+            f"{schedule_class.__name__} overrides is_due(), which is not supported. "
+            "Use an interval, and check the condition in the task."
         )
     if all(hasattr(schedule, name) for name in _FIELDS):
         return cron(_to_cron_line(schedule), tz=_nowfun_timezone(schedule) or timezone, **options)
@@ -284,14 +285,14 @@ def find_timing_differences(schedule: Any, app: Any) -> Iterator[tuple[str, str]
     Celery uses the time zone of `nowfun` up to 5.6, and the `tz` attribute since 5.7. Workers follow 5.6.
     """
     if _overrides_method(schedule, "remaining_estimate"):
-        problem = f"ignores the method remaining_estimate() of {type(schedule).__name__}"
+        problem = f"ignores the custom remaining_estimate() method of {type(schedule).__name__}"
         yield problem, "Use an interval, and check the condition in the task."
     if isinstance(schedule, crontab):
-        bound = copy(schedule)
-        vars(bound)["_app"] = app  # Celery beat also sets the app on each schedule
-        if (actual_zone := str(_nowfun_timezone(schedule) or app.timezone)) != str(bound.tz):
+        app_schedule = copy(schedule)
+        vars(app_schedule)["_app"] = app  # Celery beat also sets the app on each schedule
+        if (actual_zone := str(_nowfun_timezone(schedule) or app.timezone)) != str(app_schedule.tz):
             yield (
-                f"runs in the time zone {actual_zone}, as in Celery 5.6. Celery 5.7 runs it in {bound.tz}",
+                f"runs in the time zone {actual_zone}, as in Celery 5.6. Celery 5.7 runs it in {app_schedule.tz}",
                 "Use the same time zone for the crontab's nowfun and its tz attribute, or set neither.",
             )
 
@@ -308,11 +309,11 @@ def _nowfun_timezone(schedule: Any) -> tzinfo | None:
 def _to_cron_line(schedule: Any) -> str:
     minute, hour, day, month, weekday = (_format_field(name, getattr(schedule, name)) for name in _FIELDS)
     if "*" not in (day, weekday):
-        day, weekday = "*", _numbered_weekdays(schedule)
+        day, weekday = "*", _to_nth_weekday_syntax(schedule)
     return f"{minute} {hour} {day} {month} {weekday}"
 
 
-def _numbered_weekdays(schedule: Any) -> str:
+def _to_nth_weekday_syntax(schedule: Any) -> str:
     """Express a day of the month plus a weekday in cron's "nth weekday" syntax, such as 1#2 for the second Monday.
 
     Celery requires both fields to match, but cron runs when either does, so no other combination can be translated.
@@ -320,8 +321,8 @@ def _numbered_weekdays(schedule: Any) -> str:
     weeks = {(day + 6) // 7 for day in schedule.day_of_month}
     if {day for day in _FIELDS["day_of_month"] if (day + 6) // 7 in weeks} != set(schedule.day_of_month):
         raise ScheduleError(
-            f"{schedule!r} needs both day_of_month and day_of_week to match, but cron runs when either does: "
-            "keep one of them, and test the other in the task."
+            f"{schedule!r} requires both day_of_month and day_of_week to match, but a cron schedule runs when either "
+            "one matches. Keep one of them, and check the other in the task."
         )
     return ",".join(f"{weekday}#{week}" for weekday in sorted(schedule.day_of_week) for week in sorted(weeks))
 

@@ -24,7 +24,8 @@ class Signal:
     ) -> None:
         self.name, self.providing_args = name, set(providing_args or ())
         self.receivers: dict[tuple[Hashable, Hashable], Receiver] = {}
-        #: Called on each `connect`. This lets a signal that needs extra queries stay disabled until it has a receiver.
+        #: Called on each `connect`. Signals that need extra queries use this to stay disabled until they have a
+        #: receiver.
         self.on_connect: Callable[[], object] = lambda: None
 
     def connect(
@@ -54,7 +55,7 @@ class Signal:
         return bool(self._receivers_for(sender))
 
     def send(self, sender: Any, **named: Any) -> list[tuple[Receiver, Any]]:
-        """Call the receivers. Returns pairs of a receiver and its return value or exception."""
+        """Call the receivers, and return a list of (receiver, return value or exception) pairs."""
         return [(receiver, self._call_receiver(receiver, sender, named)) for receiver in self._receivers_for(sender)]
 
     send_robust = send
@@ -90,7 +91,7 @@ task_postrun = Signal("task_postrun")
 # Sent in the process that cancels a task.
 task_revoked = Signal("task_revoked")
 
-# Sent in this order when a worker starts. Each worker also does the work of beat.
+# Sent in this order when a worker starts. `beat_init` is included because every worker also runs the schedules.
 celeryd_init = Signal("celeryd_init")
 worker_init = Signal("worker_init")
 celeryd_after_setup = Signal("celeryd_after_setup")

@@ -27,7 +27,7 @@ def precedence(state: str | None) -> int:
 
 
 class state(str):  # noqa: N801 - Celery's name
-    """A state that compares greater than earlier states: `state(SUCCESS) > STARTED`."""
+    """A state name that can be compared by precedence, as in `state(SUCCESS) > STARTED`."""
 
     __slots__ = ()
 

@@ -16,7 +16,9 @@ class OtelConfig(AppConfig):
 
     def ready(self) -> None:
         if find_spec("opentelemetry") is None:
-            raise ImproperlyConfigured(f"{self.name} needs opentelemetry-api: run `pip install opentelemetry-api`.")
+            raise ImproperlyConfigured(
+                f"{self.name} requires opentelemetry-api. Install it with `pip install opentelemetry-api`."
+            )
         from django_dhara.contrib.otel.tracer import OtelTracer
 
         tracing.use(OtelTracer(runs_are_children=project.read_with_fallbacks().trace_runs_as_children))

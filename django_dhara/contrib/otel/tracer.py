@@ -1,9 +1,9 @@
 """Spans for enqueues and runs, following OpenTelemetry's messaging conventions, version 1.44 (in development).
 
-An enqueue is a span `enqueue {queue}` of kind PRODUCER and operation type `send`. A run is a span `run {queue}` of kind
-CONSUMER and operation type `process`, with a link to the enqueue.
+Enqueuing creates a PRODUCER span named `enqueue {queue}`, with the operation type `send`. Running a task creates a
+CONSUMER span named `run {queue}`, with the operation type `process` and a link to the enqueue span.
 
-Each run starts its own trace, because it may begin days after the enqueue, and more than once. With
+Each run starts its own trace, because a task may run days after it was enqueued, and may run more than once. With
 `DHARA["TRACE_RUNS_AS_CHILDREN"]` it is a child of the enqueue instead, in the same trace.
 """
 

@@ -13,7 +13,7 @@ class SentryConfig(AppConfig):
 
     def ready(self) -> None:
         if find_spec("sentry_sdk") is None:
-            raise ImproperlyConfigured(f"{self.name} needs sentry-sdk: run `pip install sentry-sdk`.")
+            raise ImproperlyConfigured(f"{self.name} requires sentry-sdk. Install it with `pip install sentry-sdk`.")
         from django_dhara.contrib.sentry import listener
 
         listener.install()

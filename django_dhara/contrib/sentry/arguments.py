@@ -30,16 +30,16 @@ def without_arguments(event: Event, hint: Hint) -> Event:
     """Remove local variables and query parameters from a task's event, because they may contain its arguments."""
     for frame in _iter_frames(event):
         frame.pop("vars", None)
-    for crumb in _breadcrumbs(event):
-        _drop_query_params(crumb)
+    for breadcrumb in _breadcrumbs(event):
+        _drop_query_params(breadcrumb)
     return event
 
 
 def without_payloads(event: Event) -> Event:
     """Remove the parameters of queries on our tables from any event, since an enqueue puts task arguments there."""
-    for crumb in _breadcrumbs(event):
-        if _TABLE_PREFIX in str(crumb.get("message")):
-            _drop_query_params(crumb)
+    for breadcrumb in _breadcrumbs(event):
+        if _TABLE_PREFIX in str(breadcrumb.get("message")):
+            _drop_query_params(breadcrumb)
     return event
 
 
@@ -59,6 +59,6 @@ def _get_event_items(event: Any, part: str) -> list[dict[str, Any]]:
     return list((section.get("values") or []) if isinstance(section, Mapping) else section)
 
 
-def _drop_query_params(crumb: dict[str, Any]) -> None:
-    if isinstance(data := crumb.get("data"), dict):
+def _drop_query_params(breadcrumb: dict[str, Any]) -> None:
+    if isinstance(data := breadcrumb.get("data"), dict):
         data.pop("db.params", None)

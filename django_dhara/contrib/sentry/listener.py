@@ -1,7 +1,7 @@
 """Reports DEAD tasks to Sentry. With `DHARA["SENTRY_ATTEMPTS"]`, it also reports failed runs that will be retried.
 
 Events are grouped by function and error fingerprint, as in the admin and the log, so that a thousand tasks with the
-same error are one issue. Arguments are sent only with `DHARA["SENTRY_ARGUMENTS"]`; see `arguments`.
+same error appear as one issue. Arguments are sent only with `DHARA["SENTRY_ARGUMENTS"]`; see `arguments`.
 """
 
 from __future__ import annotations

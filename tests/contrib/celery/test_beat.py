@@ -47,7 +47,7 @@ def test_the_runs_of_an_interval_may_overlap_as_in_beat(given):
 @pytest.mark.parametrize(
     ("make", "reason"),
     [
-        (lambda: crontab(day_of_month=13, day_of_week="fri"), "cron runs when either does"),
+        (lambda: crontab(day_of_month=13, day_of_week="fri"), "runs when either one matches"),
         (lambda: crontab(hour=24), "hour=24.*from 0 to 23"),
         (lambda: crontab("*/0"), "minute="),
         (lambda: type("Holidays", (crontab,), {"is_due": lambda *_: True})(), "overrides is_due"),
@@ -105,7 +105,7 @@ def test_a_check_warns_that_workers_ignore_a_custom_remaining_estimate(app, echo
     times = type("Holidays", (crontab,), {"remaining_estimate": lambda *_: timedelta()})(0, 3)
     app.add_periodic_task(times, echo.s(), name="rest")
     [warning] = check_celery()
-    assert warning.msg == "The entry 'rest' of beat_schedule ignores the method remaining_estimate() of Holidays."
+    assert warning.msg == "The beat_schedule entry 'rest' ignores the custom remaining_estimate() method of Holidays."
     assert recurrence_of(times).line == "0 3 * * *"
 
 
@@ -162,7 +162,7 @@ def test_a_retry_of_an_entry_expires_and_its_dicts_keep_their_order(app, db):
 
 def test_an_entry_cannot_have_links(app, echo):
     app.add_periodic_task(60, echo.s(), link=echo.s())
-    assert "link is not supported here. Schedule a task that makes the call" in _loading.load()[0]
+    assert "link is not supported in a schedule. Instead, schedule a task" in _loading.load()[0]
 
 
 def test_djangos_time_zone_counts_only_for_an_app_that_reads_djangos_settings(app, settings):

@@ -59,7 +59,7 @@ def test_arguments_and_results_keep_their_types(app):
 def test_invalid_arguments_raise_an_error_that_identifies_them(add):
     loop = []
     loop.append(loop)
-    with pytest.raises(EncodeError, match=r"add: args\[1\]\['a'\] is a set.*Pass the id"):
+    with pytest.raises(EncodeError, match=r"add: args\[1\]\['a'\] is a set.*pass its id"):
         add.delay(1, {"a": {2}})
     with pytest.raises(EncodeError, match="contains itself"):
         add.delay(1, loop)
@@ -176,7 +176,7 @@ def test_send_task_with_an_unknown_name_waits_for_a_worker_that_has_the_task(app
     ("use", "remedy"),
     [
         (lambda task: task.app.control.broadcast("x"), "its own queue"),
-        (lambda task: task.app.control.rate_limit("echo", "1/s"), "Rate"),
+        (lambda task: task.app.control.rate_limit("echo", "1/s"), "change the rate"),
         (lambda task: task.update_state(state="FAILURE"), "raise an exception"),
         (lambda task: task.app.worker_main(), "dhara_worker"),
     ],
@@ -225,5 +225,7 @@ def test_a_task_class_knows_its_app(app, echo):
 def test_the_error_of_a_pydantic_task_explains_why_it_got_a_dict(app):
     result = app.task(pydantic=True)(lambda order: order.total).delay({"total": 1})
     run_all()
-    with pytest.raises(AttributeError, match=r"no attribute 'total'.*pydantic=True is not supported.*validate it"):
+    with pytest.raises(
+        AttributeError, match=r"no attribute 'total'.*pydantic=True option is not supported.*validate it"
+    ):
         result.get()

@@ -193,7 +193,7 @@ def test_a_replacement_takes_over_the_id(app):
 def test_an_empty_chain_cannot_replace_a_task(app):
     result = app.task(bind=True)(lambda self: self.replace(chain())).delay()
     run_all()
-    assert "Cannot replace with an empty chain" in str(result.result)
+    assert "Cannot replace a task with an empty chain" in str(result.result)
 
 
 def test_a_frozen_chain_has_an_id_and_parents_unless_a_step_is_unique(app, echo):
@@ -330,7 +330,7 @@ def test_a_map_goes_to_the_queue_of_its_task(app, add):
 
 @pytest.mark.parametrize("size", [0, -1, 1.5, "2"])
 def test_a_chunk_needs_a_size(add, size):
-    with pytest.raises(ValueError, match=f"at least 1, not {size!r}"):
+    with pytest.raises(ValueError, match=f"a positive integer, not {size!r}"):
         add.chunks([(1, 2)], size)
 
 

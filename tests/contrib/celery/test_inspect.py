@@ -104,11 +104,11 @@ def test_only_the_chosen_workers_answer(app, options):
 
 
 def test_unsupported_inspect_queries_raise_helpful_errors(app, inspect):
-    with pytest.raises(AttributeError, match="share the clock of the database"):
+    with pytest.raises(AttributeError, match="all use the database's clock"):
         inspect.clock()
-    with pytest.raises(KeyError, match=r"only max-concurrency.*dhara_stats"):
+    with pytest.raises(KeyError, match=r"keys are max-concurrency.*dhara_stats"):
         inspect.stats()["web-1"]["pool"]["processes"]
-    with pytest.raises(KeyError, match=r"no .worker_log_color.*with_defaults"):
+    with pytest.raises(KeyError, match=r"no key .worker_log_color.*with_defaults"):
         inspect.conf()["web-1"]["worker_log_color"]
     with pytest.raises(ValueError, match="'glob' or 'pcre', not 'regex'"):
         app.control.inspect(matcher="regex")

@@ -29,7 +29,7 @@ OURS = celery.__name__
     [
         ("import {}.events.state", ModuleNotFoundError, "`manage.py dhara_top`."),
         ("from {}.contrib.abortable import AbortableTask", ModuleNotFoundError, "self.request.dhara.canceled."),
-        ("from {} import beat", ImportError, "the rows of django-celery-beat."),
+        ("from {} import beat", ImportError, "import them from django-celery-beat."),
         ("from {}.canvas import StampingVisitor", ImportError, "self.request.headers."),
         ("from {}.utils.log import mlevel", ImportError, "logging.getLevelNamesMapping()."),
         ("import {} as celery; celery.__version__", AttributeError, "Use django_dhara.__version__."),
@@ -140,7 +140,7 @@ def test_a_missing_setting_says_what_to_use(app):
         _ = app.conf.redis_host
     with pytest.raises(AttributeError, match=r"Did you mean 'timezone'\?$"):
         _ = app.conf.time_zone
-    with pytest.raises(KeyError, match="worker_prefetch_multiplier is not set, and has no default here"):
+    with pytest.raises(KeyError, match="worker_prefetch_multiplier is not set, and has no default in django_dhara"):
         _ = app.conf["worker_prefetch_multiplier"]
 
 

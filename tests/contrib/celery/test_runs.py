@@ -119,7 +119,7 @@ def test_an_exception_that_cannot_be_rebuilt_becomes_a_task_error_with_its_name(
 def test_an_unknown_id_is_pending(app, unknown):
     app.control.revoke(unknown)
     assert (AsyncResult(unknown).state, AsyncResult(unknown).result) == ("PENDING", None)
-    with pytest.raises(exceptions.TimeoutError, match="its state is unknown"):
+    with pytest.raises(exceptions.TimeoutError, match="Its state is unknown"):
         AsyncResult(unknown).get(timeout=0.001)
 
 
@@ -319,7 +319,7 @@ def test_the_request_has_the_times_and_properties_of_the_call(app):
 def test_reading_an_ignored_result_warns(echo):
     result = echo.apply_async([7], ignore_result=True)
     run_all()
-    with pytest.warns(UserWarning, match="returns None at once in Celery"):
+    with pytest.warns(UserWarning, match="Celery returns None immediately"):
         assert (result.ignored, result.get()) == (True, 7)
 
 

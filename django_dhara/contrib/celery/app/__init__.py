@@ -1,4 +1,4 @@
-"""The app and its tasks."""
+"""Provides the Celery app and task classes."""
 
 from django_dhara.contrib.celery.app.application import Celery, app_or_default, shared_task
 

@@ -175,12 +175,12 @@ class Celery:
     def built_in_task(self, name: str) -> BaseTask:
         """Return a built-in task such as `celery.map`.
 
-        It inherits from the app's task class, which may prepare each run, but overrides that class's queue, rate limit,
-        expiry and `dhara` options.
+        The task inherits from the app's task class, because that class may contain setup code that every run needs. The
+        class's queue, rate limit, expiry and `dhara` options are overridden.
         """
         built_in, backend = _state.declared.built_in, _lookup.get_backend()
         if name not in built_in:
-            # Every call passes its own queue, so the default is only a formality. It just has to be a valid queue.
+            # Every call passes its own queue, so this default does not matter, as long as it is a valid queue name.
             queues = backend.queues or {queue for alias, queue, _ in registry.loaded() if alias == backend.alias}
             options = {
                 "queue": min(queues or ["default"]),
@@ -245,7 +245,10 @@ def _create_task(
     app: Celery, function: Any, /, *, name: str | None = None, base: Any = None, bind: bool = False, **options: Any
 ) -> BaseTask:
     if not callable(function):
-        raise TypeError(f"A task needs a function, not {function!r}. Pass options as keywords, such as name=...")
+        raise TypeError(
+            f"The task decorator expects a function, not {function!r}. "
+            "Pass options as keyword arguments, such as name=..."
+        )
     name = name or app.gen_task_name(function.__name__, function.__module__)
     if existing := app.tasks.get(name):  # as in Celery, the first registration wins
         if (existing.__module__, existing.__name__) != (function.__module__, function.__name__):
@@ -254,7 +257,7 @@ def _create_task(
     base = base or app.Task
     if not (isinstance(base, type) and issubclass(base, BaseTask)):
         raise TypeError(
-            f"The base of {name} must inherit from django_dhara.contrib.celery.Task, but {base!r} does not. "
+            f"The base class of {name} must inherit from django_dhara.contrib.celery.Task, but {base!r} does not. "
             "Change its import. If it belongs to a library, such as celery-once, call stand_in_for_celery() at the top "
             "of the project's __init__.py, or replace its lock with dhara={'limits': Limit(1, per=...)}."
         )

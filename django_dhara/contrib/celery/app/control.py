@@ -23,7 +23,7 @@ from django_dhara.contrib.celery.utils.functional import maybe_list
 from django_dhara.states import EXPIRED, State
 from django_dhara.tasks import registry
 
-#: The replies by worker name, or None if there are no workers.
+#: Maps each worker's name to its reply, or is None if there are no workers.
 Replies = dict[str, Any] | None
 #: The maximum number of entries that `scheduled()` and `revoked()` return.
 MAX_SCHEDULED = 10_000
@@ -76,7 +76,7 @@ class Inspect:
         return self._collect_replies(lambda worker: {"ok": _worker_report(worker)})
 
     def conf(self, with_defaults: bool = False) -> Replies:
-        """Return the settings as this process sees them. Values that may contain a secret are hidden."""
+        """Return this process's settings. Values that may contain a secret are hidden."""
         conf = self.app.conf
         names = sorted(conf if with_defaults else conf.given())
         values = {name: conf.get(name) if name in _SHOWN_SETTINGS else HIDDEN for name in names}
@@ -149,16 +149,16 @@ class Inspect:
 class _Stats(dict[str, Any]):
     def __missing__(self, key: str) -> Never:
         raise KeyError(
-            f"stats() has no {key!r}, only {', '.join(self)}. "
-            "For other figures, use `manage.py dhara_stats`, the admin or dhara_worker --metrics-port."
+            f"stats() has no key {key!r}. The available keys are {', '.join(self)}. "
+            "For other statistics, use `manage.py dhara_stats`, the admin or dhara_worker --metrics-port."
         )
 
 
 class _Conf(dict[str, Any]):
     def __missing__(self, key: str) -> Never:
         raise KeyError(
-            f"conf() has no {key!r}. It lists the settings that the project has set, and with_defaults=True adds "
-            "those that have an effect here. Workers take their other options from TASKS and from their command line."
+            f"conf() has no key {key!r}. It only lists the settings that the project has set. Pass with_defaults=True "
+            "to include the other supported settings. Workers read all other options from TASKS and the command line."
         )
 
 

@@ -76,7 +76,9 @@ class Settings(MutableMapping[str, Any]):
             if value is not _MISSING:
                 return value
         if name not in self._defaults:
-            raise KeyError(f"{key} is not set, and has no default here. Set it, or use conf.get({key!r}, default).")
+            raise KeyError(
+                f"{key} is not set, and has no default in django_dhara. Set it, or use conf.get({key!r}, default)."
+            )
         return self._defaults[name]
 
     def __setitem__(self, key: str, value: Any) -> None:

@@ -41,7 +41,7 @@ Kwargs = Mapping[str, Any] | None
 class _AppProperty(property):
     """A property that returns the task's app. It also works on the class, so that class methods can use it."""
 
-    def __get__(self, task: Any, owner: Any = None) -> Celery:  # type: ignore[override]  # also for the class
+    def __get__(self, task: Any, owner: Any = None) -> Celery:  # type: ignore[override]  # also works on the class
         return (owner if task is None else task)._app or _state.get_current_app()  # noqa: SLF001
 
     def __set__(self, task: Task, app: Celery) -> None:
@@ -129,7 +129,9 @@ class Task:
 
     def run(self, *args: Any, **kwargs: Any) -> Any:
         """The body of the task."""
-        raise NotImplementedError(f"The task {self.name or self.__name__} has no method run() in this project.")
+        raise NotImplementedError(
+            f"The task {self.name or self.__name__} does not define a run() method in this project."
+        )
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         if not self.request.called_directly:
@@ -242,8 +244,8 @@ class Task:
         With `throw=False`, the exception is returned instead, and each call schedules one more run.
 
         Raises:
-            BaseException: `exc`, if no retry is left or the task was called directly.
-            MaxRetriesExceededError: no retry is left, and there is no `exc`.
+            BaseException: `exc`, if no retries are left or the task was called directly.
+            MaxRetriesExceededError: no retries are left, and `exc` was not passed.
         """
         request = self.request
         _retries.check_allowed(self, exc, max_retries)
@@ -258,7 +260,9 @@ class Task:
     def replace(self, sig: Signature) -> Any:
         """End this run and replace the task with `sig`. Anything that waits for the task gets the result of `sig`."""
         if type(sig) is chain and not sig.tasks:
-            raise ImproperlyConfigured(f"Cannot replace with an empty chain: return a value from {self.name} instead.")
+            raise ImproperlyConfigured(
+                f"Cannot replace a task with an empty chain. Return a value from {self.name} instead."
+            )
         return self.on_replace(sig)
 
     def on_replace(self, sig: Signature) -> Any:
@@ -268,7 +272,7 @@ class Task:
         if self.request.dhara is None:
             sig.delay()
         else:
-            # Enqueue it after the run, because raising `Ignore` would roll back an open transaction.
+            # Enqueue the replacement after the run, because raising `Ignore` would roll back an open transaction.
             self.request.replaced_by = sig
         raise Ignore(f"Replaced by {sig!r}.")
 
@@ -283,8 +287,8 @@ class Task:
         """
         if state in states.READY_STATES or task_id not in (None, self.request.id):
             raise NotSupported(
-                f"update_state(state={state!r}) of {self.name}: a task can only report its own progress. "
-                "Return a value or raise an exception to end it, and store permanent state in a model."
+                f"{self.name} called update_state(state={state!r}), but a task can only report its own progress. "
+                "To end the task, return a value or raise an exception. Store permanent state in a model."
             )
         if self.request.dhara is not None:
             progress = {"state": state, "meta": _values.encode(meta, "meta")}
@@ -298,7 +302,7 @@ class Task:
         """Called when the task is registered."""
 
     def before_start(self, task_id: str, args: Any, kwargs: Any) -> None:
-        """Called before each run. An exception from it is treated like one from the function."""
+        """Called before each run. An exception raised here is handled as if the task's function had raised it."""
 
     def on_success(self, retval: Any, task_id: str, args: Any, kwargs: Any) -> None:
         """Called when the function has returned."""

@@ -45,7 +45,10 @@ class _Flow(Signature):
 
     @classmethod
     def from_dict(cls, d: Mapping[str, Any], app: Any = None) -> Signature:
-        """Rebuild a flow from a dict. Celery stores the flow's tasks in `kwargs`, and this package under `tasks`."""
+        """Rebuild a flow from a dict.
+
+        Celery stores the flow's tasks under `kwargs`, whereas this package stores them under `tasks`.
+        """
         kwargs = dict(d.get("kwargs") or {})
         if "tasks" in d:
             flow = cls._from_parts(d["tasks"])
@@ -130,7 +133,10 @@ class group(_Flow):  # noqa: N801 - Celery's name
 
     @map_keywords(sig="callback")
     def link(self, callback: Signature) -> Any:
-        """Add a callback to the first member, as Celery does. It receives no result. To wait for all, use a chord."""
+        """Add a callback to the group's first task, as Celery does.
+
+        The callback does not receive a result. To wait for all the tasks in the group, use a chord.
+        """
         if not self.tasks:
             raise ValueError("Cannot link a callback to an empty group. Use chord(header, callback).")
         return self.tasks[0].link(signature(callback).set(immutable=True))
@@ -192,11 +198,11 @@ class chain(_Flow):  # noqa: N801 - Celery's name
         return pair
 
     def steps(self) -> Iterator[Signature]:
-        """Yield copies of the steps, each with the chain's arguments and options that apply to it."""
+        """Yield a copy of each step, with the relevant arguments and options of the chain applied."""
         tasks, options = _without_empty(self["tasks"]), self._options_without()
         for index, each in enumerate(tasks):
             step = each.clone(**options) if index else each.clone(self.args, self.kwargs, **options)
-            is_last, is_header = index == len(tasks) - 1, _is_all_groups(each)
+            is_last, is_header = index == len(tasks) - 1, _contains_only_groups(each)
             if is_last:
                 self._configure_last_step(step)
             elif not is_header:
@@ -225,8 +231,9 @@ class chain(_Flow):  # noqa: N801 - Celery's name
         for step, following in zip(steps, [*steps[1:], None], strict=False):
             if isinstance(step, group) and len(step) == 1 and not (following is not None and following.immutable):
                 warn(
-                    f"{step!r} has one member and is part of a chain. Its result here is a list of one value, but in "
-                    "Celery it is the value itself. Remove group(), or use chord([...], body) if you need a list."
+                    f"{step!r} has one member and is part of a chain. django_dhara returns its result as a one-item "
+                    "list, whereas Celery returns the value itself. "
+                    "Remove group(), or use chord([...], body) if you need a list."
                 )
         return steps
 
@@ -354,9 +361,9 @@ def _without_empty(steps: list[Signature]) -> list[Signature]:
     return [each for index, each in enumerate(steps) if not (index and _is_empty(each))]
 
 
-def _is_all_groups(step: Signature) -> bool:
-    """Return whether the step consists only of groups, so that all of it is the chord header of the next step."""
-    return isinstance(step, group) or (isinstance(step, _Flow) and all(map(_is_all_groups, step["tasks"])))
+def _contains_only_groups(step: Signature) -> bool:
+    """Return whether the step consists only of groups. Such a step acts as the chord header for the next step."""
+    return isinstance(step, group) or (isinstance(step, _Flow) and all(map(_contains_only_groups, step["tasks"])))
 
 
 def _make_immutable(links: list[Any]) -> list[Signature]:
@@ -374,7 +381,7 @@ def _iter_native_results(result: GroupResult) -> Iterator[Any]:
 
 
 def _ends_chain(result: object) -> bool:
-    """Return whether the chain stops here, because an eager step was ignored or a locking task class rejected it."""
+    """Return whether the chain stops here, because the step was ignored in eager mode or rejected due to a lock."""
     return isinstance(result, EagerResult) and result.state in (states.IGNORED, states.REJECTED)
 
 

@@ -12,7 +12,7 @@ from django_dhara.contrib.celery.canvas._signature import Signature, signature
 
 
 class _Map(Signature):
-    """A call to a built-in task that calls another task for each item. It uses that other task's queue."""
+    """A signature for a built-in task that calls the given task once per item. It runs in the given task's queue."""
 
     _built_in: str
 
@@ -27,10 +27,10 @@ class _Map(Signature):
     def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         mapped_task = self.kwargs["task"].type
         is_eager = mapped_task.app.conf.task_always_eager
-        routed = (
+        routing = (
             {} if is_eager or "queue" in self.options else {"queue": _options.task_options(mapped_task)["queue_name"]}
         )
-        return super().apply_async(args, kwargs, **routed | _options.without_none(options))
+        return super().apply_async(args, kwargs, **routing | _options.without_none(options))
 
 
 @Signature.register_type("celery.map")
@@ -53,7 +53,7 @@ class chunks(group):  # noqa: N801 - Celery's name
 
     def __init__(self, task: Any, it: Iterable[Any], n: int, **options: Any) -> None:
         if type(n) is not int or n < 1:
-            raise ValueError(f"The size of a chunk must be a whole number of at least 1, not {n!r}.")
+            raise ValueError(f"The chunk size must be a positive integer, not {n!r}.")
         items = iter(it)
         super().__init__([xstarmap(task, part) for part in iter(lambda: list(islice(items, n)), [])], **options)
 

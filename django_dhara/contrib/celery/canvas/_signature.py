@@ -207,7 +207,10 @@ class Signature(dict[str, Any]):
                 return self.apply_async()
         result = self.apply_async(dhara_place=replace(place, inputs=()) if self.immutable else place)
         if isinstance(result, AsyncResult) and result.enqueued is not None and not result.is_placed:
-            raise NotSupported(f"{self.task} would run out of order: its apply_async() must pass on all **options.")
+            raise NotSupported(
+                f"{self.task} would run out of order, because its apply_async() drops options. "
+                "Pass all **options on to super().apply_async()."
+            )
         return result
 
 
