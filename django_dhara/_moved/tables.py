@@ -116,7 +116,7 @@ MOVED_FROM_DC27481 = {
     "limiting.overrides": "limits.overrides",
     "limiting.room": "limits.capacity",
     "limiting.rules": "limits.rules",
-    "limiting.taker": "limits.claimer",
+    "limiting.taker": "limits.claim_planner",
     "limiting.tokens": "limits.rate_tokens",
     "limiting.turns": "limits.fairness",
     "management.alone": "management.migrate_lock",

@@ -1,4 +1,4 @@
-"""Adds an explanation to serialization failures in transactions above READ COMMITTED."""
+"""Adds an explanation to serialization failures at isolation levels stricter than READ COMMITTED."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ def explain_isolation_errors() -> Iterator[None]:
         if getattr(error.__cause__, "sqlstate", None) != "40001":
             raise
         raise SerializationFailure(
-            "This transaction uses an isolation level above READ COMMITTED and conflicts with a concurrent one, for "
-            "example over an idempotency key, a unique task or a dependency. Please retry the whole transaction."
+            "This transaction conflicts with a concurrent one, for example because both use the same idempotency key, "
+            "unique task or dependency. This can happen at isolation levels stricter than READ COMMITTED. "
+            "Please retry the whole transaction."
         ) from error

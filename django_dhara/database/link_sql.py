@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-#: The values of `Link.Status`.
+#: The values of `Link.Status`. A link is a dependency between two tasks.
 OPEN, DEAD, CANCELED, COMPLETED = range(4)
 ANY_STATUS = f"status IN ({OPEN}, {DEAD}, {CANCELED}, {COMPLETED})"
 NOT_COMPLETED = f"status IN ({OPEN}, {DEAD}, {CANCELED})"

@@ -38,13 +38,13 @@ class RowsLocked(Exception):
 @contextmanager
 def lock_tasks(database: str, ids: Iterable[UUID], strength: Strength) -> Iterator[None]:
     """Open an atomic block in which the rows of these tasks are locked. Ids that do not exist are ignored."""
-    execute, ordered = sql.on(database), sorted(ids)
-    busy = ordered  # sorted, so that two callers with the same tasks wait for the same row first
+    execute, sorted_ids = sql.on(database), sorted(ids)
+    locked_ids = sorted_ids  # sorted, so that concurrent callers wait for the same row first
     while True:
         with transaction.atomic(using=database):
-            if busy:
-                execute(_LOCK_ONE.format(strength), {"id": busy[0]})
-            if not (busy := _lock_available_rows(execute, ordered, strength)):
+            if locked_ids:
+                execute(_LOCK_ONE.format(strength), {"id": locked_ids[0]})
+            if not (locked_ids := _lock_available_rows(execute, sorted_ids, strength)):
                 yield
                 return
             transaction.set_rollback(True, using=database)

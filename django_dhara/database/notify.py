@@ -4,7 +4,8 @@ NOTIFY is never sent in the caller's transaction, because it would hold a global
 disk. It is sent after the commit on the same connection, at most once every 10 ms for each queue. A woken worker claims
 again after 10, 20 and 50 ms, to find the tasks that were enqueued in between.
 
-The payload is the name of the queue. If the transaction has enqueued only one task, a second notification has its id.
+The payload is the name of the queue. If the transaction enqueued only one task, a second notification contains the
+task's id.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
 #: A process sends at most one notification for a queue in this many seconds.
 QUIET_SECONDS = 0.010
-#: The pauses between the claims of a woken worker, in seconds.
+#: After a wake-up, a worker claims again after each of these delays, in seconds.
 FOLLOW_UP_CLAIM_SECONDS = (0.010, 0.020, 0.050)
 #: If the test token does not arrive within this many seconds, LISTEN does not work on this connection.
 SELF_TEST_SECONDS = 2.0
@@ -62,7 +63,7 @@ def send(database: str, alias: str, queues: Iterable[str], *, prepare: bool = Fa
         alias: the alias of the task backend.
         queues: the names of the queues.
         prepare: whether to use a prepared statement; see `prepared.py`.
-        only_task: the id of the task, if the transaction has enqueued no other.
+        only_task: the task's id, if the transaction enqueued only one task.
     """
     now = monotonic()
     due = [queue for queue in queues if now - _last_sent_at.get((alias, queue), -1.0) >= QUIET_SECONDS]
@@ -83,22 +84,23 @@ def send_on(execute: Execute, alias: str, queues: Iterable[str], only_task: str 
             execute(_NOTIFY_TASK, {"channel": channel(alias), "queue": queue, "task": _TASK_PREFIX + only_task})
         case [queue]:
             execute(_NOTIFY_ONE, {"channel": channel(alias), "queue": queue})
-        case several:
-            execute(_NOTIFY, {"channel": channel(alias), "queues": several})
+        case queue_names:
+            execute(_NOTIFY, {"channel": channel(alias), "queues": queue_names})
 
 
 class Listener:
     """A listening session that tests whether notifications arrive.
 
     Behind a pooler in transaction mode, LISTEN succeeds but no notifications arrive. Other proxies may behave the same
-    way. So a test token is sent from another session after each LISTEN. The attribute `hears` is the result of that
-    test: None while it is pending, True once the token has arrived, and False if the token did not arrive in time.
+    way. So a test token is sent from another session after each LISTEN. The attribute `is_receiving` holds the result
+    of that test: None while it is pending, True once the token has arrived, and False if the token did not arrive in
+    time.
     """
 
     def __init__(self, connection: psycopg.Connection, alias: str) -> None:
         self.connection = connection
-        self.hears: bool | None = None
-        #: If the last call to `heard()` received a notification for exactly one task, this is the id of that task.
+        self.is_receiving: bool | None = None
+        #: The task's id, if the last call to `read_notified_queues()` found a notification for exactly one task.
         self.only_task: UUID | None = None
         self._channel = channel(alias)
         self._token = _TOKEN_PREFIX + secrets.token_hex(8)
@@ -112,7 +114,7 @@ class Listener:
         self._test_deadline, self.test_at = monotonic() + SELF_TEST_SECONDS, inf
         other.execute("SELECT pg_notify(%(channel)s, %(token)s)", {"channel": self._channel, "token": self._token})
 
-    def heard(self) -> list[str]:
+    def read_notified_queues(self) -> list[str]:
         """Return the queues for which notifications have arrived since the last call. This does not block.
 
         Raises:
@@ -126,14 +128,14 @@ class Listener:
             received_any = True
             text = notification.extra.decode("utf-8", "replace")
             if text == self._token:
-                self.hears = True
+                self.is_receiving = True
             elif text.startswith(_TASK_PREFIX) and queues:  # a task id follows the notification for its queue
                 with suppress(ValueError):
                     task = UUID(text.removeprefix(_TASK_PREFIX))
             elif not text.startswith(_TOKEN_PREFIX):
                 queues.append(text)
         self.only_task = task if len(queues) == 1 else None
-        if received_any and self.hears:
+        if received_any and self.is_receiving:
             self._test_deadline, self.test_at = inf, monotonic() + REPEAT_SECONDS * random.uniform(1.0, 1.5)
         return queues
 
@@ -142,5 +144,8 @@ class Listener:
         if monotonic() <= self._test_deadline:
             return False
         self._test_deadline = inf
-        self.hears = self.hears or False
+        self.is_receiving = self.is_receiving or False
         return True
+
+    # Old names, kept for backward compatibility.
+    heard = read_notified_queues

@@ -17,8 +17,8 @@ PREPARE_AFTER_STATEMENTS = 5
 def run(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[Any] | None:
     """Run a query as a prepared statement, through Django's execute wrappers and query log.
 
-    Returns None, without running the query, if this connection cannot use prepared statements, or does not use them
-    yet.
+    Returns None, without running the query, if this connection does not support prepared statements or has not run
+    enough statements yet.
     """
     if connection.health_check_enabled:
         connection.close_if_health_check_failed()
@@ -59,7 +59,7 @@ class _Cursors(dict[str, "_Cursor"]):
 
     def count_down(self) -> None:
         self.remaining -= 1
-        if not self.remaining:  # detect a pooler, which reports a different process id than the server
+        if not self.remaining:  # a pooler reports a different process id than the server does
             self.may_prepare = self._raw.execute("SELECT pg_backend_pid()").fetchone() == (self._raw.info.backend_pid,)
 
 
@@ -71,7 +71,7 @@ class _Cursor(psycopg.RawCursor[Any]):
             return super().execute(text, [*map(params.__getitem__, names)])
         except psycopg.errors.InvalidSqlStatementName as error:
             getattr(raw, __name__).may_prepare = False
-            error.add_note("The session's prepared statements were discarded. Set PREPARED_ENQUEUES to False.")
+            error.add_note("This connection's prepared statements were discarded. Set PREPARED_ENQUEUES to False.")
             raise
         finally:
             raw.prepare_threshold = threshold

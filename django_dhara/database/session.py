@@ -1,4 +1,4 @@
-"""A worker's own session with PostgreSQL. Functions never use it, and each statement has a deadline.
+"""A worker's dedicated PostgreSQL session. Task code never uses it, and each statement has a deadline.
 
 It is a psycopg connection built from Django's connection parameters, so that custom database engines work. It uses
 autocommit and prepared statements. The client enforces the deadline, because after a silent network failure no response
@@ -40,7 +40,8 @@ _BACKEND_PID = "/* dhara:pooler */ SELECT pg_backend_pid()"
 POOLER_CHECKS = 10
 
 
-#: A firewall may drop connections that stay idle for long. With these settings, the OS detects that within a minute.
+#: A firewall may drop connections that are idle for a long time. With these settings, the OS detects that within a
+#: minute.
 _KEEPALIVES = {"keepalives": 1, "keepalives_idle": 30, "keepalives_interval": 10, "keepalives_count": 3}
 
 
@@ -63,12 +64,12 @@ class Disconnected(Exception):
         return isinstance(self.__cause__, (_DeadlineExceeded, psycopg.errors.ConnectionTimeout))
 
 
-#: How many seconds to wait before retrying a statement that failed for a temporary reason.
+#: How many seconds to wait before retrying a statement that failed with a transient error.
 BUSY_SECONDS = 0.1
 
 
 class Busy(Exception):
-    """The statement failed for a temporary reason and did nothing."""
+    """The statement failed with a transient error and had no effect."""
 
     @property
     def is_overdue(self) -> bool:
@@ -77,13 +78,13 @@ class Busy(Exception):
 
 
 class Session:
-    """One connection that can be opened again after it was lost.
+    """A database connection that can be reopened after it is lost.
 
     Args:
         alias: the database alias.
-        name: its application_name in `pg_stat_activity`.
+        name: the session's application_name in `pg_stat_activity`.
         deadline_seconds: the time limit for each statement.
-        dsn: a connection string to use instead of the alias' parameters.
+        dsn: a connection string to use instead of the settings in DATABASES.
     """
 
     def __init__(self, alias: str, name: str, *, deadline_seconds: float, dsn: str = "") -> None:
@@ -145,7 +146,7 @@ class Session:
         """Run one statement in its own transaction and return its rows.
 
         Raises:
-            Disconnected: the connection is lost, and closed on this side.
+            Disconnected: the connection was lost. The session is closed.
             Busy: a temporary failure; try again.
             psycopg.Error: any other error, such as data that the server refuses.
         """
@@ -273,28 +274,28 @@ def _timeout_parameters(configured: Mapping[str, Any], seconds: float) -> dict[s
     """
     hosts = str(configured.get("host") or configured.get("hostaddr") or "").count(",") + 1
     max_timeout, configured_timeout = max(2, int(seconds / hosts)), str(configured.get("connect_timeout") or 0)
-    added: dict[str, Any] = {name: value for name, value in _KEEPALIVES.items() if name not in configured}
+    extra: dict[str, Any] = {name: value for name, value in _KEEPALIVES.items() if name not in configured}
     if configured_timeout.isdecimal():  # otherwise psycopg reports the invalid value
-        added["connect_timeout"] = min(int(configured_timeout) or max_timeout, max_timeout)
+        extra["connect_timeout"] = min(int(configured_timeout) or max_timeout, max_timeout)
     if hosts > 1 and not configured.get("target_session_attrs"):
-        added["target_session_attrs"] = "read-write"
-    return added
+        extra["target_session_attrs"] = "read-write"
+    return extra
 
 
 def _configure_session(connection: _Connection) -> None:
-    """Check that the server accepts writes, and set the session up."""
+    """Check that the server accepts writes, and configure the session."""
     session = connection.session
     if role := connections[session.alias].settings_dict.get("OPTIONS", {}).get("assume_role"):
         connection.execute(psycopg.sql.SQL("SET ROLE {}").format(psycopg.sql.Identifier(role)))
-    [(recovering, isolation, pid)] = connection.execute(
+    [(is_standby, isolation, pid)] = connection.execute(
         "SELECT pg_is_in_recovery(), current_setting('default_transaction_isolation'), pg_backend_pid()"
     ).fetchall()
-    if recovering:
+    if is_standby:
         raise psycopg.OperationalError("the server is a read-only standby")
     session.is_pooled = pid != connection.info.backend_pid  # a pooler reports a different process id than the server
     if session.is_pooled:
         # A pooler would leak our settings to other clients, so change none. If its sessions use an isolation level
-        # above READ COMMITTED, statements will need more retries.
+        # stricter than READ COMMITTED, statements will need more retries.
         session.prepares = False
         return
     if isolation != "read committed":

@@ -27,13 +27,13 @@ _LIMIT = 987_654_321
 
 
 class FrequentStatement(str):
-    """A statement that a worker runs all the time. Its session keeps a cursor for it, and reads its rows in binary."""
+    """A statement that workers run frequently. The session caches its cursor and fetches its rows in binary format."""
 
     __slots__ = ()
 
 
 class Placeholder(Expression):
-    """A value that is given when the statement runs, or a piece of SQL such as a column of an outer query."""
+    """A parameter that is supplied when the statement runs, or an SQL fragment such as a column of an outer query."""
 
     def __init__(self, text: str, output_field: models.Field[Any, Any]) -> None:
         super().__init__(output_field=output_field)
@@ -73,7 +73,7 @@ def compile_queryset(queryset: models.QuerySet[Any], alias: str, *, limit: str |
 
 
 def array(values: Sequence[object]) -> str:
-    """A PostgreSQL array literal, for a parameter that is cast to the array's type.
+    """Return a PostgreSQL array literal. The statement must cast the parameter to the right array type.
 
     Given a list, psycopg would look up the type of each element and convert each one separately. That would be the most
     expensive part of settling a batch of runs.
@@ -134,23 +134,23 @@ def explain_setup_errors(alias: str) -> Iterator[None]:
     """Add advice to errors that occur because `alias` is not a PostgreSQL database or has not been migrated.
 
     Raises:
-        DatabaseError: with the class and the cause of Django's error.
+        DatabaseError: an error with the same class and cause as the original, and with the advice in its message.
     """
     try:
         yield
     except DatabaseError as error:
-        remedy = _get_setup_hint(alias, getattr(error.__cause__, "sqlstate", None))
-        if remedy is None:
+        hint = _get_setup_hint(alias, getattr(error.__cause__, "sqlstate", None))
+        if hint is None:
             raise
         message, *_ = str(error).splitlines() or [""]
-        raise type(error)(f"{remedy} Original error: {message}") from error.__cause__
+        raise type(error)(f"{hint} Original error: {message}") from error.__cause__
 
 
 def _get_setup_hint(alias: str, sqlstate: str | None) -> str | None:
     if connections[alias].vendor != "postgresql":
         return (
-            f"The queue needs PostgreSQL, but DATABASES[{alias!r}] is {connections[alias].display_name}. Change its "
-            "ENGINE, set OPTIONS['DATABASE'] in TASKS to a PostgreSQL alias, or use "
+            f"The task queue requires PostgreSQL, but DATABASES[{alias!r}] uses {connections[alias].display_name}. "
+            "Change its ENGINE, set OPTIONS['DATABASE'] in TASKS to a PostgreSQL alias, or use "
             "django_dhara.testing.InlineBackend in tests."
         )
     if sqlstate in NOT_MIGRATED:
@@ -168,10 +168,10 @@ class TooSlow(Exception):
 
 @contextmanager
 def time_limit(alias: str, seconds: float, **settings: str) -> Iterator[None]:
-    """Limit each statement of this block on `alias` to `seconds`, or to the limit of an outer block if that is shorter.
+    """Apply a timeout of `seconds` to each statement in this block. A shorter timeout from an outer block is kept.
 
     Args:
-        settings: further server settings for the block.
+        settings: additional PostgreSQL settings to apply within the block.
 
     Raises:
         TooSlow: a statement reached the limit.

@@ -8,7 +8,7 @@ from django_dhara.database.schema import supports_held_tasks
 from django_dhara.doctor.context import LANES, BackendContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_count, format_duration, format_list
 from django_dhara.lifecycle.suspicion import is_cleared_sql
-from django_dhara.limits import claimer
+from django_dhara.limits import claim_planner
 from django_dhara.models import SUSPECTED, WAITING
 from django_dhara.stats.rules import failure_level
 from django_dhara.tasks import registry
@@ -43,7 +43,9 @@ SELECT function, count(*)::int AS n FROM (
 
 def check_unknown_functions(case: BackendContext) -> Iterator[Finding]:
     unknown = {}
-    held_groups = claimer.waiting_lanes(case.db.execute, case.alias) if supports_held_tasks(case.db.execute) else {}
+    held_groups = (
+        claim_planner.waiting_lanes(case.db.execute, case.alias) if supports_held_tasks(case.db.execute) else {}
+    )
     for function in sorted({row.function for row in (*case.rows(_SAMPLE_FUNCTIONS_SQL), *held_groups)}):
         try:
             registry.resolve(function)

@@ -304,10 +304,10 @@ def _receives_notification(listening: Session, other: Session, alias: str) -> bo
     listener.test(other)
     poll = select.poll()
     poll.register(listening.raw.fileno(), select.POLLIN)
-    while listener.hears is None and not listener.overdue():
+    while listener.is_receiving is None and not listener.overdue():
         poll.poll(100)
-        listener.heard()
-    return bool(listener.hears)
+        listener.read_notified_queues()
+    return bool(listener.is_receiving)
 
 
 NOTIFY_QUEUE = ProblemType(

@@ -1,17 +1,17 @@
 """Limits and rates: how many tasks run at once, and how often they start.
 
-options.py       `Limit` and `Rate`
-operations.py    `set()`, `reset()`, `pause()` and `resume()`
-keys.py          a task's limit keys, and the terms "line" and "lane"
-rules.py         the limits that the code declares, and which of them apply
-overrides.py     the numbers and pauses that are set at run time
-capacity.py      counts how many more tasks may start under each key
-fairness.py      the round-robin order in which a worker serves the waiting tasks
-claim.py         the statement that claims limited tasks
-claimer.py       finds and claims limited tasks for one worker
-rate_tokens.py   `Rate.take()` and `throttle()`, for running functions
-token_waiter.py  reserves a token for a waiting function, and returns it if it is not used
-explain.py       describes what a task waits for
+options.py        `Limit` and `Rate`
+operations.py     `set()`, `reset()`, `pause()` and `resume()`
+keys.py           a task's limit keys, and the terms "line" and "lane"
+rules.py          the limits that the code declares, and which of them apply
+overrides.py      the maximums and pauses that are set at run time
+capacity.py       counts how many more tasks may start under each key
+fairness.py       the round-robin order in which a worker serves the waiting tasks
+claim.py          the SQL statement that claims limited tasks
+claim_planner.py  decides which limited tasks a worker claims next
+rate_tokens.py    `Rate.take()` and `throttle()`, for running functions
+token_waiter.py   reserves a token for a waiting function, and returns it if it is not used
+explain.py        describes what a task waits for
 """
 
 from django_dhara.limits.operations import (

@@ -19,8 +19,8 @@ from django_dhara.limits.keys import make_limit_key, split_key, split_line
 from django_dhara.limits.rules import Rule
 from django_dhara.models import LIMITED, PAUSED
 
-#: Without `burst`, a bucket holds this many seconds' worth of tokens. A worker can therefore be this late without any
-#: tokens being lost.
+#: If a rate has no `burst`, its bucket holds this many seconds' worth of tokens, so that none are lost when a worker
+#: claims slightly late.
 SLACK_SECONDS = 0.05
 
 #: An SQL expression for the current number of tokens in the `dhara_limit_key` row aliased as `known`. The query must
@@ -51,7 +51,7 @@ SLOT_HOLDERS = f"""SELECT id, line FROM dhara_task WHERE {LIMITED} AND backend =
 
 #: Reads the state of the keys. This is a single statement because the keys' versions (`stamp`) and the task counts must
 #: come from the same snapshot.
-_READ = f"""/* dhara:room */
+_READ_KEYS = f"""/* dhara:room */
 SELECT extract(epoch FROM statement_timestamp())::float8, ({OVERRIDES}),
        (SELECT string_agg(line, '') FROM ({SLOT_HOLDERS}) AS task),
        (SELECT json_object_agg(asked.key, json_build_array(stamp, tokens, date_part('epoch', counted_at),
@@ -59,7 +59,7 @@ SELECT extract(epoch FROM statement_timestamp())::float8, ({OVERRIDES}),
         FROM unnest(%(asked)s::text[]) AS asked(key) CROSS JOIN LATERAL (
             SELECT * FROM dhara_limit_key WHERE key = asked.key AND backend = %(backend)s OFFSET 0) AS known)::text
 """
-_CREATE = """/* dhara:new_keys */
+_CREATE_KEYS = """/* dhara:new_keys */
 INSERT INTO dhara_limit_key (key, backend, stamp, counted_at, kept_until)
 SELECT unnest(%(key)s::text[]), %(backend)s, %(stamp)s, statement_timestamp(), statement_timestamp() + interval '1 hour'
 ON CONFLICT (key, backend) DO NOTHING
@@ -85,7 +85,7 @@ class KeyCapacity:
     """The current state of one limit key."""
 
     rule: Rule
-    #: The effective maximum: the key's override, or else the limit's override, or else the number in the code.
+    #: The effective maximum. An override for the key takes precedence, then one for the limit, then the value in code.
     number: int | None
     running: int
     pause: Pause | None
@@ -100,7 +100,7 @@ class KeyCapacity:
 
     @property
     def capacity(self) -> float | None:
-        """The bucket size of a rate: its burst, plus a fraction of a token to make up for a late worker."""
+        """The size of a rate's token bucket: its burst, plus a fraction of a token in case a worker claims late."""
         if self.per_second is None:
             return None
         slack = self.per_second * SLACK_SECONDS
@@ -108,7 +108,7 @@ class KeyCapacity:
 
     @property
     def closed_seconds(self) -> float:
-        """The seconds until the key is neither paused nor throttled."""
+        """The number of seconds for which the key remains paused or throttled."""
         return max(self.pause.seconds if self.pause else 0.0, self.throttled_seconds)
 
     @property
@@ -122,14 +122,15 @@ class KeyCapacity:
 
     @property
     def opens_in(self) -> float:
-        """The seconds until a task may start. Infinite if the key must wait for a free slot or to be resumed."""
+        """The number of seconds until a task may start. This is infinite if all slots are in use or the key is paused
+        indefinitely."""
         if self.per_second is not None:
             return max(self.closed_seconds, (1 - self.tokens) / self.per_second)
         return self.closed_seconds or (0.0 if self.free else inf)
 
 
 class Capacities(dict[str, KeyCapacity]):
-    """The state of several keys, all read at the same moment. Keys of limits that have no rule are left out.
+    """The state of several keys, all read at the same moment. Keys of unknown limits are omitted.
 
     Args:
         function: the path of the task function. Its pause, if it has one, is read too.
@@ -145,13 +146,13 @@ class Capacities(dict[str, KeyCapacity]):
             "function": function,
             "asked": array([*{*names, *names.values()}]),
         }
-        [[self._now, self._overrides, holders, rows]] = execute(_READ, self._query_parameters)
+        [[self._now, self._overrides, running_keys, rows]] = execute(_READ_KEYS, self._query_parameters)
         #: The pause of the task function itself, or None if it is not paused.
         self.pause: Pause | None = None
         #: Keys whose `counted_at` is in the future, because the server's clock was set back.
         self._future_keys: list[str] = []
         numbers, pauses = self._read_overrides()
-        counts, rows = Counter(split_line(holders or "")), json.loads(rows or "{}")
+        counts, rows = Counter(split_line(running_keys or "")), json.loads(rows or "{}")
         for key, name in names.items():
             number = numbers.get(key) or numbers.get(name) or rules[name].number
             self[key] = KeyCapacity(rules[name], number, counts.get(key, 0), pauses.get(key) or pauses.get(name))
@@ -173,8 +174,8 @@ class Capacities(dict[str, KeyCapacity]):
         state = self[key]
         state.stamp, state.throttled_seconds = stamp, max((throttled or 0.0) - self._now, 0.0)
         if state.per_second and state.capacity:
-            earned = max(self._now - counted, 0.0) * state.per_second
-            state.tokens = state.capacity if tokens is None else min(state.capacity, tokens + earned)
+            refilled = max(self._now - counted, 0.0) * state.per_second
+            state.tokens = state.capacity if tokens is None else min(state.capacity, tokens + refilled)
             if counted > self._now:
                 self._future_keys.append(key)
 
@@ -186,13 +187,13 @@ class Capacities(dict[str, KeyCapacity]):
         free = {key: state.free for key, state in self.items()}
         allocation: dict[str, int] = {}
         waiting = [] if self.pause else [(line, [key for key in split_line(line) if key in free]) for line in lines]
-        for line, keys in waiting:  # a line that is allocated a task is appended again for the next round
+        for line, keys in waiting:  # a group that gets a task is appended again for the next round
             if most and all(free[key] >= 1 for key in keys):
                 allocation[line], most = allocation.get(line, 0) + 1, most - 1
                 for key in keys:
                     free[key] -= 1
                 if self.is_fifo(line):
-                    free[keys[0]] += 1  # only the line with the key's oldest task will use this slot
+                    free[keys[0]] += 1  # only the group with the key's oldest task will use this slot
                 else:
                     waiting.append((line, keys))
         return allocation
@@ -215,14 +216,15 @@ class Capacities(dict[str, KeyCapacity]):
         return state is not None and state.rule.fifo
 
     def create_missing(self, execute: Execute, keys: Sequence[str]) -> None:
-        """Insert the missing rows of these keys. If another process inserts a row first, the versions will not match.
+        """Insert the missing rows of these keys. If another process inserts one first, the claim detects a version
+        mismatch.
 
         Args:
             keys: the limit keys. They must be sorted, so that two workers do not deadlock.
         """
         if missing := [key for key in keys if self[key].stamp is None]:
             stamp = uuid4()
-            execute(_CREATE, {**self._query_parameters, "key": array(missing), "stamp": stamp})
+            execute(_CREATE_KEYS, {**self._query_parameters, "key": array(missing), "stamp": stamp})
             for key in missing:
                 self[key].stamp = str(stamp)
 
@@ -243,5 +245,5 @@ class Capacities(dict[str, KeyCapacity]):
             **{name: array([getattr(each, name) for each in states]) for name in ("stamp", "per_second", "capacity")},
         }
 
-    # Released under this name.
+    # Old names, kept for backward compatibility.
     share_out = allocate

@@ -21,8 +21,8 @@ from django_dhara.limits.capacity import KEPT_UNTIL, OVERRIDES, TOKENS, Capaciti
 from django_dhara.limits.keys import Lane, split_line
 from django_dhara.models import FIRST_KEY, IN_LINE, LIMITED
 
-#: How long the capacity that a worker has read stays valid. It must be shorter than the lifetime of an unused key's
-#: row.
+#: How long a worker may rely on the capacity that it has read. This must be shorter than the time after which an unused
+#: key's row is pruned.
 VALID_SECONDS = 60
 
 #: A task's suspicion level, or NULL if the task is not a suspect.
@@ -32,7 +32,7 @@ _MAY_START = f"""run_at <= statement_timestamp()
         AND coalesce(started_at IS NOT NULL OR expires_at > statement_timestamp(), true)
         AND NOT EXISTS (SELECT FROM dhara_queue
                         WHERE backend = %(backend)s AND name = %(queue)s AND paused_at IS NOT NULL)"""
-_IN_THIS_LINE = """backend = %(backend)s AND queue = %(queue)s AND function = %(function)s
+_IN_KEY_GROUP = """backend = %(backend)s AND queue = %(queue)s AND function = %(function)s
         AND priority = %(priority)s AND line = share.line"""
 
 #: - `locked`: the keys that have not changed since they were read.
@@ -45,7 +45,7 @@ _IN_THIS_LINE = """backend = %(backend)s AND queue = %(queue)s AND function = %(
 #: `coalesce` and `(SELECT 'HELD')` hide conditions from the planner, so that it can only choose the right index. The
 #: rows are returned without their contents, because the server cannot commit while it is blocked sending a large result
 #: to a frozen worker.
-_TAKE = f"""/* dhara:take */
+_CLAIM = f"""/* dhara:take */
 WITH given AS MATERIALIZED (
     SELECT * FROM unnest(%(key)s::text[], %(stamp)s::uuid[], %(per_second)s::float8[], %(capacity)s::float8[])
                   AS given(key, stamp, per_second, capacity)
@@ -64,7 +64,7 @@ share AS MATERIALIZED (
 candidate AS MATERIALIZED (
     SELECT task.* FROM share CROSS JOIN LATERAL (
         SELECT id, line, {_SUSPICION} AS suspicion FROM dhara_task
-        WHERE {IN_LINE} AND {_IN_THIS_LINE} AND {_MAY_START}
+        WHERE {IN_LINE} AND {_IN_KEY_GROUP} AND {_MAY_START}
         ORDER BY run_at, id LIMIT share.count FOR UPDATE SKIP LOCKED) AS task
     WHERE NOT share.fifo
     UNION ALL
@@ -75,7 +75,7 @@ candidate AS MATERIALIZED (
         ORDER BY enqueued_at, id LIMIT 1) AS oldest
     CROSS JOIN LATERAL (
         SELECT id, line, {_SUSPICION} AS suspicion FROM dhara_task
-        WHERE id = oldest.id AND coalesce({IN_LINE} AND {_IN_THIS_LINE} AND {_MAY_START}, false)
+        WHERE id = oldest.id AND coalesce({IN_LINE} AND {_IN_KEY_GROUP} AND {_MAY_START}, false)
         FOR UPDATE SKIP LOCKED) AS task
     WHERE share.fifo
 ),
@@ -131,12 +131,13 @@ def claim_limited(
         "count": array(list(shares.values())),
         "fifo": array([rooms.is_fifo(line) for line in shares]),
     }
-    rows = execute(_TAKE, parameters)
+    rows = execute(_CLAIM, parameters)
     claims = sorted((Claim(*row[1:]) for row in rows if row[0] is None), key=lambda claim: (claim.run_at, claim.id))
     return ClaimOutcome(claims, {line for row in rows for line in row[0] or ()})
 
 
-#: Workers of the first release make a limited task PENDING when they rescue it.
+#: Selects limited tasks that are PENDING instead of HELD. This happens when a worker running the first release rescues
+#: them.
 PENDING_LIMITED = f"SELECT id FROM dhara_task WHERE {LIMITED} AND backend = %(backend)s AND state = 'PENDING'"
 _HOLD_AGAIN = f"""/* dhara:hold_again */
 UPDATE dhara_task SET state = 'HELD'

@@ -18,21 +18,21 @@ from django_dhara.database.sql import Execute
 from django_dhara.limits.keys import Lane, split_line
 from django_dhara.models import IN_LINE
 
-#: How many lines (distinct sets of limit keys) one query returns, and roughly how many are kept in memory. A later
-#: index scan finds the rest.
+#: `SLICE` is the number of lines (distinct sets of limit keys) that one query returns. `MAX_LINES` is roughly how many
+#: are kept in memory; a later index scan finds the rest.
 SLICE, MAX_LINES = 2500, 20_000
 #: If more than `SLICE` keys are blocked, they are retried in batches of that size, at this interval.
 RETRY_SECONDS = 2.5
 
-_FIRST_IN_LINE = f"""SELECT line, run_at FROM dhara_task
+_FIRST_TASK_IN_GROUP = f"""SELECT line, run_at FROM dhara_task
     WHERE {IN_LINE} AND backend = %(backend)s AND queue = %(queue)s AND function = %(function)s
           AND priority = %(priority)s AND line {{}} ORDER BY line, run_at LIMIT 1"""
 #: A loose index scan: it reads the first task for each distinct `line` (set of limit keys) and skips all the others.
 _SCAN_LINES = f"""/* dhara:lines */
 WITH RECURSIVE head AS (
-    ({_FIRST_IN_LINE.format(">= %(start)s")})
+    ({_FIRST_TASK_IN_GROUP.format(">= %(start)s")})
     UNION ALL
-    SELECT next.* FROM head CROSS JOIN LATERAL ({_FIRST_IN_LINE.format("> head.line")}) AS next
+    SELECT next.* FROM head CROSS JOIN LATERAL ({_FIRST_TASK_IN_GROUP.format("> head.line")}) AS next
 )
 SELECT date_part('epoch', run_at - statement_timestamp()), line FROM head LIMIT %(limit)s
 """
@@ -41,31 +41,33 @@ SELECT date_part('epoch', run_at - statement_timestamp()), line FROM head LIMIT 
 class RoundRobin:
     """Rotates through the lines (groups of tasks with the same limit keys) of one queue, function and priority.
 
-    Only lines that may have a task to start are kept. Times use the monotonic clock.
+    A line is only kept if it may contain a task that can start. Times use the monotonic clock.
     """
 
     def __init__(self, backend: str, lane: Lane) -> None:
         self._backend, self.lane = backend, lane
-        #: When a task was last claimed from this lane.
+        #: When a task was last claimed from this rotation.
         self.served_at = 0.0
-        #: The lines that are ready to be tried, as a heap of (position in the rotation, line) pairs.
+        #: A heap of the task groups that are ready to be tried, as (position in the rotation, limit keys) pairs.
         self._ready: list[tuple[int, str]] = []
         self._position_counter = count(1)
-        #: The blocked lines, by the key that blocks them, and a heap of the times at which those keys unblock.
+        #: The blocked task groups, indexed by the key that blocks them, and a heap of the times at which those keys are
+        #: expected to have capacity again.
         self._blocked: dict[str, list[str]] = {}
         self._unblock_times: list[tuple[float, str]] = []
         #: When to retry the next batch of blocked keys even if nothing indicates that they have capacity.
         self._retry_at = inf
-        #: Each line's position in the rotation. `_popped` has the lines that are being tried; `_positions` has the
-        #: rest.
+        #: The position of each task group in the rotation. Groups that are currently being tried are in `_popped`, and
+        #: all others are in `_positions`.
         self._positions: dict[str, int] = {}
         self._popped: dict[str, int] = {}
         #: The `line` value at which the index scan continues, or None if the scan has finished.
         self._scan_from: str | None = ""
-        #: Whether to scan again afterward, because a new line may have appeared in the part that was already scanned.
-        self._scans_again = False
-        #: The key that blocks all of these tasks, and until when. It is a full key that they all share, or "" if the
-        #: function is paused.
+        #: Whether to scan again afterward, because new limit keys may have appeared in the part that was already
+        #: scanned.
+        self._needs_rescan = False
+        #: The key that blocks the whole rotation, and when the block ends. This is a key that all the tasks share and
+        #: that is at capacity, or "" if the function is paused.
         self._lane_blocked_by, self._lane_blocked_until = "", 0.0
 
     @property
@@ -82,7 +84,8 @@ class RoundRobin:
 
     def rescan(self) -> None:
         """Assume that anything may have changed: rescan the lines and retry the blocked keys."""
-        self._lane_blocked_until, self._scans_again, self._scan_from = 0.0, bool(self._scan_from), self._scan_from or ""
+        self._lane_blocked_until = 0.0
+        self._needs_rescan, self._scan_from = bool(self._scan_from), self._scan_from or ""
         self._retry_at = 0.0 if len(self._blocked) <= SLICE else min(self._retry_at, monotonic() + RETRY_SECONDS)
 
     def _unblock_due_keys(self) -> None:
@@ -118,13 +121,14 @@ class RoundRobin:
         if len(rows) == SLICE:
             self._scan_from = rows[-1][1]
         else:
-            self._scan_from, self._scans_again = "" if self._scans_again else None, False
+            self._scan_from, self._needs_rescan = "" if self._needs_rescan else None, False
         for _, line in sorted(each for each in rows if each[1] not in self._positions and each[0] <= 0):
             self.add(line)
         return min((due_in for due_in, _ in rows if due_in > 0), default=inf)
 
     def add(self, line: str) -> None:
-        """Add a line at the end of the rotation. A line from `pop()` keeps its position unless it was served."""
+        """Add a group of tasks (`line`) to the end of the rotation. A group returned by `pop()` keeps its previous
+        position unless tasks were claimed from it."""
         if line not in self._positions:
             heappush(self._ready, (self._assign_position(line), line))
 
@@ -133,8 +137,8 @@ class RoundRobin:
         return self._positions[line]
 
     def pop(self, most: int) -> list[str]:
-        """Remove and return up to `most` lines from the front of the rotation. Unless the caller passes them to `add()`
-        or `block_line()`, they are dropped until the next scan."""
+        """Remove and return up to `most` task groups from the front of the rotation. Unless the caller passes them to
+        `add()` or `block_line()`, they are dropped until the next scan."""
         self._unblock_due_keys()
         self._popped = {}
         while self._ready and len(self._popped) < most:
@@ -146,8 +150,9 @@ class RoundRobin:
         return list(self._popped)
 
     def mark_served(self, lines: list[str]) -> list[str]:
-        """Record that tasks were claimed from these lines, so that they lose their position in the rotation. Return
-        those that can be added back while leaving space within `MAX_LINES` for the lines that have not been served."""
+        """Record that tasks were claimed from these groups, which therefore lose their position in the rotation. Return
+        the groups that may be added back. Some are dropped if necessary, to leave space under `MAX_LINES` for groups
+        that have not been served yet."""
         for line in lines:
             del self._popped[line]
         return lines[: max(MAX_LINES - 1 - len(self._ready) - len(self._popped), 0)]
@@ -166,12 +171,12 @@ class RoundRobin:
         self._lane_blocked_by, self._lane_blocked_until = key, monotonic() + seconds
 
     def skip_ahead(self) -> None:
-        """Skip a random number of lines, to avoid colliding with another worker that is serving the same ones."""
+        """Skip a random number of task groups, to avoid contention with other workers that serve the same groups."""
         for _ in range(random.randint(0, len(self._ready))):
             _, line = heappop(self._ready)
             heappush(self._ready, (self._assign_position(line), line))
 
-    # Released under these names.
+    # Old names, kept for backward compatibility.
     look_again = rescan
     walk = scan_lines
     set_aside = block_line

@@ -1,4 +1,4 @@
-"""Limit keys, lines and lanes.
+"""Builds and parses limit keys, and defines the terms "line" and "lane".
 
 A *key* is the name of a limit, followed by a tab and the value of its `per` if it has one. A *line* consists of the
 waiting tasks that have the same keys: if the first of them cannot start, none can. The column `line` stores a task's
@@ -46,7 +46,8 @@ def split_line(line: str) -> list[str]:
 
 
 def format_key_value(given: object) -> str:
-    """Convert a `per` value to its text in a key. 7 and "7" give the same text. The conversion is idempotent."""
+    """Convert a `per` value to the string used in a key. 7 and "7" produce the same string, and the conversion is
+    idempotent."""
     text = json.dumps(given, sort_keys=True, default=str) if isinstance(given, (list, tuple, dict)) else str(given)
     if not text or not text.isprintable() or text != text.strip():
         text = json.dumps(text)
@@ -57,16 +58,15 @@ def format_key_value(given: object) -> str:
 
 
 def line_of(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], *, before: str = "") -> str:
-    """Return a call's limit keys, as stored in the `line` column. If a `per` is a callable, this runs the project's
-    code.
+    """Return a call's limit keys, as stored in the `line` column. This runs user code if a limit's `per` is a callable.
 
     Args:
         before: the task's current `line`. Keys of limits that are not defined in this process are kept, because other
             workers may have those limits and would add the keys again.
     """
     keys = {limit.name: make_limit_key(limit.name, _get_per_value(task, limit, args, kwargs)) for limit in task.limits}
-    others = [key for key in split_line(before) if split_key(key)[0] not in keys]
-    return "".join(f"{key}\n" for key in [*keys.values(), *others])
+    other_keys = [key for key in split_line(before) if split_key(key)[0] not in keys]
+    return "".join(f"{key}\n" for key in [*keys.values(), *other_keys])
 
 
 _signature: Callable[[Any], Any] = lru_cache(maxsize=1000)(signature)

@@ -1,4 +1,4 @@
-"""Change, pause and resume limits while workers run."""
+"""Changes, pauses and resumes limits at run time."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def set(limit: AnyLimit | str, number: int, *, key: object = None, backend: str = "default") -> bool:  # noqa: A001
-    """Override the number that the code declares for a limit or a rate. Running tasks continue.
+    """Override the maximum that the code defines for a limit or a rate. Running tasks are not affected.
 
     Args:
         limit: a named limit, or its name.
@@ -26,7 +26,7 @@ def set(limit: AnyLimit | str, number: int, *, key: object = None, backend: str 
             the whole limit.
 
     Returns:
-        False if that number was set already.
+        False if the override already had this value.
 
     Raises:
         ValueError: there is no such limit, or the number is not valid.
@@ -37,7 +37,7 @@ def set(limit: AnyLimit | str, number: int, *, key: object = None, backend: str 
 
 
 def reset(limit: AnyLimit | str, *, key: object = None, backend: str = "default") -> bool:
-    """Undo `set()` for the same `limit` and `key`. Returns False if no number was set."""
+    """Undo `set()` for the same `limit` and `key`. Returns False if there was no override."""
     from django_dhara.limits import overrides
 
     return overrides.reset(_limit_subject(limit, key, backend))
@@ -83,7 +83,7 @@ def _subject(target: DjangoTask | AnyLimit | str, key: object, alias: str) -> Su
     if not isinstance(target, DjangoTask):  # type: ignore[misc]  # a plain class at run time
         return _limit_subject(target, key, alias)
     if key is not None:
-        raise ValueError(f"{target.module_path} is a function, which has no keys: pass the limit or its name.")
+        raise ValueError(f"key cannot be used with the task {target.module_path}. Pass a limit or its name instead.")
     alias = target.backend if alias == "default" else alias
     return Subject(get_dhara_backend(alias).settings.database, alias, target.module_path, is_function=True)
 
@@ -104,5 +104,5 @@ def _limit_subject(limit: object, key: object, alias: str) -> Subject:
             )
         name, rule = limit, known[limit].rule
     if key is not None and not rule.per:
-        raise ValueError(f"The limit {name!r} has no per=..., so it has no key {key!r}.")
+        raise ValueError(f"Cannot use key={key!r}, because the limit {name!r} was defined without per=.")
     return Subject(database, alias, name, "" if key is None else format_key_value(key))

@@ -3,7 +3,8 @@
     @task(limits=[Limit(20), Limit(1, per="customer_id"), Rate(100, seconds=60, per="account_id")])
     def sync(customer_id, account_id): ...
 
-The functions in `limits/operations.py` change a limit while workers run. They take effect when the caller commits.
+The functions in `limits/operations.py` change a limit at run time. A change takes effect when the caller's transaction
+commits.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class AnyLimit(LimitOption):
 
     @property
     def per_name(self) -> str:
-        """The name of the argument or of the callable; empty without `per`."""
+        """The name of the `per` argument or callable, or an empty string if the limit has no `per`."""
         name = getattr(self.per, "__name__", "key") if callable(self.per) else self.per or ""
         return "key" if name == "<lambda>" else name
 
@@ -75,19 +76,21 @@ class AnyLimit(LimitOption):
 
     def _make_key(self, value: object) -> str:
         if not self.name:
-            raise ValueError(f"{self!r} needs a name to be used outside of @task: add name=...")
+            raise ValueError(f"{self!r} must have a name to be used outside of @task. Pass name= when you define it.")
         if (value is None) != (self.per is None):
-            problem = "has per=..., so it needs a key" if self.per else "has no per=..., so it takes no key"
+            problem = (
+                "was defined with per=, so a key is required" if self.per else "does not accept a key without per="
+            )
             raise ValueError(f"{self!r} {problem}.")
         return make_limit_key(self.name, "" if value is None else format_key_value(value))
 
 
 class Limit(AnyLimit):
-    """At most `number` tasks run at once, across all workers.
+    """Allow at most `number` tasks to run at once, across all workers.
 
     Args:
-        number: the maximum. If it is omitted, there is no maximum, and tasks with different `per` values are only
-            started round-robin.
+        number: the maximum. If it is omitted, there is no maximum, and the limit's only effect is that tasks with
+            different `per` values are started in round-robin order.
         per: the limit applies separately to each value of this argument. It can also be a callable that takes the
             arguments and returns the value.
         name: functions whose limits have the same name share the slots. The default is based on the function's path.
@@ -105,7 +108,7 @@ class Limit(AnyLimit):
 
 
 class Rate(AnyLimit):
-    """`number` tasks start per `seconds`, evenly spaced, across all workers.
+    """Allow `number` tasks to start every `seconds` seconds, evenly spaced, across all workers.
 
     Args:
         seconds: a number or a timedelta.
@@ -121,10 +124,10 @@ class Rate(AnyLimit):
         self, number: int, seconds: float | timedelta = 1, *, burst: int | None = None, per: Per = None, name: str = ""
     ) -> None:
         super().__init__(check_number(number), per, name)
-        length = to_seconds(seconds)
-        if not 0.001 <= length <= MAX_SECONDS:
-            raise ValueError(f"seconds must be a number or a timedelta from 1 ms to a year, not {seconds!r}.")
-        self.seconds, self.burst = length, None if burst is None else check_number(burst, "burst")
+        period = to_seconds(seconds)
+        if not 0.001 <= period <= MAX_SECONDS:
+            raise ValueError(f"seconds must be a number or a timedelta between 1 ms and one year, not {seconds!r}.")
+        self.seconds, self.burst = period, None if burst is None else check_number(burst, "burst")
 
     def take(self, key: object = None, *, timeout: float | timedelta | None = None, backend: str = "default") -> None:
         """Wait until this named rate has a token, and take it. Use this in a task that makes many API calls.
@@ -136,7 +139,7 @@ class Rate(AnyLimit):
             timeout: seconds or a timedelta. If None, wait indefinitely.
 
         Raises:
-            TimeoutError: there will be no token within `timeout`.
+            TimeoutError: no token will be available within `timeout`.
         """
         with closing(self._token_delays(key, timeout, backend)) as delays:
             for seconds in delays:
@@ -165,11 +168,11 @@ class Rate(AnyLimit):
 
         seconds = None if timeout is None else to_seconds(timeout)
         if seconds is not None and isnan(seconds):
-            raise ValueError(f"timeout must be seconds, a timedelta or None, not {timeout!r}.")
+            raise ValueError(f"timeout must be a number of seconds, a timedelta or None, not {timeout!r}.")
         return rate_tokens.waits(backend, self, self._make_key(key), seconds)
 
 
-def check_number(number: object, label: str = "the number of a limit") -> int:
+def check_number(number: object, label: str = "a limit's maximum") -> int:
     if isinstance(number, bool) or not isinstance(number, int) or not 1 <= number <= MAX_NUMBER:
         hint = " To stop all tasks from starting, use limits.pause()." if number == 0 else ""
         raise ValueError(f"{label} must be a whole number from 1 to {MAX_NUMBER:,}, not {number!r}.{hint}")
@@ -185,12 +188,12 @@ def of_task(task: DjangoTask, given: Any) -> TaskLimits:
     limits = [_copy_with_name(task, each) for each in (given if isinstance(given, (list, tuple)) else [given])]
     names = [limit.name for limit in limits]
     if duplicate := next((name for name in names if names.count(name) > 1), None):
-        raise ValueError(f"two limits are named {duplicate!r}: pass a different name=... to one of them.")
+        raise ValueError(f"two limits are named {duplicate!r}. Give one of them a different name.")
     if sum(limit.fifo for limit in limits) > 1:
-        raise ValueError("only one limit of a task can have fifo=True.")
+        raise ValueError("only one limit per task can have fifo=True.")
     if sum(len(each.name.encode()) + 2 + MAX_VALUE_BYTES * bool(each.per) for each in limits) > MAX_LINE_BYTES:
         raise ValueError(
-            f"the names and keys of its {len(limits)} limits are too long in total: use fewer limits or shorter names."
+            "the names and keys of the task's limits are too long in total. Use fewer limits or shorter names."
         )
     return TaskLimits(sorted(limits, key=lambda limit: not limit.fifo))
 
@@ -199,7 +202,7 @@ def _copy_with_name(task: DjangoTask, original: AnyLimit) -> AnyLimit:
     parameters = list(signature(task.func).parameters.values())[bool(task.takes_context) :]
     names = [each.name for each in parameters if each.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)]
     if isinstance(original.per, str) and original.per not in names:
-        raise ValueError(f"per={original.per!r} is not one of its arguments ({', '.join(names)}).")
+        raise ValueError(f"per={original.per!r} is not one of the task's arguments ({', '.join(names)}).")
     limit = copy(original)
     period_suffix = f"@{limit.seconds:.10g}s" if limit.seconds else ""
     per_suffix = f":{limit.per_name}" if limit.per else ""

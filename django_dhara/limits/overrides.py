@@ -1,4 +1,4 @@
-"""Numbers and pauses that are set at run time. They override the code until they are reset or resumed."""
+"""Stores the maximums and pauses that are set at run time. They take precedence over the code until removed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from django.utils import timezone
 from django_dhara.database import sql
 from django_dhara.durations import to_timedelta
 from django_dhara.encoding.payload import check_text
-from django_dhara.limits.claimer import waiting_lanes
+from django_dhara.limits.claim_planner import waiting_lanes
 from django_dhara.models import PAUSED
 from django_dhara.tasks.backends import wake_at_commit
 from django_dhara.tasks.options import MAX_DELAY
@@ -28,14 +28,16 @@ class Subject(NamedTuple):
     is_function: bool = False
 
 
-_IS_SUBJECT = "backend = %(backend)s AND is_function = %(is_function)s AND name = %(name)s AND value = %(value)s"
+_MATCHES_TARGET = "backend = %(backend)s AND is_function = %(is_function)s AND name = %(name)s AND value = %(value)s"
 _SET = """/* dhara:override */
 INSERT INTO dhara_override AS known (backend, is_function, name, value, number)
 VALUES (%(backend)s, %(is_function)s, %(name)s, %(value)s, %(number)s)
 ON CONFLICT (backend, is_function, name, value) DO UPDATE SET number = excluded.number
 WHERE known.number IS DISTINCT FROM excluded.number RETURNING true
 """
-_RESET = f"/* dhara:reset */ UPDATE dhara_override SET number = NULL WHERE {_IS_SUBJECT} AND number > 0 RETURNING true"
+_RESET = (
+    f"/* dhara:reset */ UPDATE dhara_override SET number = NULL WHERE {_MATCHES_TARGET} AND number > 0 RETURNING true"
+)
 _PAUSE = f"""/* dhara:pause_limit */
 INSERT INTO dhara_override AS known (backend, is_function, name, value, paused_at, paused_until, reason)
 VALUES (%(backend)s, %(is_function)s, %(name)s, %(value)s, statement_timestamp(),
@@ -47,22 +49,22 @@ RETURNING paused_at = statement_timestamp()
 """
 _RESUME = f"""/* dhara:resume_limit */
 UPDATE dhara_override SET paused_at = NULL, paused_until = NULL, reason = ''
-WHERE {_IS_SUBJECT} AND {PAUSED} RETURNING true
+WHERE {_MATCHES_TARGET} AND {PAUSED} RETURNING true
 """
 
 
 def set_number(subject: Subject, number: int) -> bool:
-    """Override the subject's number. Returns False if it already had this number."""
+    """Override the maximum of a limit or key. Returns False if the override already had this value."""
     return _write(subject, _SET, number=number)
 
 
 def reset(subject: Subject) -> bool:
-    """Remove the override of the subject's number. Returns False if there was none."""
+    """Remove the override of a limit's or key's maximum. Returns False if there was no override."""
     return _write(subject, _RESET)
 
 
 def pause(subject: Subject, reason: str = "", until: datetime | timedelta | float | None = None) -> bool:
-    """Pause the subject. If it is already paused, update the reason and the end time, and return False.
+    """Pause a limit, key or function. If it is already paused, update the reason and the end time, and return False.
 
     Raises:
         ValueError: `reason` or `until` is not valid.
@@ -70,19 +72,20 @@ def pause(subject: Subject, reason: str = "", until: datetime | timedelta | floa
     reason = reason and check_text(reason, "reason", max_length=MAX_REASON_LENGTH)
     if isinstance(until, datetime) and timezone.is_naive(until):
         until = timezone.make_aware(until)
-    span = until - datetime.now(UTC) if isinstance(until, datetime) else to_timedelta(until)
-    if until is not None and not (span and timedelta(0) < span <= MAX_DELAY):
+    duration = until - datetime.now(UTC) if isinstance(until, datetime) else to_timedelta(until)
+    if until is not None and not (duration and timedelta(0) < duration <= MAX_DELAY):
         label = until if isinstance(until, datetime | timedelta) else repr(until)
         raise ValueError(
-            f"until must be a datetime, a timedelta or a number of seconds, within the next hundred years, not {label}."
+            "until must be a datetime, a timedelta or a number of seconds, and must fall within the next hundred "
+            f"years. Got {label}."
         )
     if isinstance(until, datetime):
         return _write(subject, _PAUSE, reason=reason or "", until=until.astimezone(UTC), seconds=None)
-    return _write(subject, _PAUSE, reason=reason or "", until=None, seconds=span and span.total_seconds())
+    return _write(subject, _PAUSE, reason=reason or "", until=None, seconds=duration and duration.total_seconds())
 
 
 def resume(subject: Subject) -> bool:
-    """Resume the subject. Returns False if it was not paused."""
+    """Resume a limit, key or function. Returns False if it was not paused."""
     return _write(subject, _RESUME)
 
 

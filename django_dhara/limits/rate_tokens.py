@@ -36,14 +36,15 @@ if TYPE_CHECKING:
 
 #: How often `take()` checks whether a pause has ended, and how often it saves its rate so that the admin can show it.
 POLL_SECONDS, DECLARE_SECONDS = 1.0, 3600.0
-#: False while `testing.run_all()` runs a function: tests do not wait for tokens.
+#: Whether rates are enforced. `testing.run_all()` sets this to False, so that tests do not wait for tokens.
 is_enforced: ContextVar[bool] = ContextVar("is_enforced", default=True)
 
 _declared_at: dict[tuple[str, str], float] = {}
 
 
 def waits(alias: str, rate: Rate, key: str, timeout: float | None) -> Generator[float, None, None]:
-    """Take a token. Yields the seconds that the caller must sleep. The caller has the token when the iteration ends.
+    """Acquire a token, yielding each delay (in seconds) for which the caller must sleep. The token has been acquired
+    once the generator is exhausted.
 
     If the caller is interrupted, it must close the generator so that the reserved token is returned.
 
@@ -98,7 +99,7 @@ def _load_rate_rules(execute: sql.Execute, alias: str, rate: Rate) -> dict[str, 
         _declared_at[alias, rate.name] = monotonic()
     rule = rules.current_rules(execute, alias).get(rate.name, local_rule)
     if rule.seconds is None:
-        raise ValueError(f"{rate.name!r} is the name of a Limit, which has no tokens: give the Rate another name.")
+        raise ValueError(f"The name {rate.name!r} is already used by a Limit. Give the Rate a different name.")
     return {rate.name: rule}
 
 
@@ -130,7 +131,8 @@ def throttle_seconds(delay: object) -> float:
     seconds = _parse_retry_after(delay) if isinstance(delay, str) else to_seconds(delay)
     if not 0 <= seconds <= MAX_DELAY.total_seconds():
         raise ValueError(
-            f"throttle() needs zero or more seconds, a timedelta or the value of a Retry-After header, not {delay!r}."
+            "throttle() requires a non-negative number of seconds, a timedelta or the value of a Retry-After header, "
+            f"not {delay!r}."
         )
     return seconds
 
@@ -148,16 +150,17 @@ def _parse_retry_after(header: str) -> float:
 def keys_to_throttle(limits: Sequence[AnyLimit], line: str) -> list[str]:
     """Return which of a task's limit keys (`line`) to throttle.
 
-    If the task has rates, only they are considered. If any of the remaining limits have `per`, only those are used.
+    Rates take precedence over concurrency limits. Among the remaining limits, those with `per` take precedence.
     """
-    chosen = [limit for limit in limits if limit.seconds] or limits
-    names = {limit.name for limit in [limit for limit in chosen if limit.per] or chosen}
+    candidates = [limit for limit in limits if limit.seconds] or limits
+    names = {limit.name for limit in [limit for limit in candidates if limit.per] or candidates}
     return [key for key in split_line(line) if split_key(key)[0] in names]
 
 
 @contextmanager
 def _outside_transaction(backend: DharaBackend) -> Iterator[sql.Execute]:
-    """Use Django's connection, or a new one if it is in a transaction. In a `TestCase`, always use Django's."""
+    """Yield a function that runs statements in autocommit mode. It uses Django's connection, or a new connection if
+    Django's is in a transaction. In a `TestCase`, it always uses Django's connection."""
     options = backend.settings
     connection: Any = connections[options.database]
     if connection.get_autocommit() or any(getattr(each, "_from_testcase", False) for each in connection.atomic_blocks):

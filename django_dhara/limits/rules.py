@@ -1,4 +1,4 @@
-"""The rules (parameters) of limits, and which rule applies when workers disagree.
+"""Stores each limit's parameters (its "rule"), and decides which rule applies if workers have different ones.
 
 Each worker writes the rules that its code declares to `dhara_limit`. If workers declare different rules for a limit,
 the newest rule applies to all of them, even if older workers restart. A rule applies only while a worker that declared
@@ -73,7 +73,7 @@ SET since = CASE WHEN known.workers @> excluded.workers OR EXISTS ({_LIVE_WORKER
 
 
 def declare(execute: Execute, backend: str, limits: Mapping[str, DeclaredLimit], workers: Iterable[UUID] = ()) -> None:
-    """Record that `workers` declare these limits. The rows are kept for a day from now."""
+    """Save these limits, and record that the given workers define them. The rows expire a day later."""
     rows = [{"name": name, "rule": each.rule._asdict(), "functions": each.functions} for name, each in limits.items()]
     execute(_DECLARE, {"backend": backend, "limits": json.dumps(rows), "workers": json.dumps([*map(str, workers)])})
 
@@ -85,7 +85,8 @@ FROM dhara_limit AS known WHERE backend = %(backend)s ORDER BY name, is_live DES
 
 
 def read_declared_limits(execute: Execute, backend: str) -> dict[str, DeclaredLimit]:
-    """Return all declared limits by name, each with its current rule, or its last one if no live worker declares it."""
+    """Return all stored limits by name. Each has its current rule, or its most recent rule if no live worker declares
+    the limit."""
     return {
         name: DeclaredLimit(Rule(*map(json.loads(rule).get, Rule._fields)), json.loads(functions), is_live)
         for name, rule, functions, is_live in execute(_NEWEST_RULES, {"backend": backend})

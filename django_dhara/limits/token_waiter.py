@@ -1,6 +1,6 @@
 """Reserves the tokens that callers of `Rate.take()` wait for, and returns those that are not used.
 
-A reservation takes the key's token count below zero, so waiters are served in order. A killed process cannot return its
+A reservation makes the key's token count negative, so waiters are served in order. A killed process cannot return its
 token, so only the next few tokens can be reserved. Other waiters sleep until there are fewer reservations.
 
 Only the most recently reserved token can go back into the bucket. Otherwise the next reservation would be due at the
@@ -76,15 +76,15 @@ class Waiter:
         self._factor = _random_factor()
 
     def reserve(self, execute: Execute, capacities: Capacities, timeout: float) -> float:
-        """Try to reserve a token. Returns the seconds until it is due, or else until the next attempt.
+        """Try to reserve a token. Returns the seconds until it is due or, if none was reserved, until the next attempt.
 
         A result greater than `timeout` means that no token will be available within that many seconds.
         """
         state = capacities[self.key]
         assert state.per_second is not None
         bound = max(AHEAD_SECONDS, AHEAD_TOKENS / state.per_second)
-        left_in_run = _seconds_left_in_run()
-        max_wait = min(timeout, left_in_run)
+        run_time_left = _seconds_left_in_run()
+        max_wait = min(timeout, run_time_left)
         within = min(bound * self._factor, max_wait)
         self.token = self._take_spare(max_wait) or self._reserve_next(execute, capacities, within)
         if self.token:
@@ -92,9 +92,9 @@ class Waiter:
         if state.opens_in > timeout:
             return state.opens_in
         self._factor = _random_factor()
-        if state.opens_in > left_in_run:
+        if state.opens_in > run_time_left:
             # Sleep until the run's timeout. If that has already passed, sleep until a token is available.
-            return max(left_in_run or state.opens_in, PAUSE_SECONDS)
+            return max(run_time_left or state.opens_in, PAUSE_SECONDS)
         back_off = min(state.opens_in, BACK_OFF_SECONDS) * random.uniform(0.5, 1)
         return max(state.opens_in - bound * self._factor, back_off, PAUSE_SECONDS)
 
@@ -139,9 +139,10 @@ def _random_factor() -> float:
 
 
 def _seconds_left_in_run() -> float:
-    """Return the seconds until the current run's next timeout, or 0 if overdue. A token due later would be wasted."""
+    """Return the seconds until the current run's next timeout, or 0 if it has timed out. A token that is due after that
+    would be wasted."""
     run = current_run.get()
     if run is None:
         return inf
-    spent, soft = run.seconds or 0.0, run.soft_timeout or 0.0
-    return max(min(run.timeout, soft if soft > spent else inf) - spent, 0.0)
+    elapsed, soft_timeout = run.seconds or 0.0, run.soft_timeout or 0.0
+    return max(min(run.timeout, soft_timeout if soft_timeout > elapsed else inf) - elapsed, 0.0)

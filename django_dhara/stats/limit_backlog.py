@@ -16,7 +16,7 @@ from uuid import UUID
 
 from django_dhara.database.sql import Execute, array
 from django_dhara.humanize import format_number
-from django_dhara.limits import claimer
+from django_dhara.limits import claim_planner
 from django_dhara.limits.keys import Lane, split_key, split_line
 from django_dhara.models import IN_LINE
 from django_dhara.stats.current import COUNT_LIMIT, LANES
@@ -99,7 +99,7 @@ def backlogs(execute: Execute, backend: str, name: str | None = None) -> list[Ba
     If `name` is given, return only the backlogs under that limit, and read more key groups for each of them.
     """
     result = _read_lanes(
-        execute, backend, dict(list(claimer.waiting_lanes(execute, backend).items())[:LANES]), FEW_LINES
+        execute, backend, dict(list(claim_planner.waiting_lanes(execute, backend).items())[:LANES]), FEW_LINES
     )
     if name is None:
         return result

@@ -21,7 +21,7 @@ from django_dhara.lifecycle.claim_one import ClaimSettings
 from django_dhara.lifecycle.expire import expire
 from django_dhara.lifecycle.held import ClaimNotes
 from django_dhara.limits.capacity import Capacities
-from django_dhara.limits.claimer import LimitClaimer
+from django_dhara.limits.claim_planner import LimitClaimer
 from django_dhara.limits.keys import Lane
 from django_dhara.models import MAX_COUNT, Queue, Task, TaskQuerySet
 from django_dhara.results import TaskResult

@@ -44,7 +44,8 @@ def group_by_unique_key(rows: Sequence[Row]) -> dict[bytes, list[Row]]:
 
 
 def _choose_call(equal_calls: list[Row]) -> Row:
-    """Choose which of several equal calls supplies the arguments: the last with `replace=True`, or else the first."""
+    """Choose which of several equal calls supplies the arguments: the last one that has `replace=True`, or the first
+    call if none does."""
     return next((row for row in reversed(equal_calls) if row.replaces), equal_calls[0])
 
 
@@ -68,7 +69,7 @@ def find_existing(
 def _merge_into_existing(
     execute: sql.Execute, existing_task: keys.ExistingTask, equal_calls: list[Row], new_task: Callable[[Row], NewTask]
 ) -> bool:
-    """Update a waiting task from its duplicate calls. Returns False if it stopped waiting in the meantime.
+    """Merge duplicate calls into a waiting task. Returns False if the task has started or ended in the meantime.
 
     A task that had already started is left unchanged.
     """

@@ -21,8 +21,8 @@ from django_dhara.models import FIRST_KEY, LIMITED
 from django_dhara.tasks.rows import NewTask, Row
 
 #: If a task is enqueued constantly, some transaction may always have it locked, so that it never starts. Once it is
-#: overdue by this many seconds, a new task takes over its key, and enqueues stop locking the old one. The time doubles
-#: with each takeover while the queue is behind.
+#: overdue by this many seconds, a new task takes over its key, and enqueues stop locking the old one. This period
+#: doubles with each takeover for as long as the queue has a backlog.
 MAX_WAIT_SECONDS = 10.0
 
 
@@ -84,7 +84,7 @@ def lookup_key(row: Row) -> tuple[bytes, bool]:
 def find(
     execute: Execute, parent: UUID | None, keys: Sequence[tuple[bytes, bool]], *, lock: bool = True
 ) -> dict[bytes, ExistingTask]:
-    """Return the newest task of each key that has one.
+    """Return the newest task for each key. Keys without a task are omitted.
 
     Args:
         parent: the running task that makes the call. A call never counts as a duplicate of its parent.
@@ -180,10 +180,11 @@ RETURNING id
 
 
 def extend_expiry(execute: Execute, twin: UUID, calls: Sequence[NewTask], *, wait: bool = True) -> bool:
-    """Postpone the expiry of the waiting task `twin` to the latest among `calls`. A call without one removes it.
+    """Extend the expiry time of the waiting task `twin` to the latest expiry time in `calls`. If any call has no expiry
+    time, the task never expires.
 
     Returns:
-        False if the task no longer waits, or if another transaction has it locked and `wait` is False.
+        False if the task is not waiting, or if another transaction has it locked and `wait` is False.
     """
     parameters = {
         "at": array([call.expires_at for call in calls]),
@@ -192,7 +193,7 @@ def extend_expiry(execute: Execute, twin: UUID, calls: Sequence[NewTask], *, wai
     return bool(execute(_EXTEND.format(wait="" if wait else "SKIP LOCKED"), {**parameters, "twin": twin}))
 
 
-#: The start of a task is kept on record for at least this many seconds, because older equal tasks may still be waiting
+#: The record of a task's start is kept for at least this many seconds, because older equal tasks may still be waiting
 #: for a retry.
 MIN_REMEMBERED_SECONDS = 30 * 86_400.0
 
@@ -215,9 +216,9 @@ def record_start(execute: Execute, key: bytes, task: UUID, *, seconds: float) ->
     its rows locked.
 
     Args:
-        seconds: for how long an older task could still be revived.
+        seconds: the period during which an older task could still be revived.
     """
-    if not execute(_HAS_STARTS, {})[0][0]:  # the previous release's schema lacks the table
+    if not execute(_HAS_STARTS, {})[0][0]:  # the table does not exist in the previous release's schema
         return True
     return bool(execute(_RECORD_START, {"key": key, "id": task, "seconds": max(seconds, MIN_REMEMBERED_SECONDS)}))
 
@@ -240,5 +241,5 @@ SELECT count(*) FROM old
 
 
 def prune(execute: Execute, *, limit: int) -> int:
-    """Delete old keys whose tasks have ended. Returns how many keys it has examined."""
+    """Delete old keys whose tasks have ended. Returns the number of keys examined."""
     return int(execute(_PRUNE, {"limit": limit})[0][0])

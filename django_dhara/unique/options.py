@@ -25,10 +25,10 @@ class Unique(UniqueOption):
     If an equal task is already waiting, `enqueue()` returns that task, with `duplicate=True`.
 
     Args:
-        arguments: names of the function's parameters. Without any, all calls of the function count as equal.
+        arguments: names of the function's parameters. If none are given, all calls to the function count as duplicates.
         until: how long a task prevents duplicates: until it has "started", or until it has "ended".
-        replace: the waiting task gets the arguments and the time of the new call. With `run_after` this is a
-            debounce: the task runs once there has been no call for that long.
+        replace: update the waiting task with the new call's arguments and scheduled time. Combined with `run_after`,
+            this debounces the task: it runs once there have been no calls for that long.
         max_wait: with `replace`, the longest delay since the first call, in seconds or as a timedelta.
 
     Raises:
@@ -47,7 +47,7 @@ class Unique(UniqueOption):
         if until not in ("started", "ended"):
             raise ValueError(f"until must be 'started' or 'ended', not {until!r}.")
         if max_wait is not None and not replace:
-            raise ValueError("max_wait limits how long newer calls can delay a task: use it with replace=True.")
+            raise ValueError("max_wait requires replace=True, because it limits how long newer calls can delay a task.")
         seconds = None if max_wait is None else to_seconds(max_wait)
         if seconds is not None and not 0 < seconds <= 36_500 * 86_400:
             raise ValueError(f"max_wait must be a positive number of seconds or a timedelta, not {max_wait!r}.")

@@ -1,4 +1,4 @@
-"""Adapts the number of rows per statement: as many as possible, but fewer if the server is slow.
+"""Adjusts the number of rows per statement, so that batches shrink when the server is slow.
 
 A statement that times out changes nothing. If the same statement were retried, it would keep timing out until the
 leases that it is meant to renew had expired.
@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 class BatchSize:
-    """The number of rows in the next statement.
+    """Tracks how many rows the next statement should contain.
 
     Args:
         most: the maximum number of rows, which is also the initial size.
@@ -56,6 +56,6 @@ class BatchSize:
         """Increase the batch size a little after a successful statement."""
         self.size = min(self.size + self.size // 4 + 1, self._max_size)
 
-    # Released under these names.
+    # Old names, kept for backward compatibility.
     LEAST = MIN_SIZE
     each = for_each_batch

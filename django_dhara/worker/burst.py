@@ -1,4 +1,4 @@
-"""Decides when a `--burst` worker exits. Such a worker stops by itself when no task is ready."""
+"""Decides when a `--burst` worker exits. It exits as soon as no more tasks are ready to run."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ MAX_LISTED_TASKS = 5
 
 
 class Burst:
-    """Decides whether a burst is over. An empty claim does not prove that, because claims skip tasks that other
-    transactions have locked.
+    """Decides whether a `--burst` worker has run out of tasks. An empty claim is not enough to show that, because
+    claims skip tasks that other transactions have locked.
 
     Args:
         wanted: the queues that the worker serves.
@@ -70,15 +70,16 @@ class Burst:
         self._deadline = min(self._deadline, monotonic() + MAX_WAIT_SECONDS)
         if due_tasks and monotonic() >= self._deadline:
             self._fail(
-                f"other transactions have locked due tasks for {MAX_WAIT_SECONDS:g} s: {_format_tasks(due_tasks)}"
+                f"ready tasks have been locked by other transactions for {MAX_WAIT_SECONDS:g} s: "
+                f"{_format_tasks(due_tasks)}"
             )
         self._claim_scope.reset()
         return bool(due_tasks)
 
-    # Released under this name.
+    # Old names, kept for backward compatibility.
     goes_on = has_skipped_tasks
 
 
 def _format_tasks(due_tasks: list[DueTask]) -> str:
     listed = ", ".join(f"{task.id} ({task.function})" for task in due_tasks)
-    return f"{listed}, maybe more" if len(due_tasks) == MAX_LISTED_TASKS else listed
+    return f"{listed} and possibly more" if len(due_tasks) == MAX_LISTED_TASKS else listed

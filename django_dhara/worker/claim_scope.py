@@ -25,9 +25,11 @@ from django_dhara.tasks import registry
 if TYPE_CHECKING:
     from django_dhara.worker.prefetch import Demand
 
-#: The pause after a full scan, or after an empty claim that excluded functions, as a multiple of its duration.
+#: After a full scan, or an empty claim that excluded functions, the worker waits this many times as long as the query
+#: took before it runs another one of that kind.
 PAUSE_RATIO = 10.0
-#: The maximum pause between scans. Without it, a claim during which the worker was frozen would cause a long pause.
+#: The maximum pause between scans. Without this cap, a worker that was frozen during a claim would pause for a very
+#: long time afterward.
 MAX_PAUSE_SECONDS = 10.0
 
 
@@ -44,9 +46,9 @@ class ClaimScope:
         self.full_scan_at = self.exclusions_paused_until = 0.0
         #: Whether the last claim was a full scan.
         self._was_full_scan = False
-        #: For each kind of task (see `Demand`) that a claim did not find, the time until which none is assumed to be
-        #: waiting. This is the next full scan or, after a full scan, infinity: the worker then waits for a wake-up or a
-        #: poll.
+        #: Maps each kind of task (see `Demand`) that a claim did not find to the time at which to check again. After a
+        #: partial scan, that is the time of the next full scan. After a full scan it is infinity, and the worker waits
+        #: for a wake-up or a poll.
         self._empty_until: dict[str, float] = {}
         #: The kinds of tasks that the last claim requested, if it was a full scan and found nothing.
         self.exhausted_kinds: frozenset[str] = frozenset()
@@ -66,9 +68,9 @@ class ClaimScope:
         """
         self._view = haul.view
         now = monotonic()
-        pause_ends = now + min((now - self._claimed_at) * PAUSE_RATIO, MAX_PAUSE_SECONDS)
+        paused_until = now + min((now - self._claimed_at) * PAUSE_RATIO, MAX_PAUSE_SECONDS)
         if self._was_full_scan:
-            self.full_scan_at = pause_ends
+            self.full_scan_at = paused_until
         for kind in _get_claimed_kinds(haul.claims):
             self._empty_until.pop(kind, None)
         self.exhausted_kinds = frozenset()
@@ -79,7 +81,7 @@ class ClaimScope:
             if self._was_full_scan:
                 self.exhausted_kinds = demand.kinds
             if demand.left_out:
-                self.exclusions_paused_until = pause_ends
+                self.exclusions_paused_until = paused_until
 
     def must_wait(self, demand: Demand) -> bool:
         """Return whether a claim must be delayed because it excludes functions and the last such claim was empty."""
@@ -95,7 +97,7 @@ class ClaimScope:
         """When to claim again after a partial scan that found nothing."""
         return min((until for until in self._empty_until.values() if until > self._claimed_at), default=inf)
 
-    # Released under these names.
+    # Old names, kept for backward compatibility.
     forget = reset
     look = next_view
     learn = record_claim

@@ -26,7 +26,7 @@ from django_dhara.database.session import BUSY_SECONDS, Busy, Disconnected, Sess
 from django_dhara.database.sql import NOT_MIGRATED, Execute
 from django_dhara.lifecycle import Claim, QueueSelection
 from django_dhara.lifecycle.held import ClaimNotes
-from django_dhara.limits.claimer import SEARCH_SECONDS, LimitClaimer
+from django_dhara.limits.claim_planner import SEARCH_SECONDS, LimitClaimer
 from django_dhara.models import MIN_PRIORITY
 from django_dhara.telemetry import counters
 from django_dhara.worker.claim_scope import ClaimScope
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from django_dhara.worker.listening import ListeningSession
 
 #: How long to pause after a claim fails with an unexpected error.
-BROKEN_SECONDS = 1.0
+ERROR_PAUSE_SECONDS = 1.0
 #: Commands are fetched along with claims. A busy worker that receives no notifications therefore claims at least this
 #: often, so that a cancel command reaches a running function within a second.
 COMMAND_SECONDS = 0.8
@@ -73,21 +73,22 @@ class ClaimCoordinator:
         #: `has_settled` is set when a run is settled. `may_have_unconfirmed_claims` is set when a claim of held tasks
         #: fails, because it may still have assigned tasks to this worker. The code that acts on a flag resets it.
         self.has_settled = self.may_have_unconfirmed_claims = False
-        #: A wake-up triggers several claims in quick succession. This is the number that remain.
+        #: A wake-up triggers several claims in quick succession. This counts how many of them are left.
         self.rechecks_left = 0
-        #: Information about held tasks that each claim sends and receives. It is None until the migration that adds
+        #: The state of HELD tasks, which each claim reads and updates. It is None until the migration that adds
         #: held tasks has been applied.
         self.notes: ClaimNotes | None = None
         #: The ids of the tasks that have ended in this worker. The `Releaser` releases the tasks that depend on them.
-        #: The list is cleared when a claim reports that no task waits for another.
+        #: The list is cleared when a claim reports that no task is waiting for a dependency.
         self.ended: list[UUID] = []
         self._claim_at = self._paused_until = self._held_paused_until = self._check_tables_at = 0.0
         #: Whether the last tasks claimed were pending rather than held, and whether the last search for held tasks was
         #: slow and found nothing.
         self._last_claimed_pending = self._was_slow_and_empty = False
-        #: Until this time, the sender of the last notification may commit more tasks without notifying again.
+        #: Notifications are throttled. Until this time, the process that sent the last one may enqueue more tasks
+        #: without sending another.
         self._quiet_period_ends = 0.0
-        #: True if a claim after that time found the queue empty, and the worker has not been woken since.
+        #: True if a claim after `_quiet_period_ends` found the queue empty, and the worker has not been woken since.
         self._has_caught_up = False
 
     @property
@@ -151,11 +152,11 @@ class ClaimCoordinator:
         except Exception as error:
             if getattr(error, "sqlstate", None) in NOT_MIGRATED:  # migrations were reversed
                 self.notes = None
-            pause(BUSY_SECONDS if isinstance(error, (Busy, Disconnected)) else BROKEN_SECONDS)
+            pause(BUSY_SECONDS if isinstance(error, (Busy, Disconnected)) else ERROR_PAUSE_SECONDS)
             raise
 
     def _read_notifications(self, session: Session) -> UUID | None:
-        """Read notifications. Return a task's id if it is the only one announced since the queue was last empty."""
+        """Read notifications. If exactly one task was announced since the queue was last empty, return its id."""
         only_task = None
         if self._listening.open(session):
             self.wake()  # notifications sent before LISTEN are lost
@@ -242,7 +243,7 @@ class ClaimCoordinator:
 
     def _pause_held_claims(self, seconds: float) -> None:
         self._held_paused_until, self.may_have_unconfirmed_claims = monotonic() + seconds, True
-        self.limit_claimer.wake()  # rescan, because the failed claim has dropped the held tasks it was trying
+        self.limit_claimer.wake()  # rescan, because the failed claim removed its tasks from the rotation
 
     def _next_held_claim_at(self) -> float:
         if not (self.limit_claimer.is_needed and self.notes and (demand := self._runs.demand(self._claim_limit)).limit):
@@ -264,7 +265,7 @@ class ClaimCoordinator:
             self._last_claimed_pending &= not claims
             self._was_slow_and_empty = not claims and monotonic() - sent_at > SEARCH_SECONDS
 
-    # Released under these names.
+    # Old names, kept for backward compatibility.
     expect_lines = expect_held_tasks
     rest = pause
     forget = reset

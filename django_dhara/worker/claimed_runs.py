@@ -1,6 +1,6 @@
 """Tracks a worker's runs from the moment they are claimed until their outcomes are stored in the database.
 
-Only the control loop calls this module. Threads that run functions append ended runs to the outbox and wake the loop.
+Only the control loop calls this module. Threads that run functions append ended runs to a queue and wake the loop.
 """
 
 from __future__ import annotations
@@ -74,13 +74,13 @@ class ClaimedRuns:
         self._abandoned: set[Run] = set()
         self._suspended: list[Run] = []
         self._unknown = UnknownFunctions()
-        self._reported_blocked: set[Run] = set()
-        self._reported_full = False
-        #: True if an overdue function blocks the event loop, so that no other `async def` function can run here.
+        self._logged_blocking_runs: set[Run] = set()
+        self._logged_slow_receivers = False
+        #: True if a timed-out function blocks the event loop, so that no other `async def` function can run here.
         self.is_stuck = False
-        self._outbox: deque[tuple[Run, Outcome | None, announcements.HeldException | None, bool]] = deque()
+        self._ended_runs: deque[tuple[Run, Outcome | None, announcements.HeldException | None, bool]] = deque()
         #: The exceptions of runs that have ended and are not settled yet.
-        self._raised: dict[Run, announcements.HeldException] = {}
+        self._exceptions: dict[Run, announcements.HeldException] = {}
 
         self._prefetch = Prefetch(options.slots, options.max_prefetch)
         self._async_prefetch = Prefetch(options.async_concurrency, options.max_prefetch)
@@ -127,7 +127,7 @@ class ClaimedRuns:
 
     @property
     def runs(self) -> list[Run]:
-        """All runs whose lease has to be renewed: running ones, and ended ones that are not settled yet."""
+        """The runs whose leases must be renewed. This includes runs that have ended but are not settled yet."""
         return list(self._runs)
 
     @property
@@ -141,7 +141,7 @@ class ClaimedRuns:
 
     @property
     def has_ended_runs(self) -> bool:
-        return bool(self._outbox)
+        return bool(self._ended_runs)
 
     @property
     def is_urgent(self) -> bool:
@@ -150,7 +150,7 @@ class ClaimedRuns:
         This is the case if no write is scheduled, or if there is capacity for another claim. Waking the loop for every
         run would make the loop and the executor threads wait for each other after each task.
         """
-        ended = len(self._outbox)
+        ended = len(self._ended_runs)
         threshold = self._prefetch.refill_threshold
         threshold += self._async_prefetch.refill_threshold if self._active_async else 0
         return ended > 0 and (not self.endings or len(self._active) - ended <= threshold)
@@ -165,7 +165,7 @@ class ClaimedRuns:
         return len(self._abandoned)
 
     def load(self) -> Load:
-        """Return the counts for the metrics. Safe to call from any thread."""
+        """Return the worker's current run counts, for the metrics. Safe to call from any thread."""
         active = list(self._active)
         return Load(
             running=sum(run.started is not None for run in active),
@@ -179,7 +179,7 @@ class ClaimedRuns:
         return next((run for run in self._runs if run.key == (task, lease)), None)
 
     def to_renew(self, before: float) -> list[Run]:
-        """Return the runs whose lease ends before the given monotonic time."""
+        """Return the runs whose leases expire before the given monotonic time."""
         return [run for run in self._runs if run.lease_ends < before and not run.is_hopeless]
 
     # ------------------------------------------------------------------------------------------------ claiming
@@ -188,7 +188,7 @@ class ClaimedRuns:
         """Return how many tasks to claim now, and of which kinds.
 
         If there is capacity for only one kind of function (plain or async), the other kind is excluded. Such a claim
-        has to scan past all excluded tasks, so it is skipped if they will soon have capacity too.
+        has to scan past all excluded tasks, so it is skipped if a slot for the excluded kind will soon be free.
         """
         plain = self._prefetch.free_capacity(len(self._active) - len(self._active_async)) if self._plain.is_ready else 0
         coroutines = self._async_prefetch.free_capacity(len(self._active_async))
@@ -203,13 +203,13 @@ class ClaimedRuns:
 
     def take(self, claims: Iterable[Claim], lease_ends: float) -> None:
         """Add claimed tasks and start them as soon as an executor has a free slot."""
-        common = (self._worker, type(self._backend), self._backend.alias, self._options, self._reporter)
+        shared_args = (self._worker, type(self._backend), self._backend.alias, self._options, self._reporter)
         on_begin, now = self._lease_backup.add, monotonic()
-        runs = [Run(claim, *common, lease_ends, on_begin, now) for claim in claims]
+        runs = [Run(claim, *shared_args, lease_ends, on_begin, now) for claim in claims]
         coroutines = {run for run in runs if run.claim.function in registry.async_paths}
         suspects = [run for run in runs if run.claim.lost and run.claim.is_suspect]
         self._claim_sizer.record_claim(len(coroutines), len(runs))
-        size = sum([len(run.claim.payload or "") for run in runs])  # a row deleted meanwhile has no payload
+        size = sum([len(run.claim.payload or "") for run in runs])  # deleted rows have no payload
         for prefetch in (self._prefetch, self._async_prefetch):
             prefetch.record_claim(len(runs), size)
         self._runs |= dict.fromkeys(runs)
@@ -227,9 +227,9 @@ class ClaimedRuns:
         self._get_executor(run).submit(run)
 
     def _get_executor(self, run: Run) -> Executor:
-        """Return the executor in which the run is running or waiting."""
-        shared = self._loop if run in self._active_async or run.is_async else self._plain
-        return self._suspects.get_child_executor(run) or shared
+        """Return the executor that the run is assigned to."""
+        default_executor = self._loop if run in self._active_async or run.is_async else self._plain
+        return self._suspects.get_child_executor(run) or default_executor
 
     def _take_unstarted_runs(self) -> list[Run]:
         return [*self._plain.take_back(), *self._loop.take_back(), *self._suspects.take_back()]
@@ -239,20 +239,20 @@ class ClaimedRuns:
     def _on_ended(self, run: Run) -> None:
         raised = None if run.exception is None else announcements.HeldException(run.exception)
         run.exception = None
-        self._outbox.append((run, run.outcome, raised, False))
+        self._ended_runs.append((run, run.outcome, raised, False))
         if self._waker.is_asleep and self.is_urgent:
             self._wake()
 
     def collect_ended_runs(self) -> None:
         """Process the runs that have ended since the last call."""
         self._lease_backup.record_iteration()
-        while self._outbox:
-            run, outcome, raised, is_timeout = self._outbox.popleft()
+        while self._ended_runs:
+            run, outcome, raised, is_timeout = self._ended_runs.popleft()
             if not is_timeout:
                 self._abandoned.discard(run)
             is_accepted = not run.lost and run in self._active and (is_timeout or not run.abandoned)
             if is_accepted and raised is not None:
-                self._raised[run] = raised
+                self._exceptions[run] = raised
             elif raised is not None:
                 self.run_on_signal_thread(raised.forget)
             if run.lost:
@@ -269,7 +269,7 @@ class ClaimedRuns:
             (self._async_prefetch if run in self._active_async else self._prefetch).record_duration(seconds)
         self._close_run(run)
         if run.unknown:
-            self._unknown.add(run.claim.function, self._raised[run].exception)
+            self._unknown.add(run.claim.function, self._exceptions[run].exception)
         seconds = None if isinstance(outcome, HandedBack) else seconds
         self.endings.add(run, Ending(run.claim.id, run.claim.lease, outcome, seconds, monotonic()))
 
@@ -277,10 +277,10 @@ class ClaimedRuns:
         self._active.discard(run)
         self._active_async.discard(run)
         self._suspects.end(run)
-        self._reported_blocked.discard(run)
+        self._logged_blocking_runs.discard(run)
 
     def forget(self, run: Run) -> Ending:
-        """Drop a run whose outcome the database has accepted or refused, and return its `Ending`."""
+        """Stop tracking a run whose outcome the database has accepted or rejected, and return that outcome."""
         self._drop(run)
         return self.endings.take(run)
 
@@ -291,7 +291,7 @@ class ClaimedRuns:
 
     def take_raised(self, run: Run) -> announcements.HeldException | None:
         """Remove and return the run's exception. The caller must schedule its `forget()` on the signal thread."""
-        return self._raised.pop(run, None)
+        return self._exceptions.pop(run, None)
 
     def lose(self, run: Run) -> None:
         """Handle a lost lease: ask the function to stop, and discard its outcome."""
@@ -351,11 +351,11 @@ class ClaimedRuns:
         if not executor.replace(run):
             self._abandoned.add(run)
         if run.lost:
-            run.is_superseded = True  # the task may be running again; see `run/overdue.py`
+            run.is_superseded = True  # another run of the task may have started; see `run/overdue.py`
             self._close_run(run)
         elif isinstance(run.task, Task) and run.task.backoff is not None:
             self._signal_thread.submit(
-                partial(self._build_timeout_outcome, run, traceback)  # a custom backoff is user code
+                partial(self._build_timeout_outcome, run, traceback)  # a custom backoff runs user code
             )
         else:
             stacks.run_in_thread(partial(self._build_timeout_outcome, run, traceback))
@@ -363,13 +363,13 @@ class ClaimedRuns:
     def _build_timeout_outcome(self, run: Run, traceback: TracebackType | None) -> None:
         outcome, error = execution.time_out(run, traceback)
         overdue.supersede_if_retried(run, outcome)
-        self._outbox.append((run, outcome, announcements.HeldException(error), True))
+        self._ended_runs.append((run, outcome, announcements.HeldException(error), True))
         self._wake()
 
     def _check_receivers(self) -> None:
-        if self._signal_thread.is_full and not self._reported_full:
+        if self._signal_thread.is_full and not self._logged_slow_receivers:
             log_lines.RECEIVERS_SLOW.log_throttled("", count=self._signal_thread.FULL)
-        self._reported_full = self._signal_thread.is_full
+        self._logged_slow_receivers = self._signal_thread.is_full
 
     def _check_event_loop(self) -> None:
         blocked = self._loop.blocked_by()
@@ -377,8 +377,8 @@ class ClaimedRuns:
             return
         run, seconds = blocked
         self.is_stuck = run.abandoned
-        if run not in self._reported_blocked:
-            self._reported_blocked.add(run)
+        if run not in self._logged_blocking_runs:
+            self._logged_blocking_runs.add(run)
             log_fields = {"function": run.claim.function, "task_id": run.claim.id, "queue": run.claim.queue}
             log_lines.LOOP_BLOCKED.log_throttled(run.claim.function, duration=seconds, **log_fields)
 
@@ -437,7 +437,7 @@ class ClaimedRuns:
         self._loop.close()
         self._signal_thread.close(timeout=2.0)
 
-    # Released under these names.
+    # Old names, kept for backward compatibility.
     has_news = has_ended_runs
     gather = collect_ended_runs
     tell = run_on_signal_thread

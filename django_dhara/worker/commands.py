@@ -1,7 +1,8 @@
-"""Executes the commands sent to this worker. They are rows of `dhara_command`, which each claim also fetches.
+"""Executes the commands sent to this worker. They are stored in `dhara_command` and fetched with each claim.
 
 Most commands get an immediate response. Stacks are collected on another thread, so that the control loop never waits,
-and that response is written later. Until then each claim returns the same command again, which is ignored.
+and that response is written later. Until then, each claim returns the same command again, and the worker ignores the
+repeats.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ from django_dhara.run import stacks
 from django_dhara.worker.claimed_runs import ClaimedRuns
 
 #: If collecting a stack takes longer than this, the worker responds with "silent" instead of the stack.
-ANSWER_SECONDS = 1.5
+STACK_TIMEOUT_SECONDS = 1.5
 
-_ANSWER = """/* dhara:answer */
+_WRITE_RESPONSES = """/* dhara:answer */
 UPDATE dhara_command AS command SET answered_at = statement_timestamp(), answer = reply.answer
 FROM unnest(%(id)s::bigint[], %(answer)s::text[]::jsonb[]) AS reply(id, answer)
 WHERE command.id = reply.id AND command.answered_at IS NULL
@@ -66,7 +67,7 @@ class Commands:
                 self._responses[id_] = json.dumps(response)
         self._expire_unanswered()
         if responses := dict(self._responses):
-            execute(_ANSWER, {"id": list(responses), "answer": list(responses.values())})
+            execute(_WRITE_RESPONSES, {"id": list(responses), "answer": list(responses.values())})
             self._responses.clear()
 
     def _expire_unanswered(self) -> None:
@@ -106,7 +107,8 @@ class Commands:
         return "told"
 
     def _collect_stacks(self, command: WorkerCommand) -> Any:
-        """Collect the stack of one run, if the argument names a task and a lease, or else those of all threads."""
+        """Collect the stack of one run, if the argument names a task and a lease, and otherwise the stacks of all
+        threads."""
         if command.argument is not None:
             run = self._find_run(command.argument)
             if run is None:
@@ -117,7 +119,7 @@ class Commands:
         return None
 
     def _request_stacks(self, command: WorkerCommand, request: Callable[[stacks.AnswerCallback], None]) -> None:
-        self._deadlines[command.id] = monotonic() + ANSWER_SECONDS
+        self._deadlines[command.id] = monotonic() + STACK_TIMEOUT_SECONDS
         try:
             request(partial(self._on_response, command.id))
         except RuntimeError:  # the system cannot start a thread
@@ -127,7 +129,7 @@ class Commands:
         self._incoming.append((id_, response))
         self._wake()
 
-    # Released under these names.
+    # Old names, kept for backward compatibility.
     has_news = has_responses
     obey = execute_commands
     answer = write_responses

@@ -64,6 +64,6 @@ class Drain:
         """Return whether an idle worker may exit: its outcomes are written, or the time for that has run out."""
         return self._deadline is not None and (not held.endings or monotonic() > self._deadline + FINAL_WRITE_SECONDS)
 
-    # Released under these names.
+    # Old names, kept for backward compatibility.
     follow = update
     may_leave = can_exit

@@ -22,13 +22,13 @@ class Endings(dict[Run, Ending]):
         self[run] = ending
 
     def take(self, run: Run) -> Ending:
-        """Remove an outcome that the database has accepted or refused, and restart the wait for the others."""
+        """Remove an outcome that the database has accepted or rejected, and reset `waiting_since`."""
         self.waiting_since = monotonic()
         return self.pop(run)
 
     def backdate(self, since: float) -> None:
-        """Treat the remaining outcomes as waiting since `since`, the start of a write that may have skipped them."""
+        """Move `waiting_since` back to the start of the last write, which may have skipped the remaining outcomes."""
         self.waiting_since = since
 
-    # Released under this name.
+    # Old names, kept for backward compatibility.
     remain = backdate

@@ -43,7 +43,7 @@ def get_valid_backends() -> list[DharaBackend]:
     return backends
 
 
-_DATABASE = "/* dhara:health */ SELECT pg_is_in_recovery()"
+_IS_IN_RECOVERY = "/* dhara:health */ SELECT pg_is_in_recovery()"
 
 
 def database(execute: Execute, alias: str) -> Iterator[CheckResult]:
@@ -52,9 +52,9 @@ def database(execute: Execute, alias: str) -> Iterator[CheckResult]:
     Raises:
         Exception: whatever `execute` raises; see `unreachable_result`.
     """
-    [(recovering,)] = execute(_DATABASE, {})
-    reason = f"database '{alias}' is a read-only standby" if recovering else f"database '{alias}' is reachable"
-    yield CheckResult("database", not recovering, reason)
+    [(is_standby,)] = execute(_IS_IN_RECOVERY, {})
+    reason = f"database '{alias}' is a read-only standby" if is_standby else f"database '{alias}' is reachable"
+    yield CheckResult("database", not is_standby, reason)
     missing = registration.missing_migrations(execute)
     reason = f"missing: {', '.join(missing)}" if missing else "all required migrations are applied"
     yield CheckResult("migrations", not missing, f"migrations of database '{alias}': {reason}")
@@ -141,11 +141,11 @@ def check_reaper(execute: Execute, backend: DharaBackend) -> CheckResult:
     seconds = 2 * (backend.settings.lease_seconds + backend.settings.sweep_seconds)
     if execute(_OVERDUE, {"backend": backend.alias, "seconds": seconds}):
         reason = (
-            f"the tasks of lost workers of '{backend.alias}' are not being rescued: is a worker or dhara_reaper "
-            "running?"
+            f"tasks with expired leases on backend '{backend.alias}' are not being rescued; check that a worker or "
+            "dhara_reaper is running"
         )
         return CheckResult("reaper", False, reason)
-    return CheckResult("reaper", True, f"no task of '{backend.alias}' has been lost for more than {seconds:g} s")
+    return CheckResult("reaper", True, f"no lease on backend '{backend.alias}' has been expired for over {seconds:g} s")
 
 
 def run_health_checks(

@@ -35,7 +35,7 @@ class HeartbeatFile:
 
     @property
     def due_at(self) -> float:
-        """When the loop has to run to update the file."""
+        """The time by which the control loop must run again to update the file."""
         return self._next_at - BEAT_SECONDS + IDLE_SECONDS
 
     def beat(self) -> None:
@@ -56,7 +56,7 @@ class HeartbeatFile:
             log_lines.HEARTBEAT_FAILED.log_throttled("", path=str(self._path), reason=error)
 
     def begin(self) -> None:
-        """Create the file. A heartbeat file of an earlier process is replaced; any other file is left alone.
+        """Create the file. A heartbeat file left by an earlier process is replaced; any other file is left alone.
 
         Raises:
             OSError: the file cannot be written.
@@ -77,11 +77,11 @@ class HeartbeatFile:
             return file.read(len(_FILE_PREFIX)) in (b"", _FILE_PREFIX)
 
     def _write(self) -> None:
-        """Replace the file atomically, so that no probe reads half of it."""
+        """Replace the file atomically, so that a probe never reads a partially written file."""
         assert self._path is not None
-        temporary = self._path.with_name(f"{self._path.name}.{os.getpid()}")
-        temporary.write_text(json.dumps({"pid": os.getpid()}) + "\n", encoding="utf-8")
-        temporary.replace(self._path)
+        temp_path = self._path.with_name(f"{self._path.name}.{os.getpid()}")
+        temp_path.write_text(json.dumps({"pid": os.getpid()}) + "\n", encoding="utf-8")
+        temp_path.replace(self._path)
 
     def end(self) -> None:
         """Delete the file."""

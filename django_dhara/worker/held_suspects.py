@@ -2,9 +2,9 @@
 
 A suspect is a task whose run was lost with its worker, and which may have caused the crash. Usually a worker dies
 because its machine has failed, and none of its tasks is to blame. So after a first loss, suspects run concurrently. But
-a task can kill its worker even from a child process, for example by using up a container's memory. So a worker holds
-only one repeatedly lost task at a time, and a harmless task loses at most two consecutive runs to a task that kills
-workers.
+a task can kill its worker even from a child process, for example by using up a container's memory. A worker therefore
+runs only one repeatedly lost task at a time. As a result, a task that crashes workers can interrupt a harmless task at
+most twice in a row.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ class HeldSuspects:
 
     def __init__(self, most: int, new_process: Callable[[], SuspectProcess]) -> None:
         self._processes = [new_process() for _ in range(most)]
-        #: The suspicion level of each run, from its claim until it is settled.
+        #: The suspicion level of each unsettled run, which shows how likely its task is to have crashed a worker.
         self._suspicion_levels: dict[Run, int] = {}
-        #: The runs that have their own process, until their functions have ended.
+        #: Maps each isolated run to its child process. An entry is removed when the function ends.
         self._isolated: dict[Run, SuspectProcess] = {}
         #: How many child processes fit in memory. This is measured when the first suspect arrives.
         self._max_children = 1
@@ -77,7 +77,7 @@ class HeldSuspects:
         self._isolated.pop(run, None)
 
     def drop(self, run: Run) -> None:
-        """Forget a run that is settled or has lost its lease."""
+        """Stop tracking a run that is settled or has lost its lease."""
         self._suspicion_levels.pop(run, None)
 
     def check(self, now: float) -> list[Run]:
@@ -98,7 +98,7 @@ class HeldSuspects:
 
 
 def _max_children_in_memory(default: int) -> int:
-    """Return how many child processes fit in memory. Starting too many would get this worker killed, and the same tasks
-    would then kill the next worker."""
-    available, own = memory.available(), memory.resident()
-    return default if available is None or not own else int(available / (own * CHILD_MEMORY_FACTOR))
+    """Return how many child processes fit in memory. If too many were started, this worker would run out of memory, and
+    so would the next worker to claim the same tasks."""
+    available, worker_memory = memory.available(), memory.resident()
+    return default if available is None or not worker_memory else int(available / (worker_memory * CHILD_MEMORY_FACTOR))

@@ -1,6 +1,6 @@
 """Releases held tasks as soon as the tasks they depend on (their upstreams) end in this worker.
 
-A periodic sweep covers the upstreams that ended elsewhere, and cancels expired tasks.
+A periodic sweep handles dependencies that ended in other processes, and cancels expired tasks.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from django_dhara.lifecycle import Claim
 from django_dhara.lifecycle.expire import OVERDUE, DecidedTask, expire
 from django_dhara.limits import rules
 from django_dhara.limits.claim import PENDING_LIMITED, hold_again
-from django_dhara.limits.claimer import FIRST_LANE
+from django_dhara.limits.claim_planner import FIRST_LANE
 from django_dhara.states import State
 from django_dhara.tasks import registry
 
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 STEP_SECONDS, THREAD_STEP_SECONDS = 0.02, 0.2
 #: The pause after each batch of the sweep, as a multiple of the time that the batch took.
 PAUSE_RATIO = 20.0
-#: How often a worker saves the limits in its code to the database again, so that their rows are not pruned.
+#: How often a worker rewrites the limits defined in its code to the database, so that their rows are not pruned.
 DECLARE_SECONDS = 60.0
 
 #: In a project without limits and flows, this is the only statement that the sweep runs, once every SWEEP_SECONDS.
@@ -47,7 +47,7 @@ SELECT EXISTS ({FIRST_LANE} OFFSET 0), EXISTS ({PENDING_LIMITED}), EXISTS ({OVER
 
 
 class Releaser:
-    """Releases tasks whose upstreams have ended, cancels expired ones, and declares the limits of the worker's code.
+    """Releases tasks whose dependencies have ended, cancels expired tasks, and saves the limits defined in code.
 
     Args:
         intake: the object that makes the worker's claims.
@@ -67,12 +67,12 @@ class Releaser:
         self._advance = Advance()
         #: Results from the settle thread: the ended tasks that it has processed, and the work that remains.
         self._thread_results: deque[tuple[list[UUID], Advance]] = deque()
-        #: Backends and queues that have new tasks: released tasks, or `@on(task)` tasks triggered by a task that has
-        #: ended.
+        #: The (backend, queue) pairs whose workers must be woken, because a task was released or an `@on(task)` task
+        #: was triggered there.
         self._to_wake: set[tuple[str, str]] = set()
         self._sweep_at = self._declare_at = 0.0
-        #: How many functions had limits at the last declaration. The number can grow, because a worker imports some
-        #: functions only when it claims their tasks.
+        #: How many functions had limits when the limits were last saved. The number can grow, because a worker imports
+        #: some functions only when it claims their tasks.
         self._declared_count = 0
         #: True until this worker has finished its first sweep.
         self._is_starting = True
@@ -144,26 +144,26 @@ class Releaser:
         [[has_limited, has_pending_limited, has_overdue, has_waiting]] = execute(
             _HAS_SWEEP_WORK, {"backend": self._backend}
         )
-        held_again = hold_again(execute, self._backend, limit=BATCH) if has_pending_limited else 0
-        if held_again or (has_limited and not self._coordinator.limit_claimer.has_waiting_tasks):
+        held_count = hold_again(execute, self._backend, limit=BATCH) if has_pending_limited else 0
+        if held_count or (has_limited and not self._coordinator.limit_claimer.has_waiting_tasks):
             self._coordinator.expect_held_tasks()
         expired = expire(execute, self._backend, limit=BATCH) if has_overdue else []
         self._advance.ended.update(task.id for task in expired)
         self._announce_decisions(execute, expired)
         has_more = has_waiting and self._sweep_links(execute)
-        if BATCH in (held_again, len(expired)):
+        if BATCH in (held_count, len(expired)):
             self._sweep_at, has_more = monotonic() + STEP_SECONDS, True
         self._is_starting = is_starting and has_more
 
     def _sweep_links(self, execute: Execute) -> bool:
         """Sweep one batch of task dependencies, if this worker can reserve it. Return whether more batches remain."""
-        began, max_pause = monotonic(), self._options.sweep_seconds
+        started_at, max_pause = monotonic(), self._options.sweep_seconds
         position = sweep.reserve_slice(execute, max_pause)
         if position is None:
             return False
         position = sweep.sweep_slice(execute, position, self._advance)
         self.follow_up(execute)
-        pause = min((monotonic() - began) * PAUSE_RATIO, max_pause) if position else max_pause
+        pause = min((monotonic() - started_at) * PAUSE_RATIO, max_pause) if position else max_pause
         sweep.finish_slice(execute, position, pause)
         self._sweep_at = monotonic() + pause
         return position is not None
@@ -188,5 +188,5 @@ class Releaser:
             if self._options.notify:
                 notify.send_on(execute, backend, [queue])
 
-    # Released under this name.
+    # Old names, kept for backward compatibility.
     follow_up_aside = follow_up_in_thread

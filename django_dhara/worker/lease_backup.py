@@ -2,8 +2,8 @@
 
 A single call into C code, such as matching a pathological regular expression, can hold the GIL for minutes. Meanwhile
 no thread of the worker runs, not even the control loop. If the loop has not run for a sixth of a lease, the backup
-process sends the worker a signal, which a live process can respond to without the GIL. The backup process then renews
-the leases of the runs that have started, each up to its timeout. A frozen or dead process does not respond, and its
+process sends the worker a signal, which a live process can respond to without the GIL. The backup process then keeps
+renewing the lease of each started run until that run times out. A frozen or dead process does not respond, and its
 tasks are rescued.
 
 The process (`lease_backup_process.py`) is a bare interpreter that connects to the database only when needed. It starts
@@ -94,7 +94,7 @@ class LeaseBackup:
             log_lines.STANDIN_FAILED.log_throttled("", reason=error)
 
     def _spawn_process(self, file: int) -> subprocess.Popen[bytes]:
-        process = subprocess.Popen(  # noqa: S603 - our own interpreter
+        process = subprocess.Popen(  # noqa: S603 - runs the current Python interpreter
             [sys.executable, "-I", "-S", lease_backup_process.__file__],
             env=os.environ | {"DJANGO_SETTINGS_MODULE": settings.SETTINGS_MODULE or ""},
             pass_fds=[self._waker.reader, file],
@@ -130,13 +130,13 @@ class LeaseBackup:
             "deadline": options.deadline_seconds,
         }
 
-    # Released under these names.
+    # Old names, kept for backward compatibility.
     show = add
     turn = record_iteration
 
 
 class SharedRuns:
-    """Memory shared with the backup process: when the loop last ran, and the started runs that are not settled.
+    """Memory shared with the backup process. It holds the time of the last loop iteration and the runs in progress.
 
     Args:
         size: the maximum number of runs. Any further runs are not shared with the backup process.
@@ -168,10 +168,10 @@ class SharedRuns:
             self._free.append(offset)
 
     def close(self) -> None:
-        """Close the file. The memory stays mapped, since threads that still run may write to it."""
+        """Close the file. The memory stays mapped, because threads that are still running may write to it."""
         os.close(self.file)
 
-    # Released under these names.
+    # Old names, kept for backward compatibility.
     show = add
     turn = record_iteration
 

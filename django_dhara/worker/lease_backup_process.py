@@ -19,7 +19,7 @@ from time import monotonic, sleep
 from typing import Any
 from uuid import UUID
 
-#: When the control loop last ran, by the monotonic clock, which all processes share.
+#: The time of the control loop's last iteration. It uses the monotonic clock, which all processes share.
 LOOP_TIMESTAMP = struct.Struct("d")
 #: Each row holds a run's task id, its lease number, and when it times out. The rows follow `LOOP_TIMESTAMP`.
 ROW = struct.Struct("16sqd")
@@ -27,7 +27,7 @@ ROW = struct.Struct("16sqd")
 #: a handler ignores this signal.
 SIGNAL = signal.SIGURG
 #: How long to wait for the worker to respond to the signal, and how long to wait before retrying a failed renewal.
-ANSWER_SECONDS, RETRY_SECONDS = 1.0, 0.5
+RESPONSE_SECONDS, RETRY_SECONDS = 1.0, 0.5
 #: A placeholder worker id. With the real id, a renewal would count as the worker's heartbeat, which would delay the
 #: rescue of the tasks that the blocked worker has not started.
 _NO_WORKER = UUID(int=0)
@@ -66,11 +66,11 @@ class Renewer:
     def _is_worker_alive(self) -> bool:
         """Return whether the worker responds to a signal. Python's C handler writes to the worker's pipe no matter
         which thread holds the GIL. A stopped process runs no handler."""
-        before, until = self._count_unread_bytes(), monotonic() + ANSWER_SECONDS
+        initial_count, until = self._count_unread_bytes(), monotonic() + RESPONSE_SECONDS
         os.kill(self._config["worker"], SIGNAL)
-        while self._count_unread_bytes() == before and monotonic() < until:
+        while self._count_unread_bytes() == initial_count and monotonic() < until:
             sleep(0.01)
-        return self._count_unread_bytes() != before
+        return self._count_unread_bytes() != initial_count
 
     def _count_unread_bytes(self) -> int:
         [count] = struct.unpack("i", fcntl.ioctl(self._config["answers"], termios.FIONREAD, bytes(4)))
@@ -119,7 +119,7 @@ class Renewer:
         if connection is not None:
             connection.close()
 
-    # Released under this name.
+    # Old names, kept for backward compatibility.
     look = check
 
 

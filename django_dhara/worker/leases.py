@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 #: The maximum number of leases that one statement renews.
 MAX_RENEWAL_BATCH = 10_000
-#: No task has a lease with this number, so an outcome written with it is refused.
+#: An invalid lease number. It never matches a task, so the database rejects any outcome that uses it.
 NO_LEASE = -1
 
 
@@ -30,7 +30,7 @@ class Leases:
 
     Args:
         hand: the runs that the worker has claimed.
-        on_lost: called with a run whose lease another process has taken.
+        on_lost: called with each run whose lease was lost to another process.
         register: called to insert the worker's row if it turns out to be missing.
     """
 
@@ -68,7 +68,8 @@ class Leases:
         self._renew(execute, self._claimed.runs)
 
     def reclaim(self, execute: Execute) -> None:
-        """Repeat the claims that a server crash has undone. On a new session, call this before writing to any run."""
+        """Redo any claims that were lost in a database crash. After reconnecting, call this before any other write for
+        a run."""
         options, runs = self._options, self._claimed.runs
         if not runs or options.durable_claims or not supports_held_tasks(execute):
             return

@@ -1,4 +1,4 @@
-"""A worker's LISTEN session. The worker sends it test notifications, and closes it if they do not arrive."""
+"""A worker's LISTEN session. The worker tests it by sending notifications, and closes it if they do not arrive."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class ListeningSession:
     @property
     def is_receiving(self) -> bool | None:
         """Whether notifications arrive on this connection, or None if that is not known yet."""
-        return self._listener.hears if self._listener else None
+        return self._listener.is_receiving if self._listener else None
 
     @property
     def only_task(self) -> UUID | None:
@@ -94,13 +94,13 @@ class ListeningSession:
         if self._listener is None:
             return []
         try:
-            queues = self._listener.heard()
+            queues = self._listener.read_notified_queues()
         except psycopg.Error as error:
             log_lines.LISTEN_LOST.log_throttled("", reason=error)
             self.close()
             return []
         if self._listener.overdue():
-            if self._listener.hears:  # earlier notifications arrived, so the connection was silently dropped
+            if self._listener.is_receiving:  # earlier notifications arrived, so the connection was silently dropped
                 log_lines.LISTEN_LOST.log_throttled("", reason="notifications have stopped arriving")
                 self.close()
             else:
@@ -120,6 +120,6 @@ class ListeningSession:
         self._listener = None
         self._session.close()
 
-    # Released under these names.
+    # Old names, kept for backward compatibility.
     hears = is_receiving
     heard = read_notified_queues

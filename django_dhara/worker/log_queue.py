@@ -1,7 +1,7 @@
 """Passes log records of the control loop to the signal thread, which writes them.
 
-One of the project's log handlers may wait for a mail server, or fail. On the control loop's thread it could delay the
-renewal of leases, or end the loop.
+A project's log handler may block (on a mail server, for example) or raise an exception. On the control loop's thread,
+that could delay lease renewals or crash the loop.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ logger = logging.getLogger("django_dhara.worker")
 
 
 class _RedirectFilter(logging.Filter):
-    """Hands the log records of the thread that created this filter to another thread, while that one is alive."""
+    """Forwards log records from the thread that created this filter to another thread, as long as the latter is
+    alive."""
 
     def __init__(self, submit: Callable[[Callable[[], Any]], None], is_alive: Callable[[], bool]) -> None:
         super().__init__()

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
     from django_dhara.worker.maintenance import Service
 
-#: How often runs are checked: for timeouts, blocked event loops, and tasks that wait too long to start.
+#: How often to check for timeouts, a blocked event loop, and tasks that have waited too long to start.
 CHECK_SECONDS = 0.1
 
 
@@ -57,7 +57,7 @@ class Worker:
         backend: the backend whose tasks the worker runs.
         options: the backend's options, with the worker's flags applied.
         wanted: the queues that the worker serves.
-        name: the display name. The worker's id is separate, and new in every process.
+        name: the display name. It is separate from the worker's id, which is generated for each process.
         burst: stop when no task is ready.
         max_tasks: stop after this many tasks.
     """
@@ -75,7 +75,7 @@ class Worker:
         self.id: UUID = uuid4()
         self.backend, self.options, self.wanted = backend, options, wanted
         self.registration = registration.Registration(self.id, name, options, wanted)
-        self.presence = self.registration  # released under this name
+        self.presence = self.registration  # old name, kept for backward compatibility
         #: The heartbeat file, which lets health probes check that the control loop is alive.
         self.pulse = HeartbeatFile()
         #: The maintenance services, such as the reaper, that the loop runs between claims.
@@ -204,8 +204,8 @@ class Worker:
         )
 
     def _run_due_statements(self) -> None:
-        """Send the statements that are due, the most urgent first. While lease renewals are timing out, only settle and
-        renew."""
+        """Send the statements that are due, the most urgent first. While lease renewals are timing out, only outcomes
+        and renewals are written."""
         self._call_and_log_errors(self._settle)
         for action in (
             self._write_resources,
@@ -285,16 +285,17 @@ class Worker:
         self._check_at = now + CHECK_SECONDS
         self._claimed.check(now)
         if self._claimed.abandoned > self.options.max_abandoned:
-            self.fail(f"{self._claimed.abandoned} overdue functions could not be stopped")
+            self.fail(f"{self._claimed.abandoned} timed-out functions could not be stopped")
         if self._burst and not self._session.is_open and now > self._connector.seen_at + BURST_WAIT_SECONDS:
-            self.fail("the database is unavailable or not migrated, and a --burst worker does not wait for it")
+            self.fail("the database is unavailable or not migrated, and a --burst worker does not keep retrying")
         if self._claimed.is_stuck:
-            self.fail("an overdue function blocks the event loop")
+            self.fail("a timed-out function is blocking the event loop")
 
     # ------------------------------------------------------------------------------------------------------- connection
 
     def _on_reconnected(self) -> None:
-        """Resume work after an outage. Even expired leases are renewed, unless a reaper has rescued their tasks."""
+        """Resume work after an outage. Expired leases are renewed too, unless a reaper has already rescued their
+        tasks."""
         self._leases.renew_all(self._session.execute)
         self._claimed.resume()
         self._coordinator.reset()
@@ -419,6 +420,6 @@ class Worker:
             for service in self.services:
                 service.finish(self._session.execute)
 
-    # Released under these names.
+    # Old names, kept for backward compatibility.
     glance = get_state
     run_aside = run_on_signal_thread

@@ -1,6 +1,7 @@
-"""Periodic maintenance: the reaper and the pruner. Workers run it between claims; `dhara_reaper` runs it alone.
+"""Periodic maintenance: the reaper and the pruner. Workers run it between claims; `dhara_reaper` runs it standalone.
 
-Any number of processes may run it at once: each statement locks the rows that it takes and skips locked ones.
+Any number of processes may run it at once: each statement locks the rows that it processes and skips rows that are
+already locked.
 """
 
 from __future__ import annotations
@@ -38,20 +39,20 @@ class Service(Protocol):
         """Do a small part of the work and set `due_at`. Database errors are raised to the caller."""
 
     def on_shortage(self) -> None:
-        """Called when the server refuses a statement for lack of disk space, memory or connections. It may be refusing
-        the statements of all other processes too."""
+        """Called when the server refuses a statement for lack of disk space, memory or connections. Other processes are
+        probably affected too."""
 
     def finish(self, execute: Execute) -> None:
         """Called before the process ends. Database errors are raised to the caller."""
 
 
-_CONTACT = """/* dhara:reaper */
+_CHECK_REAPER_TABLE = """/* dhara:reaper */
 SELECT extract(epoch FROM statement_timestamp())::float8, to_regclass('dhara_reaper') IS NOT NULL
 """
 
 
 class Reaper:
-    """Rescues the tasks of runs whose lease has expired.
+    """Rescues running tasks whose leases have expired.
 
     An outage does not mean that workers are dead. If no reaper could reach the database for a while, workers could not
     either. So no task is rescued for one lease period after an outage, which gives workers time to reconnect and renew.
@@ -84,7 +85,7 @@ class Reaper:
         self._rescue_expires_at = 0.0
         #: After the server has run out of disk space, memory or connections, expired leases are renewed instead of
         #: rescued, until a pass that began after this time has completed. 0 means that they are rescued as usual.
-        self._renews_until = 0.0
+        self._extend_leases_until = 0.0
         #: The longest time without contact that does not count as an outage: a third of a lease. Workers renew a lease
         #: before half of it has elapsed, so after such a gap they still have a sixth of it in which to reconnect and
         #: renew. The reaper contacts the database at least twice in this interval, even if it sweeps less often.
@@ -96,7 +97,7 @@ class Reaper:
         now = monotonic()
         if now >= max(self._sweep_at, self._grace_ends):
             self._sweep_at = now + self._options.sweep_seconds
-            if self._renews_until:
+            if self._extend_leases_until:
                 self._renew_expired(execute)
             elif has_abandoned:
                 self._sweep(execute)
@@ -117,13 +118,13 @@ class Reaper:
         return contact.has_abandoned
 
     def _check_in(self, execute: Execute) -> ReaperCheckIn:
-        """Record in the database that a reaper has reached it.
+        """Store the time at which a reaper last contacted the database.
 
-        Until migration 0005 is applied, there is no table to store this in. `rescue` then still waits after a server
-        restart.
+        Until migration 0005 is applied, there is no table to store this in. Even so, `rescue` waits for a grace period
+        after a server restart.
         """
         if not self._has_table:
-            [[now, has_table]] = execute(_CONTACT, {})
+            [[now, has_table]] = execute(_CHECK_REAPER_TABLE, {})
             if not has_table:
                 return ReaperCheckIn(now, 0.0, lifecycle.has_abandoned(execute, self._alias, self._backend))
         lease, gap = self._options.lease_seconds, self._longest_gap
@@ -133,19 +134,19 @@ class Reaper:
         return contact
 
     def on_shortage(self) -> None:
-        self._renews_until = monotonic() + self._options.lease_seconds
+        self._extend_leases_until = monotonic() + self._options.lease_seconds
 
     def finish(self, execute: Execute) -> None:
         """Do nothing. The reapers of other processes continue the work."""
 
     def _renew_expired(self, execute: Execute) -> None:
-        began = monotonic()
+        started_at = monotonic()
         while lifecycle.extend_expired_leases(
             execute, self._alias, self._backend, lease_seconds=self._options.lease_seconds
         ):
             self._last_contact = monotonic()
-        if began >= self._renews_until:
-            self._renews_until = 0.0
+        if started_at >= self._extend_leases_until:
+            self._extend_leases_until = 0.0
 
     def _sweep(self, execute: Execute) -> None:
         while monotonic() >= self._grace_ends:
@@ -165,14 +166,14 @@ class Reaper:
 
 
 class Pruner:
-    """Deletes old finished tasks, bulk changes and records of workers, and rolls up statistics. Each batch takes only
+    """Deletes old finished tasks, bulk changes and worker records, and rolls up statistics. Each batch takes only
     milliseconds."""
 
     #: The maximum number of rows that one statement deletes.
     BATCH = 1000
     #: The maximum time that an exiting process spends on pruning jobs that it has not completed at least once.
     FINISH_SECONDS = 1.0
-    #: A process never delays its exit to wait for pruning. The next process deletes what is left.
+    #: Always False, because a `--burst` worker does not wait for pruning. The next process deletes any remaining rows.
     is_waiting = False
 
     def __init__(self, alias: str, backend: str, options: Options) -> None:
@@ -215,9 +216,9 @@ class TaskPruningJob:
     """
 
     def __init__(self, alias: str, backend: str, options: Options, state: State, seconds: float) -> None:
-        keyed = options.retain_keyed_seconds
+        keyed_retention = options.retain_keyed_seconds
         self._prune = partial(
-            prune_batch, alias=alias, backend=backend, state=state, older_than=seconds, keyed_older_than=keyed
+            prune_batch, alias=alias, backend=backend, state=state, older_than=seconds, keyed_older_than=keyed_retention
         )
         self._since = -inf
         #: How many tasks have been deleted and discarded so far.
@@ -299,8 +300,8 @@ def prune(execute: Execute, *, alias: str, backend: str, options: Options, state
 #: How many days to keep per-minute statistics that were not rolled up (the longest range shown is a week), and how many
 #: days to keep answered commands.
 STATISTICS_DAYS, COMMANDS_DAYS = 8, 7
-#: How many days to keep unanswered commands and the rows of stopped or lost workers. A worker that comes back later
-#: inserts its row again, and must not execute a drain command from days ago.
+#: How many days to keep unanswered commands and the rows of stopped or lost workers. If such a worker reconnects, it
+#: inserts its row again. It must not then execute a drain command that is days old.
 STALE_RECORD_DAYS = 1
 
 _PRUNE_RECORDS = f"""/* dhara:prune_records */
@@ -329,7 +330,7 @@ SELECT greatest((SELECT count(*) FROM minute), (SELECT count(*) FROM worker), (S
 
 
 def prune_records(execute: Execute) -> int:
-    """Delete one batch each of old statistics, worker rows and commands, and return the largest count."""
+    """Delete old statistics, worker rows and commands, one batch per table. Return the largest count."""
     [[count]] = execute(_PRUNE_RECORDS, {"limit": Pruner.BATCH})
     return int(count)
 
@@ -358,8 +359,8 @@ def prune_bulk_changes(execute: Execute, *, options: Options) -> int:
     [[exists]] = execute(_HAS_BULK_CHANGES, {})
     if not exists:
         return 0
-    longest = max(seconds for _state, seconds in get_retention_periods(options))
-    [[count]] = execute(_PRUNE_BULK_CHANGES, {"seconds": longest, "limit": Pruner.BATCH})
+    max_retention = max(seconds for _state, seconds in get_retention_periods(options))
+    [[count]] = execute(_PRUNE_BULK_CHANGES, {"seconds": max_retention, "limit": Pruner.BATCH})
     return int(count)
 
 
@@ -392,17 +393,18 @@ def prune_events(execute: Execute) -> int:
 
 
 def prune_keys(execute: Execute) -> int:
-    """Delete one batch each of unique tasks' keys and start records. Return the larger count."""
+    """Delete a batch of unique-task keys and a batch of their start records. Return the larger count."""
     keys = unique_keys.prune(execute, limit=Pruner.BATCH) if _has_table(execute, "dhara_unique") else 0
     return max(keys, _prune_by_time(execute, "dhara_unique_start", "key", "kept_until"))
 
 
-#: An SQL expression for when an override stops having any effect. It is NULL if the override sets a number or pauses
-#: indefinitely.
+#: An SQL expression for when an override stops having any effect. It is NULL if the override sets a maximum or is an
+#: indefinite pause.
 _OBSOLETE_SINCE = "CASE WHEN number IS NOT NULL THEN NULL WHEN paused_at IS NULL THEN '-infinity' ELSE paused_until END"
 
 
 def prune_limits(execute: Execute) -> int:
-    """Delete one batch each of unused keys, undeclared rules, and obsolete overrides. Return the largest count."""
+    """Delete unused limit keys, limits that were removed from the code, and obsolete overrides, one batch per table.
+    Return the largest count."""
     tables = {"dhara_limit_key": "kept_until", "dhara_limit": "kept_until", "dhara_override": _OBSOLETE_SINCE}
     return max(_prune_by_time(execute, table, "ctid", time) for table, time in tables.items())

@@ -16,8 +16,8 @@ def resident(children: Iterable[int] = ()) -> int | None:
     The `resource` module is not used because it only reports peak usage. Shared memory, such as library code, is
     counted once for each process.
     """
-    own = _read_resident_bytes("self")
-    return None if own is None else own + sum(_read_resident_bytes(str(pid)) or 0 for pid in children)
+    own_bytes = _read_resident_bytes("self")
+    return None if own_bytes is None else own_bytes + sum(_read_resident_bytes(str(pid)) or 0 for pid in children)
 
 
 def _read_resident_bytes(process: str) -> int | None:
@@ -50,6 +50,6 @@ def _get_cgroup_free_bytes(group: Path, limit_file: str, field: str) -> int | No
 def _search_file(file: Path, pattern: str) -> str | None:
     try:
         match = re.search(f"^{pattern}$", file.read_text(), re.MULTILINE)
-    except OSError:  # not Linux, or no such limit
+    except OSError:  # the platform is not Linux, or the limit is not set
         return None
     return match[1] if match else None

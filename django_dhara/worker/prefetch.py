@@ -19,11 +19,11 @@ PREFETCH_BYTES = 32_000_000
 BRIEF_SECONDS = 0.001
 #: The weight of the newest run in the moving average of run durations.
 _WEIGHT = 0.05
-#: The maximum combined weight of one claim's runs in that average. A few runs of each claim appear slow only because
-#: the control loop delays them. Without this cap, they would make the next claim too small.
+#: Caps how much the runs from a single claim can affect the average duration. A few runs in each claim appear slow only
+#: because the control loop delays them, and they would otherwise make the next claim too small.
 _CLAIM_WEIGHT = 4.0
-#: The duration assumed before any run has been measured, in seconds. It is long, so that the first claim takes no more
-#: than can start at once.
+#: The duration assumed before any run has been measured, in seconds. It is long, so that the first claim only takes as
+#: many tasks as can start immediately.
 _UNKNOWN_MEAN = 1.0
 
 
@@ -37,7 +37,7 @@ class Demand(NamedTuple):
     left_out: list[str]
     #: The kinds of tasks that may be claimed: "plain", "async", "suspect", "repeated suspect".
     kinds: frozenset[str]
-    #: The highest suspicion level that a claimed suspect may have.
+    #: The highest suspicion level to accept. The level shows how likely a task is to have crashed a worker.
     suspicion: int = REPEATED
 
 
@@ -53,7 +53,7 @@ class Load(NamedTuple):
 
 
 class Prefetch:
-    """Sizes claims: enough tasks to fill the slots, plus as many as the slots complete in `PREFETCH_SECONDS`.
+    """Computes the claim size: enough tasks to fill the slots, plus as many as can finish in `PREFETCH_SECONDS`.
 
     Args:
         slots: how many functions run at once.
@@ -72,10 +72,10 @@ class Prefetch:
 
     @property
     def prefetch(self) -> int:
-        work = (min(self.slots, BRIEF_THREADS) if self.is_brief else self.slots) * PREFETCH_SECONDS
-        if work > self._mean_seconds * self._max_prefetch:
+        slot_seconds = (min(self.slots, BRIEF_THREADS) if self.is_brief else self.slots) * PREFETCH_SECONDS
+        if slot_seconds > self._mean_seconds * self._max_prefetch:
             return self._max_prefetch
-        return int(work / max(self._mean_seconds, 1e-6))
+        return int(slot_seconds / max(self._mean_seconds, 1e-6))
 
     @property
     def has_capacity_soon(self) -> bool:
@@ -98,7 +98,8 @@ class Prefetch:
 
     @property
     def refill_threshold(self) -> int:
-        """The worker claims again once it holds at most this many tasks, that is, when half the prefetch is used."""
+        """The worker claims again once it holds at most this many tasks, that is, once half of the prefetched tasks
+        have started."""
         return self.slots + self.prefetch // 2
 
     def free_capacity(self, held: int) -> int:
@@ -107,7 +108,7 @@ class Prefetch:
             return 0
         return max(self.slots + self.prefetch - held, 0)
 
-    # Released under these names.
+    # Old names, kept for backward compatibility.
     has_room_soon = has_capacity_soon
     brought = record_claim
     ended = record_duration
@@ -116,7 +117,7 @@ class Prefetch:
 
 
 class MixedClaimSizer:
-    """Sizes claims for queues that mix plain and async functions, which have separate capacity.
+    """Computes the claim size for queues that mix plain and async functions, which have separate capacity.
 
     It assumes that the next claim has the same mix as recent ones. Tasks that do not fit wait briefly, and are then
     requeued.
@@ -152,6 +153,6 @@ class MixedClaimSizer:
         sizes += [coroutines / self._async_fraction] if self._async_fraction > 0.001 else []
         return int(min(sizes))
 
-    # Released under these names.
+    # Old names, kept for backward compatibility.
     brought = record_claim
     fitting = mixed_claim_size

@@ -80,11 +80,12 @@ class Connector:
         return not missing
 
     def lost(self, error: Disconnected) -> None:
-        """Close the session and log the loss. Each failed attempt calls this, so the log is throttled."""
+        """Close the session and log the lost connection. The message is throttled, because this is called after every
+        failed attempt to reconnect."""
         self._session.close()
         event = log_lines.DATABASE_LOST if self.is_registered else log_lines.DATABASE_AWAY
         if event.log_throttled("", worker=self._registration.name, reason=error):
             self._logged_outage = True
 
-    # Released under this name.
+    # Old names, kept for backward compatibility.
     is_there = ensure_connected

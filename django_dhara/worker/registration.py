@@ -28,9 +28,9 @@ from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines
 from django_dhara.worker import memory
 
-#: The newest migration that workers of this version need. It is always the newest one of the previous release, because
-#: during a deploy the new code may run before the new migrations, or the other way round. See Release in
-#: CONTRIBUTING.md.
+#: The newest migration that workers of this version need. It is always the last migration of the previous release,
+#: because during a deploy the new code may run before the new migrations, or the other way round. See the "Release"
+#: section of CONTRIBUTING.md.
 REQUIRED_MIGRATION = "0011_limits_and_links"
 
 _REGISTER = """/* dhara:register */
@@ -40,15 +40,15 @@ VALUES (%(id)s, %(backend)s, %(name)s, %(host)s, %(pid)s, %(version)s, %(queues)
         %(concurrency)s, %(lease)s, statement_timestamp(), statement_timestamp())
 ON CONFLICT (id) DO NOTHING
 """
-_DRAINING = "/* dhara:draining */ UPDATE dhara_worker SET draining_at = statement_timestamp() WHERE id = %(id)s"
-_STOPPED = "/* dhara:stopped */ UPDATE dhara_worker SET stopped_at = statement_timestamp() WHERE id = %(id)s"
-_SLOTS = "/* dhara:slots */ UPDATE dhara_worker SET concurrency = %(slots)s WHERE id = %(id)s"
-_HAS_MEMORY = """/* dhara:has_memory */
+_MARK_DRAINING = "/* dhara:draining */ UPDATE dhara_worker SET draining_at = statement_timestamp() WHERE id = %(id)s"
+_MARK_STOPPED = "/* dhara:stopped */ UPDATE dhara_worker SET stopped_at = statement_timestamp() WHERE id = %(id)s"
+_UPDATE_SLOTS = "/* dhara:slots */ UPDATE dhara_worker SET concurrency = %(slots)s WHERE id = %(id)s"
+_HAS_MEMORY_COLUMN = """/* dhara:has_memory */
 SELECT 1 FROM pg_attribute
 WHERE attrelid = to_regclass('dhara_worker') AND attname = 'memory_bytes' AND NOT attisdropped
 """
-#: The row is skipped while it is locked, for example by a heartbeat.
-_MEMORY = """/* dhara:memory */
+#: Updates the worker's memory usage. The update is skipped if the row is locked, for example by a heartbeat.
+_UPDATE_MEMORY = """/* dhara:memory */
 UPDATE dhara_worker SET memory_bytes = %(memory)s
 WHERE id = (SELECT id FROM dhara_worker WHERE id = %(id)s FOR NO KEY UPDATE SKIP LOCKED)
 RETURNING 1
@@ -62,7 +62,7 @@ _APPLIED_MIGRATIONS = "/* dhara:migrations */ SELECT name FROM django_migrations
 
 
 class Registration:
-    """The row of this process in `dhara_worker`."""
+    """Maintains this worker's row in the `dhara_worker` table."""
 
     def __init__(self, id_: UUID, name: str, options: Options, wanted: QueueSelection) -> None:
         self.host, self.pid = socket.gethostname(), os.getpid()
@@ -98,13 +98,13 @@ class Registration:
     def warn_about_unknown_queues(self, execute: Execute) -> None:
         """Warn about queue names that appear only in the worker's options, since they may be typos. Names in
         `dhara_worker` are ignored, because a previous start of this worker would have stored the same typo."""
-        named = {*self._selection.queues, *self._selection.exclude}
-        if not named:
+        configured_queues = {*self._selection.queues, *self._selection.exclude}
+        if not configured_queues:
             return
         backend = self._selection.backend
         known = {*task_backends[backend].queues, *registry.queues(backend)}
         with suppress(Busy, psycopg.Error):  # the warning is optional, and the query may fail on an older schema
-            for queue in sorted(named - known):
+            for queue in sorted(configured_queues - known):
                 if not fleet.is_in_tables(execute, backend, queue, workers=False):
                     log_lines.QUEUE_UNKNOWN.log(worker=self.name, queue=queue)
 
@@ -116,7 +116,7 @@ class Registration:
         if slots < (self._options.slots if self._slots is None else self._slots):
             log_lines.CHILDREN_LATE.log_throttled("", worker=self.name, ready=slots, processes=self._options.slots)
         self._slots = None
-        execute(_SLOTS, {"id": self._id, "slots": slots})
+        execute(_UPDATE_SLOTS, {"id": self._id, "slots": slots})
         self._slots = slots
 
     def update_memory(self, execute: Execute, children: Iterable[int]) -> None:
@@ -128,25 +128,25 @@ class Registration:
         self._memory_at = now + self._options.renew_seconds
         if not self._has_memory_column and now >= self._check_column_at:
             self._check_column_at = now + COLUMN_CHECK_SECONDS
-            self._has_memory_column = bool(execute(_HAS_MEMORY, {}))
+            self._has_memory_column = bool(execute(_HAS_MEMORY_COLUMN, {}))
         resident = memory.resident(children) if self._has_memory_column else None
         if resident is not None and abs(resident - self._memory) > resident * MEMORY_STEP:
             self._write_memory(execute, resident)
 
     def _write_memory(self, execute: Execute, resident: int) -> None:
         try:
-            if execute(_MEMORY, {"id": self._id, "memory": resident}):
+            if execute(_UPDATE_MEMORY, {"id": self._id, "memory": resident}):
                 self._memory = resident
         except psycopg.errors.UndefinedColumn:  # the migration was reversed
             self._has_memory_column, self._memory = False, 0
 
     def mark_draining(self, execute: Execute) -> None:
-        execute(_DRAINING, {"id": self._id})
+        execute(_MARK_DRAINING, {"id": self._id})
 
     def mark_stopped(self, execute: Execute) -> None:
-        execute(_STOPPED, {"id": self._id})
+        execute(_MARK_STOPPED, {"id": self._id})
 
-    # Released under these names.
+    # Old names, kept for backward compatibility.
     doubt_queues = warn_about_unknown_queues
     tell_slots = update_slots
     tell_memory = update_memory

@@ -31,7 +31,7 @@ class _PendingReport:
 
 
 class Reports:
-    """The `Reporter` of a worker: functions' threads add reports, the control loop writes them.
+    """The worker's `Reporter`. Task threads add progress updates and checkpoints, and the control loop writes them.
 
     Args:
         ring: a callback that wakes the control loop.
@@ -74,12 +74,16 @@ class Reports:
         return any(run in self._progress for run in runs)
 
     def write(self, execute: Execute) -> None:
-        """Write all reports in one statement. They are kept if the database is unavailable or busy."""
+        """Write all reports in one statement. If the database is unavailable or busy, they are kept for a retry."""
         self._write_starts(execute)
         progress, checkpoints = dict(self._progress), list(self._checkpoints)
-        newest = {pending.run: pending.text for pending in checkpoints}
-        reports = {run: Report(*run.key, progress.get(run), newest.get(run)) for run in [*progress, *newest]}
-        # Skip lost runs: after a server crash has undone a claim, the next run gets the same lease number.
+        latest_checkpoints = {pending.run: pending.text for pending in checkpoints}
+        reports = {
+            run: Report(*run.key, progress.get(run), latest_checkpoints.get(run))
+            for run in [*progress, *latest_checkpoints]
+        }
+        # Skip runs that have lost their lease. If a database crash undid the claim, the task's next run has the same
+        # lease number, so the report would be stored for the wrong run.
         to_store = [report for run, report in reports.items() if not run.lost]
         stored = self._store_reports(execute, to_store) if to_store else set()
         for run, text in progress.items():
@@ -124,5 +128,5 @@ class Reports:
                 queue.remove(pending)
                 pending.resolve(False)
 
-    # Released under this name.
+    # Old names, kept for backward compatibility.
     concern = has_progress_for

@@ -1,4 +1,4 @@
-"""Claims tasks in such a way that a row that is unreadable, or too slow to load, does not block the other tasks.
+"""Claims tasks without letting an unreadable or very slow row block the others.
 
 The claiming statement returns whole rows. If the contents of a row make it fail, tasks are claimed one by one, and each
 is read after its claim, until the bad row is found.
@@ -20,7 +20,7 @@ from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import Claim, ClaimResult, ClaimView, Ending, QueueSelection
 from django_dhara.lifecycle.claim_one import ClaimSettings, claim_one
 from django_dhara.lifecycle.held import ClaimNotes
-from django_dhara.limits.claimer import LimitClaimer
+from django_dhara.limits.claim_planner import LimitClaimer
 from django_dhara.states import HandedBack
 from django_dhara.telemetry import log_lines
 
@@ -43,12 +43,12 @@ class SafeClaimer:
         self.is_durable = True
         #: How many more tasks to claim one by one.
         self._one_by_one = 0
-        #: The task that is being read. It is still set here if the session was lost while reading it.
+        #: The task that is being read. If the connection is lost during the read, this stays set.
         self._reading: UUID | None = None
 
     def claim(self, execute: Execute, demand: Demand, view: ClaimView, notes: ClaimNotes | None = None) -> ClaimResult:
-        """Like `lifecycle.claim`, but a task that cannot be read is claimed alone and has no arguments, so that its run
-        ends as DEAD."""
+        """Claim tasks as `lifecycle.claim` does. A task whose row cannot be read is claimed separately, with an empty
+        payload, so that its run fails and it ends as DEAD."""
         claim = partial(
             lifecycle.claim,
             execute,
@@ -108,23 +108,23 @@ class SafeClaimer:
 
     def _read_or_postpone(self, execute: Execute, claimed: Claim) -> bool:
         """Read the task's contents into the claim. Return False if the task was postponed instead."""
-        is_read = False
+        is_loaded = False
         if self._reading != claimed.id:
             self._reading = claimed.id
             try:
                 lifecycle.read_contents(execute, claimed)
-                is_read = True
+                is_loaded = True
             except UNREADABLE_ERRORS as error:
                 self._report_unreadable(claimed, error)
-                claimed.payload, is_read = "", True
+                claimed.payload, is_loaded = "", True
             except Busy:
                 pass
-        if not is_read:
+        if not is_loaded:
             self._report_unreadable(claimed, "it took too long to load")
             ending = Ending(claimed.id, claimed.lease, HandedBack(POSTPONE_SECONDS), None)
             lifecycle.settle(execute, self._worker, [ending], max_interrupted=1)
         self._reading = None
-        return is_read
+        return is_loaded
 
     def _report_unreadable(self, claimed: Claim, reason: object) -> None:
         self._one_by_one = 0
@@ -132,5 +132,5 @@ class SafeClaimer:
             claimed.id, task_id=claimed.id, function=claimed.function, reason=reason
         )
 
-    # Released under this name.
+    # Old names, kept for backward compatibility.
     take = claim_held

@@ -1,4 +1,4 @@
-"""Starts the tasks of schedules. Every worker does this between its claims, so there is no leader."""
+"""Enqueues recurring tasks when they are due. Every worker does this between claims, so no leader is needed."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ BATCH = 500
 SCHEDULE_POLL_SECONDS = 10.0
 #: The pause when no due schedule could be advanced, for example because a user's transaction has locked it.
 LOCKED_SECONDS = 0.5
-#: The pause while the limit keys of a schedule are being computed.
+#: How long to wait before checking again whether another thread has computed a schedule's limit keys.
 COMPUTING_SECONDS = 0.05
 #: How often to check whether the schedule tables exist, until migration 0007 has created them.
 NO_TABLE_SECONDS = 60.0
@@ -57,7 +57,7 @@ class Scheduler:
         self._limit_keys: dict[DueSchedule, str | None] = {}
 
     def tick(self, execute: Execute) -> None:
-        """Enqueue the tasks for one batch of due slots. If more are due, the next batch follows immediately."""
+        """Enqueue the tasks for one batch of due schedules. If more are due, the next batch follows immediately."""
         if not self._has_declared and not self._save_declared_schedules(execute):
             return
         self._unknown = {path for path in self._unknown if registry.known(path) is None}
@@ -68,8 +68,8 @@ class Scheduler:
             self.is_waiting = wait < LOCKED_SECONDS
         else:
             self._limit_keys, self.is_waiting = {}, False
-            # Apply renames even though nothing is due: the row with a schedule's old name is not paused, so it could
-            # become due.
+            # Apply renames even though nothing is due. Otherwise a renamed schedule could still fire under its old
+            # name, because that row is not paused.
             renames.apply_renames(execute, self._backend.alias)
         self.due_at = monotonic() + min(wait, SCHEDULE_POLL_SECONDS)
 
@@ -85,7 +85,7 @@ class Scheduler:
         return True
 
     def _enqueue_due_slots(self, execute: Execute, now: datetime) -> float:
-        """Enqueue the tasks for one batch of due slots, and return the seconds until the next attempt."""
+        """Enqueue the tasks for one batch of due schedules, and return the seconds until the next attempt."""
         alias = self._backend.alias
         schedules = tick.due_schedules(execute, alias, now, limit=BATCH, unknown=self._unknown)
         known = [each for each in schedules if registry.known(each.function) is not None]
@@ -127,7 +127,7 @@ class Scheduler:
         )
 
     def _import_functions(self, paths: set[str]) -> None:
-        """Import the modules of functions that are not known yet. Only an import shows whether they exist here."""
+        """Try to import functions that are not registered yet, to find out whether this worker can run them."""
         self._unknown |= paths
         self._run_on_signal_thread(*(partial(_try_import_function, path) for path in paths))
 

@@ -1,4 +1,4 @@
-"""A thread that writes outcomes on its own session under load, while the control loop claims the next tasks.
+"""Under heavy load, this thread writes outcomes on its own session while the control loop claims more tasks.
 
 The thread makes no decisions. The control loop gives it a job, carries on, and processes the results when it is woken.
 Errors are raised in the control loop, as if it had run the statement itself. Without this thread, claiming and settling
@@ -24,7 +24,7 @@ Job = Callable[[Execute], Iterable[T]]
 
 #: If no second session can be opened, the control loop writes all outcomes itself for this many seconds.
 SESSION_RETRY_SECONDS = 5.0
-#: The thread holds its current job and the next one, so that it does not wait for the control loop.
+#: The thread accepts two jobs, the current one and the next, so that it never has to wait for the control loop.
 MAX_JOBS = 2
 
 
@@ -42,7 +42,7 @@ class SettleThread(Generic[T]):
     Args:
         session: used only by this thread; it is opened for the first job.
         ring: a callback that wakes the control loop.
-        fail: called when the thread has died.
+        fail: called if the thread crashes.
         voice: a callable that returns a context manager that redirects the thread's log records; see `log_queue.py`.
     """
 
@@ -113,5 +113,5 @@ class SettleThread(Generic[T]):
             return False
         return True
 
-    # Released under this name.
+    # Old names, kept for backward compatibility.
     has_done = has_finished_job

@@ -1,6 +1,6 @@
 """Writes the outcomes of runs in batches, or one by one if a batch contains an outcome that cannot be stored.
 
-An outcome that cannot be stored must neither cause its work to be done again nor delay the other outcomes.
+If an outcome cannot be stored, that must not cause the task to run again or delay the other outcomes.
 """
 
 from __future__ import annotations
@@ -34,17 +34,18 @@ if TYPE_CHECKING:
     from django_dhara.worker.claimed_runs import ClaimedRuns
     from django_dhara.worker.reports import Reports
 
-Answer = SettleResult | Exception
+WriteResult = SettleResult | Exception
 _COMPLETED = SettleResult(State.COMPLETED)
 
 #: While other functions are running, an outcome waits this long so that it can be batched with theirs.
 FLUSH_SECONDS = 0.005
 #: How long to wait before a retry: after a failed statement, and after the database has rejected a single outcome.
 RETRY_SECONDS, REFUSED_SECONDS = 0.1, 1.0
-#: The maximum number of runs and bytes in one statement. PostgreSQL accepts no value above 1 GB, and a statement has to
-#: finish within its deadline.
+#: The maximum number of runs and bytes in one statement. PostgreSQL rejects values larger than 1 GB, and a statement
+#: has to finish within its deadline.
 MAX_RUNS, MAX_BYTES = 1000, 4_000_000
-#: Batches of at least this size go to the settle thread: writing them takes ten times as long as the handover.
+#: Batches of at least this size are written by the settle thread. At this size, the write takes ten times as long as
+#: passing the batch to the thread.
 MIN_RUNS_FOR_THREAD = 100
 
 #: Errors that a retry cannot fix: the server or psycopg rejects the data.
@@ -82,7 +83,7 @@ class Settler:
         self._worker, self._claimed, self._reports, self._recorder = worker, hand, reports, recorder
         self._settle_thread = clerk
         self._max_interrupted = options.max_interrupted
-        #: The jobs of the settle thread, the oldest first: when each began, and its runs.
+        #: The start time and the runs of each job on the settle thread, oldest first.
         self._jobs: deque[tuple[float, list[Run]]] = deque()
         self._in_settle_thread: set[Run] = set()
         self._batch_size = BatchSize(MAX_RUNS)
@@ -149,7 +150,7 @@ class Settler:
         self._batch_size.succeeded()
         self._pause_if_none_settled(bool(runs), remaining, now)
 
-    def _write_in_thread(self, job: Job[Answer], runs: list[Run], execute: Execute) -> Iterator[Answer]:
+    def _write_in_thread(self, job: Job[WriteResult], runs: list[Run], execute: Execute) -> Iterator[WriteResult]:
         ended = []
         for run, result in zip(runs, job(execute), strict=True):
             if isinstance(result, SettleResult) and result.state in FINAL:
@@ -170,7 +171,7 @@ class Settler:
         """
         if not self._settle_thread.has_finished_job:
             return
-        began, runs = self._jobs.popleft()
+        started_at, runs = self._jobs.popleft()
         self._in_settle_thread.difference_update(runs)
         results, error = self._settle_thread.take()
         self._on_results(runs, results)
@@ -179,14 +180,15 @@ class Settler:
         elif results:
             self._batch_size.succeeded()
         if error is None and not results:
-            return  # the settle thread has no session; the control loop settles these
+            return  # the settle thread could not connect, so the control loop will settle these runs
         self._pause_if_none_settled(True, runs, monotonic())
-        self._claimed.endings.backdate(since=began)
+        self._claimed.endings.backdate(since=started_at)
         if error is not None:
             raise error
 
     def _pause_if_none_settled(self, had_runs: bool, runs: Sequence[Run], now: float) -> None:
-        """Pause only if nothing was settled. Another worker's claim often locks a few rows of a batch briefly."""
+        """Delay the next write if no outcome in the batch was stored. It is normal for a few to be skipped, because
+        another worker's claim often locks their rows briefly."""
         has_progressed = had_runs and not (runs and all(run in self._claimed.endings for run in runs))
         self._settle_at = 0.0 if has_progressed else now + RETRY_SECONDS
 
@@ -198,12 +200,12 @@ class Settler:
             log_lines.STRAYS_RETURNED.log(count=len(unknown))
             lifecycle.settle(execute, self._worker, unknown, max_interrupted=self._max_interrupted)
 
-    def _on_results(self, runs: Sequence[Run], results: Sequence[Answer]) -> None:
-        """Process a job's results. Successful runs are only counted, unless they are logged or have signal receivers. A
-        failed job has fewer results than runs."""
-        is_silent = not self._logs_runs and not has_active_receivers(task_finished, INFO)
+    def _on_results(self, runs: Sequence[Run], results: Sequence[WriteResult]) -> None:
+        """Process a job's results. Successful runs take a fast path unless they must be logged or a signal must be
+        sent. If the job failed, there are fewer results than runs."""
+        use_fast_path = not self._logs_runs and not has_active_receivers(task_finished, INFO)
         for run, result in zip(runs, results, strict=False):
-            if is_silent and result == _COMPLETED and type(run.outcome) is Completed and not run.abandoned:
+            if use_fast_path and result == _COMPLETED and type(run.outcome) is Completed and not run.abandoned:
                 self._settled += 1
                 self._recorder.add_completed(run, self._claimed.forget(run).seconds)
                 self.on_settled(run.claim, State.COMPLETED)
@@ -228,7 +230,7 @@ class Settler:
         elif result.refused:
             self._claimed.forget(run)
             self.on_lost(run)
-        # else another transaction has the row locked; the outcome is tried again
+        # Otherwise, another transaction has the row locked, and the write is retried later.
 
     def _on_refused(self, run: Run, error: Exception) -> None:
         """Handle a run whose outcome cannot be stored. It is retried after a pause, as long as its lease lasts."""
@@ -244,7 +246,7 @@ class Settler:
         if raised := self._claimed.take_raised(run):
             self._claimed.run_on_signal_thread(raised.forget)
 
-    # Released under these names.
+    # Old names, kept for backward compatibility.
     has_news = has_finished_job
     take_in = process_finished_job
     hand_back_strays = requeue_unconfirmed_claims
@@ -259,16 +261,16 @@ def select_batch(
         without: runs to leave out.
         most: the maximum number of runs.
     """
-    chosen: list[Run] = []
+    batch: list[Run] = []
     size = 0
     for run, ending in endings.items():
         if run.refused_until > now or run in without:
             continue
         size += _outcome_size(ending)
-        if chosen and (size > MAX_BYTES or len(chosen) >= most):
+        if batch and (size > MAX_BYTES or len(batch) >= most):
             break
-        chosen.append(run)
-    return chosen
+        batch.append(run)
+    return batch
 
 
 def _outcome_size(ending: Ending) -> int:

@@ -13,7 +13,7 @@ from django_dhara.telemetry import log_lines
 from django_dhara.worker.claimed_runs import ClaimedRuns
 from django_dhara.worker.prefetch import Load
 
-#: How often statistics are written, and a summary is logged.
+#: How often statistics are written, and how often a summary is logged.
 STATS_SECONDS, SUMMARY_SECONDS = 10.0, 60.0
 
 
@@ -30,7 +30,7 @@ class WorkerState(NamedTuple):
 
 
 class Summary:
-    """The statistics and summary of a worker.
+    """Periodically writes a worker's statistics and logs a summary.
 
     Args:
         recorder: accumulates the statistics of settled runs.
@@ -69,5 +69,5 @@ class Summary:
             log_lines.WORKER_SUMMARY.log(worker=self._worker, settled=settled, failed=failed)
         self._run_on_signal_thread(*announcements.summary_signals(self._backend, self._worker, settled, failed))
 
-    # Released under this name.
+    # Old names, kept for backward compatibility.
     sum_up = log_summary

@@ -29,7 +29,7 @@ class Waker:
         self.is_asleep = False
 
     def wake(self) -> None:
-        """Wake the loop, from any thread. It costs nothing while the loop is awake or has been woken already."""
+        """Wake the loop, from any thread. This does nothing if the loop is already awake or has already been woken."""
         if self.is_asleep:
             self.is_asleep = False
             try:
@@ -93,8 +93,8 @@ class Waker:
         finally:
             self.handles_signals = False
             signal.set_wakeup_fd(wakeup_fd)
-            for number, old in previous_handlers.items():
-                signal.signal(number, old)
+            for number, previous_handler in previous_handlers.items():
+                signal.signal(number, previous_handler)
 
     def close(self) -> None:
         """Close the pipe. Call it after `on_signals` has ended: otherwise a signal could write to another file that has
@@ -103,5 +103,5 @@ class Waker:
         os.close(self.reader)
         os.close(self._writer)
 
-    # Released under this name.
+    # Old names, kept for backward compatibility.
     ring = wake

@@ -272,7 +272,10 @@ def test_unrescued_lost_tasks_are_reported(db):
     assert reasons(look()) == []
     set_lease(row, "-1 hour")
     assert reasons(look()) == [
-        "the tasks of lost workers of 'default' are not being rescued: is a worker or dhara_reaper running?"
+        (
+            "tasks with expired leases on backend 'default' are not being rescued; check that a worker or "
+            "dhara_reaper is running"
+        )
     ]
 
 

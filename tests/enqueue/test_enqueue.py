@@ -1038,7 +1038,7 @@ def test_sqlite_raises_an_error_that_asks_for_postgresql(django_db_blocker, opti
         with (
             django_db_blocker.unblock(),
             pytest.raises(
-                DatabaseError, match=r"needs PostgreSQL, but DATABASES\['lite'\] is SQLite\. Change its ENGINE"
+                DatabaseError, match=r"requires PostgreSQL, but DATABASES\['lite'\] uses SQLite\. Change its ENGINE"
             ),
         ):
             add.enqueue(1)

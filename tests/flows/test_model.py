@@ -338,7 +338,7 @@ def test_each_task_of_a_random_graph_runs_when_it_may_and_never_before(play, see
         (links, "_MARK", "AND NOT has_open THEN", "THEN", "wrong decision|left undecided"),
         (release, "_RELEASE", "task.state IN ('PENDING', 'HELD', 'RUNNING')", "false", "wrong decision"),
         (sweep, "_WAITERS", "AND id >", "AND id <", "left undecided"),
-        (take, "_TAKE", "AND stamp = given.stamp", "", "without room"),
+        (take, "_CLAIM", "AND stamp = given.stamp", "", "without room"),
     ],
 )
 def test_the_model_finds_a_missing_guard(play, monkeypatch, module, statement, guard, instead, found):

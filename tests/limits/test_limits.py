@@ -17,7 +17,7 @@ from django_dhara.lifecycle import QueueSelection
 from django_dhara.limits import fairness, keys, rate_tokens, rules
 from django_dhara.limits.capacity import Capacities
 from django_dhara.limits.claim import claim_limited, hold_again
-from django_dhara.limits.claimer import LimitClaimer
+from django_dhara.limits.claim_planner import LimitClaimer
 from django_dhara.models import LimitKey, Override, Task, Worker
 from django_dhara.operate.tasks import change
 from django_dhara.testing import run_all, run_one
@@ -216,20 +216,20 @@ def test_all_lines_are_served_if_there_are_more_than_a_worker_remembers(monkeypa
 
 
 def test_a_worker_frozen_during_a_scan_scans_again_immediately(monkeypatch):
-    monkeypatch.setattr("django_dhara.limits.claimer.monotonic", iter([100.0, 160.0]).__next__)
+    monkeypatch.setattr("django_dhara.limits.claim_planner.monotonic", iter([100.0, 160.0]).__next__)
     taker = LimitClaimer(QueueSelection("default"), 1)
     taker.look(here)
     assert taker.look_at < 160
 
 
 def test_a_new_key_is_found_without_waiting_for_a_slow_scan(monkeypatch):
-    monkeypatch.setattr("django_dhara.limits.claimer.WOKEN_RATIO", 1000)
+    monkeypatch.setattr("django_dhara.limits.claim_planner.WOKEN_RATIO", 1000)
     enqueue_many([sync.bind("full")] * 2)
     taker = LimitClaimer(QueueSelection("default"), 1000)
     taken(taker=taker)
-    taker._cost = 1.0
+    taker._scan_seconds = 1.0
     sync.enqueue("new"), taker.wake()
-    assert (arguments(taken(taker=taker)), taker._cost >= 1) == ([["new"]], True)
+    assert (arguments(taken(taker=taker)), taker._scan_seconds >= 1) == ([["new"]], True)
 
 
 def test_with_fifo_no_task_overtakes_an_older_one_with_its_key():
@@ -417,18 +417,18 @@ def plain(a): ...
         (lambda: Rate("10/m"), "not '10/m'"),
         (lambda: Rate(1, 0), "seconds must be"),
         (lambda: Rate(1, burst=0.5), "burst must be"),
-        (lambda: Rate(1).take(), "add name="),
-        (lambda: Rate(1, name="pdf").take(), "is the name of a Limit"),
-        (lambda: API.take(), "needs a key"),
+        (lambda: Rate(1).take(), "Pass name="),
+        (lambda: Rate(1, name="pdf").take(), "is already used by a Limit"),
+        (lambda: API.take(), "a key is required"),
         (lambda: PDF.throttle("soon"), "not 'soon'"),
         (lambda: task(limits=5)(plain), "plain: limits must be created with"),
-        (lambda: task(limits=Limit(1, per="b"))(plain), "per='b' is not one of its arguments (a)"),
+        (lambda: task(limits=Limit(1, per="b"))(plain), "per='b' is not one of the task's arguments (a)"),
         (lambda: task(limits=[Limit(1), Limit(2)])(plain), "a different name"),
         (lambda: task(limits=[Limit(1, fifo=True, name=name) for name in "ab"])(plain), "only one"),
         (lambda: task(limits=[Limit(1, name=name * 255) for name in "abcde"])(plain), "too long in total"),
         (lambda: limits.set("pfd", 1), "'pfd' is not the name of a limit. Known limits: api,"),
-        (lambda: limits.set("pdf", 1, key=7), "has no key 7"),
-        (lambda: limits.pause(sync, key=7), "pass the limit"),
+        (lambda: limits.set("pdf", 1, key=7), "Cannot use key=7"),
+        (lambda: limits.pause(sync, key=7), "Pass a limit"),
         (lambda: limits.pause(sync, until="5"), "until must be"),
         (lambda: on(add, "dead")(sync), "cannot have per="),
         (lambda: sync.enqueue(add.enqueue(1)), "cannot be the result of another task"),

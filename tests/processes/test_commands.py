@@ -128,7 +128,7 @@ def test_a_burst_worker_does_not_wait_for_an_unreachable_database(crew):
     """A burst worker runs unattended, so it fails with an exit code that its caller can check."""
     burst = crew.run("dhara_worker", "--burst", DATABASE_URL="postgresql://postgres@127.0.0.1:1/nowhere")
     assert burst.ends(40) == 1
-    burst.says("a --burst worker does not wait for it")
+    burst.says("a --burst worker does not keep retrying")
 
 
 @pytest.mark.slow

@@ -158,7 +158,7 @@ def test_a_worker_exits_when_too_many_functions_hang(crew, database):  # D05
     worker = crew.start("--concurrency", "2", DHARA_MAX_ABANDONED=2)
     tasks = [database.add("wait_for_socket", f"hangs {n}", timeout=0.3, max_attempts=1) for n in range(3)]
     assert worker.ends(20) == 1
-    worker.says("3 overdue functions could not be stopped")
+    worker.says("3 timed-out functions could not be stopped")
     assert database.states(*tasks) == ["DEAD"] * 3
 
 
@@ -170,7 +170,7 @@ def test_a_worker_exits_when_an_overdue_function_blocks_the_event_loop(crew, dat
     waiting = database.add("anap", "waits", 0.1)
     until(lambda: database.states(waiting) == ["RUNNING"])
     assert worker.ends(20) == 1
-    worker.says("an overdue function blocks the event loop")
+    worker.says("a timed-out function is blocking the event loop")
     row = database.task(waiting)
     assert (row["state"], row["lost"], row["interrupted"]) == ("PENDING", 0, 0)
     assert database.history(blocker) == ["TIMED_OUT"]

@@ -4,7 +4,7 @@ from django_dhara import lifecycle
 from django_dhara.database import sql
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.lifecycle.claim_one import ClaimSettings
-from django_dhara.limits.claimer import LimitClaimer
+from django_dhara.limits.claim_planner import LimitClaimer
 from tests.support.rows import WORKER
 
 here = sql.on("default")

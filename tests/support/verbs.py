@@ -15,7 +15,7 @@ from django_dhara.lifecycle import QueueSelection, Report, claim_one
 from django_dhara.lifecycle import insert as insert_module
 from django_dhara.lifecycle.expire import expire
 from django_dhara.limits import claim as take
-from django_dhara.limits.claimer import LimitClaimer
+from django_dhara.limits.claim_planner import LimitClaimer
 from django_dhara.states import FINAL, QUEUED, TRANSITIONS, CalledOff, State
 from tests.app.tasks import add
 from tests.support import model

@@ -66,7 +66,6 @@ class IdleWorker:
         self.runs.demand.return_value = Demand(2, 0, [], PLAIN)
         self._listener = notify.Listener(connection, "default")
         self._listener.open = lambda session: False
-        self._listener.read_notified_queues = self._listener.heard
         self._intake = claim_timing.ClaimCoordinator(
             WORKER, ALL, task_backends["default"].settings, self.runs, self._listener, Mock()
         )

@@ -24,12 +24,12 @@ def _replace(path, name, old, new):
 
 @plant("running tasks have no slot", "limit")
 def _running_tasks_have_no_slot():
-    _replace("limits.capacity", "_READ", "state > 'HELD'", "state = 'PENDING'")
+    _replace("limits.capacity", "_READ_KEYS", "state > 'HELD'", "state = 'PENDING'")
 
 
 @plant("tokens are not spent", "rate")
 def _tokens_are_not_spent():
-    _replace("limits.claim", "_TAKE", "- count, counted_at", ", counted_at")
+    _replace("limits.claim", "_CLAIM", "- count, counted_at", ", counted_at")
 
 
 @plant("fifo is ignored", "fifo")

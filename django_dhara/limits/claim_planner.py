@@ -1,4 +1,4 @@
-"""Finds and claims limited tasks for one worker.
+"""Decides which limited tasks a worker claims next. The SQL statement that claims them is in `limits/claim.py`.
 
 Waiting tasks with the same queue, function and priority form a *lane*. Within a lane, tasks with the same limit keys
 form a *line*. The worker finds the lanes, chooses lines, reads their capacity and then claims tasks.
@@ -30,7 +30,7 @@ from django_dhara.tasks import registry
 MAX_TASKS = 250
 #: The minimum interval between scans, as a multiple of the last scan's duration: after a wake-up, and when polling.
 WOKEN_RATIO, POLL_RATIO = 4.0, 25.0
-#: A scan's measured duration is capped at this, because the worker may have been frozen during the scan.
+#: The upper bound on a scan's measured duration. It is needed because the worker may have been frozen during the scan.
 MAX_COST_SECONDS = 0.2
 #: A search that finds no task stops after this many seconds, so that the worker can do its other work.
 SEARCH_SECONDS = 0.02
@@ -75,15 +75,15 @@ class LimitClaimer:
         self.has_waiting_tasks = False
         self._rotations: dict[Lane, RoundRobin] = {}
         self._rules: Mapping[str, rules.Rule] = {}
-        self._keeps_rules_until = 0.0
+        self._keep_rules_until = 0.0
         #: When the last scan began, and how many seconds it took, including the queries that list each lane's limit
         #: keys.
-        self._scanned_at = self._cost = 0.0
+        self._scanned_at = self._scan_seconds = 0.0
         self._wakes_at = 0.0
         #: When full scans are slow, a wake-up first checks only the newest tasks.
         self._checks_newest_first = False
-        #: How many lines (groups of tasks with the same limit keys) to try at once. The number grows for as long as all
-        #: the lines that are tried turn out to be blocked.
+        #: How many lines (groups of tasks with the same limit keys) to try at once. The number keeps growing while
+        #: every attempt finds only blocked tasks.
         self._batch_size = 0
 
     @property
@@ -94,9 +94,9 @@ class LimitClaimer:
     def scan_at(self) -> float:
         if self._checks_newest_first:
             return 0.0
-        cost = min(self._cost, MAX_COST_SECONDS)
-        woken = max(self._wakes_at, self._scanned_at + cost * WOKEN_RATIO)
-        return min(woken, self._scanned_at + max(self._poll_seconds, cost * POLL_RATIO))
+        cost = min(self._scan_seconds, MAX_COST_SECONDS)
+        after_wake_up = max(self._wakes_at, self._scanned_at + cost * WOKEN_RATIO)
+        return min(after_wake_up, self._scanned_at + max(self._poll_seconds, cost * POLL_RATIO))
 
     def due_at(self, left_out: Collection[str]) -> float:
         """Return when to try claiming a limited task next, ignoring the functions in `left_out`."""
@@ -110,15 +110,15 @@ class LimitClaimer:
         return self.is_needed and (not self._wakes_at or min(times, default=inf) < monotonic() + seconds)
 
     def keep_rules(self, seconds: float) -> None:
-        """Keep the current rules for `seconds`.
+        """Keep the cached limit definitions (rules) for `seconds`.
 
         Right after an outage, the workers that declared them appear to be dead, so the rules would be dropped.
         """
-        self._keeps_rules_until = monotonic() + seconds if self._rules else 0.0
+        self._keep_rules_until = monotonic() + seconds if self._rules else 0.0
 
     def wake(self) -> None:
         """Schedule a scan soon."""
-        self._wakes_at, self._checks_newest_first = 0.0, self._cost > SEARCH_SECONDS
+        self._wakes_at, self._checks_newest_first = 0.0, self._scan_seconds > SEARCH_SECONDS
 
     def free(self, line: str) -> None:
         """Unblock the tasks that wait for any of the limit keys in `line`. Called when a run with these keys ends."""
@@ -126,7 +126,7 @@ class LimitClaimer:
             for rotation in self._rotations.values():
                 rotation.free(key)
             if (rule := self._rules.get(split_key(key)[0])) and rule.fifo:
-                self.wake()  # rescan: the key's next task may have been dropped from the rotation while blocked
+                self.wake()  # the key's next task may have left the rotation while it was blocked
 
     def scan(self, execute: Execute) -> None:
         """Find the queues, functions and priorities that have waiting tasks, and reload the limits' rules."""
@@ -134,13 +134,13 @@ class LimitClaimer:
             self._add_newest_lines(execute)
             if monotonic() < self.scan_at:
                 return
-        began = monotonic()
+        started_at = monotonic()
         lanes = {
             lane: is_paused
             for lane, is_paused in waiting_lanes(execute, self._selection.backend).items()
             if self._serves(lane)
         }
-        kept_rules = self._rules if began < self._keeps_rules_until else {}
+        kept_rules = self._rules if started_at < self._keep_rules_until else {}
         self._rules = {**(rules.current_rules(execute, self._selection.backend) if lanes else {}), **kept_rules}
         self._rotations = {
             lane: self._rotations.get(lane) or RoundRobin(self._selection.backend, lane)
@@ -150,7 +150,7 @@ class LimitClaimer:
         for rotation in self._rotations.values():
             rotation.rescan()
         self.has_waiting_tasks = bool(lanes)
-        self._scanned_at, self._cost, self._wakes_at = began, monotonic() - began, inf
+        self._scanned_at, self._scan_seconds, self._wakes_at = started_at, monotonic() - started_at, inf
 
     def _add_newest_lines(self, execute: Execute) -> None:
         self._checks_newest_first = False
@@ -186,7 +186,7 @@ class LimitClaimer:
     def _try_lane(
         self, execute: Execute, rotation: RoundRobin, claim_settings: ClaimSettings, limit: int
     ) -> list[Claim]:
-        began = monotonic()
+        started_at = monotonic()
         due_in = rotation.scan_lines(execute)
         scanned_at = monotonic()
         self._wakes_at = min(self._wakes_at, scanned_at + due_in)
@@ -195,7 +195,7 @@ class LimitClaimer:
         if claims:
             rotation.served_at = scanned_at
         self._batch_size = 0 if claims else min(len(lines) * 16, SLICE)
-        self._cost += scanned_at - began
+        self._scan_seconds += scanned_at - started_at
         return claims
 
     def _claim_from_lines(
@@ -221,22 +221,22 @@ class LimitClaimer:
         _requeue_lines(rotation, capacities, waiting + served)
         if outcome.missed:
             rotation.skip_ahead()
-        # A key has no rule if its module is not imported yet. Such keys were not checked, so remove them from the
-        # claim. `execution.admit()` then notices that they are missing.
+        # A limit is unknown if its module has not been imported yet. Its keys were not checked, so remove them from the
+        # claim. `execution.admit()` then detects that they are missing.
         for claim in outcome.claims:
             claim.line = "".join(f"{key}\n" for key in split_line(claim.line or "") if key in capacities)
         return outcome.claims
 
     def _unblock_higher_lanes(self, rotation: RoundRobin, capacities: Capacities) -> bool:
-        """Unblock the tasks that take precedence over this lane's and wait for a key that has capacity again. Return
-        whether there were any."""
+        """Unblock any tasks that should run before those in `rotation` and whose limit key has capacity again. Return
+        whether any were unblocked."""
         higher_lanes = [other for other in self._rotations.values() if _lane_sort_key(other) < _lane_sort_key(rotation)]
         return sum(other.free(key) for other in higher_lanes for key, state in capacities.items() if state.free) > 0
 
     def _read_capacities(self, execute: Execute, lane: Lane, keys: set[str]) -> Capacities:
         return Capacities(execute, self._selection.backend, self._rules, keys, lane.function)
 
-    # Released under these names.
+    # Old names, kept for backward compatibility.
     look_at = scan_at
     goes_on = has_work_within
     look = scan
@@ -244,14 +244,14 @@ class LimitClaimer:
 
 
 def _lane_sort_key(rotation: RoundRobin) -> tuple[int, float]:
-    """Return the sort key for a lane: highest priority first, then the lane that has waited longest."""
+    """Return a sort key that puts the highest priority first, and then the tasks that were served least recently."""
     return -rotation.lane.priority, rotation.served_at
 
 
 def _requeue_lines(rotation: RoundRobin, capacities: Capacities, lines: list[str]) -> None:
     """Put lines (groups of tasks with the same limit keys) back into the round-robin rotation.
 
-    A full key with a `per` value blocks only the lines that use it. A full key without one blocks the whole lane.
+    A key that is at capacity blocks only its own lines if it has a `per` value. Otherwise it blocks the whole rotation.
     """
     if capacities.pause:
         rotation.block_lane("", capacities.pause.seconds)
