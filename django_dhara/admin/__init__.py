@@ -1,4 +1,4 @@
-"""The admin: shows what is in the queue and why it is waiting, and offers actions such as cancel and retry.
+"""The admin pages, which show each task and why it is waiting, and offer actions such as cancel and retry.
 
 Only the schedule, event and limit pages import task functions.
 

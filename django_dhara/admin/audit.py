@@ -23,7 +23,7 @@ MAX_ENTRIES, TIMEOUT_SECONDS = 20, 0.5
 
 
 def log_change(user: Any, model: type[Model], key: str, shown: str, message: str, when: datetime) -> None:
-    """Write an admin log entry which records that `user` changed an object.
+    """Write an admin log entry recording that `user` changed an object.
 
     Args:
         key: the object's key, as it appears in the URL of its page.
@@ -42,7 +42,7 @@ def log_change(user: Any, model: type[Model], key: str, shown: str, message: str
 
 
 def get_log_entries(model: type[Model], key: str, most: int = MAX_ENTRIES) -> Sequence[LogEntry]:
-    """Return the log entries for an object, newest first. `most` is the maximum number of entries.
+    """Return an object's admin log entries, newest first. The `most` argument limits how many are returned.
 
     Raises:
         TooSlow: the query timed out. Bulk changes log one entry per task, and `object_id` has no index.
@@ -54,12 +54,15 @@ def get_log_entries(model: type[Model], key: str, most: int = MAX_ENTRIES) -> Se
 
 
 def _query_timeout(alias: str) -> AbstractContextManager[None]:
-    """Apply a timeout if the admin log is stored in PostgreSQL. It need not be in the same database as the tasks."""
+    """Apply a query timeout if the admin log is stored in PostgreSQL.
+
+    The admin log may be in a different database from the tasks, and that database may not be PostgreSQL.
+    """
     return time_limit(alias, TIMEOUT_SECONDS) if connections[alias].vendor == "postgresql" else nullcontext()
 
 
 def format_pause(since: datetime, now: datetime, author: str) -> SafeString:
-    """Return HTML that says how long a queue has been paused, and who paused it if that is known."""
+    """Return HTML that shows how long a queue has been paused and, if known, who paused it."""
     return format_html(_("{} by {}"), age_html(since, now), format_name(author)) if author else age_html(since, now)
 
 

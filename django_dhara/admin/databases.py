@@ -1,4 +1,7 @@
-"""Selects the database that an admin page shows. Admin queries always pass its alias, so routers do not apply."""
+"""Selects the database that an admin page shows.
+
+Admin queries always specify the database alias explicitly, so database routers do not apply.
+"""
 
 from __future__ import annotations
 

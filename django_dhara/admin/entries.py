@@ -1,7 +1,7 @@
 """Adds the overview and dead letters to the admin's index page and sidebar.
 
-Django lists only models there, so each entry is a model without a table. These models use a separate app registry, so
-they get no migrations, permissions or content types.
+Django only lists models there, so each entry is a placeholder model without a table. These models are in a separate app
+registry, so Django creates no migrations, permissions or content types for them.
 """
 
 from __future__ import annotations

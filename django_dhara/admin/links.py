@@ -24,7 +24,7 @@ def admin_url(site: str | None, view: str, *arguments: Any) -> str:
 
 
 def link_or_text(address: str, shown: SafeString | str) -> SafeString | str:
-    """Return the text `shown` as a link to the URL `address`, or as plain text if the URL is empty."""
+    """Return a link to the URL `address` with `shown` as its text, or just the text if the URL is empty."""
     return format_html('<a href="{}">{}</a>', address, shown) if address else shown
 
 

@@ -1,4 +1,4 @@
-"""Base classes for the admin's list pages. Lists have a fixed ordering, and a cap on the number of rows."""
+"""Base classes for the admin's list pages, which have a fixed ordering and a maximum number of rows."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class CappedPaginator(Paginator):  # type: ignore[type-arg]
 
     @cached_property
     def found(self) -> int:
-        """The number of rows, or `MAX_ROWS` + 1 if there are more."""
+        """The number of rows, or `MAX_ROWS + 1` if there are more than `MAX_ROWS`."""
         return int(self.object_list[: MAX_ROWS + 1].count())  # type: ignore[attr-defined]
 
     @cached_property

@@ -1,4 +1,4 @@
-"""The base class of all admin pages in this package. They do not use Django's change form to save objects."""
+"""The base class for all admin pages in this package. None of them saves objects through Django's change form."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     show_full_result_count = False
     show_facets = admin.ShowFacets.NEVER
     sortable_by = ()
-    #: The singular and plural verbose names. They are set here because changing the model would need a migration.
+    #: The singular and plural verbose names. They are set here because changing them in the model's `Meta` would
+    #: require a migration.
     names: ClassVar[tuple[Any, Any]]
     #: The fields in which `escape_object()` escapes invisible characters.
     escaped_fields: ClassVar[tuple[str, ...]] = ()
@@ -79,8 +80,8 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     def render_page(self, request: HttpRequest, template: str, context: Mapping[str, Any]) -> TemplateResponse:
         """Render a template with the context that the admin's base templates need."""
         request.current_app = self.admin_site.name
-        common = {"opts": self.opts, "media": self.media, "app_label": self.opts.app_label}
-        return TemplateResponse(request, template, {**self.admin_site.each_context(request), **common, **context})
+        base_context = {"opts": self.opts, "media": self.media, "app_label": self.opts.app_label}
+        return TemplateResponse(request, template, {**self.admin_site.each_context(request), **base_context, **context})
 
     def breadcrumbs(self, *more: tuple[str, str], **query: str) -> dict[str, Any]:
         """Return the context for `breadcrumbs.html`: a link to the list page, followed by any intermediate pages.
@@ -102,7 +103,10 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return reverse(f"admin:dhara_{self.opts.model_name}_change", args=[key], current_app=self.admin_site.name)
 
     def redirect_with_warning(self, request: HttpRequest, told: str) -> HttpResponse:
-        """Redirect to the list page and show the warning `told`, for example when an object no longer exists."""
+        """Redirect to the list page with a warning, for example when an object no longer exists.
+
+        The `told` argument is the text of the warning.
+        """
         self.message_user(request, told, messages.WARNING)
         return HttpResponseRedirect(self.changelist_url)
 
@@ -116,7 +120,9 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         if request.method != "GET":
             return HttpResponseNotAllowed(["POST"])
         self.message_user(
-            request, _("Nothing was changed. If you had to log in, press the button again."), messages.WARNING
+            request,
+            _("Nothing was changed. If you were just asked to log in, click the button again."),
+            messages.WARNING,
         )
         return HttpResponseRedirect(page)
 
@@ -140,19 +146,22 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         except databases.TooSlow:
             if not request.GET:
                 raise
-        message = _("The query was canceled after %g seconds. Choose a state, or search by id.") % TIMEOUT_SECONDS
+        message = (
+            _("The query timed out after %g seconds. Filter by state or search by id to narrow it down.")
+            % TIMEOUT_SECONDS
+        )
         self.message_user(request, message, messages.ERROR)
         return HttpResponseRedirect(request.path)
 
     def _check_selection(self, request: HttpRequest) -> None:
-        """Respond with 400 if a selected id is invalid. Without this check, Django would fail with a 500 error."""
+        """Raise `BadRequest` if a selected id is invalid. Without this check, Django would fail with a 500 error."""
         try:
             for key in request.POST.getlist(ACTION_CHECKBOX_NAME):
                 self.opts.pk.to_python(key)
         except ValidationError as error:
             raise BadRequest("Invalid id.") from error
 
-    # Released under these names.
+    # Old names, kept for backward compatibility.
     trail = breadcrumbs
     list_address = changelist_url
     page_of = object_url

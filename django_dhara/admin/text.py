@@ -14,7 +14,7 @@ from django.utils.translation import gettext as _
 from django_dhara import humanize
 from django_dhara.states import State
 
-#: A symbol for each state, so that states can be told apart without relying on color.
+#: A symbol for each state, so that states can be distinguished without relying on color.
 SIGNS = {
     State.PENDING: "○",
     State.HELD: "◇",
@@ -30,7 +30,7 @@ NAME_LENGTH = 60
 #: Short aliases for the functions that replace invisible characters with visible escape sequences.
 visible, visible_lines = humanize.escape_invisible, humanize.escape_invisible_multiline
 format_duration, format_number = humanize.format_duration, humanize.format_number
-# Released under these names.
+# Old names, kept for backward compatibility.
 span, grouped = format_duration, format_number
 
 
@@ -102,7 +102,7 @@ def format_name(text: object, length: int | None = None) -> SafeString:
     display_name = full_name if length is None else humanize.truncate_name(full_name, length)
     # Let the browser wrap a long name after each dot and underscore. No break is added at the end of the name, so a
     # comma that follows it stays on the same line.
-    parts = format_html_join(_BREAK, "{}", ((part,) for part in _PART.findall(display_name)))
+    parts = format_html_join(_WORD_BREAK, "{}", ((part,) for part in _NAME_SEGMENT.findall(display_name)))
     if display_name == full_name:
         return format_html('<bdi class="dhara-name">{}</bdi>', parts)
     return format_html('<bdi class="dhara-name" title="{}">{}</bdi>', full_name, parts)
@@ -122,11 +122,11 @@ def host_and_pid(worker: Any) -> SafeString:
     return format_html("<bdi>{}:{}</bdi>", visible(worker.host), worker.pid)
 
 
-_BREAK = mark_safe("<wbr>")
-_PART = re.compile(r"[^._]*[._]|[^._]+")
+_WORD_BREAK = mark_safe("<wbr>")
+_NAME_SEGMENT = re.compile(r"[^._]*[._]|[^._]+")
 
 
-_TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"?|[\[\]{},:]|[^\s"\[\]{},:]+')
+_JSON_TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"?|[\[\]{},:]|[^\s"\[\]{},:]+')
 #: Matches a JSON list or object that contains a single simple value, so that it can be shown on one line.
 _SINGLE_VALUE = re.compile(r"([\[{])\n +([^\[\]{}\n]{1,80})\n *([\]}])")
 _MAX_INDENT = 20
@@ -141,7 +141,7 @@ def indent_json(json: str, limit: int) -> str:
     parts: list[str] = []
     depth = size = 0
     after_opening = False
-    for match in _TOKEN.finditer(json):
+    for match in _JSON_TOKEN.finditer(json):
         token = match.group()
         is_closing = token in ("]", "}")
         depth -= is_closing
@@ -174,5 +174,8 @@ def attempts_allowed(task: Any) -> int:
 
 
 def attempts_used(task: Any) -> int:
-    """Return the number of failed and lost runs plus any current or successful run, like `TaskResult.attempts`."""
+    """Return the number of attempts so far, counted in the same way as `TaskResult.attempts`.
+
+    This includes failed runs, runs that were lost because their worker died, and the current or successful run.
+    """
     return int(task.failures + task.lost + (task.state in (State.RUNNING, State.COMPLETED)))

@@ -111,7 +111,7 @@ class TokenAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("status"))
     def standing_(self, token: Any) -> SafeString:
-        """Return the "status" column: a badge that says whether the token is valid, expired or revoked."""
+        """Return a badge for the "status" column that shows whether the token is valid, expired or revoked."""
         if token.revoked_at:
             return colored_label("canceled", "■", _("Revoked"))
         if token.expires_at and token.expires_at <= token.now:
@@ -186,7 +186,7 @@ class TokenAdmin(ReadOnlyAdmin):
 
 
 def _with_caption(caption: str, value: SafeString | str) -> SafeString:
-    """Prefix a value with its column title, for narrow windows where the table has no header."""
+    """Prefix a value with its column title. The title is shown on narrow screens, where the table header is hidden."""
     return format_html('<span class="dhara-caption">{}</span> {}', caption, value)
 
 

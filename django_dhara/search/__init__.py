@@ -1,12 +1,12 @@
-"""Search for tasks, with a limited number of rows read per request.
+"""Searches for tasks while limiting the number of rows that each request reads.
 
     language.py    parses and formats the search language, and reports errors in a search
     times.py       parses the times in a search: 2h, 2026-11-30, 14:00
     conditions.py  converts search terms to query filters
     sources.py     chooses the index to read
-    results.py     pages, counts and scans of all matches
+    results.py     paginates, counts and iterates over the matching tasks
 
-The admin and the API use this package. It never imports task functions.
+This package is used by the admin and the API. It never imports task functions.
 """
 
 from django_dhara.search.language import (

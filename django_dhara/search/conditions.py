@@ -29,7 +29,7 @@ MAX_WORKERS = 1000
 #: The number of attempts as shown in the task list: failed and lost runs, plus the current or successful run.
 ATTEMPTS = F("failures") + F("lost") + Case(When(state__in=("RUNNING", "COMPLETED"), then=1), default=0)
 
-_KINDS = {
+_IS_CONDITIONS = {
     "ready": Q(state=State.PENDING, run_at__lte=Now()),
     "scheduled": Q(state=State.PENDING, run_at__gt=Now()),
     "retrying": Q(state__in=QUEUED, failures__gt=0),
@@ -37,10 +37,11 @@ _KINDS = {
     "late": Q(state=State.RUNNING, lease_until__lt=Now()),
     "stopping": Q(state=State.RUNNING, cancel_requested_at__isnull=False),
 }
-#: The `is:` values for HELD tasks. They use a column that older schemas lack, but those schemas have no HELD tasks.
+#: The `is:` values for HELD tasks. These filters use the `awaits` column, which older schemas lack. They are skipped on
+#: those schemas, which cannot contain HELD tasks anyway.
 HELD_KINDS = {"awaiting": Q(awaits__isnull=False), "in_line": Q(awaits__isnull=True)}
 
-_TIMES = {
+_TIME_LOOKUPS = {
     "after": "enqueued_at__gte",
     "before": "enqueued_at__lt",
     "finished_after": "finished_at__gte",
@@ -55,7 +56,7 @@ def conditions(search: Search, alias: str, now: datetime) -> Q:
 
     Args:
         alias: the database in which to look up workers by name.
-        now: the time that relative times refer to.
+        now: the reference point for relative times such as "2h".
     """
     return reduce(and_, (_term_condition(term, alias, now) for term in search.terms), Q())
 
@@ -66,8 +67,8 @@ def _term_condition(term: Term, alias: str, now: datetime) -> Q:
 
 
 def _value_condition(field: str, value: language.Value, alias: str, now: datetime) -> Q:
-    if field in _TIMES:
-        return Q((_TIMES[field], parse_moment(value.text, now)))
+    if field in _TIME_LOOKUPS:
+        return Q((_TIME_LOOKUPS[field], parse_moment(value.text, now)))
     if field == "is" and value.text in HELD_KINDS:
         return Q(state=State.HELD) & (HELD_KINDS[value.text] if supports_held_tasks(sql.on(alias)) else Q())
     if field == "worker":
@@ -105,7 +106,7 @@ def _match_column(column: str, value: language.Value) -> Q:
 _CONDITIONS: Mapping[str, Callable[[language.Value], Q]] = {
     TEXT: _match_word,
     "state": lambda value: Q(state=value.text.upper()),
-    "is": lambda value: _KINDS[value.text],
+    "is": lambda value: _IS_CONDITIONS[value.text],
     "function": _match_function,
     "error": _match_error,
     "fingerprint": _match_fingerprint,
@@ -118,16 +119,23 @@ _CONDITIONS: Mapping[str, Callable[[language.Value], Q]] = {
 
 
 def looks_like_id(value: language.Value) -> bool:
-    """Return whether a bare word is an id prefix. It must contain a digit, which function paths rarely do."""
+    """Return whether a search word without a field name should be treated as an id prefix.
+
+    The word must contain a digit, because function paths rarely do.
+    """
     return not value.exact and is_id(value.text) and any(map(str.isdigit, value.text))
 
 
 def _match_name(column: str, value: language.Value, plain: Q) -> Q:
-    """Compare a name: exactly if it is quoted, as a pattern if it contains `*`, and with `plain` otherwise."""
+    """Return a filter for a name.
+
+    A quoted value must match exactly, and a value that contains `*` is a wildcard pattern. For any other value, the
+    `plain` filter is returned.
+    """
     if value.exact:
         return Q((column, value.text))
     if "*" in value.text:
-        # Consecutive stars are merged, because a long run of them would make the regex very expensive.
+        # Merge consecutive asterisks, because a long run of them would make the regex very slow.
         pattern = ".*".join(map(re.escape, re.split(r"\*+", value.text)))
         return Q((f"{column}__regex", f"^{pattern}$"))
     return plain
@@ -153,7 +161,10 @@ def _match_id_prefix(column: str, text: str) -> Q:
 
 
 def _argument_as_text(path: list[str]) -> Coalesce:
-    """Return an expression for a task argument as text. A path that starts with a number is a positional argument."""
+    """Return an expression that extracts a task argument as text.
+
+    If the path starts with a number, it refers to a positional argument.
+    """
     if path[0] not in ("args", "kwargs"):
         path = ["args" if path[0].isdecimal() else "kwargs", *path]
     keys = Value(path, output_field=ArrayField(TextField()))

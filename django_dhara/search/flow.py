@@ -1,7 +1,8 @@
 """Reads the flow that a task belongs to (its tasks and the links between them), up to fixed size limits.
 
-A small flow is read in full. In a large flow, only a sample of the links of each *hub* is followed. A hub is a task, or
-a set of tasks, with very many links. The hub's other neighbors are counted in the database instead of being read.
+A small flow is read in full. A large flow may contain *hubs*: tasks or sets of tasks that have a very large number of
+links. Only a sample of each hub's links is followed, and its remaining neighbors are counted in the database instead of
+being loaded.
 """
 
 from __future__ import annotations
@@ -16,14 +17,19 @@ from django_dhara.database import sql
 from django_dhara.database.link_sql import ANY_STATUS, CANCELED, COMPLETED, DEAD, OPEN
 from django_dhara.database.schema import supports_held_tasks
 
-#: The maximum number of tasks to read, of links per status to follow from a hub, and of a hub's neighbors to count.
+#: At most `MAX_READ` tasks are loaded. For a hub (a task or set with many links), at most `SAMPLE` links per status are
+#: followed, and at most `MAX_COUNTED` neighbors are counted.
 MAX_READ, SAMPLE, MAX_COUNTED = 3_000, 50, 250_000
-#: Seconds after which a statement is canceled.
+#: The statement timeout, in seconds.
 TIMEOUT_SECONDS = 3.0
 
 
 class Member(NamedTuple):
-    """A task in a flow graph. It may stand for `number` similar tasks. A deleted task has no function or state."""
+    """A task in a flow graph.
+
+    In a large flow, one member can represent several similar tasks, and `number` is their count. If the task has been
+    deleted, `function` and `state` are empty.
+    """
 
     id: str
     function: str
@@ -46,41 +52,44 @@ class Graph:
 
     members: dict[str, Member]
     edges: set[Edge]
-    #: Whether the flow may have tasks that were neither read nor counted.
+    #: Whether the flow may contain more tasks than were loaded or counted.
     is_partial: bool
-    #: Maps each member that was counted instead of read to a similar sampled member, or to itself if there is none.
+    #: Maps the id of each member that was only counted to the id of a similar member that was loaded. If there is no
+    #: similar member, the id maps to itself.
     counted: dict[str, str] = field(default_factory=dict)
 
 
 #: Selects the links of `node`, starting with the failed ones. Each ORDER BY matches an index.
-_LINKS = f"""LATERAL (
+_LINKS_SUBQUERY = f"""LATERAL (
     (SELECT owner_id AS other, true AS is_owner, kind, is_set FROM dhara_link
      WHERE upstream_id = node.id AND kind <> 'WATCH' ORDER BY owner_id LIMIT %(fan)s)
     UNION ALL
     SELECT own.* FROM unnest(ARRAY[{DEAD}, {CANCELED}, {OPEN}, {COMPLETED}]) AS wanted(is_it) CROSS JOIN LATERAL (
         SELECT upstream_id, false, kind, is_set FROM dhara_link
         WHERE status = is_it AND owner_id = node.id ORDER BY upstream_id LIMIT %(fan)s) AS own) AS link"""
-_WALK = f"WITH RECURSIVE node(id) AS (SELECT %(id)s::uuid UNION SELECT other FROM node CROSS JOIN {_LINKS})"
-_TASK = "LATERAL (SELECT function, state, awaits, queue FROM dhara_task WHERE id = node.id OFFSET 0) AS task"
+_TRAVERSAL_CTE = (
+    f"WITH RECURSIVE node(id) AS (SELECT %(id)s::uuid UNION SELECT other FROM node CROSS JOIN {_LINKS_SUBQUERY})"
+)
+_TASK_SUBQUERY = "LATERAL (SELECT function, state, awaits, queue FROM dhara_task WHERE id = node.id OFFSET 0) AS task"
 
-_NEAREST = f"""/* dhara:flow_nearest */ {_WALK}
+_NEAREST_TASKS = f"""/* dhara:flow_nearest */ {_TRAVERSAL_CTE}
 SELECT id::text, coalesce(function, ''), coalesce(state, ''), awaits
-FROM (SELECT id FROM node LIMIT %(most)s) AS node LEFT JOIN {_TASK} ON true
+FROM (SELECT id FROM node LIMIT %(most)s) AS node LEFT JOIN {_TASK_SUBQUERY} ON true
 """
 _EDGES = f"""/* dhara:flow_edges */
 SELECT node.id::text, other::text, is_owner, kind = 'PART', is_set
-FROM unnest(%(ids)s::uuid[]) AS node(id) CROSS JOIN {_LINKS} LIMIT %(most)s
+FROM unnest(%(ids)s::uuid[]) AS node(id) CROSS JOIN {_LINKS_SUBQUERY} LIMIT %(most)s
 """
 #: Counts the neighbors of hubs that are not in the sample. A task that is linked to two hubs is counted once.
-_OTHERS = f"""/* dhara:flow_others */
+_COUNT_UNSAMPLED = f"""/* dhara:flow_others */
 WITH near AS MATERIALIZED (
     SELECT other AS id, node.id AS hub, is_owner, kind = 'PART' AS is_part
-    FROM unnest(%(hubs)s::uuid[]) AS node(id) CROSS JOIN {_LINKS} LIMIT %(fan)s
+    FROM unnest(%(hubs)s::uuid[]) AS node(id) CROSS JOIN {_LINKS_SUBQUERY} LIMIT %(fan)s
 )
 SELECT hub::text, is_owner, is_part, (SELECT count(*) FROM near) >= %(fan)s,
        (array_agg(id))[1]::text, function, state, awaits, count(*)
 FROM (SELECT DISTINCT ON (id) * FROM near WHERE id NOT IN (SELECT unnest(%(ids)s::uuid[])) ORDER BY id, hub) AS node
-CROSS JOIN {_TASK} GROUP BY hub, is_owner, is_part, function, state, awaits
+CROSS JOIN {_TASK_SUBQUERY} GROUP BY hub, is_owner, is_part, function, state, awaits
 """
 
 
@@ -92,23 +101,22 @@ def read_graph(alias: str, task: UUID) -> Graph:
     """
     execute = sql.on(alias)
     with sql.time_limit(alias, TIMEOUT_SECONDS, jit="off"):
-        max_links, rows = SAMPLE, execute(_NEAREST, {"id": task, "fan": SAMPLE, "most": MAX_READ})
+        max_links, rows = SAMPLE, execute(_NEAREST_TASKS, {"id": task, "fan": SAMPLE, "most": MAX_READ})
         links = _read_links(execute, rows, max_links)
-        if len(rows) < MAX_READ and _find_hubs(
-            links, max_links
-        ):  # the sample is incomplete, but the whole flow may fit
-            all_rows = execute(_NEAREST, {"id": task, "fan": MAX_READ, "most": MAX_READ})
+        # Some links were left out of the sample, but the whole flow may still be small enough to load.
+        if len(rows) < MAX_READ and _find_hubs(links, max_links):
+            all_rows = execute(_NEAREST_TASKS, {"id": task, "fan": MAX_READ, "most": MAX_READ})
             if len(all_rows) < MAX_READ:
                 max_links, rows, links = MAX_READ, all_rows, _read_links(execute, all_rows, MAX_READ)
     nodes = {row[0]: Member(*row) for row in rows}
     edges = {_make_edge(*link[:4]) for link in links if link[1] in nodes}
-    sets = {_make_edge(*link[:4]).upstream for link in links if link[4]}
-    # An owner that has no task row is also a set, even though no task waits for it any longer.
-    sets |= {edge.owner for edge in edges if not nodes[edge.owner].state}
-    members = {id_: member for id_, member in nodes.items() if id_ not in sets}
+    set_ids = {_make_edge(*link[:4]).upstream for link in links if link[4]}
+    # An edge's owner that has no task row is also a set of tasks, even if no task is waiting for that set.
+    set_ids |= {edge.owner for edge in edges if not nodes[edge.owner].state}
+    members = {id_: member for id_, member in nodes.items() if id_ not in set_ids}
     graph = Graph(members, edges, is_partial=len(rows) >= MAX_READ or len(links) >= 10 * MAX_READ)
     if hubs := _find_hubs(links, max_links):
-        _count_others(alias, graph, hubs)
+        _count_unsampled(alias, graph, hubs)
     return graph
 
 
@@ -124,23 +132,24 @@ def _make_edge(node: str, other: str, is_owner: bool, is_part: bool) -> Edge:
     return Edge(node, other, is_part) if is_owner else Edge(other, node, is_part)
 
 
-def _count_others(alias: str, graph: Graph, hubs: set[str]) -> None:
+def _count_unsampled(alias: str, graph: Graph, hubs: set[str]) -> None:
     parameters = {"hubs": sql.array(sorted(hubs)), "ids": sql.array(list(graph.members)), "fan": MAX_COUNTED}
     try:
         with sql.time_limit(alias, TIMEOUT_SECONDS, jit="off"):
-            rows = sql.on(alias)(_OTHERS, parameters)
+            rows = sql.on(alias)(_COUNT_UNSAMPLED, parameters)
     except sql.TooSlow:
         graph.is_partial = True
         return
     samples = _group_hub_neighbors(graph, hubs)
-    # If a sampled task has further links, the tasks that were only counted probably have some too.
-    linked_further = {end for edge in graph.edges if hubs.isdisjoint(edge[:2]) for end in edge[:2]}
+    # Find the tasks that have links to something other than a hub. If a sampled task has such links, similar tasks that
+    # were only counted probably do too, so the graph is incomplete.
+    ids_with_other_links = {id_ for edge in graph.edges if hubs.isdisjoint(edge[:2]) for id_ in edge[:2]}
     for hub, is_owner, is_part, is_capped, *values in rows:
         member = Member(*values)
         similar = samples.get((hub, is_owner, is_part, member.function), [member.id])
         graph.members[member.id], graph.counted[member.id] = member, min(similar)
         graph.edges.add(_make_edge(hub, member.id, is_owner, is_part))
-        graph.is_partial |= is_capped or not linked_further.isdisjoint(similar)
+        graph.is_partial |= is_capped or not ids_with_other_links.isdisjoint(similar)
 
 
 def _group_hub_neighbors(graph: Graph, hubs: set[str]) -> dict[tuple[str, bool, bool, str], list[str]]:
@@ -160,16 +169,22 @@ SELECT (SELECT true FROM dhara_link WHERE upstream_id = %(id)s AND kind <> 'WATC
 
 
 def is_linked(alias: str, task: UUID) -> bool:
-    """Return whether a task waits for other tasks, or they wait for it. Always False on a schema without flows."""
+    """Return whether a task depends on other tasks, or other tasks depend on it.
+
+    Always return False if the database schema does not support flows.
+    """
     execute = sql.on(alias)
     return supports_held_tasks(execute) and bool(execute(_IS_LINKED, {"id": task})[0][0])
 
 
-_OUTSIDE = f"""/* dhara:flow_outside */ {_WALK}
-SELECT true FROM node CROSS JOIN {_TASK} WHERE queue <> ALL (%(queues)s::text[]) LIMIT 1
+_HAS_TASK_IN_OTHER_QUEUE = f"""/* dhara:flow_outside */ {_TRAVERSAL_CTE}
+SELECT true FROM node CROSS JOIN {_TASK_SUBQUERY} WHERE queue <> ALL (%(queues)s::text[]) LIMIT 1
 """
 
 
 def is_within_queues(alias: str, task: UUID, queues: Sequence[str]) -> bool:
-    """Return whether all tasks of a flow are in these queues. This may read the whole flow, so set a time limit."""
-    return not sql.on(alias)(_OUTSIDE, {"id": task, "fan": None, "queues": sql.array(queues)})
+    """Return whether all tasks in a flow belong to the given queues.
+
+    This may read the whole flow, so the caller should set a statement timeout.
+    """
+    return not sql.on(alias)(_HAS_TASK_IN_OTHER_QUEUE, {"id": task, "fan": None, "queues": sql.array(queues)})

@@ -24,10 +24,11 @@ from django_dhara.states import State
 
 #: The maximum number of characters in a search, of terms in a search, and of values in a term.
 MAX_LENGTH, MAX_TERMS, MAX_VALUES = 2000, 40, 100
-#: The maximum length of a search after `Search.at`, which replaces `after:2h` with a longer text.
+#: The maximum length of a stored search. It is higher than `MAX_LENGTH` because `Search.at()` replaces relative times
+#: such as `after:2h` with full timestamps.
 MAX_STORED_LENGTH = MAX_LENGTH + 40 * MAX_TERMS
 
-#: The field name for bare words.
+#: The internal field name for search words that have no `field:` prefix.
 TEXT = "text"
 PAYLOAD = "payload."
 _ANY_PAYLOAD = "payload.…"
@@ -65,13 +66,13 @@ class Value(NamedTuple):
 
     @classmethod
     def of(cls, text: object) -> Value:
-        """Make a value that matches exactly this text. It is quoted only if necessary."""
+        """Create a value that matches exactly this text. It is quoted only if necessary."""
         return cls(str(text), not _PLAIN.fullmatch(str(text)))
 
 
 @dataclass(frozen=True, slots=True)
 class Term:
-    """A field and its values. A task must have one of them, or none if the term is negated."""
+    """A field and its values. A task must match one of the values, or none of them if the term is negated."""
 
     field: str
     values: tuple[Value, ...]
@@ -88,7 +89,7 @@ class Term:
 
 @dataclass(frozen=True, slots=True)
 class Search:
-    """A parsed search. `parse(str(search))` returns an equal one."""
+    """A parsed search. Converting it to a string and parsing that string produces an equal search."""
 
     terms: tuple[Term, ...] = ()
 
@@ -103,18 +104,18 @@ class Search:
         return [term for term in self.terms if term.field == field and not term.negated]
 
     def without(self, term: Term) -> Search:
-        return Search(tuple(each for each in self.terms if each != term))
+        return Search(tuple(existing for existing in self.terms if existing != term))
 
     def replaced(self, field: str, *values: Value) -> Search:
-        """Return a search in which the field has only these values. Without values the field is removed."""
-        others = tuple(each for each in self.terms if each.field != field)
-        return Search((*others, Term(field, values)) if values else others)
+        """Return a copy in which the field has only the given values. If no values are given, remove the field."""
+        other_terms = tuple(existing for existing in self.terms if existing.field != field)
+        return Search((*other_terms, Term(field, values)) if values else other_terms)
 
     def at(self, now: datetime) -> Search:
         """Return a copy with absolute times instead of relative ones, so that its meaning does not change over time."""
 
         def make_absolute(term: Term) -> Term:
-            if FIELDS.get(term.field, _WORD).check is not _check_time:
+            if FIELDS.get(term.field, _BARE_WORD_FIELD).check is not _check_time:
                 return term
             return replace(
                 term, values=tuple(Value(parse_moment(text, now).isoformat(), exact=True) for text in term.texts)
@@ -130,12 +131,12 @@ class Problem(NamedTuple):
     position: int
     word: str
     message: str
-    #: A suggestion to replace `word`; empty if there is none.
+    #: A suggested replacement for `word`, or an empty string if there is none.
     instead: str = ""
 
 
 class SearchError(ValueError):
-    """The text is not a valid search."""
+    """Raised when the text of a search is not valid."""
 
     def __init__(self, text: str, problems: list[Problem]) -> None:
         super().__init__(" ".join(problem.message for problem in problems))
@@ -173,7 +174,7 @@ class _InvalidTerm(Exception):
 class Field(NamedTuple):
     """A field of the search language."""
 
-    #: Returns the normalized value, or raises `_InvalidTerm`.
+    #: A function that returns the normalized value, or raises `_InvalidTerm`.
     check: Callable[[Value], Value]
     example: str
     help: object
@@ -181,12 +182,12 @@ class Field(NamedTuple):
 
 def suggest_term(word: str) -> str:
     """Return the term that a bare word probably means, such as `state:dead` for `dead`, or an empty string."""
-    lower = word.lower()
-    if lower in STATES:
-        return f"state:{lower}"
-    if lower in KINDS:
-        return f"is:{lower}"
-    return next((term for term, words in _SYNONYMS.items() if lower in words), "")
+    lowercase = word.lower()
+    if lowercase in STATES:
+        return f"state:{lowercase}"
+    if lowercase in KINDS:
+        return f"is:{lowercase}"
+    return next((term for term, words in _SYNONYMS.items() if lowercase in words), "")
 
 
 def _check_word(value: Value) -> Value:
@@ -220,8 +221,8 @@ def _check_choice(field: str, choices: tuple[str, ...]) -> Callable[[Value], Val
 def _check_number(value: Value) -> Value:
     if not _NUMBER.fullmatch(value.text):
         raise _InvalidTerm(_("“%s” is not a number. Use 5, >=5, <5 or 1..5.") % value.text)
-    low, dots, high = value.text.partition("..")
-    if dots and int(low) > int(high):
+    low, range_separator, high = value.text.partition("..")
+    if range_separator and int(low) > int(high):
         message = _("The range “%(given)s” is empty. Put the smaller number first: %(instead)s.")
         raise _InvalidTerm(message % {"given": value.text, "instead": f"{high}..{low}"})
     return Value(value.text)
@@ -231,7 +232,9 @@ def _check_time(value: Value) -> Value:
     try:
         parse_moment(value.text, datetime.now(UTC))
     except ValueError:
-        message = _("“%s” is not a valid time. Use 2h or 3d (ago), today, 14:00, 2026-11-30 or 2026-11-30T14:00.")
+        message = _(
+            "“%s” is not a valid time. Examples: 2h (two hours ago), 3d, today, 14:00, 2026-11-30, 2026-11-30T14:00."
+        )
         raise _InvalidTerm(message % value.text) from None
     return value
 
@@ -246,7 +249,7 @@ def _check_full_id(value: Value) -> Value:
     try:
         return Value(str(UUID(value.text)))
     except ValueError:
-        raise _InvalidTerm(_("“%s” is not a valid id. This field needs the complete id.") % value.text) from None
+        raise _InvalidTerm(_("“%s” is not a valid id. This field requires a full id.") % value.text) from None
 
 
 def is_id(text: str) -> bool:
@@ -254,7 +257,7 @@ def is_id(text: str) -> bool:
     return bool(_HEX.fullmatch(text)) and 4 <= len(text.replace("-", "")) <= 32
 
 
-_WORD = Field(_check_text, "", "")
+_BARE_WORD_FIELD = Field(_check_text, "", "")
 
 FIELDS: Mapping[str, Field] = {
     "state": Field(
@@ -285,7 +288,7 @@ FIELDS: Mapping[str, Field] = {
         "is:scheduled",
         gettext_lazy(
             "ready, scheduled, retrying, suspect (was running when a worker died), late (its lease expired), "
-            "stopping, awaiting (other tasks), in_line (under a limit)"
+            "stopping, awaiting (waiting for other tasks), in_line (held by a limit)"
         ),
     ),
     "key": Field(_check_text, "key:receipt-7", gettext_lazy("the idempotency key")),
@@ -298,7 +301,9 @@ FIELDS: Mapping[str, Field] = {
         gettext_lazy("identifies errors with the same class and location; a prefix is enough"),
     ),
     _ANY_PAYLOAD: Field(
-        _check_text, "payload.order_id:42", gettext_lazy("an argument by name or position; use dots for nested values")
+        _check_text,
+        "payload.order_id:42",
+        gettext_lazy("a task argument, by name or position; use dots for nested values"),
     ),
 }
 _SINGLE_VALUE_FIELDS = {"after", "before", "finished_after", "finished_before"}
@@ -308,7 +313,7 @@ def parse(text: str, *, is_kept: bool = False) -> Search:
     """Parse a search.
 
     Args:
-        is_kept: True for a stored search, which `Search.at` may have made longer than `MAX_LENGTH`.
+        is_kept: whether this is a stored search. It may exceed `MAX_LENGTH`, because its times have been made absolute.
 
     Raises:
         SearchError: the text is not valid. The exception lists all errors in the order in which they appear.
@@ -343,7 +348,7 @@ def _split_words(text: str) -> Iterator[_Word]:
 
 
 def _parse_term(word: _Word, problems: list[Problem]) -> Term | None:
-    """Parse a word. If it is not valid, add a problem and return None."""
+    """Parse a word into a term. If the word is invalid, append an error to `problems` and return None."""
     negated = word.text.startswith("-")
     try:
         name, colon, value_text = _split_field(word.text[negated:])
@@ -360,7 +365,7 @@ def _parse_term(word: _Word, problems: list[Problem]) -> Term | None:
 
 
 def _split_field(text: str) -> tuple[str, str, str]:
-    """Split a word into the field, the colon and the rest. A bare word has no field and no colon."""
+    """Split a word into `(field, colon, value)`. The first two are empty if the word has no field name."""
     if "\x00" in text:
         raise _InvalidTerm(_("A search cannot contain NUL characters."))
     match = _NAME.match(text)
@@ -369,7 +374,7 @@ def _split_field(text: str) -> tuple[str, str, str]:
         return (name if name.startswith(PAYLOAD) else name.lower()), ":", text[match.end() + 1 :]
     if ":" in text and not text.startswith('"'):
         raise _InvalidTerm(
-            _("The text before the colon is not a field name. Use quotes to search for the text itself.")
+            _("The text before the colon is not a field name. To search for literal text, put it in quotes.")
         )
     return "", "", text
 
@@ -378,7 +383,7 @@ def _get_field(name: str) -> Field:
     if name.startswith(PAYLOAD) and all(name.removeprefix(PAYLOAD).split(".")):
         if redaction.is_redacting():
             raise _InvalidTerm(
-                _("You cannot search by arguments: they are redacted, and the results would reveal them.")
+                _("You cannot search by task arguments, because they are redacted and the results could reveal them.")
             )
         return FIELDS[_ANY_PAYLOAD]
     if name in FIELDS and name != _ANY_PAYLOAD:
@@ -387,7 +392,9 @@ def _get_field(name: str) -> Field:
     if suggestion:
         message = _("There is no field “%(name)s”. Did you mean %(near)s?") % {"name": name, "near": suggestion[0]}
         raise _InvalidTerm(message, name, suggestion[0] if suggestion[0] != _ANY_PAYLOAD else "")
-    message = _("There is no field “%(name)s”. The fields are: %(fields)s. Use quotes to search for the text itself.")
+    message = _(
+        "There is no field “%(name)s”. Valid fields are: %(fields)s. To search for literal text, put it in quotes."
+    )
     raise _InvalidTerm(message % {"name": name, "fields": ", ".join(FIELDS)})
 
 
@@ -397,8 +404,8 @@ def _parse_values(text: str, max_values: int, *, is_list: bool) -> tuple[Value, 
     values: list[Value] = []
     end = 0
     for match in re.finditer(pattern, text, re.DOTALL):
-        between = text[end : match.start()]
-        if between != ("," if values else ""):
+        separator = text[end : match.start()]
+        if separator != ("," if values else ""):
             break
         quoted, plain = match.groups()
         values.append(Value(plain) if quoted is None else Value(_unescape(quoted), exact=True))

@@ -1,8 +1,9 @@
-"""Results of a search: a page, a count, or the next batch of a full scan. Each reads a limited number of rows.
+"""Runs a search to return a page of tasks, a count, or the next batch of a full scan.
 
-There is no OFFSET, which would become slower with each page. A page starts at a cursor and reads at most one window of
-rows (a fixed number of consecutive rows). If the window ends before the page is full, the page reports that, and the
-next page starts where the window ended. This way, every task can be reached without reading all rows at once.
+Each query reads at most one *window*, which is a fixed number of consecutive rows. Pages start at a cursor rather than
+at an OFFSET, which would get slower with each page. If the window runs out before the page is full, the page reports
+this, and the next page starts where the window ended. As a result, every task can be reached without reading the whole
+table at once.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ _Result = TypeVar("_Result")
 
 
 class CursorError(ValueError):
-    """The cursor does not belong to this search."""
+    """Raised when a pagination cursor is not valid for this search."""
 
 
 class ScanExtent(NamedTuple):
@@ -56,7 +57,7 @@ class ScanExtent(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A page of matching tasks, the newest first. A search for a single final state is sorted by finish time."""
+    """A page of matching tasks, newest first. A search for a single final state is sorted by finish time."""
 
     ids: Sequence[UUID]
     #: The cursors of the next page (`older`) and the previous page (`newer`). Empty if there is no such page.
@@ -70,9 +71,9 @@ class MatchCount(NamedTuple):
     """The number of tasks that match."""
 
     number: int
-    #: Whether counting stopped at `number`, so that there may be more.
+    #: Whether counting stopped early, in which case there may be more than `number` matches.
     more: bool
-    #: The planner's estimate of the total, if it is useful.
+    #: The query planner's estimate of the total, or None if no reliable estimate is available or needed.
     estimate: int | None
     #: How much of the table was scanned for this count.
     looked: ScanExtent
@@ -94,17 +95,17 @@ def page(alias: str, search: Search, *, cursor: str = "", size: int = 100, now: 
 
     Args:
         cursor: `older` or `newer` from another page of the same search; empty for the first page.
-        now: the time that relative times refer to; the current time by default.
+        now: the reference point for relative times such as "2h". Defaults to the current time.
 
     Raises:
         CursorError: the cursor does not belong to this search.
-        TooSlow: the search takes too long even for a few rows.
+        TooSlow: the search timed out, even with the smallest window that was tried.
     """
     now = now or timezone.now()
     source = choose_source(search, alias, now)
     start = _parse_cursor(cursor, source) if cursor else _Cursor()
-    matching = conditions(remaining_terms(search, source), alias, now)
-    return _run_with_time_limit(alias, search, lambda window: _read_page(alias, source, matching, start, size, window))
+    condition = conditions(remaining_terms(search, source), alias, now)
+    return _run_with_time_limit(alias, search, lambda window: _read_page(alias, source, condition, start, size, window))
 
 
 #: The index already returns the rows in order. Without this setting, missing or stale statistics can make the planner
@@ -114,7 +115,10 @@ _DISABLE_SORT = {"enable_sort": "off"}
 
 
 def _run_with_time_limit(alias: str, search: Search, query: Callable[[int], _Result]) -> _Result:
-    """Call `query` with the largest window that does not time out. Only payload searches try smaller windows."""
+    """Call `query` with a window size, under a statement timeout.
+
+    If a payload search times out, it is retried with smaller windows. Other searches are not retried.
+    """
     windows = WINDOWS if any(term.field.startswith(PAYLOAD) for term in search.terms) else WINDOWS[:1]
     for window in windows[:-1]:
         try:
@@ -126,14 +130,14 @@ def _run_with_time_limit(alias: str, search: Search, query: Callable[[int], _Res
         return query(windows[-1])
 
 
-def _read_page(alias: str, source: Source, matching: Q, start: _Cursor, size: int, window: int) -> Page:
-    keys = _matching_keys(alias, source, matching, start, size + 1, window)
+def _read_page(alias: str, source: Source, condition: Q, start: _Cursor, size: int, window: int) -> Page:
+    keys = _matching_keys(alias, source, condition, start, size + 1, window)
     end = None if len(keys) > size else _window_end(source, start, window)
     is_full = len(keys) > size
     keys = keys[:size]
     if start.is_newer:
         if end is None and not is_full:
-            return _read_page(alias, source, matching, _Cursor(), size, window)
+            return _read_page(alias, source, condition, _Cursor(), size, window)
         return _newer_page(keys[::-1], start, end, window)
     older = keys[-1] if is_full else end
     newer = keys[0] if keys else _adjacent_position(start.position, -1)
@@ -146,18 +150,24 @@ def _read_page(alias: str, source: Source, matching: Q, start: _Cursor, size: in
 
 
 def _newer_page(keys: Sequence[_Key], start: _Cursor, end: _Key | None, window: int) -> Page:
-    """Build a page for paging toward newer tasks. If the window ended before the page was full, continue from there."""
-    first = end or keys[0]
+    """Build the next page of newer tasks.
+
+    If the search window ran out before the page was full, the `newer` cursor points to the end of the window.
+    """
+    newer_position = end or keys[0]
     return Page(
         ids=[key[-1] for key in keys],
         older=str(_Cursor(keys[-1] if keys else _adjacent_position(start.position, 1))),
-        newer=str(_Cursor(first, is_newer=True)),
+        newer=str(_Cursor(newer_position, is_newer=True)),
         looked=ScanExtent(complete=False, rows=window, until=None),
     )
 
 
 def _adjacent_position(position: _Key, step: int) -> _Key:
-    """Return the position next to `position`, so that a page in the opposite direction includes the row there."""
+    """Return the position immediately before or after `position`.
+
+    Cursors are exclusive, so this allows a page in the opposite direction to include the row at `position`.
+    """
     return (*position[:-1], UUID(int=min(max(position[-1].int + step, 0), 2**128 - 1))) if position else ()
 
 
@@ -193,21 +203,21 @@ def count(
     below: UUID | None = None,
     until: datetime | None = None,
 ) -> MatchCount:
-    """Count matching tasks, up to `most`. The count is exact only if all rows fit in one window.
+    """Count the matching tasks, stopping at the limit `most`. The count is exact only if all rows fit in one window.
 
     Args:
-        below, until: count only the tasks that `walk` with these arguments would return.
+        below, until: count only the tasks that `walk()` would return for the same arguments.
 
     Raises:
-        TooSlow: the search takes too long even for a few rows.
+        TooSlow: the search timed out, even with the smallest window that was tried.
     """
     now = now or timezone.now()
     source = choose_source(search, alias, now, by_id=below is not None)
-    matching = conditions(remaining_terms(search, source), alias, now) & _enqueued_until(until)
+    condition = conditions(remaining_terms(search, source), alias, now) & _enqueued_until(until)
     start = _Cursor((below,)) if below else _Cursor()
 
     def count_window(window: int) -> MatchCount:
-        number = _count_in_window(alias, source, matching, start, most + 1, window)
+        number = _count_in_window(alias, source, condition, start, most + 1, window)
         end = None if number > most else _window_end(source, start, window)
         more = number > most or end is not None
         extent = _scan_extent(source, end, window, is_full=number > most)
@@ -217,7 +227,10 @@ def count(
 
 
 def _estimate(alias: str, search: Search, now: datetime) -> int | None:
-    """Return the planner's row estimate, or None if the search uses several columns, for which it is inaccurate."""
+    """Return the query planner's row estimate, or None if it would be unreliable.
+
+    The estimate is only used if the search is empty or has a single state or queue term.
+    """
     if len(search.terms) > 1 or not {term.field for term in search.terms} <= {"state", "queue"}:
         return None
     tasks = Task.objects.using(alias).filter(conditions(search, alias, now))
@@ -234,25 +247,24 @@ class ScanBatch(NamedTuple):
 
 
 def walk(alias: str, search: Search, *, below: UUID, size: int, until: datetime | None = None) -> ScanBatch:
-    """Return the next batch of matching tasks with ids below `below`, in descending order.
+    """Return the next batch of matching tasks whose ids are less than `below`, in descending order.
 
-    A batch can be empty even though the scan is not complete.
-
-    Successive calls return no task twice, even if tasks change in the meantime.
+    A batch can be empty even though the scan is not complete. Successive calls never return the same task twice, even
+    if tasks change in the meantime.
 
     Args:
-        until: the latest enqueue time to include. Relative times in the search refer to it.
+        until: the latest enqueue time to include. It is also the reference point for relative times in the search.
 
     Raises:
-        TooSlow: the search takes too long even for a few rows.
+        TooSlow: the search timed out, even with the smallest window that was tried.
     """
     now = until or timezone.now()
     source = choose_source(search, alias, now, by_id=True)
-    matching = conditions(remaining_terms(search, source), alias, now) & _enqueued_until(until)
+    condition = conditions(remaining_terms(search, source), alias, now) & _enqueued_until(until)
     start = _Cursor((below,))
 
     def scan_window(window: int) -> ScanBatch:
-        keys = _matching_keys(alias, source, matching, start, size, window)
+        keys = _matching_keys(alias, source, condition, start, size, window)
         if len(keys) == size:
             return ScanBatch([id_ for [id_] in keys], keys[-1][0])
         end = _window_end(source, start, window)
@@ -276,7 +288,7 @@ def _ordering(source: Source, start: _Cursor) -> list[str]:
     return [name if start.is_newer else f"-{name}" for name in _sort_columns(source)]
 
 
-def _beyond_cursor(source: Source, start: _Cursor) -> Q:
+def _cursor_filter(source: Source, start: _Cursor) -> Q:
     """Return a filter for the rows after the cursor. It bounds the first sort column so that the index can be used."""
     if not start.position:
         return Q()
@@ -293,7 +305,7 @@ def _window_querysets(source: Source, start: _Cursor, window: int) -> list[TaskQ
         # `choose_source` found at most GATHER rows, but a few may have been added since.
         return [part[: 2 * GATHER] for part in source.parts]
     [rows] = source.parts
-    return [rows.filter(_beyond_cursor(source, start)).order_by(*_ordering(source, start))[:window]]
+    return [rows.filter(_cursor_filter(source, start)).order_by(*_ordering(source, start))[:window]]
 
 
 def _window_end(source: Source, start: _Cursor, window: int) -> _Key | None:
@@ -301,24 +313,24 @@ def _window_end(source: Source, start: _Cursor, window: int) -> _Key | None:
     if source.gathered:
         return None
     [rows] = source.parts
-    ordered = rows.filter(_beyond_cursor(source, start)).order_by(*_ordering(source, start))
+    ordered = rows.filter(_cursor_filter(source, start)).order_by(*_ordering(source, start))
     return ordered.values_list(*_sort_columns(source))[window - 1 : window].first()
 
 
-def _matching_keys(alias: str, source: Source, matching: Q, start: _Cursor, limit: int, window: int) -> list[_Key]:
+def _matching_keys(alias: str, source: Source, condition: Q, start: _Cursor, limit: int, window: int) -> list[_Key]:
     """Return the sort keys of the first `limit` matching rows in the window."""
-    tasks = Task.objects.using(alias).filter(matching)
-    tasks = tasks.filter(_beyond_cursor(source, start)) if source.gathered else tasks
+    tasks = Task.objects.using(alias).filter(condition)
+    tasks = tasks.filter(_cursor_filter(source, start)) if source.gathered else tasks
     queryset = tasks.order_by(*_ordering(source, start)).values_list(*_sort_columns(source))[:limit]
-    return _query_parts(alias, queryset, _window_querysets(source, start, window))
+    return _query_subset(alias, queryset, _window_querysets(source, start, window))
 
 
-def _count_in_window(alias: str, source: Source, matching: Q, start: _Cursor, limit: int, window: int) -> int:
-    tasks = Task.objects.using(alias).filter(matching)
-    tasks = tasks.filter(_beyond_cursor(source, start)) if source.gathered else tasks
+def _count_in_window(alias: str, source: Source, condition: Q, start: _Cursor, limit: int, window: int) -> int:
+    tasks = Task.objects.using(alias).filter(condition)
+    tasks = tasks.filter(_cursor_filter(source, start)) if source.gathered else tasks
     queryset = tasks.order_by().values_list("id")[:limit]
-    [[number]] = _query_parts(
-        alias, queryset, _window_querysets(source, start, window), around="SELECT count(*) FROM ({}) AS found"
+    [[number]] = _query_subset(
+        alias, queryset, _window_querysets(source, start, window), wrapper_sql="SELECT count(*) FROM ({}) AS found"
     ) or [(0,)]
     return int(number)
 
@@ -326,23 +338,25 @@ def _count_in_window(alias: str, source: Source, matching: Q, start: _Cursor, li
 _TABLE = ' FROM "dhara_task"'
 
 
-def _query_parts(alias: str, queryset: Any, parts: Sequence[TaskQuerySet], around: str = "{}") -> list[_Key]:
-    """Run `queryset` against these parts of the table only.
+def _query_subset(alias: str, queryset: Any, parts: Sequence[TaskQuerySet], wrapper_sql: str = "{}") -> list[_Key]:
+    """Run `queryset` against the rows that `parts` select, instead of against the whole table.
 
-    The parts replace the table's name in the statement. Each has a LIMIT, and the planner does not move conditions into
-    a subquery with a LIMIT. So it reads only these rows, whatever its statistics say.
+    The table name in the SQL is replaced with a union of these subqueries. Each subquery has a LIMIT, which stops
+    PostgreSQL from pushing the outer conditions into it. This guarantees that only those rows are read, regardless of
+    the table statistics.
     """
     try:
-        inner = [part.query.get_compiler(alias).as_sql() for part in parts]
+        subqueries = [part.query.get_compiler(alias).as_sql() for part in parts]
         statement, parameters = queryset.query.get_compiler(alias).as_sql()
     except EmptyResultSet:
         return []
     head, table, tail = statement.partition(_TABLE)
     assert table
-    rows = " UNION ALL ".join(f"({text})" for text, _ in inner)
-    values = [value for _, part_parameters in inner for value in part_parameters]
+    rows = " UNION ALL ".join(f"({text})" for text, _ in subqueries)
+    values = [value for _, part_parameters in subqueries for value in part_parameters]
     with connections[alias].cursor() as cursor:
         cursor.execute(
-            "/* dhara:search */ " + around.format(f'{head} FROM ({rows}) AS "dhara_task"{tail}'), [*values, *parameters]
+            "/* dhara:search */ " + wrapper_sql.format(f'{head} FROM ({rows}) AS "dhara_task"{tail}'),
+            [*values, *parameters],
         )
         return list(cursor.fetchall())

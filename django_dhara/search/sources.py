@@ -1,7 +1,7 @@
-"""Chooses the rows that a search reads: the rows of a suitable index or, if there is none, the newest rows.
+"""Chooses which rows a search reads: the rows in a suitable index or, if there is no such index, the newest rows.
 
-A source with few rows is *gathered*: all of them are read and sorted. Any other source may have millions of rows, so it
-is scanned in the order of its index, one window at a time.
+That set of rows is called a *source*. A small source is read in full and then sorted (see `Source.gathered`). Any other
+source may have millions of rows, so it is scanned in index order, one fixed-size window at a time.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ GATHER = 50_000
 #: The time limit, in seconds, for finding out whether a source has more than `GATHER` rows.
 TIMEOUT_SECONDS = 1.0
 
-#: The allowed clock skew for the timestamp in a task id, which is generated with the enqueuing process's clock.
+#: The allowed clock skew for the timestamp in a task id. That timestamp comes from the clock of the process that
+#: enqueued the task.
 CLOCK_TOLERANCE = timedelta(minutes=10)
 
 Key = Literal["id", "finished_at"]
@@ -37,7 +38,7 @@ Key = Literal["id", "finished_at"]
 class Source:
     """The set of rows that a search reads."""
 
-    #: One queryset, or several whose rows are combined.
+    #: The querysets that select the rows. If there are several, their rows are combined with UNION ALL.
     parts: tuple[TaskQuerySet, ...]
     #: The column by which the list is sorted. Ties are sorted by `id`.
     key: Key = "id"
@@ -57,7 +58,7 @@ def choose_source(search: Search, alias: str, now: datetime, *, by_id: bool = Fa
     if any(term.field == "is" and HELD_KINDS.keys() & term.texts for term in search.terms) and supports_held_tasks(
         on(alias)
     ):
-        tasks = tasks.defer(None)  # select all columns, because the filters can only use those in the subquery
+        tasks = tasks.defer(None)  # select all columns, so that the outer query can filter on any of them
     return (
         _source_by_key(search, tasks, alias)
         or _source_by_parent(search, tasks)
@@ -67,30 +68,39 @@ def choose_source(search: Search, alias: str, now: datetime, *, by_id: bool = Fa
 
 
 def remaining_terms(search: Search, where: Source) -> Search:
-    """Drop the terms that the source already guarantees. Dropping the state may allow an index-only scan."""
+    """Remove the state terms if every row in the source already satisfies them. This may allow an index-only scan."""
     if not where.of_states:
         return search
     return Search(tuple(term for term in search.terms if term.field != "state" or term.negated))
 
 
 def _source_by_key(search: Search, tasks: TaskQuerySet, alias: str) -> Source | None:
-    """Use the index of idempotency keys. Its first column is the function, so try every function that has keys."""
-    keys = [term for term in search.of("key") if all(value.exact or "*" not in value.text for value in term.values)]
-    if not keys:
+    """Return a source that uses the idempotency key index, or None if the search cannot use that index.
+
+    The index's first column is the function, so the key is looked up for every function that has idempotency keys.
+    """
+    key_terms = [
+        term for term in search.of("key") if all(value.exact or "*" not in value.text for value in term.values)
+    ]
+    if not key_terms:
         return None
     with connections[alias].cursor() as cursor:
         cursor.execute(_FUNCTIONS_WITH_KEYS, {"most": MAX_FUNCTIONS + 1})
         functions = [function for [function] in cursor.fetchall()]
     if len(functions) > MAX_FUNCTIONS:
         return None
-    keyed = tasks.filter(idempotency_key__isnull=False, function__in=functions, idempotency_key__in=keys[0].texts)
-    return Source((keyed,), gathered=True)
+    tasks_with_key = tasks.filter(
+        idempotency_key__isnull=False, function__in=functions, idempotency_key__in=key_terms[0].texts
+    )
+    return Source((tasks_with_key,), gathered=True)
 
 
-#: The maximum number of functions with idempotency keys to try. If there are more, a window is searched instead.
+#: The maximum number of functions for which a key is looked up. If more functions have idempotency keys, the search
+#: does not use the key index.
 MAX_FUNCTIONS = 2000
 
-# A skip scan that reads one index entry for each function. The ORM has no WITH RECURSIVE.
+# This emulates a skip scan, reading one index entry per function. It is raw SQL because the ORM does not support WITH
+# RECURSIVE.
 _FUNCTIONS_WITH_KEYS = """/* dhara:search_keyed */
 WITH RECURSIVE keyed AS (
     (SELECT function FROM dhara_task WHERE idempotency_key IS NOT NULL ORDER BY function LIMIT 1)
@@ -114,17 +124,17 @@ def _source_by_parent(search: Search, tasks: TaskQuerySet) -> Source | None:
 def _source_by_state(search: Search, tasks: TaskQuerySet, alias: str, now: datetime, *, by_id: bool) -> Source | None:
     states = _possible_states(search)
     if states == {State.RUNNING}:
-        return _gather_if_small((_running_tasks(search, tasks, alias),))
+        return _source_if_small((_running_tasks(search, tasks, alias),))
     if states and states <= set(QUEUED):
         pending = _pending_querysets(search, tasks) if State.PENDING in states else ()
         held = _held_querysets(search, tasks) if State.HELD in states and supports_held_tasks(on(alias)) else ()
-        return _gather_if_small((*pending, *held)) if pending or held else None
+        return _source_if_small((*pending, *held)) if pending or held else None
     if len(states) == 1 and states < set(FINAL):
-        ended = _filter_by_finish_time(search, tasks.filter(state=states.pop(), finished_at__isnull=False), now)
+        finished = _filter_by_finish_time(search, tasks.filter(state=states.pop(), finished_at__isnull=False), now)
         return (
-            _gather_if_small((ended.order_by("finished_at"),))
+            _source_if_small((finished.order_by("finished_at"),))
             if by_id
-            else Source((ended,), "finished_at", of_states=True)
+            else Source((finished,), "finished_at", of_states=True)
         )
     return None
 
@@ -148,7 +158,7 @@ def _possible_states(search: Search) -> set[State]:
     return states
 
 
-def _gather_if_small(parts: tuple[TaskQuerySet, ...]) -> Source | None:
+def _source_if_small(parts: tuple[TaskQuerySet, ...]) -> Source | None:
     """Return a source that is read in full, or None if there are too many rows for that.
 
     `enable_sort` is turned off so that the planner reads the index instead of sorting.
@@ -192,7 +202,9 @@ def _held_querysets(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySet, 
     ]
     requested_kinds = [set(term.texts) for term in search.of("is")]
     return tuple(
-        _filter_by_queue(search, part) for kinds, part in parts if all(kinds & each for each in requested_kinds)
+        _filter_by_queue(search, part)
+        for kinds, part in parts
+        if all(kinds & term_kinds for term_kinds in requested_kinds)
     )
 
 
@@ -213,7 +225,7 @@ def _filter_by_finish_time(search: Search, tasks: TaskQuerySet, now: datetime) -
 
 
 def _filter_by_id_range(search: Search, tasks: TaskQuerySet, now: datetime) -> TaskQuerySet:
-    """Limit the ids to the range that can match."""
+    """Restrict the queryset to the range of ids that can match, based on the search's id and enqueue time terms."""
     for low, high in _id_ranges(search):
         tasks = tasks.filter(id__gte=low, id__lte=high)
     for term in search.of("after"):

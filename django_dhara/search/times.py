@@ -35,7 +35,7 @@ def parse_duration_seconds(text: str) -> float:
         ValueError: the text is not a duration.
     """
     if not _DURATION.fullmatch(text.strip()):
-        raise ValueError("not a duration")
+        raise ValueError("expected a duration such as 90s, 2h or 1d12h")
     return float(sum(int(part[:-1]) * _UNITS[part[-1]] for part in re.findall(r"\d+\w", text)))
 
 
@@ -43,24 +43,24 @@ def parse_pause_end(text: str, now: datetime) -> datetime | timedelta:
     """Parse the end of a pause, which is either a duration from now or a point in time.
 
     Raises:
-        ValueError: the text is neither, or the end is not in the next hundred years.
+        ValueError: the text is not a duration or a time, or the end is not within the next 100 years.
     """
     when = None if _DURATION.fullmatch(text.strip()) else parse_moment(text, now)
     seconds = (when - to_utc(now)).total_seconds() if when else parse_duration_seconds(text)
     if not 1 <= seconds <= MAX_DELAY.total_seconds():
-        raise ValueError("not in the next hundred years")
+        raise ValueError("the pause must end within the next 100 years")
     return when or timedelta(seconds=seconds)
 
 
 def parse_iso_time(text: str) -> datetime:
-    """Parse an ISO time from a URL and convert it to UTC, because PostgreSQL accepts no offset of 16 hours or more.
+    """Parse an ISO 8601 time from a URL. Convert it to UTC, because PostgreSQL rejects offsets of 16 hours or more.
 
     Raises:
         ValueError: the text is not a time, has no offset, or is outside the range that the database can store.
     """
     when = datetime.fromisoformat(text)
     if when.tzinfo is None or not READABLE[0] <= when <= READABLE[1]:
-        raise ValueError("not a time with a UTC offset that the database can store")
+        raise ValueError("the time must have a UTC offset and be within the range that the database can store")
     return when.astimezone(UTC)
 
 
@@ -79,4 +79,4 @@ def _to_checked_utc(when: datetime) -> datetime:
     aware = timezone.make_aware(when) if when.tzinfo is None else when
     if not 1970 <= aware.year <= 9000:
         raise ValueError("the year must be between 1970 and 9000")
-    return aware.astimezone(UTC)  # PostgreSQL accepts no offset of 16 hours or more
+    return aware.astimezone(UTC)  # PostgreSQL rejects UTC offsets of 16 hours or more

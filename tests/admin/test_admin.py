@@ -93,8 +93,8 @@ def test_the_page_shows_payload_result_attempts_and_timeline(client):
         (State.PENDING, {"failures": 1}, "Ready for attempt 2 of 5: waiting for a worker on queue default"),
         (State.PENDING, {"run_at": ahead(40), "snoozed": 1}, "Snoozed: runs again in 40 s"),
         (State.RUNNING, {"attempted_at": ago(180)}, "Running on w1 box7:4711 for 3 min, attempt 1 of 5."),
-        (State.RUNNING, {"lease_until": ahead(110)}, "Its lease expires in 1 min"),
-        (State.RUNNING, {"lease_until": ago(20)}, "Its lease expired 20 s ago"),
+        (State.RUNNING, {"lease_until": ahead(110)}, "lease expires in 1 min"),
+        (State.RUNNING, {"lease_until": ago(20)}, "lease expired 20 s ago"),
         (State.RUNNING, {"cancel_requested_at": ago(5)}, "Asked to stop 5 s ago"),
         (State.DEAD, {"failures": 5, "error_class": "a.B"}, "Dead for 0 s: 5 of 5 attempts were used."),
         (State.COMPLETED, {"attempted_at": ago(30)}, "Completed now, after 30 s"),
@@ -117,7 +117,7 @@ def test_the_page_explains_why_a_ready_task_is_not_claimed(client):
     Worker.objects.filter(pk=worker.pk).update(heartbeat_at=Now())
     assert "No live worker" not in shown(client.get(page_of(task)))
     Queue.objects.create(backend="default", name="default", paused_at=ago(3600))
-    assert "Its queue has been paused for 1 h." in shown(client.get(page_of(task)))
+    assert "queue has been paused for 1 h." in shown(client.get(page_of(task)))
 
 
 def test_parent_and_children_are_linked(client):
@@ -290,7 +290,7 @@ def test_logging_in_after_a_button_press_returns_to_the_task_page(client):
     login = client.post(button("cancel", task))
     client.force_login(user)
     page = client.get(parse_qs(urlsplit(login.url).query)["next"][0], follow=True)
-    assert messages(page) == ["Nothing was changed. If you had to log in, press the button again."]
+    assert messages(page) == ["Nothing was changed. If you were just asked to log in, click the button again."]
     assert button("cancel", task) in page.content.decode()
     task.refresh_from_db()
     assert task.state == State.PENDING
@@ -373,7 +373,7 @@ def test_the_summary_tells_what_happened_to_each(transactional_db, other_session
         cursor.execute("ROLLBACK")
     [summary] = messages(response)
     assert summary == (
-        "3 canceled, 1 running: asked to stop, 2 had already finished, 1 is being changed right now: try again, "
+        "3 canceled, 1 running: asked to stop, 2 had already finished, 1 is locked by another operation (try again), "
         "2 no longer exist."
     )
     assert fresh(busy).state == State.PENDING
@@ -388,12 +388,13 @@ def test_the_summary_tells_what_happened_to_each(transactional_db, other_session
         ("cancel", {"missing": 1}, "0 canceled, 1 no longer exists."),
         ("retry", {"revived": 2, "refused": 1}, "2 retried, 1 was neither dead nor canceled."),
         ("retry", {"refused": 2}, "0 retried, 2 were neither dead nor canceled."),
-        ("retry", {"busy": 2}, "0 retried, 2 are being changed right now: try again."),
+        ("retry", {"busy": 2}, "0 retried, 2 are locked by another operation (try again)."),
         ("retry", {"revived": 50_012}, "50,012 retried."),
         ("run_now", {"hastened": 1, "refused": 2}, "1 due now, 2 were not scheduled for later."),
         ("snooze", {"snoozed": 3}, "3 snoozed."),
         ("change_queue", {"moved": 1}, "1 moved."),
-        ("delete_finished", {"deleted": 2, "refused": 1}, "2 deleted, 1 had not finished, or other tasks need it."),
+        ("delete_finished", {"deleted": 2, "refused": 1},
+         "2 deleted, 1 had not finished or is still needed by other tasks."),
     ],
 )  # fmt: skip
 def test_the_summary_reports_each_outcome(verb, counts, expected):

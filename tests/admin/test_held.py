@@ -88,7 +88,7 @@ def test_a_refused_delete_says_that_others_need_the_task(client):
     first = echo.enqueue()
     echo.enqueue(first)
     run_one()
-    assert "Other tasks still need this task" in shown(client.post(at(first, "delete_finished"), YES, follow=True))
+    assert "Other tasks still depend on this task" in shown(client.post(at(first, "delete_finished"), YES, follow=True))
 
 
 def test_the_pages_work_on_the_old_tables(client):

@@ -318,7 +318,7 @@ def test_a_partial_search_says_how_far_it_went_and_can_continue(client, monkeypa
     tasks = [put(seconds_ago=100 - number, function=f"shop.f{number}") for number in range(5)]
     response = client.get(LIST, {"q": "f0 queue:default"})
     seen = shown(response)
-    assert "No tasks match your search. The newest 2 tasks were searched, back to" in seen
+    assert "No tasks match your search. Searched the newest 2 tasks, going back to" in seen
     assert "without queue:default" in seen
     while "Search further back" in links(response):
         response = client.get(LIST + links(response)["Search further back"])
@@ -686,7 +686,7 @@ def test_a_search_that_is_too_slow_for_a_step_says_so(client, monkeypatch):
     assert "cannot continue" in messages(response)[0]
     answer = client.post(address("step", change), headers={"accept": "application/json"})
     assert answer.status_code == 409
-    assert "This bulk change cannot continue, because its search takes too long." in answer.json()["told"]
+    assert "This bulk change cannot continue, because its search timed out." in answer.json()["told"]
     assert messages(client.get(LIST)) == [], "it is told once"
 
 

@@ -218,7 +218,7 @@ def test_a_stalled_bulk_change_shows_the_reason_on_its_page(browse, dead, monkey
     change = bulk.create("default", "revive", parse("state:dead"))
     with browse() as page:
         page.goto(f"/admin/dhara/bulkchange/{change.pk}/change/")
-        page.wait_for_selector("#dhara-failed:has-text('its search takes too long')")
+        page.wait_for_selector("#dhara-failed:has-text('its search timed out')")
     assert ["409" in problem for problem in browse.problems] == [True]
     browse.problems.clear()
 

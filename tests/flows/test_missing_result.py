@@ -79,5 +79,5 @@ def test_the_task_page_explains_a_missing_result(admin_client):
     given = give.enqueue("decimal")
     run_one()
     page = admin_client.get(f"/admin/dhara/task/{given.id}/change/", follow=True).text
-    assert "Its result could not be stored" in page
+    assert "result could not be stored" in page
     assert "Decimal" in page

@@ -1,7 +1,8 @@
 """Groups dead tasks by function and error. The index `dhara_task_dead` covers the grouping query.
 
-Up to `MAX_COUNTED` dead tasks are counted. If there are more, that limit is divided equally among the functions, so
-that a function with a million dead tasks does not hide the others. The page then shows a notice.
+At most `MAX_COUNTED` dead tasks are counted. If there are more, that limit is divided equally among the functions, so
+that a function with a million dead tasks does not hide the others, and the page shows a notice that the counts are
+incomplete.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ TRACEBACK_TAIL_LENGTH = 6000
 TIMEOUT_SECONDS = 3.0
 
 # The subquery has the same ordering as the index, so PostgreSQL can use an index-only scan without sorting.
-_GROUP_ALL = """
+_GROUP_ALL_SQL = """
 SELECT backend, function, error_class, error_fingerprint, count(*) AS number, min(finished_at) AS first,
        max(finished_at) AS last, 0 AS functions
 FROM (SELECT backend, function, error_class, error_fingerprint, finished_at FROM dhara_task WHERE state = 'DEAD'
@@ -46,7 +47,7 @@ GROUP BY 1, 2, 3, 4
 """
 # `_FUNCTIONS_CTE` finds the functions with a skip scan, which reads one index entry per function. This is raw SQL
 # because the ORM does not support WITH RECURSIVE.
-_GROUP_PER_FUNCTION = """
+_GROUP_PER_FUNCTION_SQL = """
 SELECT few.backend, few.function, error_class, error_fingerprint, number, first, last, (SELECT count(*) FROM few)
 FROM few CROSS JOIN LATERAL (
     SELECT error_class, error_fingerprint, count(*) AS number, min(finished_at) AS first, max(finished_at) AS last
@@ -68,7 +69,7 @@ WITH RECURSIVE known AS (
 few AS MATERIALIZED (
     SELECT * FROM known WHERE %(function)s::text IS NULL OR function = %(function)s LIMIT %(functions)s
 )"""
-_GROUPS = """/* dhara:dead_letters */ {few}
+_GROUPS_SQL = """/* dhara:dead_letters */ {few}
 SELECT backend, function, error_class, error_fingerprint, number, first, last, now(), count(*) OVER (),
        (sum(number) OVER ())::bigint, functions
 FROM ({groups}) AS found(backend, function, error_class, error_fingerprint, number, first, last, functions)
@@ -84,7 +85,7 @@ Key = tuple[str, str, str | None, str | None]
 
 @dataclass(slots=True)
 class Group:
-    """The dead tasks that have the same function and the same error."""
+    """A group of dead tasks that have the same function and the same error."""
 
     backend: str
     function: str
@@ -142,9 +143,9 @@ def load_groups(alias: str, *, function: str | None = None, order: str = "last")
 
 @contextmanager
 def _force_index_scan(alias: str) -> Iterator[None]:
-    """Make PostgreSQL use the index. It might scan the table if statistics are stale or vacuum has not run.
+    """Force an index scan. Otherwise, PostgreSQL may scan the table if statistics are stale or VACUUM has not run.
 
-    The settings apply to the current transaction, so they also work behind a connection pooler.
+    The settings apply only to the current transaction, so they also work behind a connection pooler.
     """
     statement = "SELECT set_config(name, %s, true) FROM unnest(ARRAY['enable_seqscan', 'enable_bitmapscan']) AS name"
     with connections[alias].cursor() as cursor:
@@ -155,9 +156,9 @@ def _force_index_scan(alias: str) -> Iterator[None]:
 
 def _query_groups(alias: str, function: str | None, order: str, *, per_function: bool) -> DeadLetterGroups:
     values = {"most": MAX_COUNTED, "function": function, "functions": MAX_FUNCTIONS, "groups": MAX_GROUPS}
-    cte, groups = (_FUNCTIONS_CTE, _GROUP_PER_FUNCTION) if per_function else ("", _GROUP_ALL)
+    cte, groups = (_FUNCTIONS_CTE, _GROUP_PER_FUNCTION_SQL) if per_function else ("", _GROUP_ALL_SQL)
     with connections[alias].cursor() as cursor:
-        cursor.execute(_GROUPS.format(few=cte, groups=groups, order=ORDERS[order]), values)
+        cursor.execute(_GROUPS_SQL.format(few=cte, groups=groups, order=ORDERS[order]), values)
         rows = cursor.fetchall()
     result = DeadLetterGroups([Group(*row[:7]) for row in rows])
     for *_, now, group_count, tasks, functions in rows[:1]:
@@ -166,11 +167,12 @@ def _query_groups(alias: str, function: str | None, order: str, *, per_function:
     return result
 
 
-# For each group, this reads the newest task and its last attempt (one index entry each), and counts the tasks that died
-# in each hour of the last day. NULL values need a separate condition. With a condition on `finished_at` alone,
-# PostgreSQL might use the index `dhara_task_finished` and read all dead tasks for each group.
-_SINCE = "now() - make_interval(hours => %(hours)s)"
-_SAMPLES = """/* dhara:dead_samples */
+# For each group, `_SAMPLES_SQL` reads the newest task and its last attempt (one index entry each), and counts the tasks
+# that died in each of the last 24 hours. A NULL error class or fingerprint needs its own IS NULL condition. The time
+# filter also includes the fingerprint: with a condition on `finished_at` alone, PostgreSQL might use the index
+# `dhara_task_finished` and read all dead tasks for each group.
+_CHART_START = "now() - make_interval(hours => %(hours)s)"
+_SAMPLES_SQL = """/* dhara:dead_samples */
 SELECT wanted.nr, newest.id, last.message, last.traceback, coalesce(day.hours, '{{}}')
 FROM unnest(%(backend)s::text[], %(function)s::text[], %(class)s::text[], %(place)s::text[])
      WITH ORDINALITY AS wanted(backend, function, class, place, nr)
@@ -195,16 +197,16 @@ CROSS JOIN LATERAL (
 
 
 def _add_samples(alias: str, groups: Iterable[Group]) -> None:
-    def null_pattern(group: Group) -> tuple[bool, bool]:
+    def null_columns(group: Group) -> tuple[bool, bool]:
         return group.error_class is None, group.place is None
 
-    for (no_class, no_fingerprint), batch in groupby(sorted(groups, key=null_pattern), key=null_pattern):
-        statement = _SAMPLES.format(
-            class_="IS NULL" if no_class else "= wanted.class",
-            place_="IS NULL" if no_fingerprint else "= wanted.place",
-            since=f"finished_at > {_SINCE}"
-            if no_fingerprint
-            else f"(error_fingerprint, finished_at) > (wanted.place, {_SINCE})",
+    for (is_class_null, is_fingerprint_null), batch in groupby(sorted(groups, key=null_columns), key=null_columns):
+        statement = _SAMPLES_SQL.format(
+            class_="IS NULL" if is_class_null else "= wanted.class",
+            place_="IS NULL" if is_fingerprint_null else "= wanted.place",
+            since=f"finished_at > {_CHART_START}"
+            if is_fingerprint_null
+            else f"(error_fingerprint, finished_at) > (wanted.place, {_CHART_START})",
         )
         _fetch_samples(alias, statement, list(batch))
 
@@ -240,7 +242,7 @@ def capped_count(tasks: TaskQuerySet) -> int:
     return tasks.order_by("-finished_at").values("finished_at")[: MAX_COUNTED + 1].count()
 
 
-_UNTIL = "(error_fingerprint, finished_at) <= (%s, %s)"
+_CURSOR_CONDITION = "(error_fingerprint, finished_at) <= (%s, %s)"
 
 
 def get_task_page(tasks: TaskQuerySet, place: str | None, before: tuple[datetime, UUID] | None) -> list[Any]:
@@ -248,12 +250,12 @@ def get_task_page(tasks: TaskQuerySet, place: str | None, before: tuple[datetime
 
     Args:
         place: the fingerprint of the group.
-        before: `finished_at` and id of the last task on the previous page.
+        before: the finish time and id of the last task on the previous page.
     """
     if before is not None:
         when, id_ = before
         # Comparing both columns at once makes PostgreSQL use `dhara_task_dead` rather than `dhara_task_finished`.
-        upper_bound = RawSQL(_UNTIL, [place, when], output_field=BooleanField())  # noqa: S611 - values are bound
+        upper_bound = RawSQL(_CURSOR_CONDITION, [place, when], output_field=BooleanField())  # noqa: S611 - values are bound
         tasks = tasks.filter(Q(finished_at__lte=when) if place is None else upper_bound)
         tasks = tasks.exclude(finished_at=when, id__gte=id_)
     ordered = tasks.order_by("-finished_at", "-id").annotate(now=Now())
@@ -263,7 +265,7 @@ def get_task_page(tasks: TaskQuerySet, place: str | None, before: tuple[datetime
 
 @dataclass(slots=True)
 class Sample:
-    """An example task from a group, with its last attempt, its traceback (`pieces`) and its arguments."""
+    """A sample task from a group, with its last attempt, the sections of its traceback and its arguments."""
 
     task: Any
     attempt: Any = None

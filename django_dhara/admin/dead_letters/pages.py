@@ -40,7 +40,7 @@ BAR, GAP, HEIGHT = 4, 1, 22
 
 
 class Bar(NamedTuple):
-    """One bar in a group's hourly chart. `told` is its tooltip."""
+    """One bar in a group's hourly chart. The `told` field holds the text of its tooltip."""
 
     x: int
     y: float
@@ -86,7 +86,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             try:
                 return view(request)
             except databases.TooSlow:
-                message = _("The query was canceled after %g seconds.") % grouping.TIMEOUT_SECONDS
+                message = _("The query timed out after %g seconds.") % grouping.TIMEOUT_SECONDS
                 self.message_user(request, message, messages.ERROR)
                 return HttpResponseRedirect(self._build_url("changelist", {}))
 
@@ -143,7 +143,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             page = grouping.get_task_page(tasks, key[3], _parse_cursor(request.GET))
             count = grouping.capped_count(tasks)
             sample = grouping.load_sample(alias, tasks)
-        listed = page[: grouping.TASKS_PER_PAGE]
+        page_tasks = page[: grouping.TASKS_PER_PAGE]
         parameters = {**_group_params(request.GET), **_database_param(request)}
         context = {
             "title": visible(key[1]),
@@ -151,13 +151,13 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             "function": format_name(key[1]),
             "number": _format_count(count),
             "count": count,
-            "tasks": [self._task_row(task) for task in listed],
+            "tasks": [self._task_row(task) for task in page_tasks],
             "sample": sample,
             "error_message": _error_message_context(sample),
             **self._group_actions_context(request, key, alias),
             "all_dead": self._build_url("dead", _database_param(request)),
-            "older": self._build_url("dead_group", {**parameters, **_cursor_params(listed[-1])})
-            if len(page) > len(listed)
+            "older": self._build_url("dead_group", {**parameters, **_cursor_params(page_tasks[-1])})
+            if len(page) > len(page_tasks)
             else "",
             "newest": self._build_url("dead_group", parameters) if "before" in request.GET else "",
         }
@@ -191,7 +191,9 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             _get_text_param(request.POST, "reason").strip()[:MAX_REASON_LENGTH],
         )
         if query is None or not bulk_changes.is_available(self.admin_site.name):
-            raise BadRequest("This group cannot be expressed as a search, or bulk changes are not available.")
+            raise BadRequest(
+                "Cannot discard this group: no search can select its tasks, or bulk changes are unavailable."
+            )
         if not reason:
             self.message_user(request, _("Nothing was discarded. Please enter a reason."), messages.WARNING)
             return HttpResponseRedirect(self._build_url("dead_group", group))
@@ -209,7 +211,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
         }
 
     def _database_links(self, request: HttpRequest, selected: str) -> Iterator[tuple[str, str, bool]]:
-        """Yield the alias and URL of each database and whether it is selected. Yield nothing if there is only one."""
+        """Yield `(alias, URL, is_selected)` for each database, or nothing if there is only one database."""
         aliases = databases.database_aliases()
         for alias in aliases if len(aliases) > 1 else ():
             yield alias, self._build_url("dead", {databases.PARAMETER: alias}), alias == selected
@@ -220,8 +222,8 @@ class DeadLettersAdmin(ReadOnlyAdmin):
 
     def _render(self, request: HttpRequest, template: str, context: dict[str, Any]) -> HttpResponse:
         parents = [] if template == "dead" else [(_("Dead letters"), self._build_url("dead", _database_param(request)))]
-        trail = self.breadcrumbs(*parents, **_database_param(request))
-        return self.render_page(request, f"admin/dhara/task/{template}.html", {"trail": trail, **context})
+        breadcrumbs = self.breadcrumbs(*parents, **_database_param(request))
+        return self.render_page(request, f"admin/dhara/task/{template}.html", {"trail": breadcrumbs, **context})
 
 
 def _format_summary(result: grouping.DeadLetterGroups) -> str:
@@ -261,7 +263,10 @@ def _has_permission(request: HttpRequest, verb: TaskAction) -> bool:
 
 
 def search_for_group(key: grouping.Key) -> search.Search | None:
-    """Return the search that matches a group, or None if it would be too long or the error has no fingerprint."""
+    """Return a search that matches exactly the tasks in a group.
+
+    Return None if the search would be too long, or if the group's error has no fingerprint.
+    """
     backend, function, error, fingerprint = key
     if fingerprint is None:
         return None
@@ -293,7 +298,7 @@ def _group_params(query_params: Mapping[str, str]) -> dict[str, str]:
 def _parse_group_key(query_params: Mapping[str, str]) -> grouping.Key:
     params = _group_params(query_params)
     if "backend" not in params or "function" not in params:
-        raise BadRequest("The backend or function is missing.")
+        raise BadRequest("The 'backend' and 'function' query parameters are required.")
     return params["backend"], params["function"], params.get("error"), params.get("place")
 
 

@@ -1,8 +1,8 @@
 """Renders charts as SVG on the server.
 
-A chart stretches to fill its container, so its text is kept outside the stretched part. Line widths do not scale,
-and the hatching is horizontal, so that it looks the same at any width. Charts do not rely on color alone: each line
-has its own dash pattern and a label at its end, and failures are hatched.
+A chart stretches to fill its container, so its text is drawn outside the stretched area. To look the same at any width,
+lines have a fixed thickness and the hatching is horizontal. Charts do not rely on color alone: each line has its own
+dash pattern and a label at its end, and failures are hatched.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ def _draw_bar(index: int, bar: Bar, scale: float) -> SafeString:
 def draw_line(kind: str, values: Sequence[float | None], place: Callable[[float], float]) -> SafeString:
     """Draw a line through the values, leaving gaps for None. An isolated value is drawn as a short dash.
 
-    `place` converts a value to its vertical position.
+    The `place` argument is a function that converts a value to its vertical position.
     """
     segments: list[list[tuple[float, float]]] = [[]]
     for index, value in enumerate(values):
@@ -168,8 +168,8 @@ def spread_labels(ends: Iterable[AxisLabel]) -> list[AxisLabel]:
     for label in sorted(ends):
         min_y = labels[-1].y + TEXT_HEIGHT if labels else TEXT_HEIGHT / 2
         labels.append(label._replace(y=max(label.y, min_y)))
-    overhang = labels[-1].y - (HEIGHT - TEXT_HEIGHT / 3) if labels else 0
-    if overhang > 0:
+    overflow = labels[-1].y - (HEIGHT - TEXT_HEIGHT / 3) if labels else 0
+    if overflow > 0:
         for index in range(len(labels) - 1, -1, -1):
             max_y = HEIGHT - TEXT_HEIGHT / 3 - TEXT_HEIGHT * (len(labels) - 1 - index)
             labels[index] = labels[index]._replace(y=min(labels[index].y, max_y))

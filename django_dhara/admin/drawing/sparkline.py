@@ -1,4 +1,4 @@
-"""Draws the small chart in a table row. It has one bar per minute, with failed runs below the baseline."""
+"""Draws the sparkline shown in a table row. It has one bar per minute, with failed runs below the baseline."""
 
 from __future__ import annotations
 

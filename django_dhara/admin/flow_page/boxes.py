@@ -18,16 +18,17 @@ from django_dhara.humanize import truncate_name
 from django_dhara.search.flow import Graph, Member
 from django_dhara.states import State
 
-#: A box can represent several tasks. The first of these states that any of them is in determines the box's color, and
-#: which task the box links to.
+#: A box can represent several tasks in different states. The most urgent of those states determines the box's color and
+#: the task that it links to. The states are listed here from most to least urgent.
 _STATES_BY_URGENCY = (State.DEAD, State.RUNNING, State.PENDING, State.HELD, State.CANCELED, State.COMPLETED)
 _BAR_STATE_ORDER = (State.COMPLETED, State.CANCELED, State.DEAD, State.RUNNING, State.PENDING, State.HELD)
-#: The maximum length of a name in a box. The width of a progress bar and the minimum width of its segments, in pixels.
+#: The maximum length of a name in a box, followed by the width of a progress bar and the minimum width of its segments,
+#: both in pixels.
 MAX_NAME_LENGTH, BAR_WIDTH, MIN_SEGMENT_WIDTH = 20, 188, 3
 
 
 def diagram_context(graph: Graph, task: str, site: str) -> dict[str, Any]:
-    """Return the template context for the diagram of the flow around `task`."""
+    """Return the template context for the diagram of the flow that `task` belongs to."""
     diagram = layout.lay_out(steps.build_steps(graph, task))
     numbers = {step: number for number, step in enumerate(diagram.corners, 1)}
     boxes = [
@@ -59,15 +60,15 @@ def state_badges(counts: Counter[str], *, is_partial: bool = False) -> list[tupl
 def _box_context(step: Step, task: str, site: str, graph: Graph) -> dict[str, Any]:
     counts = steps.count_by_state(step.members)
     state = next((state for state in _STATES_BY_URGENCY if counts[state]), None)
-    first = next((member for member in step.members if member.state == state), None)
+    linked_member = next((member for member in step.members if member.state == state), None)
     title, has_many_tasks = _step_title(step), counts.total() > 1
     is_sample = graph.is_partial and not any(member.id in graph.counted for member in step.members)
     status_text = ""
-    if first and has_many_tasks:
+    if linked_member and has_many_tasks:
         total = format_number(counts.total()) + "+" * graph.is_partial
         status_text = _("%(done)s of %(total)s done") % {"done": format_number(counts[State.COMPLETED]), "total": total}
-    elif first:
-        status_text = _single_task_status(first)
+    elif linked_member:
+        status_text = _single_task_status(linked_member)
     return {
         "title": visible(title),
         "name": format_name(title),
@@ -75,7 +76,7 @@ def _box_context(step: Step, task: str, site: str, graph: Graph) -> dict[str, An
         "status_text": status_text,
         "kind": state.lower() if state else "unknown",
         "sign": SIGNS[state] if state else "–",
-        "url": links.admin_url(site, "task_change", first.id) if first else "",
+        "url": links.admin_url(site, "task_change", linked_member.id) if linked_member else "",
         "is_current": any(member.id == task for member in step.members),
         "states": state_badges(counts, is_partial=graph.is_partial and has_many_tasks),
         "is_many": has_many_tasks,
@@ -102,9 +103,9 @@ def _bar_segments(counts: Counter[str]) -> Iterator[tuple[str, int, int]]:
     Segments have a minimum width, so that one dead task among thousands is still visible.
     """
     states = [state for state in _BAR_STATE_ORDER if counts[state]]
-    flexible_width, left, cumulative_count = BAR_WIDTH - MIN_SEGMENT_WIDTH * len(states), 0, 0
+    proportional_width, left, cumulative_count = BAR_WIDTH - MIN_SEGMENT_WIDTH * len(states), 0, 0
     for position, state in enumerate(states, 1):
         cumulative_count += counts[state]
-        right = MIN_SEGMENT_WIDTH * position + flexible_width * cumulative_count // counts.total()
+        right = MIN_SEGMENT_WIDTH * position + proportional_width * cumulative_count // counts.total()
         yield state.lower(), left, right - left
         left = right

@@ -16,7 +16,7 @@ HEAD, BEND = 7, 22
 
 
 class Layout(NamedTuple):
-    """The positions of everything in a diagram."""
+    """The size of a diagram, and the positions of its boxes and arrows."""
 
     width: int
     height: int
@@ -52,8 +52,8 @@ def lay_out(steps: list[Step]) -> Layout:
     width = max(map(_row_width, rows.values()), default=0)
     for row in sorted(rows):
         _position_row(rows[row], width)
-    in_order = sorted(steps, key=lambda step: (step.row, cells[step, step.row].x))
-    corners = {step: (cells[step, step.row].x - WIDTH // 2, _row_top(step.row)) for step in in_order}
+    sorted_steps = sorted(steps, key=lambda step: (step.row, cells[step, step.row].x))
+    corners = {step: (cells[step, step.row].x - WIDTH // 2, _row_top(step.row)) for step in sorted_steps}
     arrows = [(_arrow_path(earlier, step, cells), step.after[earlier]) for earlier, step in edges]
     return Layout(width + 2 * MARGIN, _row_top(len(rows)) - ROW_GAP + MARGIN, corners, arrows)
 

@@ -32,13 +32,13 @@ def count_by_state(members: Iterable[Member]) -> Counter[str]:
 
 
 def build_steps(graph: Graph, task: str) -> list[Step]:
-    """Return the steps around a task, from top to bottom, in at most `MAX_ROWS` rows."""
+    """Return the steps closest to a task, ordered from top to bottom and limited to `MAX_ROWS` rows."""
     depths = _compute_depths(graph)
     rows: dict[int, list[Member]] = defaultdict(list)
     for id_, member in sorted(graph.members.items()):
         rows[depths[graph.counted.get(id_, id_)]].append(member)
-    first = max(min(depths.get(task, 0) - MAX_ROWS // 2, max(rows, default=0) + 1 - MAX_ROWS), 0)
-    visible_depths = [depth for depth in sorted(rows) if depth >= first][:MAX_ROWS]
+    first_depth = max(min(depths.get(task, 0) - MAX_ROWS // 2, max(rows, default=0) + 1 - MAX_ROWS), 0)
+    visible_depths = [depth for depth in sorted(rows) if depth >= first_depth][:MAX_ROWS]
     steps = [
         Step(row, members) for row, depth in enumerate(visible_depths) for members in _group_by_function(rows[depth])
     ]
@@ -46,8 +46,8 @@ def build_steps(graph: Graph, task: str) -> list[Step]:
     return steps
 
 
-#: The id of a task or set of tasks, with False for its start or True for its end. A task that has added other tasks to
-#: the flow (its "parts") ends only when they have all ended.
+#: The start or end of a task or set of tasks, as an `(id, is_end)` pair. If a task adds other tasks to the flow, they
+#: are called its "parts", and the task ends only when all of its parts have ended.
 _Endpoint = tuple[str, bool]
 
 
@@ -62,7 +62,7 @@ def _ordering_constraints(graph: Graph) -> Iterator[tuple[_Endpoint, _Endpoint, 
 
 
 def _compute_depths(graph: Graph) -> dict[str, int]:
-    """Return the row of each task, which is the length of the longest path to it. Paths stop at cycles."""
+    """Map each task to its row, which is the length of the longest path to the task. Cycles are not followed."""
     successors: dict[_Endpoint, list[tuple[_Endpoint, int]]] = defaultdict(list)
     in_degree: Counter[_Endpoint] = Counter()
     for earlier, later, rows in _ordering_constraints(graph):
@@ -100,23 +100,23 @@ def _group_by_function(row: list[Member]) -> list[list[Member]]:
 
 def _connect_steps(graph: Graph, steps: dict[str, Step]) -> None:
     parts: dict[str, list[str]] = defaultdict(list)
-    waiters: dict[str, set[Step]] = defaultdict(set)
+    dependents: dict[str, set[Step]] = defaultdict(set)
     for upstream, owner, is_part in graph.edges:
         if is_part:
             parts[owner].append(upstream)
             _add_edge(steps.get(owner), steps.get(upstream), is_part=True)
         elif owner in steps:
-            waiters[upstream].add(steps[owner])
-    for upstream, later in waiters.items():
-        for earlier in {steps.get(id_) for id_ in _innermost_parts(upstream, parts)}:
+            dependents[upstream].add(steps[owner])
+    for upstream, later in dependents.items():
+        for earlier in {steps.get(id_) for id_ in _leaf_task_ids(upstream, parts)}:
             for step in later:
                 _add_edge(earlier, step, is_part=False)
 
 
-def _innermost_parts(root_id: str, parts: dict[str, list[str]]) -> Iterator[str]:
-    """Yield the ids at which the outgoing arrows of a task or set start.
+def _leaf_task_ids(root_id: str, parts: dict[str, list[str]]) -> Iterator[str]:
+    """Yield the ids of the tasks from which the outgoing arrows of a task or set of tasks are drawn.
 
-    These are the most deeply nested tasks that it contains, or the task itself if it contains no others.
+    These are the most deeply nested tasks that it contains. A task that contains no others yields its own id.
     """
     seen, stack = {root_id}, [root_id]
     while stack:

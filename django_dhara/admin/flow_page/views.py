@@ -1,4 +1,4 @@
-"""The page that shows a task's flow, and the views behind its buttons."""
+"""The page that shows a task's flow, and the views that handle its buttons."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from django_dhara.states import FINAL, REVIVABLE, State
 MAX_DEAD_LISTED = 10
 #: The timeout for statements that count or change all tasks of a flow.
 TIMEOUT_SECONDS = 10.0
-#: Seconds between page refreshes. The slower interval is used for flows that are large or have ended.
+#: The page's refresh intervals, in seconds. The longer one is used for flows that are large or have ended.
 REFRESH, SLOW_REFRESH = 5, 30
 
 _MEDIA = Media(
@@ -40,7 +40,7 @@ _MEDIA = Media(
     js=(Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True)),  # type: ignore[arg-type]
 )
 _TOO_LARGE = gettext_lazy(
-    "This flow is too large to show or change here. Nothing was changed. Use the Flow class in a shell."
+    "This flow is too large for the admin, so nothing was changed. Use the Flow class in a Django shell instead."
 )
 
 
@@ -172,7 +172,7 @@ def _not_deleted_message(task: Any) -> str:
     counts = steps.count_by_state(flow.read_graph(task.database, task.pk).members.values())
     if counts.keys() <= {*FINAL, ""}:
         return _("Nothing was deleted: another task still depends on a task in this flow.")
-    return _("Nothing was deleted: this flow has not ended. Cancel it first.")
+    return _("Nothing was deleted, because this flow has not finished. Cancel it first.")
 
 
 def _apply_flow_action(action: Action, requested: RequestedChange, task: Any) -> int:

@@ -39,7 +39,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
     """Handles the buttons on a task's detail page and the actions on the task list."""
 
     def may(self, request: HttpRequest, verb: TaskAction) -> bool:
-        """Return whether the user has permission both to view tasks and to perform the action `verb`."""
+        """Return whether the user has permission to view tasks and to perform the given action."""
         return bulk_changes.has_action_permission(request, verb) and self.has_view_permission(request)
 
     def allowed_actions(self, request: HttpRequest) -> list[TaskAction]:
@@ -53,20 +53,25 @@ class TaskActionsAdmin(ReadOnlyAdmin):
     # Actions on the task list
 
     def handle_list_action(self, request: HttpRequest) -> HttpResponse:
-        """Apply the posted action to the selected tasks, or to all matches. `admin_view` checks the CSRF token."""
+        """Apply the submitted action to the selected tasks, or to all tasks that match the search.
+
+        The CSRF token has already been checked by `admin_view()`.
+        """
         if not self.has_view_permission(request):
             raise PermissionDenied
         ids, verb = _posted_ids(request), VERBS.get(request.POST.get("action", ""))
         if verb and not self.may(request, verb):
             raise PermissionDenied
         if not verb or not (ids or _is_select_across(request)):
-            self.message_user(request, _("Nothing was changed. Select tasks and an action."), messages.WARNING)
+            self.message_user(
+                request, _("Nothing was changed. Select at least one task and an action."), messages.WARNING
+            )
             return HttpResponseRedirect(request.get_full_path())
         if _is_select_across(request):
-            return self._act_on_all_matches(request, verb)
-        return self._act_on_selection(request, verb, ids)
+            return self._apply_to_all_matches(request, verb)
+        return self._apply_to_selection(request, verb, ids)
 
-    def _act_on_selection(self, request: HttpRequest, verb: TaskAction, selected_ids: Sequence[UUID]) -> HttpResponse:
+    def _apply_to_selection(self, request: HttpRequest, verb: TaskAction, selected_ids: Sequence[UUID]) -> HttpResponse:
         alias = databases.selected_alias(request)
         states = dict(Task.objects.using(alias).filter(pk__in=selected_ids).values_list("pk", "state"))
         counts = Counter(states.values())
@@ -81,7 +86,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         self._perform(request, requested, alias, sorted(states), missing=len(selected_ids) - len(states))
         return HttpResponseRedirect(request.get_full_path())
 
-    def _act_on_all_matches(self, request: HttpRequest, verb: TaskAction) -> HttpResponse:
+    def _apply_to_all_matches(self, request: HttpRequest, verb: TaskAction) -> HttpResponse:
         if not bulk_changes.is_available(self.admin_site.name):
             raise BadRequest("Bulk changes are not available on this admin site.")
         alias = databases.selected_alias(request)
@@ -101,7 +106,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         if requested is None:
             return self._render_confirmation(request, verb, context, errors)
         change = bulk_changes.start_bulk_change(request, alias, requested, query)
-        self._warn_if_unserved(request, requested, alias)
+        self._warn_if_no_workers(request, requested, alias)
         return HttpResponseRedirect(bulk_changes.detail_url(self.admin_site.name, change))
 
     def _perform(
@@ -109,11 +114,11 @@ class TaskActionsAdmin(ReadOnlyAdmin):
     ) -> Outcome:
         outcome = operations.apply_change(requested, alias, ids, missing=missing)
         self.message_user(request, outcome.summary, messages.SUCCESS if outcome.complete else messages.WARNING)
-        self._warn_if_unserved(request, requested, alias)
+        self._warn_if_no_workers(request, requested, alias)
         return outcome
 
-    def _warn_if_unserved(self, request: HttpRequest, requested: RequestedChange, alias: str) -> None:
-        """Warn if no live worker serves the new queue, because its name may be misspelled."""
+    def _warn_if_no_workers(self, request: HttpRequest, requested: RequestedChange, alias: str) -> None:
+        """Warn if no live worker serves the target queue, because that often means the queue name is misspelled."""
         queue = requested.arguments.get("queue")
         if queue and not fleet.is_served(alias, queue):
             message = _("No live worker serves queue %s, so its tasks will not run. Check that the name is correct.")
@@ -145,7 +150,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
             return self._render_confirmation(request, action, context, errors)
         outcome = self._perform(request, requested, task.database, [task.pk])
         if action is operations.DELETE and outcome.refused and task.state in FINAL:
-            message = _("Other tasks still need this task. Delete it when they have completed, or delete them first.")
+            message = _("Other tasks still depend on this task. Wait until they have completed, or delete them first.")
             self.message_user(request, message, messages.WARNING)
         return_url = _safe_return_url(request) if action is operations.RETRY else ""
         return HttpResponseRedirect(return_url or self._url_after_action(requested, task.pk, outcome))
@@ -174,7 +179,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         }
         return self.render_page(request, "admin/dhara/task/confirm.html", full_context)
 
-    # Released under these names.
+    # Old names, kept for backward compatibility.
     allowed = allowed_actions
     posted = handle_list_action
 

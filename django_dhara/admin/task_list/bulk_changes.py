@@ -1,4 +1,4 @@
-"""The list and detail page of bulk changes. A bulk change runs only while its detail page is open."""
+"""The list and detail pages for bulk changes. A bulk change runs only while its detail page is open."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _ACTIONS_BY_CHANGE = {verb.change: verb for verb in VERBS.values()}
 
 
 def has_action_permission(request: HttpRequest, verb: TaskAction) -> bool:
-    """Return whether the user has the permission that the action `verb` requires."""
+    """Return whether the user has the permission that the given action requires."""
     return bool(request.user.has_perm(f"dhara.{verb.permission}"))
 
 
@@ -69,7 +69,10 @@ def format_match_count(found: search.MatchCount) -> str:
 
 
 def start_bulk_change(request: HttpRequest, alias: str, wish: RequestedChange, asked: search.Search) -> BulkChange:
-    """Create and log a bulk change that applies the change `wish` to all tasks that match the search `asked`."""
+    """Create a bulk change and record it in the admin log.
+
+    Here, `wish` is the change that the user requested, and `asked` is the search that selects the tasks to change.
+    """
     user = request.user
     change = bulk.create(
         alias,
@@ -94,7 +97,7 @@ def _write_log_entry(user_id: Any, change: BulkChange, flag: int, message: Calla
 
 
 def _log_user_id(request: HttpRequest, change: BulkChange) -> Any:
-    """Return the user for log entries: the creator of the change, or the current user if the creator was deleted."""
+    """Return the id of the user who started the bulk change, or of the current user if that account was deleted."""
     users = get_user_model()._default_manager  # noqa: SLF001 - Django documents this attribute
     try:
         author = users.filter(pk=change.user_id).first()
@@ -110,7 +113,7 @@ def _to_requested_change(change: BulkChange, author: Any) -> RequestedChange:
 
 @admin.register(BulkChange)
 class BulkChangeAdmin(ReadOnlyAdmin):
-    """Bulk changes can be viewed by all users who may view tasks."""
+    """The admin for bulk changes. Any user who may view tasks may also view bulk changes."""
 
     names = (gettext_lazy("bulk change"), gettext_lazy("bulk changes"))
     list_display = ("status_", "verb_", "search_", "summary_", "reason_", "who_", "began_")
@@ -249,20 +252,20 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         try:
             updated: Any = bulk.step(alias, change.pk, on_changed=_make_log_callback(alias, author))
         except databases.TooSlow:
-            return self._cannot_continue(
-                request, change, _("This bulk change cannot continue, because its search takes too long.")
+            return self._error_response(
+                request, change, _("This bulk change cannot continue, because its search timed out.")
             )
         except search.SearchError as error:  # for example, redaction was enabled after the change started
             reason = _("This bulk change cannot continue, because its search is no longer allowed: %s") % visible(error)
-            return self._cannot_continue(request, change, reason)
+            return self._error_response(request, change, reason)
         if change.finished_at is None and updated.finished_at is not None:
             _write_log_entry(author, updated, CHANGE, lambda: f"Ended: {result_summary(updated)}")
         return self._progress_response(request, change.pk)
 
-    def _cannot_continue(self, request: HttpRequest, change: Any, reason: str) -> HttpResponse:
-        advice = _("Stop it, and start another one with a different search.")
+    def _error_response(self, request: HttpRequest, change: Any, reason: str) -> HttpResponse:
+        advice = _("Stop this bulk change and start a new one with a different search.")
         message = f"{reason} {advice}"
-        if _wants_json(request):
+        if _accepts_json(request):
             return JsonResponse({"told": message}, status=HTTPStatus.CONFLICT)
         self.message_user(request, message, messages.ERROR)
         return HttpResponseRedirect(self.object_url(change.pk))
@@ -278,7 +281,10 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         return self._progress_response(request, change.pk)
 
     def _get_change_for_post(self, request: HttpRequest, change_id: UUID) -> Any:
-        """Return the bulk change, or a response for a non-POST request. Raise `PermissionDenied` if not allowed."""
+        """Return the bulk change for a POST request, or an `HttpResponse` for any other request method.
+
+        Raise `PermissionDenied` if the user may not perform the bulk change's action.
+        """
         if request.method != "POST":
             return self.handle_non_post(request, self.object_url(change_id))
         change = self.get_object(request, str(change_id)) if self.has_view_permission(request) else None
@@ -288,13 +294,14 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         return change
 
     def _progress_response(self, request: HttpRequest, id_: UUID) -> HttpResponse:
-        """Return the progress section as JSON to the page's JavaScript, or else redirect to the detail page."""
-        if not _wants_json(request):
+        """Return the progress section as JSON if the request came from JavaScript. Otherwise, redirect to the page."""
+        if not _accepts_json(request):
             return HttpResponseRedirect(self.object_url(id_))
         change = self.get_object(request, str(id_))
         context = self._progress_context(request, change)
         html = render_to_string("admin/dhara/bulkchange/progress.html", context, request)
-        # The script compares "stand", the time of the last update, between responses to detect a lack of progress.
+        # The "stand" key holds the time of the last update. The page's JavaScript compares it between responses to
+        # detect that the bulk change has stalled.
         changed_at = to_utc(change.changed_at).isoformat()
         return JsonResponse({"goes_on": context["in_progress"], "html": html, "stand": changed_at})
 
@@ -302,8 +309,8 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         return reverse(f"admin:dhara_bulkchange_{view}", args=[id_], current_app=self.admin_site.name)
 
 
-def _wants_json(request: HttpRequest) -> bool:
-    """Whether the request was sent by the page's JavaScript rather than by a form."""
+def _accepts_json(request: HttpRequest) -> bool:
+    """Return whether the request was sent by the page's JavaScript rather than by a form."""
     return request.headers.get("accept") == "application/json"
 
 
@@ -311,7 +318,7 @@ def _make_log_callback(alias: str, author: Any) -> Callable[[BulkChange, Tally],
     return lambda change, tally: operations.log_changes(_to_requested_change(change, author), alias, tally)
 
 
-#: For each action, the search fields whose values the action changes.
+#: Maps each action to the search fields whose values it changes.
 _CHANGED_FIELDS = {
     "cancel": ("state", "is", "finished_after", "finished_before"),
     "change_queue": ("queue",),

@@ -109,11 +109,11 @@ class TaskChangeList(BoundedChangeList):
     # URLs
 
     def address(self, asked: search.Search, **more: str) -> str:
-        """Return the URL of the task list for the search `asked`, in the current database."""
+        """Return the URL of the task list for a parsed search, in the current database."""
         return self.address_of(str(asked), **more)
 
     def address_of(self, text: str, **more: str) -> str:
-        """Return the URL of the task list for a search text, in the current database."""
+        """Return the URL of the task list for a search string, in the current database."""
         parameters = {"q": text, **more}
         if databases.PARAMETER in self.request.GET:
             parameters[databases.PARAMETER] = self.alias
@@ -140,13 +140,13 @@ class TaskChangeList(BoundedChangeList):
 
     @property
     def corrected(self) -> tuple[str, str] | None:
-        """A corrected version of an invalid search, and its URL."""
+        """The text and URL of a corrected search, or None if there is no correction to suggest."""
         text = self.problem.corrected if self.problem else ""
         return (visible(text), self.address_of(text)) if text else None
 
     @property
     def hint(self) -> tuple[str, str] | None:
-        """A similar search to suggest if this one found nothing, and its URL."""
+        """The text and URL of a similar search, which is suggested when the current search has no results."""
         suggestion = hints.suggest_search(self.asked, self.known)
         return (visible(suggestion), self.address(suggestion)) if suggestion else None
 
@@ -178,7 +178,7 @@ class TaskChangeList(BoundedChangeList):
 
     @property
     def fields(self) -> Iterator[tuple[str, str, Any]]:
-        """An example, its URL and a description for each search field. These are shown in the search help."""
+        """The rows of the search help. Each row has an example search, its URL and a description of the field."""
         for key, field in search.FIELDS.items():
             if key.startswith("payload.") and redaction.is_redacting():
                 continue
@@ -186,7 +186,7 @@ class TaskChangeList(BoundedChangeList):
 
     @property
     def databases(self) -> list[tuple[str, str, bool]]:
-        """The alias and URL of each database, and whether it is selected. Empty if there is only one database."""
+        """An `(alias, URL, is_selected)` tuple for each database. The list is empty if there is only one database."""
         aliases = databases.database_aliases()
         query = [(alias, urlencode({"q": self.text, databases.PARAMETER: alias})) for alias in aliases]
         return [(alias, f"?{text}", alias == self.alias) for alias, text in query] if len(aliases) > 1 else []
@@ -210,18 +210,18 @@ class TaskChangeList(BoundedChangeList):
 
     @property
     def window(self) -> str:
-        """A sentence that says how far back the search scanned, or "" if there is no need to say so."""
+        """A notice that explains how far back the search scanned, or "" if no notice is needed."""
         extent = self.page.looked
         if self.problem or extent.complete or len(self.result_list) >= SIZE:
             return ""
         if extent.until is None:
             return _("Up to %s tasks were searched.") % format_number(extent.rows)
         if self._is_sorted_by_finish_time:
-            text = _("The %(rows)s most recently finished tasks were searched, back to %(until)s.")
+            text = _("Searched the %(rows)s most recently finished tasks, going back to %(until)s.")
         else:
-            text = _("The newest %(rows)s tasks were searched, back to %(until)s.")
+            text = _("Searched the newest %(rows)s tasks, going back to %(until)s.")
         if "cursor" in self.request.GET:
-            text = _("The next %(rows)s tasks were searched, back to %(until)s.")
+            text = _("Searched the next %(rows)s tasks, going back to %(until)s.")
         return text % {"rows": format_number(extent.rows), "until": exact_time(extent.until)}
 
     @property

@@ -1,4 +1,7 @@
-"""The sidebar filters of the task list. Each choice links to a modified search, so the two are always in sync."""
+"""The sidebar filters of the task list.
+
+Each choice is a link to a modified search, so the filters always agree with the search box.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +100,7 @@ class Group(NamedTuple):
     #: The search field that the filter's text input sets, and an example value. Empty if there is no input.
     entry: str = ""
     example: str = ""
-    #: The current search without this field. The filter's form appends its term to this text.
+    #: The current search text without any terms for this field. The filter's form appends its own term to it.
     rest: str = ""
 
     @property
@@ -106,7 +109,10 @@ class Group(NamedTuple):
 
 
 def build_filters(asked: Search, names: FilterNames, address: Address) -> Iterator[Group]:
-    """Yield the sidebar filters for the current search, `asked`. `address` returns the URL of a search."""
+    """Yield the sidebar filters.
+
+    Here, `asked` is the current search, and `address` is a function that returns the URL of a search.
+    """
     yield _build_filter(
         asked, address, _("State"), "state", [(str(state.label), Value(state.lower())) for state in State]
     )
@@ -180,7 +186,8 @@ def build_chips(asked: Search, address: Address) -> list[Chip]:
     return [Chip(visible(term), address(asked.without(term))) for term in asked.terms]
 
 
-#: Maps each query parameter that links from other pages use to a function that converts it to a search term.
+#: Other pages link to the task list with these query parameters. Each one maps to a function that converts its value to
+#: a search term.
 PARAMETERS: dict[str, Callable[[str], Any]] = {
     "state": lambda text: f"state:{Value(text.lower())}",
     "is": lambda text: str(Term("is", (Value.of(text),))),
@@ -193,7 +200,7 @@ PARAMETERS: dict[str, Callable[[str], Any]] = {
 
 
 def search_text_from_query(parameters: Any) -> str:
-    """Build the search text from a query string: `q`, any of `PARAMETERS`, and the input of a filter's form."""
+    """Build the search text by combining `q`, the parameters in `PARAMETERS` and any value entered in a filter."""
     parts = [parameters.get("q", "").strip()]
     parts += [term(text) for name, term in PARAMETERS.items() if (text := parameters.get(name, ""))]
     if (name := parameters.get("field", "")) and (text := parameters.get("value", "").strip()):

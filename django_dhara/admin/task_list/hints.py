@@ -16,12 +16,15 @@ from django_dhara.search import FIELDS, TEXT, Search, SearchError, Term, Value, 
 MIN_SIMILARITY = 0.7
 #: The search fields for which `FilterNames` has names to suggest.
 _NAME_FIELDS = ("function", "error", "queue", "worker")
-#: The search fields whose values are dotted paths. The part after the last dot also matches.
+#: The search fields whose values are dotted paths. Users can also search for just the part after the last dot.
 _DOTTED_PATH_FIELDS = ("function", "error")
 
 
 def suggest_search(asked: Search, known: FilterNames) -> Search | None:
-    """Return a search similar to `asked` that uses names from `known`, or None if there is nothing to suggest."""
+    """Return a corrected version of the search, or None if there is nothing to suggest.
+
+    Here, `asked` is the user's search, and `known` holds the existing names that misspellings are compared with.
+    """
     suggestion = Search(tuple(_suggest_term(term, known) for term in asked.terms))
     return suggestion if suggestion != asked else None
 
@@ -36,7 +39,10 @@ def _suggest_term(term: Term, existing_names: FilterNames) -> Term:
 
 
 def _suggest_for_word(term: Term, existing_names: FilterNames) -> Term:
-    """Suggest a term for a plain word: `state:dead` for `dead` or `state=dead`, or else a similar function name."""
+    """Suggest a replacement for a search word that has no field name.
+
+    For example, suggest `state:dead` for `dead` or `state=dead`. Otherwise, suggest a similar function name.
+    """
     [value] = term.values
     field, separator, field_value = value.text.partition("=")
     text = suggest_term(value.text) or (f"{field}:{field_value}" if separator and field in FIELDS else "")

@@ -19,11 +19,13 @@ from django_dhara.models import Task
 from django_dhara.operate import bulk
 from django_dhara.operate import tasks as operations
 
-#: The maximum number of tasks changed by one statement, and therefore by one transaction.
+#: The maximum number of tasks to change in one statement. Each statement runs in its own transaction.
 CHUNK = 1000
 
 _BUSY = ngettext_lazy(
-    "%(count)s is being changed right now: try again", "%(count)s are being changed right now: try again", "count"
+    "%(count)s is locked by another operation (try again)",
+    "%(count)s are locked by another operation (try again)",
+    "count",
 )
 _MISSING = ngettext_lazy("%(count)s no longer exists", "%(count)s no longer exist", "count")
 
@@ -31,7 +33,7 @@ _MISSING = ngettext_lazy("%(count)s no longer exists", "%(count)s no longer exis
 class TaskAction(NamedTuple):
     """An action that users can apply to tasks, such as cancel or retry."""
 
-    #: Used in URLs, and as the name of the admin action.
+    #: The name of the admin action, which is also used in URLs.
     name: str
     #: The label of the action's button.
     label: Promise | str
@@ -39,8 +41,8 @@ class TaskAction(NamedTuple):
     permission: str
     #: The name of the operation to pass to `operations.change()`.
     change: operations.Verb
-    #: Maps each possible result to its summary text and log message. If no task was changed, the first summary text is
-    #: shown with a count of 0.
+    #: Maps each possible result to a `(summary text, log message)` pair. If no task was changed, the first summary text
+    #: is shown with a count of 0.
     answers: Mapping[str, tuple[Any, str]]
     #: The summary text for tasks that were skipped because the action does not apply to them.
     refused: Any
@@ -84,7 +86,7 @@ RETRY = TaskAction(
         "%(count)s was neither dead nor canceled", "%(count)s were neither dead nor canceled", "count"
     ),
     explanation=_(
-        "Dead and canceled tasks run again, with their attempt count reset. Their earlier attempts stay visible."
+        "Dead and canceled tasks will run again with their attempt count reset. Earlier attempts remain visible."
     ),
 )
 RUN_NOW = TaskAction(
@@ -116,7 +118,7 @@ COPY = TaskAction(
     ),
     explanation=_(
         "Each task is enqueued again as a new task. The original stays as it is and keeps its idempotency key. A task "
-        "is copied only once, even if you repeat this."
+        "is copied only once, even if you repeat this action."
     ),
     label_of_one=_("Retry as a new task"),
 )
@@ -149,8 +151,8 @@ CHANGE_QUEUE = TaskAction(
         "moved": (ngettext_lazy("%(count)s moved", "%(count)s moved", "count"), "Moved to queue %s."),
     },
     refused=ngettext_lazy(
-        "%(count)s was not pending, was already in this queue, or cannot use it",
-        "%(count)s were not pending, were already in this queue, or cannot use it",
+        "%(count)s was not pending, was already in this queue, or is not allowed in it",
+        "%(count)s were not pending, were already in this queue, or are not allowed in it",
         "count",
     ),
     explanation=_("Pending and held tasks are moved to the new queue, if their backend in TASKS allows that queue."),
@@ -166,12 +168,12 @@ SNOOZE = TaskAction(
         "snoozed": (ngettext_lazy("%(count)s snoozed", "%(count)s snoozed", "count"), "Snoozed for %s s."),
     },
     refused=ngettext_lazy(
-        "%(count)s was not pending, or is already due later",
-        "%(count)s were not pending, or are already due later",
+        "%(count)s was not pending, or was already scheduled for a later time",
+        "%(count)s were not pending, or were already scheduled for a later time",
         "count",
     ),
     explanation=_(
-        "Pending and held tasks will wait at least this long. Tasks that are already due later do not change."
+        "Pending and held tasks will wait at least this long. Tasks already scheduled for a later time are unaffected."
     ),
     argument="seconds",
     label_of_one=_("Snooze…"),
@@ -185,16 +187,16 @@ DELETE = TaskAction(
         "deleted": (ngettext_lazy("%(count)s deleted", "%(count)s deleted", "count"), "Deleted."),
         "discarded": (
             ngettext_lazy(
-                "%(count)s discarded but kept, since other tasks still need it",
-                "%(count)s discarded but kept, since other tasks still need them",
+                "%(count)s marked as discarded but not deleted, because other tasks depend on it",
+                "%(count)s marked as discarded but not deleted, because other tasks depend on them",
                 "count",
             ),
             "Discarded, and kept for other tasks.",
         ),
     },
     refused=ngettext_lazy(
-        "%(count)s had not finished, or other tasks need it",
-        "%(count)s had not finished, or other tasks need them",
+        "%(count)s had not finished or is still needed by other tasks",
+        "%(count)s had not finished or are still needed by other tasks",
         "count",
     ),
     explanation=_(
@@ -215,7 +217,7 @@ class Outcome(NamedTuple):
     copies: Mapping[UUID, UUID]
     #: The number of tasks that were skipped because the action does not apply to them.
     refused: int = 0
-    #: Whether a DEAD task was discarded but its row was kept.
+    #: Whether a DEAD task was marked as discarded instead of being deleted, because other tasks still need it.
     is_kept: bool = False
 
 
@@ -231,9 +233,12 @@ class RequestedChange(NamedTuple):
 
 
 def apply_change(wish: RequestedChange, alias: str, ids: Sequence[UUID], *, missing: int = 0) -> Outcome:
-    """Apply the requested change, `wish`, to tasks in chunks. Each chunk and its log entries are one transaction.
+    """Apply a requested change to the given tasks, in chunks.
+
+    Each chunk is changed and logged in a single transaction.
 
     Args:
+        wish: the change that the user requested.
         missing: the number of selected tasks that no longer exist, for the summary.
 
     Raises:
@@ -278,10 +283,11 @@ def _merge_tally(total: Tally, part: Tally) -> None:
 def log_changes(
     wish: RequestedChange, alias: str, tally: Tally, gone: Mapping[UUID, str] = MappingProxyType({})
 ) -> None:
-    """Write an admin log entry for each task that the requested change, `wish`, has changed.
+    """Write an admin log entry for each task that was changed.
 
     Args:
-        gone: the function paths of deleted tasks by id, where known.
+        wish: the change that the user requested.
+        gone: maps the ids of deleted tasks to their function paths, where these are known.
     """
     for result, ids in tally.changed.items():
         if result == "deleted":
@@ -295,7 +301,10 @@ def log_changes(
 
 
 def log_message(wish: RequestedChange, answer: str) -> str:
-    """Return the log message for the requested change, `wish`. `answer` is a key of `TaskAction.answers`."""
+    """Return the admin log message for a changed task.
+
+    Here, `wish` is the change that the user requested, and `answer` is its result (a key of `TaskAction.answers`).
+    """
     text = wish.verb.answers[answer][1]
     if wish.verb.argument:
         text %= visible(wish.arguments[wish.verb.argument])
@@ -303,13 +312,13 @@ def log_message(wish: RequestedChange, answer: str) -> str:
 
 
 def format_summary(verb: TaskAction, counts: Mapping[str, int]) -> str:
-    """Summarize a result in a sentence, such as "12 canceled, 3 had already finished, 2 no longer exist."."""
+    """Summarize the result of an action in one sentence, such as "12 canceled, 3 had already finished"."""
     return ", ".join(_summary_parts(verb, counts)) + "."
 
 
 def _summary_parts(verb: TaskAction, counts: Mapping[str, int]) -> Iterator[str]:
     nothing_changed = not any(counts.get(result) for result in verb.answers)
-    for position, (result, (template, _logged)) in enumerate(verb.answers.items()):
+    for position, (result, (template, _log_message)) in enumerate(verb.answers.items()):
         if counts.get(result) or (position == 0 and nothing_changed):
             yield _with_count(template, counts.get(result, 0))
     for template, name in ((verb.refused, bulk.REFUSED), (_BUSY, bulk.BUSY), (_MISSING, bulk.MISSING)):

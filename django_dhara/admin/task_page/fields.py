@@ -40,7 +40,7 @@ class FormattedAttempt(NamedTuple):
     #: How the run ended, such as "Failed".
     ended: str
     error_class: SafeString
-    #: The first line of the error message. `rest` holds the full message if it is longer than that.
+    #: The first line of the error message. If the message does not fit on that line, `rest` holds its full text.
     message: str
     rest: str
     when: SafeString | str
@@ -53,7 +53,10 @@ class FormattedAttempt(NamedTuple):
 
 
 def status_context(scene: TaskData) -> dict[str, Any]:
-    """Return the context for the status section, which refreshes automatically. `scene` is the task's data."""
+    """Return the template context for the status section, which refreshes automatically.
+
+    The `scene` argument holds the data that was loaded for the task.
+    """
     task: Any = scene.task
     is_running = task.state == State.RUNNING
     return {
@@ -64,7 +67,10 @@ def status_context(scene: TaskData) -> dict[str, Any]:
 
 
 def page_context(scene: TaskData) -> dict[str, Any]:
-    """Return the template context for a task's detail page. `scene` is the data loaded for that task."""
+    """Return the template context for a task's detail page.
+
+    The `scene` argument holds the data that was loaded for the task.
+    """
     return {
         "data": scene,
         "heading": format_name(scene.task.function),
@@ -85,7 +91,7 @@ def page_context(scene: TaskData) -> dict[str, Any]:
 
 def _format_attempt(data: TaskData, attempt: Any) -> FormattedAttempt:
     message = first_line(attempt.message_text)
-    trace = visible_lines(attempt.trace)
+    traceback_text = visible_lines(attempt.trace)
     return FormattedAttempt(
         number=attempt.number,
         is_anew=attempt.pk in timeline.restarted_attempt_ids(data),
@@ -96,7 +102,7 @@ def _format_attempt(data: TaskData, attempt: Any) -> FormattedAttempt:
         when=relative_time_html(attempt.ended_at, data.now),
         seconds=format_duration(max((attempt.ended_at - attempt.started_at).total_seconds(), 0)),
         worker=timeline.worker_link(data, attempt.worker_id),
-        traceback=trace,
+        traceback=traceback_text,
         pieces=tracebacks.split_traceback(attempt.trace, data.task.function),
         left_out=max(attempt.trace_size - len(attempt.trace), 0),
     )

@@ -22,7 +22,7 @@ OPEN_LEVELS, OPEN_ITEMS = 2, 20
 
 
 class _Number(str):
-    """A JSON number kept as text, because Python would round it, or raise an error if it has too many digits."""
+    """A JSON number that is kept as a string, because Python may round it or reject it for having too many digits."""
 
     __slots__ = ()
 
@@ -53,8 +53,8 @@ def _is_branch(value: Any) -> bool:
 def _render_children(value: dict[str, Any] | list[Any], level: int, budget: int) -> SafeString:
     """Render the items of a list or object, showing at most `budget` values in total.
 
-    The budget left after its direct items is divided evenly among nested lists and objects, so that a long one does not
-    hide the others.
+    The direct children are counted first. The remaining budget is divided evenly among nested lists and objects, so
+    that one large child cannot crowd out the others.
     """
     pairs: Iterable[tuple[Any, Any]] = value.items() if isinstance(value, dict) else enumerate(value)
     items = list(islice(pairs, min(MAX_ITEMS, budget)))
@@ -62,8 +62,8 @@ def _render_children(value: dict[str, Any] | list[Any], level: int, budget: int)
     child_budget = (budget - len(items)) // max(branches, 1)
     rows = [(_render_item(key, child, level, child_budget),) for key, child in items]
     if omitted := len(value) - len(rows):
-        more = ngettext("%(count)s more", "%(count)s more", omitted) % {"count": format_number(omitted)}
-        rows.append((format_html('<li class="dhara-quiet">… {}</li>', more),))
+        omitted_text = ngettext("%(count)s more", "%(count)s more", omitted) % {"count": format_number(omitted)}
+        rows.append((format_html('<li class="dhara-quiet">… {}</li>', omitted_text),))
     return format_html('<ul class="dhara-json">{}</ul>', format_html_join("", "{}", rows))
 
 

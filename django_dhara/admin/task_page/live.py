@@ -18,11 +18,12 @@ from django_dhara.models import Command, Task
 from django_dhara.states import QUEUED, State
 from django_dhara.tasks.backends import wake_at_commit
 
-#: Seconds between refreshes for a task that is running or due, and while waiting for a stack.
+#: The refresh intervals, in seconds, for a task that is running or due, and for a pending stack request.
 PROGRESS_SECONDS, STACK_SECONDS = 2.0, 0.3
-#: Seconds between refreshes for a task that is not due.
+#: The refresh interval, in seconds, for a task that is scheduled for later.
 SCHEDULED_SECONDS = 30.0
-#: Seconds between refreshes for a held task. This is longer because counting its upstream tasks can be slow.
+#: The refresh interval, in seconds, for a held task. It is longer than for a running task because counting the upstream
+#: tasks can be slow.
 HELD_SECONDS = 5.0
 #: How long to wait for a stack before the page reports that the worker has not responded.
 STACK_TIMEOUT_SECONDS = 3.0
@@ -33,7 +34,7 @@ MAX_PROGRESS_LENGTH = 2000
 class Gauge(NamedTuple):
     """The progress that a task has reported, for display as a progress bar."""
 
-    #: From 0 to 100, or None if unknown.
+    #: The percentage completed, from 0 to 100, or None if it is unknown.
     percent: float | None
     #: The text that is shown next to the progress bar.
     said: str
@@ -91,8 +92,8 @@ def refresh_interval(task: Any) -> float | None:
     if task.state == State.HELD:
         return HELD_SECONDS
     if task.state == State.PENDING:
-        wait: float = (task.run_at - task.now).total_seconds()
-        return min(max(wait, PROGRESS_SECONDS), SCHEDULED_SECONDS)
+        seconds_until_due: float = (task.run_at - task.now).total_seconds()
+        return min(max(seconds_until_due, PROGRESS_SECONDS), SCHEDULED_SECONDS)
     return PROGRESS_SECONDS if task.state == State.RUNNING else None
 
 
@@ -103,7 +104,7 @@ def reload_marker(task: Any) -> str:
 
 
 def with_progress(queryset: Any) -> Any:
-    """Annotate tasks with the beginning of their progress as text, for `parse_progress()`."""
+    """Annotate tasks with their progress as truncated text, for use by `parse_progress()`."""
     text = Cast("progress", TextField())
     return queryset.annotate(progress_text=Left(text, MAX_PROGRESS_LENGTH), progress_size=Length(text), now=Now())
 
@@ -121,7 +122,7 @@ class Stack(NamedTuple):
     #: Where the function is running, as reported by the worker, and the frames of its stack.
     where: str = ""
     pieces: tuple[tracebacks.TracebackSection, ...] = ()
-    #: The reason why no stack is available, if there is none.
+    #: If no stack is available, a message that explains why.
     problem: str = ""
 
 

@@ -23,12 +23,13 @@ from django_dhara.schedules.slots import parse_slot
 
 #: The annotations that `find_origin()` needs on a task. `ended` is the id of the task that triggered this one.
 COLUMNS = {"slot": KeyTransform(SLOT_KEY, "metadata"), "ended": KeyTextTransform("ended", "payload")}
-#: The maximum expected time between generating the id of an event's first task and generating the event's own id.
+#: An event's id is generated shortly after the ids of the tasks that it enqueues. This is the maximum expected delay
+#: between the first task's id and the event's id.
 PUBLISHED_WITHIN = timedelta(seconds=5)
 
 
 class Origin(NamedTuple):
-    """The schedule or event that created a task. `shown` is the HTML that describes it."""
+    """The schedule or event that created a task. The `shown` field holds its description as HTML."""
 
     label: str
     #: The URL of the schedule's or topic's admin page, or "" if there is none.

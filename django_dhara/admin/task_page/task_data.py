@@ -24,7 +24,7 @@ from django_dhara.operate import fleet
 from django_dhara.search import flow
 from django_dhara.states import QUEUED
 
-#: Columns that can be large. List pages do not load them, and detail pages load only their beginning, as text.
+#: The columns that can be large. List pages do not load them, and detail pages load them as truncated text.
 LARGE_COLUMNS = ("payload", "payload_hash", "result", "progress", "checkpoint", "metadata")
 _TITLES = {
     "payload": gettext_lazy("Payload"),
@@ -46,14 +46,15 @@ class Document(NamedTuple):
     """A JSON column, formatted for the template."""
 
     name: str
-    #: The beginning of the value as text, and the whole value as an HTML tree. The tree is empty if the value is too
-    #: large or too deeply nested.
+    #: `body` is the value as text, truncated if necessary. `tree` is the value as an HTML tree, or empty if the value
+    #: is too large or too deeply nested.
     body: str
     tree: str
     #: The length of the column in characters, and whether `body` is truncated.
     size: int
     cut: bool
-    #: Whether DHARA["REDACT"] applies, and whether the value is hidden because redaction failed or it is too large.
+    #: `is_redacted` is true if DHARA["REDACT"] applies. `is_hidden` is true if the value is not shown at all, because
+    #: redaction failed or the value is too large to redact.
     is_redacted: bool = False
     is_hidden: bool = False
 
@@ -68,7 +69,7 @@ class Document(NamedTuple):
 
 @dataclass(slots=True, kw_only=True)
 class TaskData:
-    """A task, and everything that its page shows."""
+    """A task and all the related data that is shown on its detail page."""
 
     #: The `Task` instance, with an extra `database` attribute that holds its database alias.
     task: Any
@@ -101,7 +102,7 @@ class TaskData:
 
 
 def with_documents(queryset: TaskQuerySet) -> Any:
-    """Annotate tasks with the length of each large column, and with its beginning as text."""
+    """Annotate tasks with the length and the truncated text of each large column."""
     texts = {name: Cast(name, TextField()) for name in DOCUMENTS}
     truncated_texts = {f"{name}_text": Left(text, MAX_TREE_LENGTH) for name, text in texts.items()}
     return queryset.defer(*LARGE_COLUMNS).annotate(
@@ -216,7 +217,7 @@ def _redacted_payload(function: str, text: str, size: int) -> Document:
 
 
 def load_document_text(alias: str, task: Any, name: str) -> str | None:
-    """Return a whole JSON column as redacted text, or None if it is empty or must not be shown."""
+    """Return the full text of a JSON column, redacted if necessary, or None if it is NULL or must not be shown."""
     row = Task.objects.using(alias).filter(pk=task.pk).values_list(Cast(name, TextField()), "function").first()
     if row is None or row[0] is None:
         return None

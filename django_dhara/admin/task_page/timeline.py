@@ -40,7 +40,7 @@ _WORKER_LOST = f"{WorkerLost.__module__}.{WorkerLost.__qualname__}"
 
 
 class Event(NamedTuple):
-    """An event on a task's timeline. `shown` is its formatted time, and `kind` selects its color."""
+    """An event on a task's timeline. The `shown` field holds its formatted time, and `kind` selects its color."""
 
     when: datetime
     shown: SafeString | str
@@ -54,10 +54,10 @@ def describe_status(scene: TaskData) -> Iterator[SafeString | str]:
     match scene.task.state:
         case State.PENDING:
             yield _describe_pending(scene)
-            yield from _describe_obstacles(scene)
+            yield from _describe_warnings(scene)
         case State.HELD:
             yield from _describe_held(scene)
-            yield from _describe_obstacles(scene)
+            yield from _describe_warnings(scene)
         case State.RUNNING:
             yield from _describe_running(scene)
         case State.DEAD:
@@ -96,29 +96,29 @@ def _describe_held(data: TaskData) -> Iterator[SafeString | str]:
     text = {
         "succeeded": _("Waiting for other tasks to succeed: {}."),
         "ended": _("Waiting for other tasks to finish: {}."),
-        "dead": _("Starts only if an upstream task dies: {}."),
+        "dead": _("Will start only if an upstream task dies: {}."),
     }.get(task.awaits, _("Held by a limit or pause: {}."))
     yield format_html(text, sentence_to_html(data.waits_for or _("the details took too long to load")))
     if attempts_used:
-        yield format_html(_("Its next run is attempt {} of {}."), attempts_used + 1, attempts_allowed(task))
+        yield format_html(_("The next run will be attempt {} of {}."), attempts_used + 1, attempts_allowed(task))
 
 
 def _describe_end_reason(data: TaskData) -> Iterator[SafeString | str]:
     descriptions = {
-        EXPIRED: _("It expired before it could start."),
-        REPLACED: _("It was replaced by a newer call, which has already started."),
-        NOT_NEEDED: _("It was not needed, because none of its upstream tasks died."),
-        DISCARDED: _("It was discarded, but kept because other tasks still needed it."),
+        EXPIRED: _("The task expired before it could start."),
+        REPLACED: _("The task was replaced by a newer call, which has already started."),
+        NOT_NEEDED: _("The task did not need to run, because none of its upstream tasks died."),
+        DISCARDED: _("The task was marked as discarded but not deleted, because other tasks depended on it."),
         reasons.HIDDEN: _("The task canceled itself. The reason is hidden, because arguments are redacted."),
     }
     reason = reasons.visible_reason(data.task)
     if reason and reason.startswith(NOT_STORED):
-        yield format_html(_("Its result could not be stored: {}"), format_name(reason.removeprefix(NOT_STORED)))
+        yield format_html(_("The task's result could not be stored: {}"), format_name(reason.removeprefix(NOT_STORED)))
     elif reason:
         yield descriptions.get(reason) or format_name(reason)
 
 
-def _describe_obstacles(data: TaskData) -> Iterator[SafeString | str]:
+def _describe_warnings(data: TaskData) -> Iterator[SafeString | str]:
     if data.paused_at:
         yield _describe_paused_queue(data, data.paused_at)
     elif not data.served:
@@ -133,7 +133,7 @@ def _describe_paused_queue(data: TaskData, since: datetime) -> SafeString:
     url = links.admin_url(data.site, "queue_change", quote(make_key(data.task.backend, data.task.queue)))
     link = links.link_or_text(url, format_html("{}", _("the queue's page")))
     pause = audit.format_pause(since, data.now, data.paused_by)
-    text = _("Its queue has been paused for {}. The task will wait until someone resumes the queue on {}.")
+    text = _("This task's queue has been paused for {}. The task will wait until the queue is resumed from {}.")
     return format_html('<strong class="dhara-alert dhara-pending">{}</strong>', format_html(text, pause, link))
 
 
@@ -146,11 +146,10 @@ def _describe_running(data: TaskData) -> Iterator[SafeString]:
     )
     if task.lease_until and task.lease_until <= data.now:
         text = _(
-            "Its lease expired {}. Its worker has died or lost its connection, and another worker will take "
-            "over the task."
+            "The task's lease expired {}. Its worker has died or lost its connection, so another worker will take over."
         )
     else:
-        text = _("Its lease expires {}. A live worker renews the lease automatically.")
+        text = _("The task's lease expires {}. The worker renews it automatically as long as it is alive.")
     yield format_html(text, relative_time_html(task.lease_until, data.now))
     if task.cancel_requested_at:
         yield format_html(_("Asked to stop {}."), relative_time_html(task.cancel_requested_at, data.now))
@@ -161,7 +160,9 @@ def _describe_dead(data: TaskData) -> Iterator[SafeString]:
     when = age_html(task.finished_at or data.now, data.now)
     if task.error_class == _WORKER_LOST and task.max_attempts > 1:
         text = ngettext(
-            "Dead for {}: {} worker died while running it.", "Dead for {}: {} workers died while running it.", task.lost
+            "Dead for {}: {} worker died while running this task.",
+            "Dead for {}: {} workers died while running this task.",
+            task.lost,
         )
         yield format_html(text, when, task.lost)
     else:
@@ -209,7 +210,8 @@ def _make_event(data: TaskData, when: datetime, kind: str, title: Any, detail: A
 def _enqueue_events(data: TaskData) -> Iterator[Event]:
     task = data.task
     detail: SafeString | str = ""
-    is_released = data.is_linked and task.run_at <= data.now  # a flow resets `run_at` when it releases a held task
+    # When a held task in a flow is released, its `run_at` is reset, so it does not reflect a requested delay.
+    is_released = data.is_linked and task.run_at <= data.now
     if not (data.attempts or task.started_at or is_released) and task.run_at > task.enqueued_at:
         detail = _("to run %s later") % format_duration((task.run_at - task.enqueued_at).total_seconds())
     yield _make_event(data, task.enqueued_at, "pending", _("Enqueued"), detail)
@@ -253,7 +255,10 @@ def _current_run_events(data: TaskData) -> Iterator[Event]:
 
 
 def _user_action_events(data: TaskData) -> Iterator[Event]:
-    """Yield an event for each user action. Some use the web server's clock, so they may be slightly out of order."""
+    """Yield an event for each user action.
+
+    Some actions are timestamped with the web server's clock, so they may appear slightly out of order.
+    """
     for entry in data.entries or ():
         detail = format_html(_("by {}"), format_name(entry.user.get_username()))
         yield _make_event(data, entry.action_time, "person", visible(entry.get_change_message()), detail)

@@ -32,7 +32,7 @@ class TracebackSection(NamedTuple):
     text: str
     #: For collapsed library frames: a summary with the number of frames and the names of their packages.
     summary: str = ""
-    #: Library frames start expanded if there are no project frames.
+    #: Whether the section is initially expanded. Library frames are expanded only if there are no project frames.
     is_open: bool = False
 
 
@@ -72,7 +72,7 @@ def error_location(text: str, function: str) -> str:
 
 
 def has_project_frame(text: str) -> bool:
-    """Whether a traceback or stack contains a project frame."""
+    """Return whether a traceback or stack contains a frame from the project's own code."""
     return any(_is_project_frame(part) for part in _parse_frames(text.splitlines(), ""))
 
 

@@ -10,32 +10,32 @@ from django.utils.translation import gettext_lazy as _
 from django_dhara.admin.text import state_badge
 from django_dhara.states import QUEUED, TRANSITIONS, State, Transition
 
-_FAILS, _TIMES_OUT = _("the function raises an error"), _("it takes longer than its timeout")
-_STOPS, _LOST = _("its worker shuts down before the task has finished"), _("its worker is lost")
+_RAISES_ERROR, _TIMES_OUT = _("the function raises an error"), _("it times out")
+_WORKER_STOPS, _WORKER_LOST = _("its worker shuts down before the task has finished"), _("its worker is lost")
 
 #: A description of what causes each transition, keyed by the transition's name and target state.
 CAUSES = {
     ("claim", State.RUNNING): _("a worker claims it"),
     ("cancel", State.CANCELED): _("someone cancels it"),
     ("complete", State.COMPLETED): _("the function returns"),
-    ("fail", State.PENDING): _FAILS,
+    ("fail", State.PENDING): _RAISES_ERROR,
     ("fail", State.DEAD): _("the function raises an error, and no attempts are left"),
-    ("fail", State.CANCELED): _FAILS,
+    ("fail", State.CANCELED): _RAISES_ERROR,
     ("time out", State.PENDING): _TIMES_OUT,
-    ("time out", State.DEAD): _("it takes longer than its timeout, and no attempts are left"),
+    ("time out", State.DEAD): _("it times out and has no attempts left"),
     ("time out", State.CANCELED): _TIMES_OUT,
     ("discard", State.DEAD): _("the function raises Discard"),
     ("discard", State.CANCELED): _("the function raises Discard"),
     ("snooze", State.PENDING): _("the function raises Snooze"),
     ("snooze", State.CANCELED): _("the function raises Snooze"),
-    ("interrupt", State.PENDING): _STOPS,
-    ("interrupt", State.DEAD): _("its worker shuts down before the task has finished, and this has happened too often"),
-    ("interrupt", State.CANCELED): _STOPS,
-    ("hand back", State.PENDING): _("its worker returns it without starting it"),
-    ("hand back", State.CANCELED): _("its worker returns it without starting it"),
-    ("rescue", State.PENDING): _LOST,
-    ("rescue", State.DEAD): _("its worker is lost, and this has happened too often"),
-    ("rescue", State.CANCELED): _LOST,
+    ("interrupt", State.PENDING): _WORKER_STOPS,
+    ("interrupt", State.DEAD): _("it has been interrupted by worker shutdowns too many times"),
+    ("interrupt", State.CANCELED): _WORKER_STOPS,
+    ("hand back", State.PENDING): _("its worker returns it to the queue without starting it"),
+    ("hand back", State.CANCELED): _("its worker returns it to the queue without starting it"),
+    ("rescue", State.PENDING): _WORKER_LOST,
+    ("rescue", State.DEAD): _("its worker has been lost too many times"),
+    ("rescue", State.CANCELED): _WORKER_LOST,
     ("revive", State.PENDING): _("someone retries it"),
     ("expire", State.CANCELED): _("it expires before it starts"),
     ("hold", State.HELD): _("its function is paused, or a limit is added to it"),
@@ -44,13 +44,14 @@ CAUSES = {
     ("release", State.CANCELED): _("the outcome it is waiting for can no longer happen"),
     ("call off", State.CANCELED): _("the function raises Cancel"),
 }
-# A task with limits becomes HELD instead of PENDING, so those transitions reuse the descriptions for PENDING.
+# A task that is subject to a limit becomes HELD instead of PENDING. Reuse the PENDING descriptions for those
+# transitions.
 CAUSES |= {
     (verb, target): CAUSES[verb, State.PENDING] for _source, verb, target in TRANSITIONS if (verb, target) not in CAUSES
 }
-_UNLESS_IT_SUCCEEDS = _("someone cancels it, and it does not succeed before it stops")
+_CANCELED_WHILE_RUNNING = _("someone cancels it, unless it succeeds first")
 #: The transitions that make a task DEAD if it has no attempts left.
-_ATTEMPT_USING_VERBS = ("fail", "time out", "rescue")
+_FAILURE_TRANSITIONS = ("fail", "time out", "rescue")
 
 
 def next_states(task: Any) -> list[tuple[SafeString, list[Any]]]:
@@ -64,12 +65,12 @@ def next_states(task: Any) -> list[tuple[SafeString, list[Any]]]:
         ):
             causes_by_state.setdefault(transition.target, []).append(CAUSES[transition.verb, transition.target])
     if task.state == State.RUNNING and not task.cancel_requested_at:
-        causes_by_state[State.CANCELED] = [_UNLESS_IT_SUCCEEDS, CAUSES["call off", State.CANCELED]]
+        causes_by_state[State.CANCELED] = [_CANCELED_WHILE_RUNNING, CAUSES["call off", State.CANCELED]]
     return [(state_badge(state), reasons) for state, reasons in causes_by_state.items()]
 
 
 def _matches_wait_conditions(transition: Transition, task: Any) -> bool:
-    """Whether a transition applies to this task, given its limits, upstream tasks and expiry time."""
+    """Return whether a transition applies to this task, given its limits, upstream tasks and expiry time."""
     # `task.line` is set only for tasks that are subject to a limit or pause.
     match transition.verb:
         case "expire":
@@ -90,8 +91,9 @@ def _is_possible(transition: Transition, task: Any) -> bool:
         return True
     if task.cancel_requested_at:
         return transition.target == State.CANCELED
+    # The number of lost runs is limited by a worker setting rather than by `max_attempts`.
     if transition.verb == "rescue" and task.max_attempts > 1:
-        return transition.target != State.CANCELED  # a worker setting, not `max_attempts`, limits lost runs
-    if transition.verb in _ATTEMPT_USING_VERBS:
+        return transition.target != State.CANCELED
+    if transition.verb in _FAILURE_TRANSITIONS:
         return transition.target in ((State.DEAD,) if task.failures + 1 >= task.max_attempts else QUEUED)
     return transition.target != State.CANCELED

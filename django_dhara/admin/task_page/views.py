@@ -1,4 +1,4 @@
-"""The views nested under a task's page: downloads, refreshes and stacks."""
+"""The views that support a task's detail page: JSON downloads, status refreshes and stack requests."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ STACK = "stack"
 
 
 class TaskPageAdmin(ReadOnlyAdmin):
-    """The views nested under a task's page, other than actions."""
+    """Provides the download, refresh and stack views for a task's detail page."""
 
     def get_urls(self) -> list[Any]:
         views: list[tuple[str, Any, str]] = [
