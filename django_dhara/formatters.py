@@ -1,4 +1,4 @@
-"""Log formatters for plain text, which is protected against log injection, and for JSON with one object per line.
+"""Two log formatters: plain text that is safe from log injection, and JSON with one object per line.
 
 Use them in `LOGGING` or with `dhara_worker --log-format`. They format any record, not only ours. They work before
 Django is set up, because logging is configured first.
@@ -55,7 +55,7 @@ def _indent_lines(text: str) -> str:
 class JSONFormatter(logging.Formatter):
     """Format records as JSON, one object per line.
 
-    Keys are `time`, `level`, `logger`, `message`, and what was passed as `extra`. Our records also have `event` and its
+    Keys are `time`, `level`, `logger`, `message`, and anything passed in `extra`. Our records also have `event` and its
     fields. Records from a task's function have `task_id`. Records with an exception have its traceback as `exception`.
     """
 

@@ -448,7 +448,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "api.body": {"receive": "read_body"},
     "api.calls": {"call_of": "build_call", "unfit": "payload_problem"},
     "api.finding": {"decoded": "decode_cursor", "encoded": "encode_cursor", "wanted": "build_search"},
-    "api.limited": {"OfKey": "LimitQuery", "OfKeys": "LimitDetailQuery"},
+    "api.limited": {"NewNumber": "LimitOverride", "OfKey": "LimitQuery", "OfKeys": "LimitDetailQuery"},
     "api.openapi": {"is_open": "docs_are_public"},
     "api.planned": {
         "Consequence": "api.event_schemas.SubscriberTask",
@@ -873,7 +873,13 @@ RENAMED: dict[str, dict[str, str]] = {
         "of_settled": "settled_run_signals",
         "of_summary": "summary_signals",
     },
-    "operate.bulk": {"counted": "count_outcomes", "left": "count_remaining"},
+    "operate.bulk": {
+        "AHEAD": "SEARCH_SIZE",
+        "BATCH": "BATCH_SIZE",
+        "SECONDS": "STEP_SECONDS",
+        "counted": "count_outcomes",
+        "left": "count_remaining",
+    },
     "operate.fleet": {
         "Held": "ActiveCounts",
         "MOST_HELD": "MAX_ACTIVE",
@@ -1119,7 +1125,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "backend_of": "tasks.backends.backend_of",
         "bind_arguments": "tasks.arguments.bind_arguments",
     },
-    "telemetry.counters": {"Sum": "HistogramSnapshot", "fold": "overflow_labels"},
+    "telemetry.counters": {"Sum": "HistogramSnapshot", "fold": "overflow_labels", "most_series": "max_series"},
     "telemetry.log_lines": {
         "LONGEST_SECONDS": "MAX_PAUSE_SECONDS",
         "MOST_CHARACTERS": "MAX_CHARACTERS",

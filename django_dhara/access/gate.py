@@ -1,4 +1,4 @@
-"""Authorization for `/readyz` and `/metrics`. Access is denied unless a setting, a token or a permission grants it.
+"""Authorization for `/readyz` and `/metrics`. Access is denied by default.
 
 Probes and scrapers have no session, and a probe must get a response even while the database is down. So in addition to
 API tokens and user permissions, a secret or a list of networks in the settings can grant access.
@@ -17,7 +17,7 @@ from django_dhara.access import tokens
 from django_dhara.conf import project
 from django_dhara.models import Token
 
-#: The permission that a logged-in user needs.
+#: The permission that a logged-in user needs to access `/readyz` and `/metrics`.
 PERMISSION = "dhara.view_worker"
 
 
@@ -45,7 +45,7 @@ def _find_read_token(secret: tokens.Secret) -> Token | None:
     """Return the API token for this secret, if it has the `read` scope."""
     try:
         token = tokens.find(secret)
-    except Error:  # the database, which holds the tokens, is down
+    except Error:  # tokens cannot be looked up while the database is down
         return None
     return token if token is not None and isinstance(token.scopes, list) and "read" in token.scopes else None
 
@@ -68,15 +68,15 @@ def _has_permission(request: HttpRequest) -> bool:
     user: Any = getattr(request, "user", None)
     try:
         return user is not None and user.is_active and user.has_perm(PERMISSION)
-    except Error:  # the database, which holds the session, is down
+    except Error:  # the session cannot be loaded while the database is down
         return False
 
 
 def unauthenticated_response() -> HttpResponse:
     """Return the 401 response for a request without valid credentials."""
     detail = (
-        "Send DHARA['OBSERVE_TOKEN'], or an API token with the scope `read`, as `Authorization: Bearer …`. Or log in "
-        "as a user who may view workers."
+        "Send DHARA['OBSERVE_TOKEN'], or an API token with the scope `read`, as `Authorization: Bearer …`. You can "
+        "also log in as a user with permission to view workers."
     )
     response = problem(401, "Not authenticated", detail)
     response["WWW-Authenticate"] = 'Bearer realm="django_dhara"'
@@ -93,7 +93,7 @@ def _limited_token_response() -> HttpResponse:
 
 
 def problem(status: int, title: str, detail: str, **more: Any) -> HttpResponse:
-    """Return an error response in the format of RFC 9457."""
+    """Return an error response in the RFC 9457 "problem details" format."""
     document = {"type": "about:blank", "title": title, "status": status, "detail": detail, **more}
     response = JsonResponse(document, status=status, content_type="application/problem+json")
     return disable_caching(response)

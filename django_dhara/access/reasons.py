@@ -34,7 +34,7 @@ def fetch_tasks(tasks: TaskQuerySet, *deferred: str) -> list[Any]:
 
 
 def waits_for(alias: str, task: Task) -> str | None:
-    """Like `explain.waits_for`, but with keys redacted. It also returns None if the query takes too long."""
+    """Describe what a task is waiting for, with limit keys redacted. Return None if the query times out."""
     if task.state != State.HELD:
         return None
     try:
@@ -57,6 +57,6 @@ def limit_keys(task: Task) -> list[tuple[str, str]]:
 
 
 def visible_reason(task: Task) -> str | None:
-    """Return the task's `reason`. If the task's function canceled it and redaction is on, return `HIDDEN`."""
+    """Return the task's `reason`, or `HIDDEN` if redaction is on and the task canceled itself."""
     is_from_function = task.state == State.CANCELED and task.reason not in (None, EXPIRED, REPLACED) and not task.awaits
     return HIDDEN if is_from_function and redaction.is_redacting() else task.reason

@@ -1,4 +1,4 @@
-"""Redaction of task arguments with the project's function, `DHARA["REDACT"]`.
+"""Redacts task arguments with the function that is configured in `DHARA["REDACT"]`.
 
 All code that shows arguments uses this module. If the function cannot be imported, raises an exception or does not
 return a dict, the arguments are hidden and the reason is logged. They are also hidden if the `DHARA` setting has an
@@ -82,7 +82,7 @@ def _apply_redaction(function: str, text: str) -> Any:
 
 
 def _function_names(function: str) -> list[str]:
-    """Return all names of a function. After a rename, the row may use one name and `REDACT` another.
+    """Return all names of a function. After a rename, the stored name may differ from the one `REDACT` expects.
 
     Raises:
         ImportError: the function is not known, and a `tasks` module that may declare its name cannot be imported.
@@ -96,7 +96,7 @@ def _function_names(function: str) -> list[str]:
 def _load_hook() -> Callable[[str, Any], Any]:
     path = project.read_with_fallbacks().redact
     if not path or _is_misspelled():
-        raise ValueError("DHARA has invalid settings; `manage.py check` lists them")
+        raise ValueError("The DHARA setting is invalid; run `manage.py check` for details")
     hook: Callable[[str, Any], Any] = import_string(path)
     return hook
 

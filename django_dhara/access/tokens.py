@@ -1,4 +1,4 @@
-"""Bearer tokens for the HTTP API. Only the SHA-256 of a token is stored.
+"""Bearer tokens for the HTTP API. Only the SHA-256 hash of a token is stored.
 
 A token has 256 random bits, so it needs neither a salt nor a slow hash function. A token is looked up by its hash and
 is never compared as text, so response times reveal nothing about valid tokens.
@@ -30,15 +30,15 @@ SCOPES = ("read", "enqueue", "operate")
 #: A fixed prefix allows secret scanners to recognize a leaked token.
 PREFIX = "dht_"
 _TOKEN_PATTERN = re.compile(r"dht_[A-Za-z0-9_-]{43}")
-#: Number of characters that are stored and shown to identify a token. The other 238 bits remain secret.
+#: The number of leading characters that are stored to identify a token. The other 238 bits remain secret.
 _HINT_LENGTH = len(PREFIX) + 3
-#: The shortest time between two updates of `used_at`.
+#: The minimum interval between two updates of a token's `used_at`.
 _USED_AT_INTERVAL = timedelta(minutes=1)
 MAX_NAME_LENGTH = 100
 
 
 def alias() -> str:
-    """Return the alias of the database that stores the tokens. This is the first database that a backend uses."""
+    """Return the alias of the database that stores the tokens. This is the first Dhara backend's database."""
     return backends.database_aliases()[0]
 
 
@@ -115,7 +115,7 @@ def get_bearer_secret(request: HttpRequest) -> Secret | None:
 
 
 def find(secret: Secret) -> Token | None:
-    """Return the token for a secret, or None if it is unknown, revoked, or expired by the database's clock."""
+    """Return the token for a secret, or None if it is unknown, revoked or expired (in database time)."""
     if not secret.is_token:
         return None
     rows = Token.objects.using(alias()).filter(digest=secret.digest(), revoked_at__isnull=True)

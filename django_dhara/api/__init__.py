@@ -4,8 +4,8 @@ urls.py              the URLs, and the handling that all requests share: authent
 service.py           the django-ninja API, and how an endpoint is declared
 access.py            authentication with sessions or bearer tokens, and throttling of invalid tokens
 decision.py          decides whether a caller may read or change a row
-scope.py             selects the backend of a request, checks its parameters, and limits its statement time
-body.py              reads a body of strict JSON, up to a maximum size
+scope.py             selects the backend of a request, checks its parameters, and sets a statement timeout
+body.py              reads the request body and parses it as strict JSON
 problems.py          turns every error into a problem document (RFC 9457)
 schemas.py           request and response schemas
 schedule_schemas.py  the schemas for schedules
@@ -29,4 +29,4 @@ from django.core.exceptions import ImproperlyConfigured
 try:
     import ninja  # noqa: F401
 except ImportError as error:
-    raise ImproperlyConfigured("django_dhara.api needs django-ninja: run `pip install django-ninja`.") from error
+    raise ImproperlyConfigured("django_dhara.api requires django-ninja. Run `pip install django-ninja`.") from error

@@ -18,7 +18,7 @@ from django_dhara.telemetry import log_lines
 
 _SAFE_METHODS = ("GET", "HEAD", "OPTIONS", "TRACE")
 _FORM_CONTENT_TYPES = ("application/x-www-form-urlencoded", "multipart/form-data")
-#: The length in seconds of the window in which invalid tokens are counted.
+#: The length of the time window, in seconds, over which invalid tokens are counted.
 _WINDOW_SECONDS = 60
 
 
@@ -28,17 +28,20 @@ class Caller:
 
     #: The name that is used in log messages: `user NAME` or `token NAME (ID)`.
     name: str
-    _has_access: Callable[[Requirement], bool]
+    _check_access: Callable[[Requirement], bool]
     #: The queues that the caller is restricted to. Empty means all queues.
     queues: tuple[str, ...] = ()
 
-    def may(self, needs: Requirement) -> bool:
+    def has_access(self, needs: Requirement) -> bool:
         """Return whether the caller has the token scope or the user permissions that `needs` requires."""
-        return self._has_access(needs)
+        return self._check_access(needs)
 
-    def has(self, queue: str) -> bool:
+    def can_use_queue(self, queue: str) -> bool:
         """Return whether the caller may use this queue. Endpoints use `decision.allows`, which also accepts rows."""
         return not self.queues or queue in self.queues
+
+    # Old names, kept for backward compatibility.
+    may, has = has_access, can_use_queue
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +54,7 @@ class Requirement:
     def __call__(self, request: HttpRequest) -> Caller:
         """Return the caller, or raise a 403 error. django-ninja calls this before it parses the request."""
         caller = get_caller(request)
-        if not caller.may(self):
+        if not caller.has_access(self):
             raise Problem(
                 "forbidden",
                 f"This request requires a token with the {self.scope} scope, "
@@ -145,11 +148,11 @@ def _check_csrf(request: HttpRequest) -> None:
     check.process_request(request)
     reason: Any = check.process_view(request, lambda request: None, (), {})  # type: ignore[arg-type,return-value]
     if reason:
-        raise Problem("forbidden", f"A request that uses a session to change data needs a CSRF token: {reason}")
+        raise Problem("forbidden", f"Session-authenticated requests that change data require a CSRF token: {reason}")
 
 
 class InvalidTokenThrottle:
-    """Limits the invalid tokens per IP address. The count is in Django's cache; if that fails, no limit applies."""
+    """Throttles IP addresses that send invalid tokens. Uses Django's cache, and does nothing if the cache fails."""
 
     def __init__(self, request: HttpRequest) -> None:
         client_ip = request.META.get("REMOTE_ADDR", "")

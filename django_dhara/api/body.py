@@ -59,7 +59,7 @@ class StrictParser(Parser):
             raise Problem("malformed", "The body is not valid UTF-8.") from None
         except json.JSONDecodeError as error:
             raise Problem("malformed", f"The body is not valid JSON: {error}.") from None
-        except ValueError:  # an integer is too long; Python's message is replaced because it is meant for the server
+        except ValueError:  # an integer is too long; Python's own message would not help an API client
             max_digits = sys.get_int_max_str_digits()
             raise Problem("malformed", f"An integer in the body has more than {max_digits:,} digits.") from None
 
@@ -87,7 +87,7 @@ def limit_id_list(values: object) -> object:
     if not isinstance(values, list):
         return values
     if len(values) > MAX_AFTER:
-        raise ValueError(f"may have at most {MAX_AFTER:,} ids, not {len(values):,}; wait for them in several steps")
+        raise ValueError(f"may have at most {MAX_AFTER:,} ids, not {len(values):,}; wait for them in several stages")
     return next((values[: position + 1] for position, value in enumerate(values) if not is_id(value)), values)
 
 

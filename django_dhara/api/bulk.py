@@ -1,6 +1,6 @@
 """Endpoints that cancel or retry all tasks that match a set of filters.
 
-As in the admin, this creates a bulk change. Each further request processes the next part of it.
+As in the admin, this creates a bulk change. Each subsequent request processes more of its tasks.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _VERB_REQUIREMENTS = {"cancel": CANCEL, "revive": RETRY}
 def cancel_tasks(request: HttpRequest, selection: schemas.CancelSelection) -> schemas.Change:
     """Cancel all tasks that currently match the filters.
 
-    Each request changes tasks for about half a second. While `more` is true, call the `continue` endpoint.
+    Each request works for about half a second. Keep calling the `continue` endpoint until `more` is false.
     """
     return _start_change(request, "cancel", selection, selection.status)
 
@@ -40,7 +40,7 @@ def cancel_tasks(request: HttpRequest, selection: schemas.CancelSelection) -> sc
 def retry_tasks(request: HttpRequest, selection: schemas.RetrySelection) -> schemas.Change:
     """Retry all tasks that currently match the filters.
 
-    Each request changes tasks for about half a second. While `more` is true, call the `continue` endpoint.
+    Each request works for about half a second. Keep calling the `continue` endpoint until `more` is false.
     """
     return _start_change(request, "revive", selection, selection.status)
 
@@ -99,23 +99,23 @@ def stop_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
 
 
 def _get_permitted_change(request: HttpRequest, change_id: UUID) -> tuple[str, BulkChange]:
-    """Return the database alias and the bulk change, if the caller has the permission to start such a change."""
+    """Return the database alias and the bulk change, if the caller has permission to start such a change."""
     caller = get_caller(request)
     alias, change = _find_change(change_id, caller)
     requirement = _VERB_REQUIREMENTS.get(change.verb)
-    if requirement is None or not caller.may(requirement):
-        raise Problem("forbidden", f"To continue or stop this change, you need the permission for {change.verb!r}.")
+    if requirement is None or not caller.has_access(requirement):
+        raise Problem("forbidden", f"You need the {change.verb!r} permission to continue or stop this bulk change.")
     return alias, change
 
 
 def _find_change(change_id: UUID, caller: Caller) -> tuple[str, BulkChange]:
-    """Return the database alias and the bulk change. A caller that is limited to some queues finds only its own."""
+    """Return the database alias and the bulk change. Queue-restricted callers can only access their own changes."""
     for alias in backends.database_aliases():
         with scope.time_limited_transaction(alias):
             change = BulkChange.objects.using(alias).filter(pk=change_id).first()
         if change is not None and decision.allows(caller, change):
             return alias, change
-    raise Problem("not-found", f"There is no change {change_id}, or you do not have permission to see it.")
+    raise Problem("not-found", f"There is no bulk change {change_id}, or you do not have permission to see it.")
 
 
 def _serialize_change(change: BulkChange) -> schemas.Change:

@@ -2,7 +2,7 @@
 
 `access.Requirement` checks the scope or the permissions before a request is parsed. A token can also be limited to some
 queues, and the queues that a request affects can only be determined from the rows. Enqueuing a unique task, for
-example, can change an existing task in any queue. So every endpoint passes its rows to `allows` or `require`. An
+example, can change an existing task in any queue. Every endpoint thus passes its rows to `allows` or `require`. An
 endpoint that changes rows does this in the same transaction, after locking or writing them, so that everything is
 rolled back if access is denied.
 """
@@ -44,21 +44,21 @@ class AllQueues:
 Subject = str | models.Task | models.Schedule | models.Worker | models.BulkChange | TaskFlow | CallKeys | AllQueues
 
 
-def require(caller: Caller, subject: Subject, refusal: Problem) -> None:
-    """Raise the error `refusal` unless the caller has access to `subject`."""
+def require(caller: Caller, subject: Subject, error: Problem) -> None:
+    """Raise `error` unless the caller has access to `subject`."""
     if not allows(caller, subject):
-        raise refusal
+        raise error
 
 
-def require_tasks(caller: Caller, database: str, ids: Iterable[UUID], refusal: Problem) -> None:
-    """Raise the error `refusal` unless the caller has access to all these tasks.
+def require_tasks(caller: Caller, database: str, ids: Iterable[UUID], error: Problem) -> None:
+    """Raise `error` unless the caller has access to all these tasks.
 
     Call this function after changing the tasks, in the same transaction. Their rows are then locked, so they cannot be
     moved to another queue between this check and the commit.
     """
     for chunk in chunks(list(ids)) if caller.queues else ():
         for row in models.Task.objects.using(database).filter(id__in=chunk).only("queue"):
-            require(caller, row, refusal)
+            require(caller, row, error)
 
 
 def allows(caller: Caller, subject: Subject) -> bool:
@@ -76,7 +76,7 @@ def allows(caller: Caller, subject: Subject) -> bool:
             return False
         case _:
             queue = _subject_queue(subject)
-            return queue is not None and caller.has(queue)
+            return queue is not None and caller.can_use_queue(queue)
 
 
 def _subject_queue(subject: str | models.Task | models.Schedule | CallKeys) -> str | None:

@@ -95,7 +95,7 @@ def _apply_option(task: Task, field: str, option: str, value: Any) -> Task:
     queues = task.get_backend().queues
     # Checked here because the backend's own error lists all queues, including those that the caller may not see.
     if option == "queue_name" and queues and value not in queues:
-        raise Problem("invalid", f"Queue {value!r} is not valid for backend.", field=field)
+        raise Problem("invalid", f"Queue {value!r} is not valid for this backend.", field=field)
     try:
         return task.using(**{option: value})
     except InvalidTask as error:
@@ -103,7 +103,7 @@ def _apply_option(task: Task, field: str, option: str, value: Any) -> Task:
 
 
 def _split_payload(raw_payload: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Split a payload into args and kwargs. Unless its only keys are `args` or `kwargs`, all of it is kwargs."""
+    """Split a payload into args and kwargs. If it has keys other than `args` and `kwargs`, treat it all as kwargs."""
     if not raw_payload or not raw_payload.keys() <= _EXPLICIT_KEYS:
         return (), raw_payload
     args, kwargs = raw_payload.get("args", []), raw_payload.get("kwargs", {})
@@ -143,7 +143,7 @@ def enqueue_all(items: Sequence[NewTask], caller: Caller) -> Sequence[TaskResult
     calls = [_call_at_position(position, build_call, item, caller) for position, item in enumerate(items)]
     for position, call in enumerate(calls):
         if call.task.backend != calls[0].task.backend:
-            detail = f"All tasks in a bulk request must have the same backend: the first has {calls[0].task.backend!r}."
+            detail = f"All tasks in a bulk request must use the same backend. The first uses {calls[0].task.backend!r}."
             raise Problem("invalid", detail, field=f"tasks[{position}].type")
     try:
         return _write_all(items, calls, caller)
@@ -155,7 +155,7 @@ def enqueue_all(items: Sequence[NewTask], caller: Caller) -> Sequence[TaskResult
         raise Problem("invalid", _UPSTREAM_DELETED, field="tasks") from None
     except IdempotencyConflict as error:
         position = _conflicting_position(error, calls)
-        raise _idempotency_error(error, calls[position], caller).under(f"tasks[{position}]") from None
+        raise _idempotency_error(error, calls[position], caller).with_field_prefix(f"tasks[{position}]") from None
 
 
 def _write_all(items: Sequence[NewTask], calls: Sequence[Call], caller: Caller) -> Sequence[TaskResult]:
@@ -172,7 +172,7 @@ def _write_all(items: Sequence[NewTask], calls: Sequence[Call], caller: Caller) 
 
 
 def check_duplicate(result: TaskResult, caller: Caller, field: str) -> None:
-    """Reject a duplicate of a task that the caller may not access. Call this in the transaction that enqueues."""
+    """Reject a duplicate of a task that the caller may not access. Call this inside the enqueuing transaction."""
     if result.duplicate:
         database = scope.backend(result.backend).settings.database
         decision.require_tasks(caller, database, [UUID(result.id)], key_conflict_error(field))
@@ -180,7 +180,7 @@ def check_duplicate(result: TaskResult, caller: Caller, field: str) -> None:
 
 def key_conflict_error(field: str) -> Problem:
     """Return the error for a call whose key belongs to a task that the caller may not access."""
-    detail = "The task with this key is in a queue that this token is not valid for, or has just been deleted."
+    detail = "The task with this key is in a queue that this token cannot access, or has just been deleted."
     return Problem("idempotency-conflict", detail, field=field)
 
 
@@ -188,28 +188,26 @@ def _call_at_position(position: int, function: Any, *arguments: Any) -> Any:
     try:
         return function(*arguments)
     except Problem as problem:
-        raise problem.under(f"tasks[{position}]") from None
+        raise problem.with_field_prefix(f"tasks[{position}]") from None
 
 
-def check_call(call: Call, given: dict[str, Any]) -> None:
-    """Raise `Problem` if the call cannot be enqueued. `given` is the request's payload. No SQL is run."""
+def check_call(call: Call, raw_payload: dict[str, Any]) -> None:
+    """Raise `Problem` if the call cannot be enqueued. This check runs no SQL."""
     try:
         build_row(backend_of(call.task), call)
     except (ArgumentsError, PayloadError) as error:
-        raise payload_problem(error, given) from None
+        raise payload_problem(error, raw_payload) from None
     except InvalidTask as error:
         raise Problem("invalid", str(error), field="after") from None
     except Exception as error:
         if not (isinstance(call.task, Task) and computes_keys(call.task)):
             raise
-        detail = (
-            f"The key of a limit cannot be computed from these arguments ({type(error).__name__}). Check their types."
-        )
+        detail = f"Cannot compute a limit key from these arguments ({type(error).__name__}). Check their types."
         raise Problem("invalid", detail, field="payload") from None
 
 
 def _visible_upstreams(items: Sequence[NewTask], call: Call, caller: Caller) -> set[UUID]:
-    """Return the ids in `after` whose tasks are in the database of `call` and in the caller's queues."""
+    """Return the `after` ids of the tasks that exist in the call's database and that the caller may access."""
     if not (ids := {id_ for item in items for id_ in item.after or ()}):
         return set()
     alias = backend_of(call.task).settings.database
@@ -228,7 +226,7 @@ def _check_after(item: NewTask, upstreams: set[UUID]) -> None:
 
 
 def payload_problem(error: ArgumentsError | PayloadError, given: dict[str, Any]) -> Problem:
-    """Return the error for a payload (`given`) that the function or the database does not accept."""
+    """Return the error for a payload that the function or database rejected. `given` is the request's payload."""
     kind = "too-large" if isinstance(error, PayloadTooLarge) else "invalid"
     match = _PATH.fullmatch(str(error))
     if match is None:
@@ -259,17 +257,13 @@ def _stored_hash(error: IdempotencyConflict, alias: str) -> bytes | None:
     return bytes(payload_hash) if payload_hash else None
 
 
-#: Part of the message for a key that appears twice in a bulk request.
-_REPEATED_KEY = "is also used by tasks[{}],"
-
-
 def _idempotency_error(error: IdempotencyConflict, call: Call, caller: Caller) -> Problem:
     """Return the error for an idempotency conflict. It includes both payloads only if the caller may see the task."""
-    conflict = f"belongs to task {error.task_id}, which has" if error.position is None else f"{_REPEATED_KEY} with"
+    other_task = f"task {error.task_id}" if error.position is None else f"tasks[{error.position}]"
     detail = (
-        f"idempotency_key {error.key!r} of {error.function} {conflict.format(error.position)} different arguments from "
-        "this call. Use another key, or send the same payload in the same form (positional and keyword arguments are "
-        "not interchangeable)."
+        f"idempotency_key {error.key!r} of {error.function} is already used by {other_task} with different arguments. "
+        "Use another key, or send the same payload in the same form (positional and keyword arguments are not "
+        "interchangeable)."
     )
     alias = backend_of(call.task).settings.database
     with scope.time_limited_transaction(alias):
@@ -277,7 +271,7 @@ def _idempotency_error(error: IdempotencyConflict, call: Call, caller: Caller) -
     if row is not None and not decision.allows(caller, row):
         return key_conflict_error("idempotency_key")
     payloads: dict[str, Any] = {}
-    if row is not None and caller.may(VIEW_TASKS):
+    if row is not None and caller.has_access(VIEW_TASKS):
         raw_payload = json.dumps({"args": call.args, "kwargs": call.kwargs})
         payloads["existing"] = {
             "id": str(row.id),

@@ -47,7 +47,7 @@ class Published(BaseModel):
 
 class Topic(BaseModel):
     name: str
-    subscribers: list[str] = Field(description="The dotted paths of the functions that subscribe in this site's code.")
+    subscribers: list[str] = Field(description="The dotted paths of the topic's subscribers in this project.")
     published_at: Timestamp | None = Field(description="When the last event was published. Null if no event is stored.")
 
 
@@ -63,7 +63,7 @@ class EventListQuery(BackendQuery):
     topic: Text
     limit: int = Field(PAGE_SIZE, ge=1, le=MAX_PAGE_SIZE)
     cursor: str | None = Field(
-        None, max_length=2000, description="The `next` value of the previous page, with the same topic."
+        None, max_length=2000, description="The `next` value from the previous page. Use the same topic."
     )
 
 
@@ -74,7 +74,7 @@ class Event(BaseModel):
     published_at: Timestamp
     kept_until: Timestamp
     payload: Payload | dict[str, Any] | None = Field(
-        description='The arguments, after DHARA["REDACT"]. Null if they were not kept, are hidden, or cannot be read.'
+        description='The arguments, as redacted by DHARA["REDACT"]. Null if not stored, hidden or unreadable.'
     )
     parent_id: UUID | None = Field(description="The id of the task that published this event.")
     tasks: list[SubscriberTask]
@@ -84,4 +84,4 @@ class Events(BaseModel):
     """One page of the list of events."""
 
     events: list[Event] = Field(description="The events, newest first.")
-    next: str | None = Field(description="The cursor of the next page. Null on the last page.")
+    next: str | None = Field(description="The cursor for the next page. Null on the last page.")

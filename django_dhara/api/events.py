@@ -41,7 +41,7 @@ def publish_event(request: HttpRequest, item: event_schemas.NewEvent) -> Status[
     caller, declared = get_caller(request), topics.get_declared_topic(item.topic)
     backend, keep = _event_backend(item, declared), _retention(item, declared)
     subscribers = topics.subscribers(item.topic)
-    forbidden = Problem("forbidden", "This token is not valid for the queues of all subscribers.", field="topic")
+    forbidden = Problem("forbidden", "This token cannot access the queue of one of the subscribers.", field="topic")
     for subscriber in subscribers:
         decision.require(caller, subscriber.queue_name, forbidden)
     for subscriber in filter(enqueue.computes_keys, subscribers):
@@ -53,21 +53,21 @@ def publish_event(request: HttpRequest, item: event_schemas.NewEvent) -> Status[
                 enqueue.check_duplicate(result, caller, "topic")
     except (ArgumentsError, PayloadError) as error:
         raise enqueue.payload_problem(error, {}) from None
-    tasks = [event_schemas.SubscriberTask(id=UUID(each.id), type=each.task.module_path) for each in results]
+    tasks = [event_schemas.SubscriberTask(id=UUID(task.id), type=task.task.module_path) for task in results]
     return Status(201, event_schemas.Published(topic=item.topic, backend=backend.alias, tasks=tasks))
 
 
 def _event_backend(item: event_schemas.NewEvent, declared: topics.Topic | None) -> DharaBackend:
-    """Return the backend that stores an event. A declared topic must use its own backend, which replays read from."""
+    """Return the backend that stores an event. A declared topic must use its own, since replays read from it."""
     if declared and item.backend not in (None, declared.backend):
-        detail = f"The events of {item.topic!r} are kept in the backend {declared.backend!r}. Omit `backend`."
+        detail = f"Events for topic {item.topic!r} are stored in the backend {declared.backend!r}. Omit `backend`."
         raise Problem("invalid", detail, field="backend")
     return scope.backend(declared.backend if declared else item.backend)
 
 
 def _retention(item: event_schemas.NewEvent, declared: topics.Topic | None) -> timedelta:
     if not 0 <= (item.keep or 0) <= topics.MAX_RETENTION.total_seconds():
-        raise Problem("invalid", "keep must be between 0 seconds and ten years.", field="keep")
+        raise Problem("invalid", "keep must be between 0 seconds and 10 years.", field="keep")
     return max(timedelta(seconds=item.keep or 0), declared.keep if declared else timedelta())
 
 
@@ -75,9 +75,9 @@ def _retention(item: event_schemas.NewEvent, declared: topics.Topic | None) -> t
 def _open_transactions(backend: DharaBackend, subscribers: Sequence[Task]) -> Iterator[None]:
     """Open a transaction on each database that an event writes to. The event's own database commits last."""
     used_aliases = {subscriber.backend for subscriber in subscribers}
-    backends = [backend, *(each for each in scope.backends() if each.alias in used_aliases)]
+    backends = [backend, *(other for other in scope.backends() if other.alias in used_aliases)]
     with ExitStack() as stack:
-        for alias in dict.fromkeys(each.settings.database for each in backends):
+        for alias in dict.fromkeys(used.settings.database for used in backends):
             stack.enter_context(scope.time_limited_transaction(alias))
         yield
 
@@ -89,11 +89,11 @@ def list_topics(request: HttpRequest, query: Query[BackendQuery]) -> event_schem
     backend, caller = scope.backend(query.backend), get_caller(request)
     alias = backend.settings.database
     with scope.time_limited_transaction(alias):
-        last_published = {each.topic: each.published_at for each in read_topic_activity(sql.on(alias), backend.alias)}
+        last_published = {row.topic: row.published_at for row in read_topic_activity(sql.on(alias), backend.alias)}
     visible_topics = []
     for name in sorted({*topics.names(), *last_published}):
         subscribers = [
-            each.module_path for each in topics.subscribers(name) if decision.allows(caller, each.queue_name)
+            task.module_path for task in topics.subscribers(name) if decision.allows(caller, task.queue_name)
         ]
         if subscribers or decision.allows(caller, decision.AllQueues()):
             visible_topics.append(
@@ -125,7 +125,7 @@ def list_events(request: HttpRequest, query: Query[event_schemas.EventListQuery]
     next_cursor = (
         filters.encode_cursor(f"{page[-1].published_at.isoformat()} {page[-1].id}") if len(events) > len(page) else None
     )
-    subscribers = [each.module_path for each in topics.subscribers(query.topic)]
+    subscribers = [task.module_path for task in topics.subscribers(query.topic)]
     return event_schemas.Events(
         events=[_serialize_event(row, visible_functions, subscribers) for row in page], next=next_cursor
     )
@@ -136,14 +136,14 @@ def _parse_cursor(cursor: str) -> tuple[datetime, UUID]:
         published_at, _, id_ = filters.decode_cursor(cursor).partition(" ")
         return parse_iso_time(published_at), UUID(id_)
     except (ValueError, search.CursorError):
-        raise Problem("invalid", "This cursor is not valid for this list.", field="cursor") from None
+        raise Problem("invalid", "The cursor is not valid for this list.", field="cursor") from None
 
 
 def _serialize_event(row: Any, visible_functions: list[str] | None, subscribers: list[str]) -> event_schemas.Event:
     """Serialize an event.
 
     Args:
-        own: the functions whose tasks the caller may see, or None to show all tasks.
+        visible_functions: the functions whose tasks the caller may see, or None to show all tasks.
         subscribers: the current subscribers, which may differ from those at the time of the event.
     """
     tasks = serializers.parse_json_column(row.tasks_text)

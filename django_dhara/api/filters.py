@@ -37,7 +37,7 @@ def build_search(query: TaskListQuery | Selection, status: str | None, backend: 
     try:
         return search.parse(str(task_search))
     except search.SearchError as error:
-        raise Problem("invalid", f"These filters are too long for a search: {error}") from None
+        raise Problem("invalid", f"The filters are too long: {error}") from None
 
 
 def _search_terms(
@@ -64,7 +64,7 @@ def _exact_term(field: str, *texts: str) -> Term:
 
 
 def page(alias: str, asked: Search | None, *, limit: int, cursor: str | None, offset: int) -> Page:
-    """Return one page of the tasks that match the search `asked`. If `asked` is None, the page is empty.
+    """Return one page of matching tasks. `asked` is the search to run; if it is None, the page is empty.
 
     Raises:
         Problem: the cursor is not valid for this list, or the offset is beyond the rows that one request scans.
@@ -76,9 +76,11 @@ def page(alias: str, asked: Search | None, *, limit: int, cursor: str | None, of
         with scope.time_limited_transaction(alias):
             result = search.page(alias, asked, cursor=decode_cursor(cursor), size=offset + limit)
     except search.CursorError:
-        raise Problem("invalid", "This cursor is not valid for this list.", field="cursor") from None
+        raise Problem("invalid", "The cursor is not valid for this list.", field="cursor") from None
     if result.older and len(result.ids) < offset:
-        raise Problem("invalid", "The offset is too large for one request. Follow `next` instead.", field="offset")
+        raise Problem(
+            "invalid", "The offset is too large for one request. Use the `next` cursor instead.", field="offset"
+        )
     return Page(result.ids[offset:], encode_cursor(result.older) if result.older else None)
 
 

@@ -30,7 +30,7 @@ def list_queues(request: HttpRequest, query: Query[schemas.BackendQuery]) -> sch
     backend, caller = scope.backend(query.backend), get_caller(request)
     alias = backend.settings.database
     with scope.time_limited_transaction(alias):
-        waiting = {each.queue: each for each in stats.waiting(alias, backend.alias)}
+        waiting = {row.queue: row for row in stats.waiting(alias, backend.alias)}
         active = {
             queue: each
             for (backend_alias, queue), each in fleet.count_active_tasks(alias).items()
@@ -82,7 +82,7 @@ def _set_paused(request: HttpRequest, name: str, query: schemas.BackendQuery, *,
             verb = tasks.pause if paused else tasks.resume
             changed = verb(name, backend=backend.alias)
     except ValueError as error:
-        # The error lists the queues of the backend, which may include some that this caller may not use.
+        # The original error lists all of the backend's queues, so hide it from queue-restricted callers.
         raise _queue_not_found(name) if caller.queues else Problem("not-found", str(error)) from None
     if changed:
         verb_name = "pause" if paused else "resume"

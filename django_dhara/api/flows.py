@@ -21,7 +21,7 @@ _TAG, _PATH = "flows", "/tasks/{uuid:task_id}/flow"
 
 @endpoint("GET", _PATH, tag=_TAG, needs=VIEW_TASKS, answers={200: schemas.Flow})
 def get_flow(request: HttpRequest, task_id: UUID) -> schemas.Flow:
-    """Count the tasks of a flow by status.
+    """Count the tasks in a flow by status.
 
     A flow is a group of tasks that are connected by dependencies. A token must be valid for all their queues.
     """
@@ -32,19 +32,19 @@ def get_flow(request: HttpRequest, task_id: UUID) -> schemas.Flow:
 
 @endpoint("POST", f"{_PATH}/cancel", tag=_TAG, needs=CANCEL, answers={200: schemas.FlowChanged})
 def cancel_flow(request: HttpRequest, task_id: UUID) -> schemas.FlowChanged:
-    """Cancel all tasks of a flow that have not ended."""
+    """Cancel all unfinished tasks in a flow."""
     return _change_flow(request, task_id, Flow.cancel)
 
 
 @endpoint("POST", f"{_PATH}/retry", tag=_TAG, needs=RETRY, answers={200: schemas.FlowChanged})
 def retry_flow(request: HttpRequest, task_id: UUID) -> schemas.FlowChanged:
-    """Retry the DEAD and CANCELED tasks of a flow."""
+    """Retry the DEAD and CANCELED tasks in a flow."""
     return _change_flow(request, task_id, Flow.revive)
 
 
 @endpoint("DELETE", _PATH, tag=_TAG, needs=DELETE, answers={200: schemas.FlowChanged}, problems=(409,))
 def delete_flow(request: HttpRequest, task_id: UUID) -> schemas.FlowChanged:
-    """Delete all tasks of a flow that has ended."""
+    """Delete all tasks in a finished flow."""
     try:
         return _change_flow(request, task_id, Flow.delete)
     except ValueError as error:
@@ -65,10 +65,10 @@ def _change_flow(request: HttpRequest, task_id: UUID, verb: Callable[[Flow], int
 
 @contextmanager
 def _open_flow(task_id: UUID, caller: Caller) -> Iterator[Flow]:
-    """Yield a flow inside a transaction. Roll back if the flow now has tasks outside the caller's queues."""
+    """Yield a flow inside a transaction. Roll back if it ends up with tasks outside the caller's queues."""
     alias = tasks.find_task_database(task_id, caller)
     # `Flow` uses the backend only to find the database, so any backend on that database will do.
-    backend = next((each.alias for each in scope.backends() if each.settings.database == alias), None)
+    backend = next((backend.alias for backend in scope.backends() if backend.settings.database == alias), None)
     if backend is None:
         raise tasks.task_not_found(task_id)
     with scope.time_limited_transaction(alias, jit="off"):
@@ -81,5 +81,5 @@ def _open_flow(task_id: UUID, caller: Caller) -> Iterator[Flow]:
 
 
 def _check_queues(alias: str, task_id: UUID, caller: Caller) -> None:
-    error = Problem("forbidden", "This flow has tasks in queues that this token is not valid for.")
+    error = Problem("forbidden", "This flow has tasks in queues that this token cannot access.")
     decision.require(caller, decision.TaskFlow(alias, task_id), error)

@@ -36,13 +36,13 @@ class LimitDetailQuery(LimitQuery):
     offset: int = Field(0, ge=0, le=2 * MAX_OFFSET, description="The number of keys to skip.")
 
 
-class NewNumber(RequestBody):
+class LimitOverride(RequestBody):
     number: int = Field(ge=1, le=MAX_NUMBER, description="The new value of the limit. It overrides the value in code.")
 
 
 class NewPause(RequestBody):
-    reason: Text | None = Field(None, description="Shown with each task that waits because of the pause.")
-    until: Deadline | None = Field(None, description="When the pause ends automatically: a time, or seconds from now.")
+    reason: Text | None = Field(None, description="Shown on each task that is waiting because of the pause.")
+    until: Deadline | None = Field(None, description="When to resume, as a timestamp or in seconds from now.")
 
 
 class Pause(BaseModel):
@@ -55,15 +55,15 @@ class Usage(BaseModel):
     """The fields that describe the usage of a limit, or of one of its keys."""
 
     status: Status = Field(description="`full` means that all slots are in use, or that the rate limit is reached.")
-    number: int | None = Field(description="The value of the limit that currently applies.")
+    number: int | None = Field(description="The current value of the limit, including any override.")
     number_set: int | None = Field(description="The override that was set for this particular limit or key.")
-    pause: Pause | None = Field(description="Set if this particular limit or key is paused.")
+    pause: Pause | None = Field(description="The pause on this particular limit or key, if any.")
     running: int
     waiting: int
     at_least: bool = Field(description="True if counting stopped early, so more than `waiting` tasks may be waiting.")
     next_token_seconds: float | None = Field(
-        description="Seconds until the rate limit allows another task to start, or 0 if it does now. If the limit "
-        "has `per`, this is only set for individual keys."
+        description="Seconds until the rate limit allows another task to start, or 0 if one can start now. If the "
+        "limit has `per`, this is only set for individual keys."
     )
     throttled_seconds: float
 
@@ -90,16 +90,16 @@ class LimitedTask(BaseModel):
     type: str
     queue: str
     key: str | None = Field(description=_KEY_DESCRIPTION)
-    since: Timestamp = Field(description="When the task's run started or, for a waiting task, its due time.")
+    since: Timestamp = Field(description="When the task started running or, if it is waiting, when it was due.")
     worker_id: UUID | None
 
 
 class LimitDetail(Limit):
-    """A limit with its keys and tasks. Tasks are left out for users without `view_task`."""
+    """A limit with its keys and tasks. Tasks are omitted for users without the `view_task` permission."""
 
     keys: list[LimitKey] = Field(description="Paused and throttled keys first, then those with waiting tasks.")
     key_count: int = Field(description="The number of keys that can be paged through with `offset`.")
-    more_keys: bool = Field(description="True if there may be more keys. Look them up with `key`.")
+    more_keys: bool = Field(description="True if some keys may not be listed. Use `key` to look one up.")
     holders: list[LimitedTask] = Field(description="Up to 20 of the oldest tasks that hold a slot.")
     waiters: list[LimitedTask] = Field(description="Up to 20 of the oldest waiting tasks.")
 
@@ -119,5 +119,5 @@ class LimitChanged(BaseModel):
     key: str | None
     backend: str
     changed: bool = Field(
-        description="False if it was already in this state. Pausing again still updates the reason and the end time."
+        description="False if the state was already as requested. Pausing again still updates the reason and end time."
     )

@@ -13,7 +13,7 @@ from ninja import Query
 from django_dhara.access import redaction
 from django_dhara.api import decision, limit_schemas, scope
 from django_dhara.api.access import PAUSE_LIMIT, SET_LIMIT, VIEW_LIMITS, VIEW_TASKS, get_caller
-from django_dhara.api.limit_schemas import LimitChanged, LimitDetailQuery, LimitQuery, NewNumber, NewPause
+from django_dhara.api.limit_schemas import LimitChanged, LimitDetailQuery, LimitOverride, LimitQuery, NewPause
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import BackendQuery
 from django_dhara.api.service import endpoint
@@ -38,7 +38,7 @@ _DEFAULT_PAUSE = NewPause(reason=None, until=None)
 
 
 @endpoint("PUT", "/limits/{path:name}/number", tag=_TAG, needs=SET_LIMIT, answers=_CHANGE_RESPONSES)
-def set_limit(request: HttpRequest, name: str, item: NewNumber, query: Query[LimitQuery]) -> LimitChanged:
+def set_limit(request: HttpRequest, name: str, item: LimitOverride, query: Query[LimitQuery]) -> LimitChanged:
     """Override the value of a limit, or of one of its keys. Running tasks continue."""
     change = partial(overrides.set_number, number=item.number)
     return _apply_change(request, _limit_subject(request, name, query), "set", change)
@@ -88,10 +88,10 @@ def list_limits(request: HttpRequest, query: Query[BackendQuery]) -> limit_schem
     with _read_transaction(backend.settings.database) as execute:
         summary = limit_stats.summarize_limits(execute, backend.alias)
     return limit_schemas.Limits(
-        limits=[limit_schemas.Limit(**_limit_fields(each)) for each in summary.limits],
+        limits=[limit_schemas.Limit(**_limit_fields(limit)) for limit in summary.limits],
         paused_functions=[
-            limit_schemas.PausedFunction(type=each.function, pause=limit_schemas.Pause(**each.pause._asdict()))
-            for each in summary.paused_functions
+            limit_schemas.PausedFunction(type=paused.function, pause=limit_schemas.Pause(**paused.pause._asdict()))
+            for paused in summary.paused_functions
         ],
     )
 
@@ -102,7 +102,7 @@ def get_limit(request: HttpRequest, name: str, query: Query[LimitDetailQuery]) -
     subject = _limit_subject(request, name, query)
     if subject.value and redaction.is_redacting():
         raise Problem("invalid", "Arguments are redacted, so keys cannot be looked up. Omit `key`.", field="key")
-    max_tasks = limit_stats.TASKS if get_caller(request).may(VIEW_TASKS) else 0
+    max_tasks = limit_stats.TASKS if get_caller(request).has_access(VIEW_TASKS) else 0
     with _read_transaction(subject.database) as execute:
         detail = limit_stats.read_limit_detail(
             execute, subject.backend, name, value=subject.value, offset=query.offset, keys=query.limit, tasks=max_tasks
@@ -149,7 +149,7 @@ def _limit_not_found(name: str) -> Problem:
 
 
 def _function_subject(request: HttpRequest, path: str, query: BackendQuery) -> Subject:
-    """Return the `Subject` for a function. The function must be registered, or paused (its code may be removed)."""
+    """Return the `Subject` for a function that is registered, or that is still paused after its code was removed."""
     task = registry.known(path) if path in scope.allowed_functions(get_caller(request)) else None
     backend = _authorize_backend(request, query, task.backend if task else None)
     alias = backend.settings.database
@@ -171,7 +171,7 @@ def _apply_change(request: HttpRequest, subject: Subject, verb: str, change: Cal
     with scope.time_limited_transaction(subject.database):
         changed = change(subject)
     if changed:
-        # The key is left out because it comes from task arguments, which are never logged.
+        # Do not log the limit's key, because it is derived from task arguments, which are never logged.
         kind = "function" if subject.is_function else "a key of limit" if subject.value else "limit"
         caller, target = get_caller(request).name, f"{kind} {subject.name}"
         log_lines.API_LIMIT_CHANGED.log(caller=caller, verb=verb, what=target, backend=subject.backend)

@@ -19,7 +19,7 @@ from django_dhara.conf import project
 
 _HEADERS = {
     "Location": "The URL of the task.",
-    "ETag": "The version of this response, for If-None-Match.",
+    "ETag": "The version of this response. Send it in If-None-Match to revalidate.",
     "Retry-After": "Seconds to wait before trying again.",
     "WWW-Authenticate": "How to authenticate.",
     "Allow": "The methods that this URL allows.",
@@ -39,7 +39,7 @@ _QUERY_MODELS = (
 )
 #: The order of the tags in the document.
 _TAGS = ("tasks", "changes", "flows", "limits", "schedules", "events", "queues", "workers", "stats")
-#: OpenAPI links from an enqueued task to the operations on it.
+#: OpenAPI links from the response for an enqueued task to the endpoints that accept its id.
 _LINKS = {
     name: {"operationId": name, "parameters": {"task_id": "$response.body#/id"}}
     for name in ("get_task", "cancel_task", "retry_task")
@@ -103,7 +103,7 @@ def document(prefix: str) -> dict[str, Any]:
 
 @lru_cache(maxsize=16)
 def _generate_schema_json(prefix: str) -> str:
-    """Return django-ninja's OpenAPI schema as JSON. It is cached because it takes half a second and never changes."""
+    """Return django-ninja's OpenAPI schema as JSON. It is cached because generating it takes half a second."""
     return json.dumps(dict(api.get_openapi_schema(path_prefix=prefix)))
 
 
@@ -174,7 +174,7 @@ class Operation(NamedTuple):
 
 
 def operations(described: dict[str, Any]) -> Iterator[Operation]:
-    """Yield the endpoints of the OpenAPI document `described`, in document order."""
+    """Yield the endpoints in the order in which they are listed. `described` is the OpenAPI document."""
     for path, methods in described["paths"].items():
         for method, operation in methods.items():
             body = operation.get("requestBody", {}).get("content", {}).get("application/json", {}).get("schema", {})
@@ -185,7 +185,7 @@ def operations(described: dict[str, Any]) -> Iterator[Operation]:
                 path=path,
                 summary=operation["summary"],
                 description=operation.get("description", "").partition("\n")[2].strip(),
-                parameters=[_describe_parameter(each) for each in operation.get("parameters", [])],
+                parameters=[_describe_parameter(parameter) for parameter in operation.get("parameters", [])],
                 body=_describe_schema(body) if body else "",
                 needs=_describe_requirement(*operation["security"]),
                 answers=[
@@ -198,12 +198,12 @@ def operations(described: dict[str, Any]) -> Iterator[Operation]:
 
 
 def schemas(described: dict[str, Any]) -> Iterator[tuple[str, str, list[Value]]]:
-    """Yield the name, description and fields of each schema in the OpenAPI document `described`."""
+    """Yield the name, description and fields of each schema. `described` is the OpenAPI document."""
     for name, schema in sorted(described["components"]["schemas"].items()):
         required = schema.get("required", [])
         fields = [
-            Value(field, _describe_schema(each), field in required, each.get("description", ""))
-            for field, each in schema.get("properties", {}).items()
+            Value(field, _describe_schema(definition), field in required, definition.get("description", ""))
+            for field, definition in schema.get("properties", {}).items()
         ]
         yield name, schema.get("description", ""), fields
 

@@ -1,4 +1,4 @@
-"""Converts errors to problem documents (RFC 9457). These never contain a traceback, SQL or a setting."""
+"""Converts errors to problem documents (RFC 9457). They never reveal tracebacks, SQL or settings."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ class Kind(NamedTuple):
 
 
 KINDS = {
-    "malformed": Kind(400, "The request cannot be read"),
+    "malformed": Kind(400, "Malformed request"),
     "invalid": Kind(400, "Invalid value"),
     "unauthenticated": Kind(401, "Not authenticated"),
     "forbidden": Kind(403, "Not allowed"),
     "not-found": Kind(404, "Not found"),
-    "method-not-allowed": Kind(405, "The method is not allowed here"),
+    "method-not-allowed": Kind(405, "Method not allowed"),
     "idempotency-conflict": Kind(409, "The idempotency key is already in use"),
-    "wrong-status": Kind(409, "The task's status does not allow this"),
+    "wrong-status": Kind(409, "The task's status does not allow this operation"),
     "other-source": Kind(409, "The schedule was created elsewhere"),
     "too-large": Kind(413, "Too large"),
     "unsupported-media-type": Kind(415, "The body must be JSON"),
@@ -80,11 +80,14 @@ class Problem(Exception):
         self.headers = dict(headers or {})
         self.more = more
 
-    def under(self, prefix: str) -> Problem:
+    def with_field_prefix(self, prefix: str) -> Problem:
         """Return a copy of this problem for one element of a list, with `prefix` added to its field names."""
         errors = [(f"{prefix}.{field}", message) for field, message in self.errors]
         field = f"{prefix}.{self.field}" if self.field else prefix
         return Problem(self.kind, self.detail, field=field, errors=errors, headers=self.headers, **self.more)
+
+    # Old names, kept for backward compatibility.
+    under = with_field_prefix
 
     def document(self) -> dict[str, Any]:
         kind = KINDS[self.kind]
@@ -120,11 +123,11 @@ def from_exception(error: BaseException) -> Problem | None:
         case ValidationError():
             return _from_validation_errors(error.errors)
         case Http404():
-            return Problem("not-found", "There is nothing at this URL.")
+            return Problem("not-found", "No endpoint matches this URL.")
         case RequestDataTooBig():
             return Problem("too-large", "The body is too large.")
         case SuspiciousOperation() | BadRequest() | UnreadablePostError():
-            return Problem("malformed", "The request cannot be read.")
+            return Problem("malformed", "Malformed request.")
     return _from_parser_error(error) or _from_database_error(error)
 
 
@@ -137,16 +140,16 @@ def _from_database_error(error: BaseException) -> Problem | None:
     match error:
         case sql.TooSlow():
             return unavailable_error(
-                "The database took too long, or another transaction holds a lock. Try again, or request less data."
+                "The query timed out, or was blocked by another transaction's lock. Try again, or request less data."
             )
         case IsolationError():
             return unavailable_error("The request conflicted with another transaction. Try again.")
         case OperationalError() | InterfaceError() | InternalError() | psycopg.OperationalError():
             _log_throttled(type(error.__cause__ or error).__name__)
-            return unavailable_error("The database cannot be reached, or does not accept writes. Try again.")
+            return unavailable_error("The database is unreachable or read-only. Try again.")
         case ProgrammingError() if getattr(error.__cause__, "sqlstate", "") in ("42P01", "42703"):
             _log_throttled("tables or columns are missing; run `manage.py migrate`")
-            return unavailable_error("The database is not migrated to this version of django_dhara.")
+            return unavailable_error("The database has not been migrated for this version of django_dhara.")
     return None
 
 

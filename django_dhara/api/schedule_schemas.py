@@ -65,7 +65,7 @@ class NewSchedule(RequestBody):
     )
     cron: Text | None = Field(
         None,
-        description="Minute, hour, day of month, month and day of week; or a nickname such as @daily.",
+        description="Minute, hour, day of month, month and day of week; or a shortcut such as @daily.",
         examples=["0 3 * * *"],
     )
     every: Duration | None = Field(
@@ -75,11 +75,11 @@ class NewSchedule(RequestBody):
         None, description="The time zone of `cron`, such as Europe/Berlin. Defaults to the project's time zone."
     )
     overlap: Annotated[Literal["skip", "allow"], BeforeValidator(_normalize_choice)] | None = Field(
-        None, description="Whether to `skip` or `allow` a scheduled run while the previous task has not ended."
+        None, description="Whether to `skip` or `allow` a scheduled run while the previous task is unfinished."
     )
     missed: Annotated[Literal["latest", "none", "all"] | int, BeforeValidator(_normalize_choice)] | None = Field(
         None,
-        description="Which runs to make up if no worker was running when they were due: latest, none, all, or a "
+        description="Which missed runs to catch up on after a period with no running worker: latest, none, all, or a "
         "number.",
     )
     jitter: Duration | None = Field(None, description="The maximum random delay of each scheduled run.")
@@ -98,7 +98,7 @@ class ScheduleListQuery(BackendQuery):
     type: Type | None = Field(None, description="The dotted path of the function.")
     limit: int = Field(PAGE_SIZE, ge=1, le=MAX_PAGE_SIZE)
     cursor: str | None = Field(
-        None, max_length=2000, description="The `next` value of the previous page, with the same filters."
+        None, max_length=2000, description="The `next` value from the previous page. Use the same filters."
     )
 
 
@@ -107,7 +107,7 @@ class ScheduleSummary(BaseModel):
 
     name: str
     backend: str
-    type: str = Field(description="The dotted path of its function.")
+    type: str = Field(description="The dotted path of the schedule's function.")
     source: Literal["CODE", "PROGRAM", "ADMIN"] = Field(
         description="Where the schedule was created, and therefore where it can be changed."
     )
@@ -115,14 +115,14 @@ class ScheduleSummary(BaseModel):
         description="LATE: a run has been due for over a minute, and no worker has enqueued it. ENDED: no more runs "
         "are scheduled."
     )
-    queue: str | None = Field(description="Null if this project does not have the function.")
+    queue: str | None = Field(description="Null if the function does not exist in this project.")
     cron: str | None
     every: float | None = Field(description="The interval between scheduled runs, in seconds.")
     tz: str | None = Field(description="Null if the project's time zone applies.")
     next_slot: Timestamp | None
     last_slot: Timestamp | None
     skipped: int = Field(
-        description="The number of consecutive runs that were skipped because the previous task had not ended."
+        description="The number of consecutive runs that were skipped because the previous task had not finished."
     )
 
 
@@ -130,11 +130,11 @@ class Schedule(ScheduleSummary):
     """A schedule, with its next run times, its last task, and any problems."""
 
     payload: Payload | dict[str, Any] | None = Field(
-        description='The arguments, after DHARA["REDACT"]. Null if they are hidden or cannot be read.'
+        description='The arguments, as redacted by DHARA["REDACT"]. Null if they are hidden or cannot be read.'
     )
     priority: int | None = Field(description="Null if the function's priority applies.")
     overlap: Literal["skip", "allow"]
-    missed: int = Field(description="How many of the most recent missed runs are made up.")
+    missed: int = Field(description="The maximum number of missed runs to catch up on (the most recent ones).")
     jitter: float = Field(description="The maximum random delay of each scheduled run, in seconds.")
     start: Timestamp | None
     end: Timestamp | None
@@ -152,13 +152,13 @@ class Schedules(BaseModel):
     """One page of the list of schedules."""
 
     schedules: list[ScheduleSummary] = Field(description="Sorted by name.")
-    next: str | None = Field(description="The cursor of the next page. Null on the last page.")
+    next: str | None = Field(description="The cursor for the next page. Null on the last page.")
 
 
 class ScheduleChanged(BaseModel):
     name: str
     backend: str
-    changed: bool = Field(description="False if it was already in this state.")
+    changed: bool = Field(description="False if the schedule was already in the requested state.")
 
 
 class ScheduleRun(BaseModel):

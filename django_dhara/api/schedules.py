@@ -115,7 +115,7 @@ def list_schedules(
     try:
         rows = rows.filter(name__gt=filters.decode_cursor(query.cursor)).order_by("name")
     except search.CursorError:
-        raise Problem("invalid", "This cursor is not valid for this list.", field="cursor") from None
+        raise Problem("invalid", "The cursor is not valid for this list.", field="cursor") from None
     with scope.time_limited_transaction(backend.settings.database):
         fetched = list(rows[: query.limit + 1])
     next_cursor = filters.encode_cursor(fetched[query.limit - 1].name) if len(fetched) > query.limit else None
@@ -149,7 +149,7 @@ def set_schedule(
     """Create a schedule, or update the one with this name. This does not start a task.
 
     If the timing is unchanged, the schedule keeps its next run time. Schedules declared in code or created in the admin
-    cannot be changed here. Changing one that was created by `schedules.set()` also requires the permission to remove
+    cannot be changed here. Changing one that was created by `schedules.set()` also requires permission to remove
     schedules.
     """
     scope.reject_unknown_parameters(request, BackendQuery)
@@ -159,7 +159,7 @@ def set_schedule(
     call = enqueue.build_call(NewTask.model_validate(task), caller)
     backend = backend_of(call.task)
     if query.backend not in (None, backend.alias):
-        detail = f"{item.type} belongs to the backend {backend.alias!r}, and so does its schedule."
+        detail = f"{item.type} uses the backend {backend.alias!r}, so its schedule must use that backend too."
         raise Problem("invalid", detail, field="backend")
     recurrence = _build_recurrence(item)
     definition = _build_definition(name, recurrence, call, item)
@@ -207,7 +207,7 @@ def _schedule_queryset(backend: DharaBackend) -> QuerySet[Any]:
 
 
 def _allowed_queues_filter(caller: Caller) -> Q:
-    """Return a filter that is equivalent to `decision.allows`. Filtering in the database keeps the pages full."""
+    """Return a queryset filter equivalent to `decision.allows`. Filtering in Python would leave pages short."""
     if decision.allows(caller, decision.AllQueues()):
         return Q()
     uses_function_queue = Q(function__in=scope.allowed_function_names(caller)) & ~Q(options__has_key="queue_name")
@@ -261,12 +261,12 @@ def _check_not_declared(row: Any) -> None:
             registry.resolve(row.function)
     except Exception:  # noqa: BLE001 - importing the project's modules can raise any exception
         detail = (
-            "The code may still declare this schedule, but part of the code cannot be imported. Fix the import, or "
+            "This schedule may still be declared in a module that cannot be imported. Fix the import error, or "
             "pause the schedule."
         )
         raise Problem("other-source", detail, field="name") from None
     if is_declared(row.backend, row.name):
-        detail = f"The code of {row.function} declares this schedule. Remove it there, or pause it."
+        detail = f"This schedule is declared in code, on {row.function}. Remove it from the code, or pause it."
         raise Problem("other-source", detail, field="name")
 
 
@@ -321,13 +321,13 @@ def _try_write_schedule(definition: Definition, backend: DharaBackend, caller: C
 def _check_owner(row: Any, backend: DharaBackend, caller: Caller) -> None:
     """Reject a change to a schedule that was created elsewhere, or whose queue the caller may not use."""
     forbidden = Problem(
-        "forbidden", f"There is a schedule {row.name!r} that you do not have permission to change.", field="name"
+        "forbidden", f"You do not have permission to change the existing schedule {row.name!r}.", field="name"
     )
     decision.require(caller, row, forbidden)
     if row.source != models.Schedule.Source.PROGRAM:
         raise _other_source_error(row.name, row.source)
     # A caller who may remove a protected schedule could simply recreate it, so that caller may also change it.
-    if not caller.may(REMOVE_SCHEDULE) and owners.is_protected(
+    if not caller.has_access(REMOVE_SCHEDULE) and owners.is_protected(
         sql.on(backend.settings.database), row.backend, row.name
     ):
         raise forbidden
@@ -339,7 +339,7 @@ def _other_source_error(name: str, source: str) -> Problem:
 
 
 def _build_recurrence(item: schedule_schemas.NewSchedule) -> Recurrence:
-    """Build the recurrence of a request. Options are added one at a time, so that an error can name its field."""
+    """Build the requested recurrence. Options are added one by one, so that an error can name the invalid field."""
     if item.start and item.end and item.end < item.start:
         raise Problem("invalid", "end is before start.", field="end")
     factory = _recurrence_factory(item)
@@ -352,7 +352,7 @@ def _build_recurrence(item: schedule_schemas.NewSchedule) -> Recurrence:
 
 
 def _recurrence_factory(item: schedule_schemas.NewSchedule) -> Callable[..., Recurrence]:
-    """Return `cron` or `every` as a partial function, with the request's expression or interval filled in."""
+    """Return `cron()` or `every()` as a partial, bound to the request's cron expression or interval."""
     if (item.cron is None) == (item.every is None):
         raise Problem("invalid", "Set either cron or every, but not both.", field="cron")
     if item.cron is None:
@@ -368,7 +368,7 @@ def _call_for_field(field: str, factory: Callable[[], _T]) -> _T:
         return factory()
     except (ScheduleError, OverflowError) as error:
         mentions_python_api = "every(" in str(error) or "jitter=" in str(error)
-        hint = ' In this API, these are the fields "every" and "jitter", in seconds.' if mentions_python_api else ""
+        hint = ' In this API, use the "every" and "jitter" fields, in seconds.' if mentions_python_api else ""
         raise Problem("invalid", f"{error}{hint}", field=field) from None
 
 
@@ -419,19 +419,19 @@ def _upcoming_slots(row: Any) -> list[Any]:
         return []
     try:
         return [row.next_slot, *islice(load_recurrence(row).upcoming(to_utc(row.next_slot)), _UPCOMING_SLOTS - 1)]
-    except ValueError:  # the stored timing is invalid, because another program wrote it
+    except ValueError:  # another program has stored an invalid cron expression or interval
         return [row.next_slot]
 
 
 def _recurrence_warnings(row: Any) -> list[str]:
     try:
         return load_recurrence(row).warnings()
-    except ValueError:  # the stored timing is invalid, because another program wrote it
+    except ValueError:  # another program has stored an invalid cron expression or interval
         return []
 
 
 def _last_task(row: Any, backend: DharaBackend, caller: Caller) -> Any:
-    if not caller.may(VIEW_TASKS):
+    if not caller.has_access(VIEW_TASKS):
         return None
     tasks = reasons.fetch_tasks(
         models.Task.objects.using(backend.settings.database).filter(id=row.last_task_id), *serializers.LARGE_COLUMNS
@@ -445,4 +445,4 @@ def _describe_problems(name: str, backend: DharaBackend) -> list[str]:
     is_served = fleet.workers(alias).filter(backend=backend.alias, status=fleet.Status.ALIVE).exists()
     served = {backend.alias} if is_served else set[str]()
     with translation.override("en"):
-        return [without_isolates(schedule_problem_item(each, served).sentence) for each in problems]
+        return [without_isolates(schedule_problem_item(problem, served).sentence) for problem in problems]

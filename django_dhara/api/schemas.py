@@ -30,7 +30,7 @@ from django_dhara.tasks.options import MAX_DELAY, check_queue
 PAGE_SIZE, MAX_PAGE_SIZE = 50, 200
 MAX_OFFSET = 10_000
 MAX_TEXT = 255
-#: The first and last year that a search accepts. Both a UUIDv7 and a PostgreSQL timestamp must be able to store them.
+#: The range of years that a search accepts. Dates must fit in both a UUIDv7 and a PostgreSQL timestamp.
 YEARS = 1970, 9000
 MAX_TYPE = 1000
 
@@ -44,7 +44,7 @@ def _parse_datetime(value: object) -> datetime:
     except ValueError:
         raise ValueError("must be a time such as 2030-01-31T08:00:00Z") from None
     if parsed.tzinfo is None:
-        raise ValueError("must have an offset, such as Z or +02:00")
+        raise ValueError("must include a UTC offset, such as Z or +02:00")
     if not YEARS[0] <= parsed.year <= YEARS[1]:
         raise ValueError(f"must be between the years {YEARS[0]} and {YEARS[1]}")
     return parsed
@@ -55,7 +55,7 @@ def _parse_deadline(value: object) -> datetime | timedelta:
         return _parse_datetime(value)
     if isinstance(value, bool) or not isinstance(value, (int, float)) or not 0 < value <= MAX_DELAY.total_seconds():
         raise ValueError(
-            "must be a time such as 2030-01-31T08:00:00Z, or a positive number of seconds, up to a hundred years"
+            "must be a time such as 2030-01-31T08:00:00Z, or a positive number of seconds (at most 100 years)"
         )
     return timedelta(seconds=value)
 
@@ -127,17 +127,17 @@ class NewTask(RequestBody):
     max_attempts: int | None = Field(None, ge=1, le=10_000, description="The task is DEAD after this many failed runs.")
     idempotency_key: Text | None = Field(
         None,
-        description="If a task of this function already has this key, finished or not, that task is returned and "
+        description="If this function already has a task with this key, even a finished one, that task is returned and "
         "nothing is enqueued.",
     )
     after: Annotated[list[TaskId], BeforeValidator(body.limit_id_list)] | None = Field(
         None, description=f"The ids of up to {body.MAX_AFTER:,} tasks that this task waits for."
     )
     when: When | None = Field(
-        None, description="Start when all tasks in `after` have succeeded (default), all have ended, or one is dead."
+        None, description="When to start: once all `after` tasks succeed (default), all finish, or one is DEAD."
     )
     expires: Deadline | None = Field(
-        None, description="A time, or seconds from now. The task is CANCELED if it has not started by then."
+        None, description="A timestamp, or seconds from now. The task is CANCELED if it has not started by then."
     )
 
 
@@ -153,9 +153,9 @@ class Selection(RequestBody):
     type: Type | None = Field(None, description="The dotted path of the function.")
     queue: Text | None = None
     retrying: bool | None = Field(
-        None, description="If true, only waiting tasks that have failed before. If false, only other tasks."
+        None, description="If true, match only waiting tasks that have failed before. If false, exclude them."
     )
-    created_after: Moment | None = Field(None, description="Enqueued at this time or later.")
+    created_after: Moment | None = Field(None, description="Match tasks enqueued at or after this time.")
     created_before: Moment | None = Field(None, description="Enqueued before this time.")
     backend: Text | None = Field(None, description="An alias in TASKS. Defaults to the first Dhara backend.")
 
@@ -183,13 +183,13 @@ class TaskListQuery(BackendQuery):
     type: Type | None = Field(None, description="The dotted path of the function.")
     queue: Text | None = None
     retrying: bool | None = Field(
-        None, description="If true, only waiting tasks that have failed before. If false, only other tasks."
+        None, description="If true, match only waiting tasks that have failed before. If false, exclude them."
     )
-    created_after: Moment | None = Field(None, description="Enqueued at this time or later.")
+    created_after: Moment | None = Field(None, description="Match tasks enqueued at or after this time.")
     created_before: Moment | None = Field(None, description="Enqueued before this time.")
     limit: int = Field(PAGE_SIZE, ge=1, le=MAX_PAGE_SIZE)
     cursor: str | None = Field(
-        None, max_length=2000, description="The `next` value of the previous page, with the same filters."
+        None, max_length=2000, description="The `next` value from the previous page. Use the same filters."
     )
     offset: int = Field(0, ge=0, le=MAX_OFFSET, description="The number of tasks to skip. A cursor is more efficient.")
 
@@ -204,25 +204,25 @@ class Summary(BaseModel):
     """A task as it appears in a list."""
 
     id: UUID
-    type: str = Field(description="The dotted path of its function.")
+    type: str = Field(description="The dotted path of the task's function.")
     status: Status
     queue: str
     priority: int
-    backend: str = Field(description="The alias in TASKS with which it was enqueued.")
+    backend: str = Field(description="The TASKS alias of the backend that enqueued the task.")
     attempts: int = Field(description="The number of failed and lost runs, plus the current or successful run.")
     max_attempts: int
     retrying: bool = Field(description="True if the task is PENDING or HELD after a failed or lost run.")
     cancel_requested: bool = Field(description="True if the task is running and was asked to stop.")
     idempotency_key: str | None
-    error: str | None = Field(description="The class of its last error.")
+    error: str | None = Field(description="The exception class of the task's last error.")
     enqueued_at: Timestamp
     run_at: Timestamp
     started_at: Timestamp | None
-    attempted_at: Timestamp | None = Field(description="The start of its last run.")
+    attempted_at: Timestamp | None = Field(description="When the task's last run started.")
     finished_at: Timestamp | None
     expires_at: Timestamp | None = Field(description="The task is canceled if it has not started by then.")
     when: When | None = Field(
-        description="How the tasks that this task waits for must end. Null once the task has stopped waiting for them."
+        description="The outcome that this task requires of its dependencies. Null once it has stopped waiting."
     )
     reason: str | None = Field(
         description="Why the task was canceled, unless a user canceled it; `…` if redacted. A COMPLETED task has a "
@@ -252,15 +252,15 @@ class Task(Summary):
     """A task with all its details, including the payload and the result."""
 
     payload: Payload | dict[str, Any] | None = Field(
-        description='The arguments, after DHARA["REDACT"]. Null if they are hidden or cannot be read.'
+        description='The arguments, as redacted by DHARA["REDACT"]. Null if they are hidden or cannot be read.'
     )
     result: Any = Field(description="The return value of the task's function.")
-    progress: Any = Field(description="The last progress that its function reported.")
+    progress: Any = Field(description="The most recent progress that the task reported.")
     metadata: dict[str, Any] | None
     timeout: float | None = Field(description="The timeout in seconds. Null if the backend's default applies.")
     parent_id: UUID | None = Field(description="The id of the task that enqueued this task.")
     worker_id: UUID | None = Field(description="The id of the worker that last ran this task.")
-    errors: list[Run] = Field(description="The last failed and lost runs, oldest first.")
+    errors: list[Run] = Field(description="The most recent failed and lost runs, oldest first.")
     limits: dict[str, str] = Field(
         description="The task's key for each limit. A key is empty if the limit has no `per`, and `…` if redacted."
     )
@@ -272,7 +272,7 @@ class Task(Summary):
 
 class Enqueued(Task):
     duplicate: bool = Field(
-        description="True if a task with this idempotency key, or an equal unique task, already existed."
+        description="True if a task with this idempotency key, or an identical unique task, already existed."
     )
 
 
@@ -285,7 +285,7 @@ class Tasks(BaseModel):
 
     tasks: list[Summary]
     next: str | None = Field(
-        description="The cursor of the next page, which may exist even if this page is not full. Null on the last page."
+        description="The cursor for the next page. It may be set even if this page is not full. Null on the last page."
     )
 
 
@@ -305,12 +305,12 @@ class Retried(BaseModel):
 class Flow(BaseModel):
     id: UUID = Field(description="The task that was used to look up the flow.")
     total: int
-    counts: dict[str, int] = Field(description="The number of its tasks in each status.")
+    counts: dict[str, int] = Field(description="The number of tasks in the flow, by status.")
 
 
 class FlowChanged(BaseModel):
     id: UUID
-    changed: int = Field(description="How many tasks were canceled or asked to stop, retried, or deleted.")
+    changed: int = Field(description="The number of tasks that were canceled, asked to stop, retried or deleted.")
 
 
 class Change(BaseModel):
@@ -338,7 +338,7 @@ class Queue(BaseModel):
     paused_at: Timestamp | None
     ready: int = Field(description="Tasks that are due. They are counted even if the queue is paused.")
     scheduled: int = Field(description="Tasks whose `run_at` is in the future.")
-    retrying: int = Field(description="Scheduled tasks that have failed before.")
+    retrying: int = Field(description="Scheduled tasks that are waiting to be retried.")
     running: int
     suspects: int = Field(
         description="PENDING tasks that were running when a worker died. No other count includes them."
@@ -357,9 +357,9 @@ class Paused(BaseModel):
     name: str
     backend: str
     paused: bool
-    changed: bool = Field(description="False if it was already in this state.")
+    changed: bool = Field(description="False if the queue was already in the requested state.")
     known: bool = Field(
-        description="False if no task, function, worker or setting uses a queue of this name. It may be misspelled."
+        description="False if no task, function, worker or setting uses this queue, which suggests a misspelled name."
     )
 
 
@@ -371,7 +371,7 @@ class Worker(BaseModel):
     pid: int
     version: str
     status: Literal["ALIVE", "DRAINING", "LATE", "LOST", "STOPPED"]
-    queues: list[str] = Field(description="The queues that it serves. Empty if it serves all queues.")
+    queues: list[str] = Field(description="The queues that the worker serves. Empty if it serves all queues.")
     exclude_queues: list[str]
     concurrency: int
     started_at: Timestamp
@@ -429,7 +429,7 @@ class Error(BaseModel):
 
 
 class ProblemDocument(BaseModel):
-    """An error response, in the format of RFC 9457."""
+    """An error response in the RFC 9457 "problem details" format."""
 
     model_config = ConfigDict(extra="allow")
 

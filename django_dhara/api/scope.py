@@ -29,7 +29,7 @@ def backend(alias: str | None) -> DharaBackend:
     Raises:
         Problem: TASKS has no such backend.
     """
-    matches = [each for each in backends() if alias in (None, each.alias)]
+    matches = [candidate for candidate in backends() if alias in (None, candidate.alias)]
     if not matches:
         raise Problem("invalid", f"TASKS has no Dhara backend {plain(alias)!r}.", field="backend")
     return matches[0]
@@ -63,6 +63,6 @@ def allowed_functions(caller: Caller) -> list[str]:
 
 
 def allowed_function_names(caller: Caller) -> list[str]:
-    """Like `allowed_functions`, but also return the aliases under which these functions may be stored."""
+    """Return the paths from `allowed_functions`, plus any aliases under which those functions may be stored."""
     tasks = map(registry.known, allowed_functions(caller))
     return [name for task in tasks if task for name in registry.names_of(task)]

@@ -19,7 +19,7 @@ from django_dhara.encoding.payload import MAX_DEPTH, encode_value
 from django_dhara.results import TaskResult
 from django_dhara.states import EXPIRED, NOT_NEEDED, QUEUED, State
 
-#: Columns that can be large.
+#: The task columns that can hold large values.
 LARGE_COLUMNS = ("payload", "payload_hash", "result", "progress", "checkpoint", "metadata")
 _TEXT_COLUMNS = ("payload", "result", "progress", "metadata")
 #: The maximum number of failed and lost runs that a response shows for a task. Older runs are left out.
@@ -60,7 +60,7 @@ def _common_fields(row: models.Task, caller: Caller | None) -> dict[str, Any]:
 def _visible_reason(row: models.Task, caller: Caller | None) -> str | None:
     """Return the task's reason. Hide details of upstream tasks from a caller that is limited to some queues."""
     if caller and caller.queues and row.awaits and row.reason not in (None, EXPIRED, NOT_NEEDED):
-        return "It waited for a task that was canceled or deleted."
+        return "A task that this task depended on was canceled or deleted."
     return reasons.visible_reason(row)
 
 
@@ -154,7 +154,7 @@ def parse_json_column(text: str | None) -> Any:
     try:
         value = None if text is None else json.loads(text)
         if text and text.count("[") + text.count("{") > MAX_DEPTH:
-            encode_value(value, "it", max_bytes=sys.maxsize)  # raises if it is nested too deeply
+            encode_value(value, "value", max_bytes=sys.maxsize)  # raises an exception if the value is nested too deeply
     except (ValueError, RecursionError):
         return None
     return value

@@ -40,13 +40,13 @@ def _json_default(value: object) -> str:
 
 class Api(NinjaAPI):
     def set_default_exception_handlers(self) -> None:
-        """Install no handlers, because `urls.guard_view` turns every exception into a problem document."""
+        """Skip django-ninja's handlers, because `urls.guard_view` turns all exceptions into problem documents."""
 
 
 api = Api(
     title="django_dhara",
     version=__version__,
-    description="Enqueue, list, cancel and retry tasks of a Dhara queue. Everything that this API does is also "
+    description="Enqueue, list, cancel and retry tasks in a Dhara queue. Everything that this API does is also "
     "available in Python.",
     urls_namespace="dhara-api",
     openapi_url=None,

@@ -1,4 +1,4 @@
-"""Tasks: enqueue, list, show, cancel, retry."""
+"""Endpoints that enqueue, list, show, cancel and retry tasks."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _HIDDEN_IF_UNIQUE: dict[str, Any] = {"payload": None, "parent_id": None, "limits
 def enqueue_task(request: HttpRequest, item: schemas.NewTask, response: HttpResponse) -> Status[schemas.Enqueued]:
     """Enqueue a task.
 
-    If the function has a task with this idempotency key and the same payload, the response is 200 with that task. A
+    If the function already has a task with this idempotency key and payload, that task is returned with status 200. A
     caller who may enqueue tasks but not view them does not see its result or errors, or the payload of a unique task.
     """
     caller = get_caller(request)
@@ -59,7 +59,7 @@ def enqueue_task(request: HttpRequest, item: schemas.NewTask, response: HttpResp
 def enqueue_tasks(request: HttpRequest, bulk: schemas.NewTasks) -> Status[schemas.EnqueuedTasks]:
     """Enqueue several tasks on one backend. Either all of them are enqueued, or none.
 
-    The response is 200 if all of their idempotency keys already existed. An error names the task that caused it.
+    The response is 200 if all of their idempotency keys already existed. Errors identify the offending task.
     """
     caller = get_caller(request)
     results = list(enqueue.enqueue_all(bulk.tasks, caller))
@@ -70,7 +70,7 @@ def enqueue_tasks(request: HttpRequest, bulk: schemas.NewTasks) -> Status[schema
 
 def _serialize_results(results: Sequence[TaskResult], caller: Caller) -> list[schemas.Enqueued]:
     """Serialize the results. Held and expiring tasks are fetched again, because `TaskResult` lacks some fields."""
-    ids = [UUID(each.id) for each in results if each.state == State.HELD or getattr(each.task, "expires", None)]
+    ids = [UUID(result.id) for result in results if result.state == State.HELD or getattr(result.task, "expires", None)]
     stored = _fetch_tasks_by_id(scope.backend(results[0].backend).settings.database, ids) if ids else {}
     return [_serialize_result(result, caller, stored.get(UUID(result.id))) for result in results]
 
@@ -87,7 +87,7 @@ def _fetch_tasks_by_id(alias: str, ids: Sequence[UUID]) -> dict[UUID, models.Tas
 
 def _serialize_result(result: TaskResult, caller: Caller, stored: models.Task | None) -> schemas.Enqueued:
     backend = scope.backend(result.backend)
-    hidden = {} if caller.may(VIEW_TASKS) else _HIDDEN
+    hidden = {} if caller.has_access(VIEW_TASKS) else _HIDDEN
     if not result.duplicate:
         task: Any = result.task
         new = serializers.serialize_enqueued(result, task.max_attempts or backend.settings.max_attempts, caller, stored)
@@ -166,7 +166,7 @@ def retry_task(request: HttpRequest, task_id: UUID) -> schemas.Retried:
     """Retry a task that is DEAD or CANCELED. It becomes PENDING or HELD, and its attempt count is reset."""
     tally = _change_task("revive", task_id, get_caller(request))
     if not tally.changed:
-        raise Problem("wrong-status", "Only a task that is DEAD or CANCELED can be retried.")
+        raise Problem("wrong-status", "Only DEAD or CANCELED tasks can be retried.")
     return schemas.Retried(id=task_id, answer="retried")
 
 

@@ -17,7 +17,7 @@ from django_dhara.api.service import api
 __all__ = ["urlpatterns"]
 
 View = Callable[..., HttpResponse]
-#: Modules that declare endpoints.
+#: The modules that declare endpoints. Importing them registers the endpoints with the API.
 _ENDPOINT_MODULES = (tasks, bulk, flows, limits, schedules, events, fleet)
 
 
@@ -70,7 +70,7 @@ def _add_cache_headers(request: HttpRequest, response: HttpResponse) -> HttpResp
 
 
 def _not_found(request: HttpRequest) -> HttpResponse:
-    raise Problem("not-found", "There is nothing at this URL.")
+    raise Problem("not-found", "No endpoint matches this URL.")
 
 
 def _dispatch_ambiguous_url(action_view: View, detail_view: View, verb: str) -> View:

@@ -190,7 +190,7 @@ def counter(name: str, text: str, labels: Sequence[str], values: Mapping[tuple[s
 
 def with_zeros(counted: Mapping[_Key, _Value], keys: Iterable[_Key], zero: _Value) -> dict[_Key, _Value]:
     """Add a zero for each key that has no count, as long as the total stays within METRICS_MAX_SERIES."""
-    capacity = max(counters.most_series - len(counted), 0)
+    capacity = max(counters.max_series - len(counted), 0)
     return {**counted, **dict.fromkeys(sorted(set(keys) - counted.keys())[:capacity], zero)}
 
 

@@ -36,7 +36,7 @@ def iter_samples(held: HeldSummary, now: datetime) -> Iterator[Sample]:
 
     If there are more than METRICS_MAX_SERIES limits or functions, only those with the worst backlog are reported.
     """
-    max_series = counters.most_series
+    max_series = counters.max_series
     for limit in sorted(held.survey.limits, key=lambda each: -each.whole.waiting.number)[:max_series]:
         yield from _limit_samples(limit)
     for paused in sorted(held.survey.paused_functions, key=lambda each: -each.waiting.number)[:max_series]:

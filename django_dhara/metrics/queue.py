@@ -117,7 +117,7 @@ class Scrape:
         for waiting in stats.waiting(backend.settings.database, backend.alias):
             pair = backend.alias, waiting.queue
             tasks = self._values["dhara_queue_tasks"]
-            if len(tasks) >= len(_STATUSES) * counters.most_series:
+            if len(tasks) >= len(_STATUSES) * counters.max_series:
                 pair = backend.alias, counters.OTHER
             for status in _STATUSES:
                 tasks[*pair, status] = tasks.get((*pair, status), 0) + getattr(waiting, status)

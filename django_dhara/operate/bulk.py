@@ -1,9 +1,9 @@
 """Bulk changes: apply an operation, in batches, to all tasks that match a search. `BulkChange` stores the progress.
 
 Every client that shows a bulk change also advances it, one step at a time. A step locks the row, continues from the
-cursor, changes the tasks that it finds and stores the new cursor, all in one transaction. So no task is skipped or
-changed twice, even if a server is killed or two browsers run steps at the same time. The cursor starts at the newest
-task and moves toward the oldest, so tasks that are enqueued after the start are not changed.
+cursor, changes the tasks that it finds and stores the new cursor, all in one transaction. As a result, no task is
+skipped or changed twice, even if a server is killed or two browsers run steps at the same time. The cursor starts at
+the newest task and moves toward the oldest, so tasks that are enqueued after the start are not changed.
 """
 
 from __future__ import annotations
@@ -26,9 +26,12 @@ from django_dhara.lifecycle.wait_again import wait_for_revived
 from django_dhara.models import BulkChange, Task
 from django_dhara.operate import tasks
 
-#: `AHEAD` is the number of tasks to find per search, and `BATCH` is the number to change per statement. A step starts
-#: no new statement once it has run for `SECONDS`.
-AHEAD, BATCH, SECONDS = 5000, 500, 0.5
+#: The number of tasks to fetch per search.
+SEARCH_SIZE = 5000
+#: The number of tasks to change per statement.
+BATCH_SIZE = 500
+#: A step starts no new statement after it has run for this many seconds.
+STEP_SECONDS = 0.5
 
 #: The keys in `counts` for tasks that were not changed. The other keys are the results of the operation.
 REFUSED, BUSY, MISSING = "refused", "busy", "missing"
@@ -44,9 +47,10 @@ def create(
     user_id: object = "",
     user_name: str = "",
 ) -> BulkChange:
-    """Create a bulk change for all tasks that currently match the search `asked`. Call `step` to carry it out.
+    """Create a bulk change for all tasks that currently match a search. Call `step` to carry it out.
 
     Args:
+        asked: the search that selects the tasks.
         arguments: the arguments of the operation, as for `tasks.change`.
         reason: a note that explains why the change was made.
         user_id, user_name: the user who started it.
@@ -71,13 +75,13 @@ def step(
     alias: str,
     id_: UUID,
     *,
-    seconds: float = SECONDS,
-    batch: int = BATCH,
+    seconds: float = STEP_SECONDS,
+    batch: int = BATCH_SIZE,
     on_changed: Callable[[BulkChange, Tally], None] = lambda change, tally: None,
 ) -> BulkChange:
-    """Change the next tasks for about `seconds`, and return the current state of the bulk change.
+    """Process the next batches of tasks for about `seconds` seconds, and return the updated bulk change.
 
-    It changes nothing if the bulk change has finished or was stopped, or while another step is running.
+    Nothing is changed if the bulk change has finished or was stopped, or if another step is running.
 
     Args:
         batch: the number of tasks that one statement changes.
@@ -100,7 +104,7 @@ def _advance(
     alias: str, change: BulkChange, deadline: float, batch: int, on_changed: Callable[[BulkChange, Tally], None]
 ) -> None:
     counts = Counter(change.counts)
-    for ids, last in _next_batches(alias, change, batch):
+    for ids, cursor in _next_batches(alias, change, batch):
         if ids:
             tally = tasks.change(_get_verb(change), ids, database=alias, **change.arguments)
             if (revived := tally.changed.get("revived")) and supports_held_tasks(sql.on(alias)):
@@ -109,7 +113,7 @@ def _advance(
             counts.update(count_outcomes(tally))
             on_changed(change, tally)
         change.looked_at += len(ids)
-        change.cursor = last
+        change.cursor = cursor
         if monotonic() >= deadline:
             break
     change.counts = dict(counts)
@@ -120,20 +124,20 @@ def _advance(
 
 
 def _next_batches(alias: str, change: BulkChange, batch: int) -> Iterator[tuple[Sequence[UUID], UUID | None]]:
-    """Yield the ids of the next tasks in batches, each with the cursor from which to continue after that batch."""
-    task_search, below, is_first = search.parse(change.search, is_kept=True), change.cursor, True
-    while below:
+    """Yield the next batches of task ids, each paired with the cursor at which to resume after that batch."""
+    task_search, cursor, is_first = search.parse(change.search, is_kept=True), change.cursor, True
+    while cursor:
         try:
-            part = search.walk(alias, task_search, below=below, size=max(AHEAD, batch), until=change.created_at)
+            scan = search.walk(alias, task_search, below=cursor, size=max(SEARCH_SIZE, batch), until=change.created_at)
         except TooSlow:
             if is_first:
                 raise
             return
-        chunks = [part.ids[start : start + batch] for start in range(0, len(part.ids), batch)] or [[]]
+        chunks = [scan.ids[start : start + batch] for start in range(0, len(scan.ids), batch)] or [[]]
         for chunk in chunks[:-1]:
             yield chunk, chunk[-1]
-        yield chunks[-1], part.last
-        below, is_first = part.last, False
+        yield chunks[-1], scan.last
+        cursor, is_first = scan.last, False
 
 
 def _get_verb(change: BulkChange) -> Any:
@@ -142,9 +146,9 @@ def _get_verb(change: BulkChange) -> Any:
 
 def count_outcomes(tally: Tally) -> dict[str, int]:
     """Count the changed tasks by result, and the unchanged tasks by reason."""
-    numbers = {outcome: len(ids) for outcome, ids in tally.changed.items()}
-    numbers |= {REFUSED: tally.refused, BUSY: tally.busy, MISSING: tally.missing}
-    return {name: number for name, number in numbers.items() if number}
+    counts = {outcome: len(ids) for outcome, ids in tally.changed.items()}
+    counts |= {REFUSED: tally.refused, BUSY: tally.busy, MISSING: tally.missing}
+    return {outcome: count for outcome, count in counts.items() if count}
 
 
 def stop(alias: str, id_: UUID) -> bool:
@@ -154,7 +158,7 @@ def stop(alias: str, id_: UUID) -> bool:
 
 
 def count_remaining(alias: str, change: BulkChange, *, most: int = search.MAX_COUNTED) -> search.MatchCount:
-    """Count the tasks that a bulk change has not reached yet."""
+    """Count the tasks that a bulk change has not processed yet. `most` is the maximum number to count."""
     if change.cursor is None or change.stopped_at or change.finished_at:
         return search.MatchCount(
             0, more=False, estimate=None, looked=search.ScanExtent(complete=True, rows=0, until=None)
@@ -164,12 +168,12 @@ def count_remaining(alias: str, change: BulkChange, *, most: int = search.MAX_CO
 
 
 __all__ = [
-    "AHEAD",
-    "BATCH",
+    "BATCH_SIZE",
     "BUSY",
     "MISSING",
     "REFUSED",
-    "SECONDS",
+    "SEARCH_SIZE",
+    "STEP_SECONDS",
     "count_outcomes",
     "count_remaining",
     "create",

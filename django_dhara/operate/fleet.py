@@ -44,7 +44,7 @@ class Status(TextChoices):
     STOPPED = "STOPPED", "Stopped"
 
 
-#: The statuses of workers that may still be running.
+#: The statuses in which a worker may still be running.
 PRESENT = (Status.ALIVE, Status.DRAINING, Status.LATE)
 
 
@@ -72,7 +72,7 @@ def _seconds_ago(seconds: Any) -> Any:
 
 
 def parse_queue_names(column: Any) -> list[str]:
-    """Return the strings in a JSON column, ignoring any other values that a program may have written there."""
+    """Return the queue names in a JSON column, ignoring any values that are not strings."""
     listed = column if isinstance(column, list) else [column]
     return [name for name in listed if isinstance(name, str)]
 
@@ -86,7 +86,7 @@ def serves_queue(queue: str, queues: Any, exclude_queues: Any) -> bool:
 def is_served(alias: str, queue: str, backend: str | None = None) -> bool:
     """Return whether a live worker that is not draining serves this queue. If `backend` is None, any backend counts."""
     alive = workers(alias).filter(status=Status.ALIVE, **({"backend": backend} if backend else {}))
-    return any(serves_queue(queue, *each) for each in alive.values_list("queues", "exclude_queues")[:MAX_ROWS])
+    return any(serves_queue(queue, *options) for options in alive.values_list("queues", "exclude_queues")[:MAX_ROWS])
 
 
 def send_command(alias: str, verb: Command.Verb, ids: Iterable[UUID]) -> list[Worker]:
@@ -98,7 +98,7 @@ def send_command(alias: str, verb: Command.Verb, ids: Iterable[UUID]) -> list[Wo
     """
     eligible = [Status.ALIVE, Status.LATE] if verb == Command.Verb.DRAIN else PRESENT
     with transaction.atomic(using=alias):
-        # If two users do this at once, the second waits here and then finds the first one's command.
+        # If two users send a command at once, the second waits for this lock and then finds the first user's command.
         rows = (
             workers(alias).filter(pk__in=list(ids), status__in=eligible).order_by("pk").select_for_update(no_key=True)
         )
@@ -137,7 +137,7 @@ def paused_queues(alias: str) -> list[PausedQueue]:
 
 
 class ActiveCounts(NamedTuple):
-    """The number of running tasks and the number of suspect tasks in a queue."""
+    """The number of running tasks in a queue, and of suspect tasks (which may have crashed a worker)."""
 
     running: int
     #: Pending tasks that were running when a worker died.

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from django_dhara.results import TaskResult
 
 
-#: Operations on tasks. `copy` revives a task as a new one, `snooze` delays it.
+#: The operations that can be applied to tasks. `copy` reruns a task as a new one, and `snooze` delays a task.
 Verb = Literal["cancel", "revive", "run_now", "copy", "change_queue", "change_priority", "snooze", "delete"]
 
 #: The longest delay for `snooze`: ten years, in seconds.
@@ -59,10 +59,10 @@ def cancel(task: Any, *, backend: str = "default") -> CancelAnswer | list[Cancel
         It will not run again, but if this run succeeds it is COMPLETED. "finished": it had already ended.
 
     Raises:
-        TaskResultDoesNotExist: there is no such task. This is Django's exception.
+        TaskResultDoesNotExist: there is no such task (the exception is defined by Django).
     """
     if isinstance(task, Iterable) and not isinstance(task, (str, bytes)):
-        ids = [to_task_id(each) for each in task]
+        ids = [to_task_id(item) for item in task]
         outcomes: Any = change_each("cancel", ids, database=get_dhara_backend(backend).settings.database)
         return [outcomes.get(id_, "finished") for id_ in ids]
     outcome: CancelAnswer = next(iter(_change_one("cancel", task, backend)), "finished")
@@ -79,13 +79,13 @@ def revive(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
         False if the task is in another state, in which case nothing is changed.
 
     Raises:
-        TaskResultDoesNotExist: there is no such task. This is Django's exception.
+        TaskResultDoesNotExist: there is no such task (the exception is defined by Django).
     """
     return bool(_change_one("revive", task, backend))
 
 
 def run_now(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
-    """Make a scheduled task, or one that waits for a retry, run as soon as possible.
+    """Run a task as soon as possible if it is scheduled for later or waiting for a retry.
 
     If the task is already due or running, the delay of its next snooze or retry is skipped instead.
 
@@ -93,10 +93,10 @@ def run_now(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
         task: the task's id, or the result of `enqueue`.
 
     Returns:
-        Whether the task was waiting for a later time.
+        Whether the task was scheduled for a later time.
 
     Raises:
-        TaskResultDoesNotExist: there is no such task. This is Django's exception.
+        TaskResultDoesNotExist: there is no such task (the exception is defined by Django).
     """
     from django_dhara.lifecycle import wake
 
@@ -179,7 +179,7 @@ def _follow_up_at_commit(database: str, tally: Tally) -> None:
 
 
 def check_arguments(verb: Verb, arguments: Mapping[str, object]) -> dict[str, object]:
-    """Check and convert the arguments of a verb, for example numbers given as text.
+    """Validate the arguments of an operation, and convert numbers that were passed as strings.
 
     Raises:
         ValueError: an argument is missing, unknown or invalid, such as a queue that no backend has.
@@ -200,7 +200,7 @@ def _clean_queue(queue: object) -> str:
     backends = [*dhara_backends()]
     if backends and len(_backends_without_queue(str(queue))) == len(backends):
         known = sorted({name for backend in backends for name in backend.queues})
-        raise ValueError(f"no backend in TASKS has a queue {queue!r}; the available queues are: {', '.join(known)}.")
+        raise ValueError(f"no backend in TASKS has a queue named {queue!r}. Available queues: {', '.join(known)}.")
     return str(queue)
 
 
@@ -270,7 +270,7 @@ def pause(queue: str, *, backend: str = "default") -> bool:
 def resume(queue: str, *, backend: str = "default") -> bool:
     """Resume a paused queue, and wake the workers. This also works if the queue has been removed from QUEUES.
 
-    A queue that nothing else uses, such as a misspelled one, then disappears from all lists.
+    If nothing else uses the queue (for example, its name was misspelled), it is also removed from all lists.
 
     Returns:
         False if the queue was not paused.
@@ -286,7 +286,7 @@ def resume(queue: str, *, backend: str = "default") -> bool:
     return is_changed
 
 
-#: The row is kept if another user has paused the queue again in the meantime.
+#: Deletes a queue's row, unless another user has paused the queue again in the meantime.
 _DELETE_QUEUE = """/* dhara:forget_queue */
 DELETE FROM dhara_queue WHERE backend = %(backend)s AND name = %(queue)s AND paused_at IS NULL RETURNING 1
 """
@@ -304,9 +304,8 @@ def delete_unused_queue(queue: str, *, backend: str) -> bool:
 
 def _check_queue_name(backend: DharaBackend, queue: str) -> None:
     if backend.queues and queue not in backend.queues:
-        raise ValueError(
-            f"TASKS[{backend.alias!r}] has no queue {queue!r}; it has: {', '.join(sorted(backend.queues))}."
-        )
+        available = ", ".join(sorted(backend.queues))
+        raise ValueError(f"TASKS[{backend.alias!r}] has no queue named {queue!r}. Available queues: {available}.")
     check_queue(queue, "queue")
 
 
@@ -335,7 +334,7 @@ def set_paused(queue: str, *, paused: bool, backend: str, database: str) -> date
         same change concurrently, one of them gets None.
     """
     rows = sql.on(database)(_PAUSE if paused else _RESUME, {"backend": backend, "queue": queue})
-    if rows and not paused:  # workers notice a pause at their next claim, so they need not be woken for it
+    if rows and not paused:  # only resuming needs a wake-up; workers detect a pause at their next claim
         wake_at_commit(database, backend, queue)
     return rows[0][0] if rows else None
 

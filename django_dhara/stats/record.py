@@ -161,7 +161,7 @@ class Recorder:
         sums = dict(written)
         for key, counts in list(new.items()):
             name: Key = (
-                key if key in sums or len(sums) < counters.most_series else (key[0], counters.OTHER, counters.OTHER)
+                key if key in sums or len(sums) < counters.max_series else (key[0], counters.OTHER, counters.OTHER)
             )
             sums[name] = sums.get(name, _EMPTY_COUNTS).plus(counts)
         return sums

@@ -13,20 +13,20 @@ from typing import NamedTuple
 
 #: The maximum number of (queue, function) pairs with their own time series; the rest are counted as `OTHER`. Queues can
 #: be created at run time, and each new name would add a permanent series. Set by `DHARA["METRICS_MAX_SERIES"]`.
-most_series = 200
+max_series = 200
 OTHER = "other"
 
 
 def limit_series(number: int) -> None:
-    global most_series
-    most_series = number
+    global max_series
+    max_series = number
 
 
 class Counts:
     """A counter for each combination of labels.
 
     Args:
-        labels: the label names. Beyond `most_series` combinations, all labels but the first are counted as `OTHER`.
+        labels: the label names. Beyond `max_series` combinations, all labels but the first are counted as `OTHER`.
     """
 
     def __init__(self, *labels: str) -> None:
@@ -39,7 +39,7 @@ class Counts:
 
     def add(self, *values: str, amount: int = 1) -> None:
         with self._lock:
-            key = values if values in self._counts or len(self._counts) < most_series else overflow_labels(values)
+            key = values if values in self._counts or len(self._counts) < max_series else overflow_labels(values)
             self._counts[key] = self._counts.get(key, 0) + amount
         if self.on_add is not None:
             self.on_add(key, amount)
@@ -98,11 +98,11 @@ class Histogram:
 _SECONDS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
 _NUMBERS = (0, 1, 2, 5, 10, 20, 50, 100, 200, 500, 1000)
 
-#: Tasks whose enqueue was committed.
+#: Enqueued tasks, counted when their transaction commits.
 ENQUEUED = Counts("backend", "queue", "function")
-#: Published events. The label `heard` says whether the topic has any subscribers.
+#: Published events. The `heard` label indicates whether the topic has any subscribers.
 PUBLISHED = Counts("backend", "topic", "heard")
-#: Tasks that the reaper of this process rescued.
+#: Tasks that this process rescued from lost workers.
 RESCUED = Counts("backend", "queue")
 #: Runs that lost their lease.
 LEASES_LOST = Counts("backend", "queue")

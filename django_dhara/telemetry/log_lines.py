@@ -25,7 +25,7 @@ MAX_CHARACTERS = 500
 #: The initial and the maximum pause, in seconds, between repeats of a throttled message. The pause doubles each time
 #: the message is logged, and is reset when the message has not occurred for twice its current pause.
 PAUSE_SECONDS, MAX_PAUSE_SECONDS = 10.0, 600.0
-#: The maximum number of distinct messages that the throttle tracks. Beyond that, the oldest is forgotten.
+#: The maximum number of distinct messages that the throttle tracks. Beyond that, the oldest is dropped.
 MAX_THROTTLED_MESSAGES = 1000
 
 
@@ -75,7 +75,7 @@ class LogThrottle:
             states, self._states = self._states, {}
         yield from ((key, state.suppressed) for key, state in states.items() if state.suppressed)
 
-    # Released under this name.
+    # Old names, kept for backward compatibility.
     sum_up = flush
 
 
@@ -103,14 +103,14 @@ class Event:
 
     @property
     def fields(self) -> tuple[str, ...]:
-        """The names of all fields; a record has each as `dhara_<field>`."""
+        """The names of all fields. Each one is set on the log record as `dhara_<field>`."""
         return tuple(dict.fromkeys((*re.findall(r"%\((\w+)\)", self.text), *self.more)))
 
     @property
     def is_enabled(self) -> bool:
         return self.logger.isEnabledFor(self.level)
 
-    # Released under this name.
+    # Old names, kept for backward compatibility.
     is_heard = is_enabled
 
     def log(self, *, exc_info: Any = None, stacklevel: int = 1, **values: Any) -> None:
@@ -119,7 +119,7 @@ class Event:
             self._write(self.text, values, exc_info, stacklevel)
 
     def log_throttled(self, about: Hashable, /, *, exc_info: Any = None, **values: Any) -> bool:
-        """Log the event, but less and less often while it keeps repeating with the same `about` key.
+        """Log the event with throttling. Repeats with the same `about` key are logged at increasing intervals.
 
         The next message that is logged says how many were suppressed.
 
@@ -134,7 +134,7 @@ class Event:
             self._write(self.text, values, exc_info, 1)
         return suppressed is not None
 
-    #: The names of these methods in the first release.
+    # Old names, kept for backward compatibility.
     tell, murmur = log, log_throttled
 
     def _write(self, text: str, values: dict[str, Any], exc_info: Any, stacklevel: int) -> None:
@@ -197,14 +197,14 @@ TASK_CANCELED = _task_event("task.canceled", INFO, "Task %(task_id)s (%(function
 TASK_RESCUED = _task_event(
     "task.rescued",
     WARNING,
-    "Rescued task %(task_id)s (%(function)s) from a lost worker: now %(state)s",
+    "Rescued task %(task_id)s (%(function)s) from a lost worker; its state is now %(state)s",
     "queue",
     "outcome",
 )
 LEASE_LOST = _task_event(
     "lease.lost",
     WARNING,
-    "Lease lost: task %(task_id)s (%(function)s), lease %(lease)d; another worker may run it, and the outcome of this "
+    "Lost lease %(lease)d on task %(task_id)s (%(function)s); another worker may run the task, and the outcome of this "
     "run will not be saved",
     "queue",
 )
@@ -219,14 +219,14 @@ TASK_DEAD = Event("task.dead", ERROR, "Task id=… path=… state=FAILED", _djan
 RUN_ENDED = _worker_event(
     "run.ended",
     DEBUG,
-    "Task %(task_id)s (%(function)s) in queue %(queue)s, attempt %(attempt)d: %(outcome)s after %(duration).3f s, now "
-    "%(state)s",
+    "Task %(task_id)s (%(function)s) in queue %(queue)s, attempt %(attempt)d: %(outcome)s after %(duration).3f s; "
+    "its state is now %(state)s",
     "worker_id",
     *_ERROR,
 )
 RESULT_CHANGED = _worker_event("run.result_changed", WARNING, "The result of %(function)s %(task_id)s was %(change)s")
 BACKOFF_FAILED = _worker_event(
-    "run.backoff_failed", ERROR, "The backoff policy of %(function)s failed; the default was used"
+    "run.backoff_failed", ERROR, "The backoff policy of %(function)s failed; using the default policy"
 )
 CHECKPOINTS_LOST = _worker_event(
     "run.checkpoints_lost",
@@ -237,7 +237,7 @@ CHECKPOINTS_LOST = _worker_event(
 CONNECTION_LEFT = _worker_event(
     "run.left_connection",
     WARNING,
-    "%(function)s left %(what)s on connection '%(database)s': it was rolled back and closed",
+    "%(function)s left %(what)s on connection '%(database)s'; the connection was rolled back and closed",
 )
 CONNECTION_STUCK = _worker_event(
     "connection.not_closed", ERROR, "Connection '%(database)s' could not be closed and was discarded"
@@ -249,14 +249,14 @@ LOOP_BLOCKED = _worker_event(
     "run.blocks_loop",
     WARNING,
     "%(function)s (task %(task_id)s) has blocked the event loop for %(duration).1f s: no other `async def` function "
-    "can run in the meantime. Await its slow calls, or make it a plain function.",
+    "can run in the meantime. Await its slow calls, or make it synchronous.",
     "queue",
 )
 LOOP_STOPPED = _worker_event(
     "loop.stopped", ERROR, "An asyncio task started by a task function stopped the event loop; the loop was restarted"
 )
 FUNCTION_UNKNOWN = _worker_event(
-    "function.unknown", ERROR, "%(reason)s It is left to other workers for %(seconds)g s.", "function"
+    "function.unknown", ERROR, "%(reason)s This worker will skip its tasks for %(seconds)g s.", "function"
 )
 OUTCOME_REFUSED = _worker_event("outcome.refused", ERROR, "Could not store the outcome of task %(task_id)s: %(reason)s")
 OUTCOME_MINIMAL = _worker_event(
@@ -284,7 +284,7 @@ CELERY_STARTED_UNTRACKED = _task_event(
 CELERY_LIMITS_ON_THREADS = _worker_event(
     "celery.limits_on_threads",
     WARNING,
-    "%(count)d Celery task(s) have a time limit, such as %(function)s. On threads, a soft limit cannot interrupt "
+    "%(count)d Celery task(s), such as %(function)s, have a time limit. On threads, a soft limit cannot interrupt "
     "sleep() or a socket call, and a hard limit cannot kill the function. Start the worker with --processes to stop "
     "them as Celery does.",
 )
@@ -294,7 +294,7 @@ TRACER_FAILED = _worker_event(
 RECEIVERS_SLOW = _worker_event(
     "receivers.slow",
     WARNING,
-    "%(count)d signals are queued because their receivers are slower than the functions. The worker claims no more "
+    "%(count)d signals are queued because their receivers cannot keep up with the tasks. The worker will claim no more "
     "tasks until the receivers have caught up.",
 )
 ANNOUNCEMENT_FAILED = _worker_event(
@@ -307,7 +307,7 @@ WORKER_STARTED = _worker_event("worker.started", INFO, "%(introduction)s", "work
 QUEUE_UNKNOWN = _worker_event(
     "worker.queue_unknown",
     WARNING,
-    "Worker %(worker)s was given the queue '%(queue)s', which no task, function or setting uses. Is it misspelled?",
+    "Worker %(worker)s serves the queue '%(queue)s', but no task, function or setting uses it. Is it misspelled?",
 )
 CHECK_WARNS = _worker_event("worker.check_warns", WARNING, "%(reason)s (%(check)s)", "hint")
 METRICS_SERVED = _worker_event("worker.metrics", INFO, "Metrics of worker %(worker)s: http://%(host)s:%(port)d/metrics")
@@ -315,8 +315,8 @@ WORKER_STOPPED = _worker_event("worker.stopped", INFO, "Worker %(worker)s stoppe
 WORKER_DRAINS = _worker_event(
     "worker.drains",
     INFO,
-    "Worker %(worker)s is draining: %(running)d running function(s) have %(seconds)g s to finish; a second signal "
-    "interrupts them at once",
+    "Worker %(worker)s is draining: %(running)d running task(s) have %(seconds)g s to finish; a second signal "
+    "interrupts them immediately",
 )
 WORKER_RELEASES = _worker_event(
     "worker.releases", WARNING, "Worker %(worker)s is releasing %(running)d running task(s)"
@@ -324,7 +324,7 @@ WORKER_RELEASES = _worker_event(
 CHILDREN_LATE = _worker_event(
     "worker.children_late",
     WARNING,
-    "Worker %(worker)s can run functions in %(ready)d of its %(processes)d child processes: the others are still "
+    "Worker %(worker)s has only %(ready)d of %(processes)d child processes ready; the others are still "
     "starting after several seconds, and may be stuck importing the settings, an app or its tasks",
 )
 WORKER_FAILS = _worker_event("worker.fails", ERROR, "Worker %(worker)s is stopping: %(reason)s")
@@ -337,12 +337,12 @@ METRICS_FAILED = _task_event(
     "metrics.failed", WARNING, "Could not collect metrics for the %(part)s in database '%(database)s': %(reason)s"
 )
 HEARTBEAT_FAILED = _worker_event(
-    "worker.heartbeat_failed", WARNING, "The heartbeat file %(path)s cannot be written: %(reason)s"
+    "worker.heartbeat_failed", WARNING, "Could not write the heartbeat file %(path)s: %(reason)s"
 )
 STANDIN_FAILED = _worker_event(
     "worker.standin_failed",
     WARNING,
-    "The process that renews leases while a function blocks the interpreter could not be started: %(reason)s",
+    "Could not start the backup process that renews leases while a task blocks the interpreter: %(reason)s",
 )
 SUSPECTS_TOGETHER = _worker_event(
     "worker.suspects_together",
@@ -363,11 +363,11 @@ DATABASE_AWAY = _worker_event("database.away", WARNING, "Worker %(worker)s is wa
 DATABASE_LOST = _worker_event(
     "database.lost", WARNING, "Worker %(worker)s has lost the database connection: %(reason)s"
 )
-DATABASE_BACK = _worker_event("database.back", WARNING, "Worker %(worker)s is connected to the database again")
+DATABASE_BACK = _worker_event("database.back", WARNING, "Worker %(worker)s has reconnected to the database")
 MIGRATIONS_MISSING = _worker_event(
     "database.migrations_missing",
     WARNING,
-    "Waiting for migrations of dhara: %(migrations)s. Run `manage.py migrate`.",
+    "Waiting for dhara migrations to be applied: %(migrations)s. Run `manage.py migrate`.",
     "worker",
 )
 STATEMENT_BUSY = _worker_event("statement.busy", INFO, "Worker %(worker)s will try again: %(reason)s")
@@ -383,14 +383,14 @@ SCHEDULE_MISLEADING = _task_event(
     "schedule.misleading", WARNING, "Schedule %(schedule)s may not run when you expect. %(reason)s"
 )
 SCHEDULE_BROKEN = _worker_event(
-    "schedule.broken", ERROR, "Schedule %(schedule)s cannot start its task, and will be tried again: %(reason)s"
+    "schedule.broken", ERROR, "Schedule %(schedule)s could not enqueue its task and will be retried: %(reason)s"
 )
 LISTEN_WAITS = _worker_event("listen.waits", INFO, "Not listening for wake-ups yet: %(reason)s")
-LISTEN_LOST = _worker_event("listen.lost", WARNING, "The listening session was lost and will be reopened: %(reason)s")
+LISTEN_LOST = _worker_event("listen.lost", WARNING, "The LISTEN connection was lost and will be reopened: %(reason)s")
 LISTEN_DEAF = _worker_event(
     "listen.deaf",
     WARNING,
-    "LISTEN receives nothing on this connection, which is typical of a pooler in transaction mode. New tasks are "
+    "LISTEN receives no notifications, which is typical of a connection pooler in transaction mode. New tasks will be "
     "found by polling. Set LISTEN_DSN to a direct connection to get wake-ups.",
 )
 
@@ -400,7 +400,7 @@ API_CHANGED = Event(
     "api.changed", INFO, "%(caller)s: %(verb)s of %(what)s via the API: %(answer)s", _api, ("task_id", "count")
 )
 API_BULK_BEGUN = Event(
-    "api.bulk_begun", INFO, "%(caller)s: began bulk change %(change_id)s via the API: %(verb)s of %(search)s", _api
+    "api.bulk_begun", INFO, "%(caller)s: started bulk change %(change_id)s via the API: %(verb)s of %(search)s", _api
 )
 API_BULK_STOPPED = Event("api.bulk_stopped", INFO, "%(caller)s: stopped bulk change %(change_id)s via the API", _api)
 API_QUEUE_CHANGED = Event(

@@ -21,7 +21,7 @@ from django_dhara import signals
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.log_lines import Event, LogThrottle
 
-#: Identical failures of a function are logged in full only once in this many seconds.
+#: Identical failures of a function are logged in full at most once per this interval, in seconds.
 SAME_FAILURE_SECONDS = 60.0
 _failure_throttle = LogThrottle(SAME_FAILURE_SECONDS, SAME_FAILURE_SECONDS)
 _dead_task_throttle = LogThrottle(SAME_FAILURE_SECONDS, SAME_FAILURE_SECONDS)

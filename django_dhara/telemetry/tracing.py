@@ -20,7 +20,7 @@ from django_dhara.telemetry import log_lines
 if TYPE_CHECKING:
     from django_dhara.run.execution import Run
 
-#: The trace context that is passed from the enqueue to the run, as headers such as `traceparent`.
+#: The trace context that links a run to the code that enqueued it, as headers such as `traceparent`.
 Carrier = Mapping[str, str]
 
 
@@ -36,13 +36,13 @@ class Enqueuing(Protocol):
 
 
 class Tracer(Protocol):
-    """Follows tasks from the enqueue to the end of their run."""
+    """The interface for tracing tasks from the time they are enqueued until their run ends."""
 
     def enqueuing(self, backend: str, rows: Sequence[Enqueuing]) -> AbstractContextManager[Carrier]:
-        """Return a context manager for the enqueue, which yields the trace context to store with each task."""
+        """Return a context manager that wraps enqueuing and yields the trace context to store with each task."""
 
     def running(self, run: Run) -> AbstractContextManager[Callable[[Outcome], None]]:
-        """Return a context manager for the run, which yields a callback that receives the outcome.
+        """Return a context manager that wraps the run and yields a callback for reporting its outcome.
 
         It is entered on the thread, or in the asyncio task, that calls the function.
         """

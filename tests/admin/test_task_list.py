@@ -601,7 +601,7 @@ def test_log_entries_name_the_requesting_user_or_else_the_user_who_continues(cli
 
 @pytest.mark.fast
 def test_a_bulk_change_can_be_continued_without_javascript(client, monkeypatch):
-    monkeypatch.setattr("django_dhara.operate.bulk.SECONDS", 0.0)
+    monkeypatch.setattr("django_dhara.operate.bulk.STEP_SECONDS", 0.0)
     put(State.DEAD)
     change, _ = begun(client, "delete_finished")
     response = client.post(address("step", change), follow=True)

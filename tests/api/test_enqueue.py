@@ -323,7 +323,7 @@ def test_a_conflict_in_a_bulk_names_the_task_at_fault(api):
 def test_a_conflict_inside_a_bulk_leaves_nothing(api):
     bulk = [{"type": ADD, "payload": {"a": n}, "idempotency_key": "k"} for n in (1, 2)]
     document = problem(api.post("/tasks/bulk", {"tasks": bulk}), 409, "tasks[1].idempotency_key")
-    assert "is also used by tasks[0], with different arguments" in document["detail"]
+    assert "is already used by tasks[0] with different arguments" in document["detail"]
     assert "existing" not in document
     assert Task.objects.count() == 0
 

@@ -274,7 +274,7 @@ def changed(api, path, body):
 
 
 def test_the_tasks_of_a_filter_are_canceled(api, monkeypatch):
-    monkeypatch.setattr(bulk, "SECONDS", 0)
+    monkeypatch.setattr(bulk, "STEP_SECONDS", 0)
     mail = [a_row(number, queue="mail") for number in range(1, 8)]
     others = [a_row(20), a_row(21, State.RUNNING, queue="mail"), a_row(22, State.DEAD, queue="mail")]
     answer = changed(api, "/tasks/cancel", {"status": "PENDING", "queue": "mail"})

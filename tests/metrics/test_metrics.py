@@ -274,7 +274,7 @@ class Counter:
 
 
 def test_queues_beyond_the_series_limit_are_merged(db, monkeypatch):
-    monkeypatch.setattr(counters, "most_series", 2)
+    monkeypatch.setattr(counters, "max_series", 2)
     for number in range(5):
         a_task(queue=f"tenant {number}")
     found = told(QueueFamilies(health.get_valid_backends))
@@ -310,7 +310,7 @@ def test_only_committed_enqueues_are_counted(commits):
 def test_enqueue_counters_of_known_functions_start_at_zero(monkeypatch):
     add = "dhara_tasks_enqueued_total", "default", "default", "tests.app.tasks.add"
     assert told(ProcessFamilies())[add] == 0
-    monkeypatch.setattr(counters, "most_series", 3)
+    monkeypatch.setattr(counters, "max_series", 3)
     for number in range(2):
         counters.ENQUEUED.add("default", f"tenant {number}", "f")
     found = [value for name, value in told(ProcessFamilies()).items() if name[0] == add[0]]
@@ -318,7 +318,7 @@ def test_enqueue_counters_of_known_functions_start_at_zero(monkeypatch):
 
 
 def test_series_beyond_the_limit_are_merged_and_existing_ones_keep_counting(monkeypatch):
-    monkeypatch.setattr(counters, "most_series", 2)
+    monkeypatch.setattr(counters, "max_series", 2)
     counts = counters.Counts("backend", "queue", "function")
     for number in range(5):
         counts.add("default", f"tenant {number}", "f")
@@ -331,7 +331,7 @@ def test_series_beyond_the_limit_are_merged_and_existing_ones_keep_counting(monk
 
 
 def test_totals_accumulate_across_flushes(execute, monkeypatch):
-    monkeypatch.setattr(counters, "most_series", 2)
+    monkeypatch.setattr(counters, "max_series", 2)
     recorder = Recorder(WORKER)
     for round_ in (1, 2, 3):
         for name in ("a", "b", "c", "d"):

@@ -244,7 +244,7 @@ def test_a_copy_of_each_is_made_once_however_often_it_is_asked_for(db):
 
 @pytest.mark.fast
 def test_tasks_found_but_not_changed_in_one_step_are_changed_in_the_next(db, monkeypatch):
-    monkeypatch.setattr(bulk, "AHEAD", 10)
+    monkeypatch.setattr(bulk, "SEARCH_SIZE", 10)
     many(25)
     change = bulk.create("default", "revive", parse("state:dead"))
     change = bulk.step("default", change.pk, seconds=0.0, batch=4)

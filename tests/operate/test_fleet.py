@@ -108,7 +108,7 @@ def test_a_queue_that_is_no_longer_configured_can_be_resumed(db, settings):
     tasks.pause("old")
     settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": ["mail"]}}
     assert tasks.resume("old") is True
-    with pytest.raises(ValueError, match="has no queue 'old'"):
+    with pytest.raises(ValueError, match="has no queue named 'old'"):
         tasks.resume("old")
 
 
@@ -170,7 +170,9 @@ def test_a_queue_of_a_function_or_a_setting_is_known(db, settings):
 def test_the_commands_refuse_a_queue_that_the_backend_does_not_have(db, settings):
     settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": ["mail"]}}
     for command in ("dhara_pause", "dhara_resume"):
-        with pytest.raises(CommandError, match=r"TASKS\['default'\] has no queue 'mial'; it has: mail\."):
+        with pytest.raises(
+            CommandError, match=r"TASKS\['default'\] has no queue named 'mial'\. Available queues: mail\."
+        ):
             call_command(command, "mial")
 
 

@@ -82,7 +82,9 @@ def test_a_paused_queue_stays_paused_until_it_is_resumed(db):
 
 def test_a_queue_that_the_backend_does_not_have_cannot_be_paused(db, settings):
     settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": ["mail", "default"]}}
-    with pytest.raises(ValueError, match=r"TASKS\['default'\] has no queue 'mial'; it has: default, mail\."):
+    with pytest.raises(
+        ValueError, match=r"TASKS\['default'\] has no queue named 'mial'\. Available queues: default, mail\."
+    ):
         django_dhara.pause("mial")
     assert not Queue.objects.exists()
 
@@ -173,7 +175,7 @@ def test_a_log_that_the_project_has_configured_is_left_alone(logger):
         (
             "change_queue",
             {"queue": "mial"},
-            "no backend in TASKS has a queue 'mial'; the available queues are: default, mail.",
+            "no backend in TASKS has a queue named 'mial'. Available queues: default, mail.",
         ),
     ],
 )

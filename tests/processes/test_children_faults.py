@@ -236,7 +236,7 @@ def test_a_function_that_a_new_child_cannot_find_is_left_to_other_workers(crew, 
     until(lambda: not lives(child))
     second = database.add("here", function="moving.here")
     until(lambda: database.task(second)["lease"] >= 1)
-    worker.says("It is left to other workers")
+    worker.says("This worker will skip its tasks")
     assert "None It is left" not in worker.log
 
 

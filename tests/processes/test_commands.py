@@ -114,12 +114,12 @@ def test_a_worker_waits_for_migrations_and_says_so(crew, database):
     database.rows("ALTER TABLE django_migrations RENAME TO django_migrations_later")
     try:
         worker = crew.run("dhara_worker")
-        worker.says("Waiting for migrations of dhara: 0001_initial", "manage.py migrate")
+        worker.says("Waiting for dhara migrations to be applied: 0001_initial", "manage.py migrate")
         for_as_long_as(1.0, lambda: worker.lives and not crew.id_of(worker))
     finally:
         database.rows("ALTER TABLE django_migrations_later RENAME TO django_migrations")
     until(lambda: crew.id_of(worker))
-    assert worker.log.count("Waiting for migrations") == 1
+    assert worker.log.count("Waiting for dhara migrations") == 1
     assert worker.stop() == 0
 
 
@@ -272,7 +272,7 @@ def test_a_checkpoint_is_rejected_after_the_lease_is_lost(crew, database, tmp_pa
         until(lambda: database.states(task) == ["PENDING"])
         pause("default")
         (tmp_path / "go").touch()
-    zombie.says("Lease lost")
+    zombie.says("Lost lease")
     assert zombie.stop() == 0
     assert (database.task(task)["checkpoint"], database.effects("run saved")) == (None, 0)
     assert reaper.lives

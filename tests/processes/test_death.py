@@ -47,7 +47,7 @@ def test_the_outcome_from_a_frozen_worker_is_rejected_after_a_rescue(crew, datab
         until(lambda: database.states(task) == ["COMPLETED"])
         before = database.task(task)
     until(lambda: database.effects("held ended") == 2)
-    zombie.says("Lease lost: task", str(task))
+    zombie.says("Lost lease", str(task))
     assert zombie.stop() == 0
     assert database.task(task) == before
     assert before["lease"] == 2
@@ -62,7 +62,7 @@ def test_a_resumed_worker_does_not_disturb_the_run_that_replaced_its_own(crew, d
     with zombie.frozen():
         other = crew.start()
         until(lambda: database.task(task)["worker_id"] == crew.id_of(other))
-    zombie.says("Lease lost: task")
+    zombie.says("Lost lease")
     assert zombie.stop() == 0  # its function is still running, and ends with the process
     assert database.task(task)["worker_id"] == crew.id_of(other)
     (tmp_path / "go").touch()

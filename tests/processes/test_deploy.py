@@ -229,5 +229,5 @@ def test_a_worker_runs_behind_pgbouncer_with_the_example_config(crew, database, 
     worker = crew.start("--poll-interval", "30", **pooler.env, DHARA_LISTEN_DSN=psycopg.conninfo.make_conninfo(**where))
     task = database.add("count", "behind")
     until(lambda: database.states(task) == ["COMPLETED"])  # long before a poll
-    assert "LISTEN receives nothing" not in worker.log
+    assert "LISTEN receives no notifications" not in worker.log
     assert worker.stop() == 0

@@ -30,7 +30,7 @@ def test_a_worker_reconnects_until_the_server_is_writable(crew, database):  # B1
     finally:
         database.rows(f'ALTER DATABASE "{name}" RESET default_transaction_read_only')
     until(lambda: database.states(task) == ["COMPLETED"], 5 * 10)
-    worker.says("is connected to the database again")
+    worker.says("has reconnected to the database")
     assert worker.stop() == 0
 
 

@@ -160,7 +160,7 @@ class Trial:
         self.crew.database = standby.database
         connections["pair"].close()
         for worker in self.workers:
-            worker.says("has lost the database", "is connected to the database again", seconds=TIMEOUT)
+            worker.says("has lost the database", "has reconnected to the database", seconds=TIMEOUT)
         gate.touch()
         self.drain()
         self.hits.update(["failover"])

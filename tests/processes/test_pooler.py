@@ -47,8 +47,8 @@ def test_everything_works_through_a_pooler_that_shares_sessions(crew, database, 
     assert database.value("SELECT count(DISTINCT text) FROM app_note") == 20
     assert database.value("SELECT sum(lost + interrupted) FROM dhara_task") == 0
     for worker in workers:
-        worker.says("LISTEN receives nothing on this connection")
-        assert worker.log.count("LISTEN receives nothing") == 1
+        worker.says("LISTEN receives no notifications")
+        assert worker.log.count("LISTEN receives no notifications") == 1
         assert "prepared statement" not in worker.log
     lost = database.add("doze", "lost", 60.0, max_attempts=1)
     until(lambda: database.effects("lost") == 1)
@@ -80,7 +80,7 @@ def test_sessions_of_the_pooler_are_left_as_they_were(crew, database, pooler):  
         until(lambda: database.value(locks) > 0 or database.states(*tasks) == ["COMPLETED"] * 200, 60)
         assert database.value(locks) == 0
         for worker in workers:
-            worker.says("LISTEN receives nothing on this connection")
+            worker.says("LISTEN receives no notifications")
         burst = crew.run("dhara_worker", "--burst", **pooler.env)
         assert burst.ends(30) == 0
         assert [worker.stop() for worker in workers] == [0, 0]
@@ -107,7 +107,7 @@ def test_a_pooler_restart_loses_no_runs(crew, database, pooler):  # I08
 
 
 def _is_away(log):
-    return log.count("has lost the database") > log.count("is connected to the database again")
+    return log.count("has lost the database") > log.count("has reconnected to the database")
 
 
 def test_a_worker_with_a_direct_listen_connection_is_woken(crew, database, pooler):  # I07
@@ -119,7 +119,7 @@ def test_a_worker_with_a_direct_listen_connection_is_woken(crew, database, poole
     for n in range(3):
         task = database.add("count", f"task {n}")
         until(lambda task=task: database.states(task) == ["COMPLETED"], 5)
-    assert "LISTEN receives nothing" not in worker.log
+    assert "LISTEN receives no notifications" not in worker.log
     assert worker.stop() == 0
 
 
@@ -129,7 +129,7 @@ def test_a_worker_behind_a_session_mode_pooler_is_woken(crew, database, pooler):
     for n in range(3):
         task = database.add("count", f"task {n}")
         until(lambda task=task: database.states(task) == ["COMPLETED"], 5)
-    assert "LISTEN receives nothing" not in worker.log
+    assert "LISTEN receives no notifications" not in worker.log
     assert worker.stop() == 0
 
 

@@ -73,7 +73,7 @@ def test_no_outcome_is_lost_when_the_settle_session_is_repeatedly_terminated(cre
             database.rows(INSERT, BACKLOG)
         ended += len(database.rows(END_A_SETTLE))
     all_completed_once(database, worker)
-    worker.says("has lost the database", "is connected to the database again")
+    worker.says("has lost the database", "has reconnected to the database")
     assert worker.stop() == 0
 
 
@@ -83,7 +83,7 @@ def test_the_settle_thread_recovers_from_a_lost_response(crew, database, load, p
     all_completed_once(database, worker)
     assert proxy.swallowed
     assert worker.stop() == 0
-    assert "Lease lost" not in worker.log
+    assert "Lost lease" not in worker.log
 
 
 def test_the_worker_recovers_when_the_network_freezes_during_settles(crew, database, load, proxy):

@@ -63,7 +63,7 @@ def test_a_worker_saves_outcomes_after_its_sessions_are_terminated(crew, databas
     (tmp_path / "go").touch()
     until(lambda: database.states(task) == ["COMPLETED"], 5)
     assert database.task(task)["lease"] == 1
-    worker.says("has lost the database", "is connected to the database again")
+    worker.says("has lost the database", "has reconnected to the database")
 
 
 @pytest.mark.slow
@@ -161,7 +161,7 @@ def test_a_listener_whose_session_is_ended_listens_again(crew, database):  # B07
     database.terminate("dhara listen%")
     again = until(lambda: database.sessions("dhara listen%"), 5)
     assert not first & again
-    worker.says("The listening session was lost and will be reopened")
+    worker.says("The LISTEN connection was lost and will be reopened")
     assert pickup(database, "after") < 2
 
 
@@ -234,7 +234,7 @@ def test_a_half_open_network_is_noticed_and_survived(crew, database, proxy, mome
     worker.says("has lost the database connection: no response within 0.6 s")
     for_as_long_as(6.0, lambda: worker.lives)
     proxy.thaw()
-    worker.says("is connected to the database again")
+    worker.says("has reconnected to the database")
     task = database.add("count", "after")
     until(lambda: database.states(task) == ["COMPLETED"], 15)
     if long:
@@ -282,13 +282,13 @@ def test_an_outcome_is_saved_once_if_the_response_is_lost(crew, database, proxy,
     proxy.swallows = b"dhara:settle"
     (tmp_path / "go").touch()
     until(lambda: database.states(task) == ["COMPLETED"])
-    worker.says("is connected to the database again")
+    worker.says("has reconnected to the database")
     assert proxy.swallowed, "the answer came through"
     after = database.add("count", "after")
     until(lambda: database.states(after) == ["COMPLETED"], 5)
     worker.says(f"{DJANGOS_LOGGER}: Task id={task}")
     assert worker.stop() == 0
-    assert "Lease lost" not in worker.log
+    assert "Lost lease" not in worker.log
 
 
 @pytest.mark.slow
@@ -320,7 +320,7 @@ def test_a_claim_whose_response_is_lost_uses_no_attempts(crew, database, proxy):
     worker = crew.start(**proxy.env)
     proxy.swallows = b"dhara:claim"
     until(lambda: proxy.swallowed)
-    worker.says("is connected to the database again")
+    worker.says("has reconnected to the database")
     tasks = [database.add("count", f"task {n}") for n in range(3)]
     until(lambda: database.states(*tasks) == ["COMPLETED"] * 3)
     database.rows("UPDATE dhara_queue SET paused_at = now()")
@@ -344,7 +344,7 @@ def test_an_out_of_range_or_invalid_delay_does_not_block_other_tasks(crew, datab
     others = [database.add("count", f"other {n}") for n in range(3)]
     until(lambda: database.states(*others) == ["COMPLETED"] * 3, 10)
     until(lambda: database.states(odd) == ["PENDING"], 10)
-    assert "Lease lost" not in worker.log
+    assert "Lost lease" not in worker.log
     assert "Could not store" not in worker.log
     assert database.value("SELECT max(lost) FROM dhara_task") == 0
 
@@ -365,7 +365,7 @@ def test_an_outcome_that_the_database_always_rejects_does_not_block_others(crew,
         others = [database.add("count", f"other {n}") for n in range(20)]
         until(lambda: database.states(*others) == ["COMPLETED"] * 20, 15)
         assert database.states(odd) == ["RUNNING"]
-        assert "Lease lost" not in worker.log
+        assert "Lost lease" not in worker.log
         assert database.effects() == 21
     finally:
         database.rows("DROP FUNCTION refuse_one CASCADE")

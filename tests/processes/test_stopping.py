@@ -206,8 +206,8 @@ def test_an_old_worker_leaves_unknown_functions_to_a_new_one(crew, database):  #
     until(lambda: "PENDING" in database.states() and database.value("SELECT max(lease) FROM dhara_task") >= 1)
     healthy = database.add("count", "healthy")
     until(lambda: database.states(healthy) == ["COMPLETED"])
-    old.says("app_of_tomorrow.tasks.new", "It is left to other workers")
-    assert old.log.count("It is left to other workers") == 1
+    old.says("app_of_tomorrow.tasks.new", "This worker will skip its tasks")
+    assert old.log.count("This worker will skip its tasks") == 1
     assert set(database.states(*tasks)) <= {"PENDING"}
     assert database.value("SELECT sum(lease) FROM dhara_task") < 120
     database.rows("UPDATE dhara_task SET run_at = now() WHERE state = 'PENDING'")

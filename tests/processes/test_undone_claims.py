@@ -74,7 +74,7 @@ def test_if_another_worker_claims_the_task_first_only_its_run_counts(lazy_server
     with undone_claim(lazy_server, crew, worker, tmp_path) as (id_, folder):
         other = crew.start(**QUIET)
         until((folder / "start 2").exists)
-    worker.says("Lease lost")
+    worker.says("Lost lease")
     (folder / "end 1").touch()
     assert worker.stop() == 0
     (folder / "end 2").touch()

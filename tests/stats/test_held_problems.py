@@ -97,7 +97,7 @@ def test_many_pauses_are_summed_up_and_each_reason_has_a_page(rf):
 
 
 def test_metrics_and_dhara_stats_show_the_limits_in_use(monkeypatch, capsys):
-    monkeypatch.setattr(counters, "most_series", 1)
+    monkeypatch.setattr(counters, "max_series", 1)
     enqueue_many([render.bind()] * 7)
     limits.set(PDF, 3)
     taken()

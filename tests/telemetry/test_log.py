@@ -129,7 +129,7 @@ def test_fields_do_not_meet_those_of_a_projects_record_factory(caplog):
         log_lines.LEASE_LOST.log(task_id="1", function="f", queue="q", lease=3)
     finally:
         logging.setLogRecordFactory(plain)
-    assert "Lease lost: task 1 (f), lease 3" in caplog.text
+    assert "Lost lease 3 on task 1 (f)" in caplog.text
 
 
 # --------------------------------------------------------------------------------------------------------- forged lines
@@ -166,7 +166,7 @@ def test_in_json_a_record_is_one_line():
 def test_in_json_the_event_and_its_fields_have_short_names(caplog):
     log_lines.LEASE_LOST.log(task_id="1", function="f", queue="q", lease=3)
     told = json.loads(written(JSONFormatter(), caplog.records[-1]))
-    assert told["message"].startswith("Lease lost: task 1 (f)")
+    assert told["message"].startswith("Lost lease 3 on task 1 (f)")
     assert {"event": "lease.lost", "task_id": "1", "queue": "q", "lease": 3}.items() <= told.items()
     assert "dhara_event" not in told
     assert told["time"].endswith("+00:00")

@@ -47,7 +47,7 @@ def test_a_new_worker_waits_for_migrations_and_then_enforces_limits(crews, datab
     make_tables("previous")
     worker, go = crews["present"].run("dhara_worker"), tmp_path / "go"
     older = database.add("", "page", str(go), function=render.module_path)  # the first release has no limits
-    until(lambda: "Waiting for migrations" in worker.log, 30)
+    until(lambda: "Waiting for dhara migrations" in worker.log, 30)
     migrate(connection)
     last = echo.enqueue(enqueue_many([render.bind("page", str(go))] * 3))
     until(lambda: database.effects("page") >= 2, 30)
