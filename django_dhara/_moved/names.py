@@ -712,7 +712,13 @@ RENAMED: dict[str, dict[str, str]] = {
     "importing.move": {"Move": "Importer", "ORIGIN": "ORIGIN_KEY"},
     "importing.report": {"MOST_KEPT": "MAX_KEPT", "MOST_NAMED": "MAX_LISTED_IDS", "counted": "format_count"},
     "importing.tables": {"batches": "fetch_batches"},
-    "importing.translation": {"Repeat": "ScheduleSpec", "attempts_of": "get_max_attempts", "find": "find_task"},
+    "importing.translation": {
+        "Needless": "RowNotNeeded",
+        "Repeat": "ScheduleSpec",
+        "Stays": "RowNotMovable",
+        "attempts_of": "get_max_attempts",
+        "find": "find_task",
+    },
     "jsonb": {"UNFIT": "UNSTORABLE_CHARACTERS"},
     "lifecycle": {
         "Answer": "CancelAnswer",

@@ -72,7 +72,7 @@ def _check_schedules(task: Task) -> Iterator[CheckMessage]:
     if _database_alias(task) is None and not is_test_backend:
         yield Warning(
             f"The schedule of {task.module_path} never runs: TASKS[{task.backend!r}] is not a Dhara backend.",
-            hint="Give the function another backend: @task(backend=...).",
+            hint="Assign the task to a Dhara backend with @task(backend=...).",
             id="dhara.W013",
         )
     for recurrence in task.schedule:
@@ -114,9 +114,9 @@ def _check_times(name: str, recurrence: Recurrence) -> Iterator[CheckMessage]:
     for option, when in (("start", recurrence.start), ("end", recurrence.end)):
         if when is not None and (when.microsecond not in (0, 999_999) or _is_close_to_now(when)):
             yield Warning(
-                f"The {option} of the schedule {name!r} seems to be computed from the current time. Each worker that "
-                "starts then resets the schedule, which may never run if workers restart often.",
-                hint=f"Leave out {option}, or use a fixed time, such as datetime(2030, 1, 1, tzinfo=UTC).",
+                f"The {option} of the schedule {name!r} seems to be computed from the current time. The schedule is "
+                "therefore reset whenever a worker starts, and may never run if workers restart often.",
+                hint=f"Omit {option}, or use a fixed time, such as datetime(2030, 1, 1, tzinfo=UTC).",
                 id="dhara.W017",
             )
 
@@ -138,7 +138,7 @@ def _check_limits() -> Iterator[CheckMessage]:
     for (_, name), rules in uses.items():
         if len(rules) > 1:
             yield Error(
-                f"The limit {name!r} has different rules, and only one can apply: {', '.join(rules.values())}.",
+                f"The limit {name!r} has conflicting definitions: {', '.join(rules.values())}.",
                 hint="Define the limit once and use it in all these functions, or give each its own name.",
                 id="dhara.E015",
             )
@@ -160,22 +160,22 @@ def _check_followers() -> Iterator[CheckMessage]:
                 yield Error(
                     f"{follower.module_path} subscribes to the end of {path}, but its backend {follower.backend!r} "
                     f"does not store its tasks in the same database, {database!r}.",
-                    hint="Subscriber tasks are inserted by the statement that ends the task. Give both functions "
-                    "backends with the same DATABASE, and have the subscriber enqueue any work that belongs in "
-                    "another database.",
+                    hint="A subscriber is enqueued by the same SQL statement that finishes the original task. Use "
+                    "backends with the same DATABASE for both functions, and have the subscriber enqueue any work that "
+                    "belongs in another database.",
                     id="dhara.E013",
                 )
 
 
 def _check_follower_options() -> Iterator[CheckMessage]:
-    followers = {name: task for each in registry.followers.values() for name, task in each.items()}
+    followers = {name: task for task_group in registry.followers.values() for name, task in task_group.items()}
     dhara_aliases = {backend.alias for backend in task_backends.all() if isinstance(backend, QueueBackend)}
     for name, follower in sorted(followers.items()):
         if follower.backend in dhara_aliases and (ignored := ignored_options(follower)):
             yield Warning(
                 f"{name} subscribes to the end of a task, so it is enqueued without {' and '.join(ignored)}.",
-                hint="The subscriber is enqueued once for each task that ends. Remove the option, or move it to a "
-                "second task that the subscriber enqueues.",
+                hint="The subscriber is enqueued once for each task that ends. Remove the option, or move it to "
+                "a second task that the subscriber enqueues.",
                 id="dhara.W018",
             )
 
@@ -187,7 +187,7 @@ def _check_loops() -> Iterator[CheckMessage]:
         if loop and path == min(loop):
             yield Warning(
                 f"Tasks trigger each other in an endless loop: {' -> '.join([*loop, path])}.",
-                hint='Remove one of the subscriptions with @on, or subscribe only to one state, such as "dead".',
+                hint='Remove one of the @on subscriptions, or subscribe to only one state, such as "dead".',
                 id="dhara.W014",
             )
 
@@ -207,14 +207,15 @@ def _find_cycle(start: str, followers: dict[str, Any]) -> list[str]:
 
 def _check_subscriber_arguments(topic: str, subscribers: list[Task]) -> Iterator[CheckMessage]:
     """Check that each subscriber accepts the arguments that the others require, since all get the same arguments."""
-    required = {name: None for each in subscribers for name in _required_parameters(each)}
+    required = {name: None for task in subscribers for name in _required_parameters(task)}
     for subscriber in subscribers:
         try:
             bind_arguments(subscriber, (), required)
         except ArgumentsError as error:
             yield Error(
-                f"No event of {topic!r} can be published, since its subscribers need different arguments: {error}",
-                hint="All subscribers get the same arguments. Use the same names, or accept the others with **kwargs.",
+                f"Cannot publish to topic {topic!r}, because its subscribers have incompatible signatures: {error}",
+                hint="All subscribers receive the same arguments. Use the same parameter names, or accept extra "
+                "arguments with **kwargs.",
                 id="dhara.E014",
             )
 

@@ -50,7 +50,7 @@ _IMPORT_PATH_SETTINGS = ("redact",)
 
 
 def install() -> None:
-    """Register the checks. Also import Django's own task checks, which are otherwise loaded only through the admin."""
+    """Register the checks. Also import Django's own task checks, which otherwise only the admin would load."""
     register(check_project)
     register(check_databases, Tags.database)
     if _has_tasks_api():
@@ -73,7 +73,7 @@ def check_backend(backend: DharaBackend) -> Iterator[CheckMessage]:
         yield from _check_database(backend, conf.read_with_fallbacks(backend.alias, backend.options).database)
     else:
         yield Error(
-            f"TASKS[{backend.alias!r}]['BACKEND'] needs the app 'django_dhara', which is not in INSTALLED_APPS.",
+            f"TASKS[{backend.alias!r}]['BACKEND'] requires the app 'django_dhara', which is not in INSTALLED_APPS.",
             hint="Add 'django_dhara' to INSTALLED_APPS and run `manage.py migrate`.",
             id="dhara.E001",
         )
@@ -82,7 +82,7 @@ def check_backend(backend: DharaBackend) -> Iterator[CheckMessage]:
 def _check_backend_keys(backend: DharaBackend) -> Iterator[CheckMessage]:
     for key in backend.params:
         if key not in ("BACKEND", "QUEUES", "OPTIONS"):
-            hint = "Django reads only BACKEND, QUEUES and OPTIONS. Options of django_dhara belong in OPTIONS."
+            hint = "Django reads only BACKEND, QUEUES and OPTIONS. Put django_dhara's options inside OPTIONS."
             if key == "ENQUEUE_ON_COMMIT":
                 hint = "Remove it. Tasks are inserted in the caller's transaction, so they commit with it."
             yield Warning(f"TASKS[{backend.alias!r}][{key!r}] is ignored.", hint=hint, id="dhara.W002")
@@ -134,7 +134,7 @@ def _check_database(backend: DharaBackend, database: str) -> Iterator[CheckMessa
     if database not in connections:
         matches = get_close_matches(database, list(connections), 1)
         known = ", ".join(repr(alias) for alias in connections)
-        hint = f"Did you mean {matches[0]!r}?" if matches else f"DATABASES has {known}."
+        hint = f"Did you mean {matches[0]!r}?" if matches else f"Available aliases: {known}."
         yield Error(f"{where} is {database!r}, which is not in DATABASES.", hint=hint, id="dhara.E007")
     elif connections[database].vendor != "postgresql":
         engine = connections[database].settings_dict["ENGINE"]
@@ -171,7 +171,7 @@ def _check_routers(where: str, database: str) -> Iterator[CheckMessage]:
 
 def _check_isolation(alias: str, database: str) -> Iterator[CheckMessage]:
     level = connections[database].settings_dict["OPTIONS"].get("isolation_level")
-    # Django refuses values that are not members of IsolationLevel when it connects.
+    # Other types can be ignored here, because Django rejects invalid isolation levels when it connects.
     if isinstance(level, int) and level > IsolationLevel.READ_COMMITTED:
         yield from _check_atomic_functions(alias, f"DATABASES[{database!r}]['OPTIONS']['isolation_level']")
 
@@ -183,7 +183,8 @@ def _check_atomic_functions(alias: str, where: str) -> Iterator[CheckMessage]:
     paths = [task.module_path for task in tasks if task.backend == alias]
     if paths:
         yield Error(
-            f"{where} is above READ COMMITTED, where atomic=True does not work: {', '.join(paths)}.",
+            f"{where} is stricter than READ COMMITTED, but atomic=True requires READ COMMITTED. "
+            f"Affected tasks: {', '.join(paths)}.",
             hint="The worker renews the lease in the task's row while the function runs, so the function's "
             "transaction cannot store the outcome. Use another database alias for the data that needs this level, "
             "or remove atomic=True.",
@@ -241,7 +242,7 @@ def _check_import_path(where: str, path: str) -> Iterator[CheckMessage]:
 def _check_backport() -> Iterator[CheckMessage]:
     if django.VERSION >= (6, 0) and apps.is_installed("django_tasks"):
         yield Warning(
-            "INSTALLED_APPS has the backport 'django_tasks', but this Django has its own django.tasks.",
+            "The 'django_tasks' backport is in INSTALLED_APPS, but this version of Django includes django.tasks.",
             hint="Remove it, and import from django.tasks or django_dhara instead: django_dhara does not see functions "
             "decorated with the backport's @task, or receivers of its signals.",
             id="dhara.W004",
@@ -260,7 +261,7 @@ def _check_environment() -> Iterator[CheckMessage]:
 def _check_time_zone() -> Iterator[CheckMessage]:
     if not settings.USE_TZ:
         yield Warning(
-            "USE_TZ is False: the dates of tasks have no time zone.",
+            "USE_TZ is False: task timestamps have no time zone.",
             hint="Set USE_TZ = True. Without it, `run_after` is ambiguous in the hour when clocks are set back.",
             id="dhara.W005",
         )
@@ -273,7 +274,7 @@ def _check_connections(database: str, concurrency: int) -> Iterator[CheckMessage
     if not pool and connection.settings_dict["CONN_MAX_AGE"] == 0:
         yield Warning(
             f"{where}['CONN_MAX_AGE'] is 0: each task that uses the database spends about 5 ms connecting.",
-            hint="Set CONN_MAX_AGE, for example to 60, or OPTIONS['pool'].",
+            hint="Set CONN_MAX_AGE (to 60, for example), or enable OPTIONS['pool'].",
             id="dhara.W006",
         )
     if pool and (size := _pool_size(pool)) < concurrency:
@@ -385,7 +386,7 @@ def _check_durability(database: str, server: ServerSettings) -> Iterator[CheckMe
     if server.not_durable:
         yield Warning(
             f"The server of DATABASES[{database!r}] may lose committed tasks in a crash: {server.not_durable} is off.",
-            hint="Turn it on if no task may be lost.",
+            hint="Turn it on if you cannot afford to lose tasks.",
             id="dhara.W012",
         )
 
@@ -409,7 +410,7 @@ def _belongs_to_backport(backend: DharaBackend) -> bool:
     backport: Any = sys.modules.get("django_tasks") if django.VERSION >= (6, 0) else None
     if backport is None:
         return False
-    return any(each is backend for each in backport.task_backends.all(initialized_only=True))
+    return any(candidate is backend for candidate in backport.task_backends.all(initialized_only=True))
 
 
 def _dhara_backends() -> Iterator[DharaBackend]:

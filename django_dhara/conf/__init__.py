@@ -1,4 +1,4 @@
-"""The settings: `OPTIONS` of a backend, and `DHARA`.
+"""Reads and validates the settings: each backend's `OPTIONS`, and the project-wide `DHARA` setting.
 
 options.py  the options of a backend, with their limits and environment variables
 project.py  the setting `DHARA`

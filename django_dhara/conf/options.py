@@ -47,11 +47,12 @@ class Options:
     max_tasks_per_child: int = number_field(0, at_least=0, at_most=1_000_000_000)
     #: Number of `async def` functions that run at the same time, all on one event loop.
     async_concurrency: int = number_field(100, at_least=0, at_most=10_000)
-    #: Maximum number of tasks that a worker claims in advance. It prefetches only while functions are short, and only
-    #: up to about 32 MB of arguments.
+    #: Maximum number of tasks that a worker claims in advance. A worker prefetches only while its tasks finish quickly,
+    #: and holds at most about 32 MB of prefetched arguments.
     max_prefetch: int = number_field(1000, at_least=0, at_most=10_000)
 
-    #: How long a run owns its task without renewing the lease. After a worker dies, its tasks wait this long.
+    #: How long a lease on a running task lasts unless it is renewed. If a worker dies, its tasks can be rescued after
+    #: this time.
     lease_seconds: float = number_field(30.0, at_least=0.5, at_most=3600)
     #: How often a worker rescues the tasks of runs whose lease has expired, cancels expired tasks, and releases any
     #: tasks in flows that are still held although they have nothing left to wait for.
@@ -65,16 +66,16 @@ class Options:
     #: the process is killed.
     cancel_seconds: float = number_field(5.0, at_least=0, at_most=86_400)
 
-    #: Number of failed runs after which a task is DEAD. A lost run (one whose worker died or lost its lease) counts as
-    #: a failure only if this is 1.
+    #: Number of failed runs after which a task is marked DEAD. A lost run (one whose worker died or lost its lease)
+    #: counts as a failure only if this option is set to 1.
     max_attempts: int = number_field(5, at_least=1, at_most=10_000)
-    #: Number of lost runs after which a task is DEAD, because the task itself may be killing its workers.
+    #: Number of lost runs after which a task is marked DEAD, because the task itself may be crashing its workers.
     max_lost: int = number_field(20, at_least=1, at_most=10_000)
     #: Maximum number of [suspects](../workers.md#tasks-of-a-dead-worker) (tasks that were running when a worker died)
-    #: that a worker runs at once, each in a child process. It starts fewer if memory is short.
+    #: that a worker runs at once, each in a child process. The worker starts fewer if it is low on memory.
     max_suspects: int = number_field(5, at_least=1, at_most=100)
-    #: Number of times that worker shutdowns may interrupt a task before it is DEAD, because it may take too long to
-    #: ever finish.
+    #: Number of times that worker shutdowns may interrupt a task before it is marked DEAD. This stops a task that is
+    #: too slow to finish between shutdowns from restarting forever.
     max_interrupted: int = number_field(20, at_least=1, at_most=10_000)
     #: Upper limit of the random delay before the second attempt. It doubles with each further attempt (full jitter).
     backoff_base_seconds: float = number_field(1.0, at_least=0.001, at_most=86_400)
@@ -139,12 +140,12 @@ class Options:
 
     @property
     def deadline_seconds(self) -> float:
-        """The time limit for a control loop statement. It is under a third of the lease, to allow two retries."""
+        """The timeout for each query in the control loop: under a third of the lease, to allow for two retries."""
         return min(self.lease_seconds * 0.3, 10.0)
 
 
 class Problem(NamedTuple):
-    """A mistake in the settings."""
+    """An error found in the settings."""
 
     kind: Literal["shape", "unknown", "value", "conflict"]
     option: str
@@ -166,7 +167,7 @@ def read_options(
         flags: options from the command line; None means not given.
 
     Raises:
-        ImproperlyConfigured: for the first mistake. `manage.py check` lists all of them.
+        ImproperlyConfigured: an option is invalid. Only the first error is reported; `manage.py check` lists them all.
     """
     for problem in find_problems(alias, given, environ, **flags):
         raise ImproperlyConfigured(f"{problem.where} {problem.message}")
@@ -176,7 +177,7 @@ def read_options(
 def find_problems(
     alias: str, given: object, environ: Mapping[str, str] | None = None, **flags: Any
 ) -> Iterator[Problem]:
-    """Yield the mistakes in the options of the backend `alias`. `given` is the backend's OPTIONS dict."""
+    """Yield the errors in the options of the backend `alias`. `given` is the backend's OPTIONS dict."""
     if not isinstance(given, Mapping):
         where = f"TASKS[{alias!r}]['OPTIONS']"
         yield Problem("shape", "", where, f"must be a dict, not {type(given).__name__}.")
@@ -198,7 +199,7 @@ def _find_conflicts(alias: str, values: Mapping[str, Any]) -> Iterator[Problem]:
     base, cap = values["backoff_base_seconds"], values["backoff_cap_seconds"]
     if base > cap:
         where = f"TASKS[{alias!r}]['OPTIONS']['BACKOFF_BASE_SECONDS']"
-        message = f"is {base:g}, and must not be larger than BACKOFF_CAP_SECONDS, which is {cap:g}."
+        message = f"is {base:g}, but must not be larger than BACKOFF_CAP_SECONDS, which is {cap:g}."
         yield Problem("conflict", "backoff_base_seconds", where, message)
 
 

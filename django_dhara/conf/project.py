@@ -27,7 +27,7 @@ def validate_secret(text: str) -> str:
         ValueError: the secret is too short or contains invalid characters.
     """
     if text and (len(text) < MIN_SECRET_LENGTH or not text.isascii() or not text.isprintable() or " " in text):
-        raise ValueError(f"must have at least {MIN_SECRET_LENGTH} printable ASCII characters, none of them a space")
+        raise ValueError(f"must have at least {MIN_SECRET_LENGTH} printable ASCII characters and no spaces")
     return text
 
 
@@ -42,7 +42,7 @@ def parse_networks(text: str) -> list[str]:
         try:
             ip_network(network)
         except ValueError as error:
-            raise ValueError(f"must be networks separated by commas ({error})") from None
+            raise ValueError(f"must be a comma-separated list of networks ({error})") from None
     return networks
 
 
@@ -58,17 +58,17 @@ class ProjectSettings:
     api_max_body_bytes: int = number_field(2_500_000, at_least=1000, at_most=100_000_000)
     #: The maximum number of tasks in one bulk request to the API.
     api_max_bulk: int = number_field(1000, at_least=1, at_most=10_000)
-    #: How long a database statement of the API may take. After that the API responds with status 503.
+    #: The timeout for each database query that the API runs. If it is exceeded, the API responds with status 503.
     api_statement_seconds: float = number_field(3.0, at_least=0.1, at_most=60)
     #: Number of invalid tokens that one IP address may send per minute; 0 means no limit. After that, all its tokens
     #: are refused until the minute is over. The counts are kept in Django's default cache, so with a local-memory cache
     #: each process counts separately.
     api_failures_per_minute: int = number_field(20, at_least=0, at_most=1_000_000)
-    #: Show the API's schema and its documentation page to everybody, without login or token.
+    #: Show the API's schema and its documentation page to anyone, without requiring a login or a token.
     api_docs_open: bool = False
 
-    #: A secret for `/readyz` and `/metrics`, sent as `Authorization: Bearer …`, at least 16 characters. If this is
-    #: empty, these endpoints require an API token with the read scope, or a user who may view workers.
+    #: A secret for `/readyz` and `/metrics`, sent as `Authorization: Bearer …`. It must be at least 16 characters long.
+    #: If this is empty, these endpoints require an API token with the read scope, or a user who may view workers.
     observe_token: str = field(default="", repr=False, metadata={"check": validate_secret})
     #: Networks that may read `/readyz` and `/metrics` without a secret, such as "10.0.0.0/8, ::1/128". Behind a proxy,
     #: it is the proxy's address that is checked.
@@ -88,14 +88,14 @@ class ProjectSettings:
     metrics_max_series: int = number_field(200, at_least=1, at_most=10_000)
 
 
-KEYS: dict[str, Field[Any]] = {each.name: each for each in fields(ProjectSettings)}
+KEYS: dict[str, Field[Any]] = {setting.name: setting for setting in fields(ProjectSettings)}
 
 
 def read() -> ProjectSettings:
-    """Read the settings, with the default where nothing is set.
+    """Read the `DHARA` setting, using defaults for missing keys.
 
     Raises:
-        ImproperlyConfigured: for the first mistake. `manage.py check` lists all of them.
+        ImproperlyConfigured: a setting is invalid. Only the first error is reported; `manage.py check` lists them all.
     """
     for problem in find_problems():
         raise ImproperlyConfigured(f"{problem.where} {problem.message}")
@@ -103,7 +103,7 @@ def read() -> ProjectSettings:
 
 
 def find_problems() -> Iterator[Problem]:
-    """List the mistakes in `DHARA`."""
+    """Yield the errors in the `DHARA` setting."""
     configured = getattr(settings, "DHARA", {})
     if not isinstance(configured, Mapping):
         yield Problem("shape", "", "DHARA", f"must be a dict, not {type(configured).__name__}.")
@@ -121,7 +121,7 @@ def find_problems() -> Iterator[Problem]:
 
 
 def read_with_fallbacks() -> ProjectSettings:
-    """Read the settings, using the default for each invalid value. Pages and logging use this: they must not fail."""
+    """Read the settings, replacing invalid values with defaults. Used by pages and logging, which must not fail."""
     values: dict[str, Any] = {}
     for key, raw in _raw_settings().items():
         if name := _setting_name(key):

@@ -37,15 +37,15 @@ def _parse_route(pattern: object, target: object) -> Route:
     options = {"queue": target} if isinstance(target, str) else dict(target)
     queue, priority = options.pop("queue_name", options.pop("queue", None)), options.pop("priority", None)
     if options:
-        raise ValueError(f"must have only queue_name and priority for {pattern!r}")
+        raise ValueError(f"may only set queue_name and priority for {pattern!r}")
     if queue is not None and not (isinstance(queue, str) and queue):
-        raise ValueError(f"must give a queue name for {pattern!r}")
+        raise ValueError(f"must specify a queue name for {pattern!r}")
     if priority is not None and not (type(priority) is int and -100 <= priority <= 100):
-        raise ValueError(f"must have a whole number between -100 and 100 as the priority of {pattern!r}")
+        raise ValueError(f"must set the priority to a whole number between -100 and 100 for {pattern!r}")
     return Route(pattern, queue, priority)
 
 
 def options_for(name: str, routes: tuple[Route, ...]) -> dict[str, Any]:
     """Return the options set by the first route that matches the function name."""
-    route = next((each for each in routes if fnmatchcase(name, each.pattern)), Route(name))
+    route = next((candidate for candidate in routes if fnmatchcase(name, candidate.pattern)), Route(name))
     return {option: value for option, value in route._asdict().items() if option != "pattern" and value is not None}

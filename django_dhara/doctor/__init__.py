@@ -1,8 +1,8 @@
 """The checks behind `dhara_doctor`, which examines the server, tables, queues and workers, and suggests fixes.
 
-Each check is a function that yields `Finding`s. Its argument, `case`, is the database or backend to examine. The
-problems that it can find are defined above it, each as a `ProblemType`. All queries have a time limit (see
-`context.py`), and a check that fails is itself reported as a finding, so the doctor finishes even if the server is
+Each check is a function that yields `Finding`s. Its argument, `case`, is the `DatabaseContext` or `BackendContext` to
+examine. The problems that a check can find are defined above it, each as a `ProblemType`. All queries have a time limit
+(see `context.py`), and a check that fails is itself reported as a finding, so the doctor finishes even if the server is
 unhealthy.
 """
 
@@ -25,7 +25,7 @@ from django_dhara.doctor.finding import Finding, ProblemType, Severity
 UNREACHABLE = ProblemType(
     "dhara.D001", Severity.ERROR,
     "The database cannot be used",
-    "Nothing can be enqueued, claimed or examined.",
+    "Tasks cannot be enqueued or claimed, and the doctor cannot run its other checks.",
     "Start the server, or correct DATABASES['{database}'].\n"
     "If it lists several hosts, OPTIONS = {{'target_session_attrs': 'read-write'}} selects the one that accepts "
     "writes.",
@@ -35,10 +35,10 @@ CHECK_FAILED = ProblemType(
     "A check could not finish",
     "The problem that it checks for could not be ruled out. Each query is canceled after two seconds.",
     "Run the doctor again when the server is less busy.\n"
-    "If the same check fails each time, find out why: {examination}.",
+    "If the check {examination} fails every time, investigate the error shown above.",
 )  # fmt: skip
 
-#: Checks that run for each database. Those in `TABLE_CHECKS` run only if it has the tables of django_dhara.
+#: Checks that run for each database. `TABLE_CHECKS` run only if django_dhara's tables exist.
 SERVER_CHECKS: tuple[Callable[[DatabaseContext], Iterator[Finding]], ...] = (
     server.check_session_visibility, server.check_server_version, server.check_durability, server.check_autovacuum,
     server.check_isolation_level, server.check_short_timeouts, server.check_session_timeouts, server.check_idle_timeout,
@@ -88,7 +88,7 @@ def _examine_database(db: DatabaseContext) -> Iterator[Finding]:
     try:
         yield from (dataclasses.replace(finding, database=db.database) for finding in _run_all_checks(db))
     except (Disconnected, ImproperlyConfigured, psycopg.Error) as error:
-        unreachable = UNREACHABLE.seen(" ".join(str(error).split()), database=db.database)
+        unreachable = UNREACHABLE.finding(" ".join(str(error).split()), database=db.database)
         yield dataclasses.replace(unreachable, database=db.database)
     finally:
         db.session.close()
@@ -100,7 +100,7 @@ def _run_all_checks(db: DatabaseContext) -> Iterator[Finding]:
     model_checks = MODEL_CHECKS if has_table and _is_fully_migrated(db) else ()
     for check in (*SERVER_CHECKS, *model_checks, *(TABLE_CHECKS if has_table else ())):
         yield from _run_check(db, check, db)
-    for backend_context in db.of_backends():
+    for backend_context in db.backend_contexts():
         for backend_check in BACKEND_CHECKS if has_table else BACKEND_CHECKS[:1]:
             findings = _run_check(db, backend_check, backend_context)
             yield from (dataclasses.replace(finding, backend=backend_context.alias) for finding in findings)
@@ -126,7 +126,7 @@ def _run_check(
         return list(check(subject))
     except (psycopg.Error, Busy) as error:
         name = f"{check.__module__.rpartition('.')[2]}.{check.__name__}"
-        return [CHECK_FAILED.seen(f"{name}: {' '.join(str(error).split())}", examination=name)]
+        return [CHECK_FAILED.finding(f"{name}: {' '.join(str(error).split())}", examination=name)]
 
 
 def troubles() -> list[ProblemType]:

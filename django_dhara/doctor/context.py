@@ -1,7 +1,7 @@
 """The objects that are passed to the doctor's checks: one for each database, and one for each backend in it.
 
-Each query is a read-only transaction of its own. It is canceled after two seconds, and waits for a lock for half a
-second at most. So the doctor adds no load to a server that is already struggling.
+Each query runs in its own read-only transaction, with a statement timeout of two seconds and a lock timeout of half a
+second, so that the doctor does not overload a server that is already struggling.
 
 The queries for waiting tasks and for workers differ from those of `stats`. They read only the first task of each queue
 and priority, whereas `stats` counts the tasks. They find workers whose heartbeats stopped in the last day, not just the
@@ -28,7 +28,7 @@ from django_dhara.models import WAITING
 from django_dhara.operate import fleet
 from django_dhara.stats import rules
 
-#: The server-side timeouts for one query, in milliseconds: for the statement, and for waiting on a lock.
+#: The `statement_timeout` and `lock_timeout` for each query, in milliseconds.
 STATEMENT_MS, LOCK_MS = 2000, 500
 #: Seconds after which the client gives up on a query, in case the server is unreachable.
 DEADLINE_SECONDS = 5.0
@@ -44,39 +44,40 @@ _SET_QUERY_LIMITS = f"""/* dhara:doctor */ SELECT set_config('statement_timeout'
 class Limits:
     """The thresholds of the checks. A value beyond its threshold is reported as a finding."""
 
-    #: Seconds that a transaction may hold a snapshot or locks. Meanwhile, dead rows cannot be removed.
+    #: How long a transaction may hold a snapshot or locks. While it does, vacuum cannot remove dead rows.
     held_seconds: float = 600.0
-    #: Seconds that a session may hold or await a lock on a whole table. All other sessions wait behind it.
+    #: How long a session may hold or wait for a table-level lock, which blocks all other sessions.
     table_lock_seconds: float = 5.0
-    #: Seconds that a ready task may wait. By default the overview's rule applies: 60 s, or 15 s without a worker.
+    #: How long a ready task may wait. None means the same limit as in the overview: 60 seconds, or 15 seconds if no
+    #: worker serves the queue.
     ready_seconds: float | None = None
-    #: Seconds that workers of two versions may run side by side. A deployment should take less.
+    #: How long workers of different versions may run side by side. Deployments should finish within this time.
     deploy_seconds: float = 3600.0
-    #: Seconds by which the clock of this machine may differ from the server's.
+    #: The maximum difference between this machine's clock and the database server's clock.
     skew_seconds: float = 2.0
     #: How many dead rows a table may have, as a multiple of the number at which autovacuum should start.
     overdue_vacuums: float = 5.0
     #: The size in bytes below which the index of ready tasks is never reported as too large.
     small_index_bytes: float = 8e6
-    #: Bytes that the index of ready tasks may use per ready task. A newly built index uses about 100.
+    #: The maximum size of the index of ready tasks, in bytes per task. A newly built index uses about 100.
     entry_bytes: float = 1000.0
-    #: The age in transactions that a table's oldest row may reach. Vacuum should keep it lower. At 2.1e9 the server
+    #: The maximum transaction ID age of a table, which vacuum normally keeps low. At an age of 2.1 billion, the server
     #: stops accepting writes.
     xid_age: float = 5e8
-    #: The age in transactions that the snapshot of a standby or a replication slot may reach. PostgreSQL does not
-    #: record its age in seconds.
+    #: The maximum age of a snapshot held by a standby or a replication slot. It is measured in transactions, because
+    #: PostgreSQL does not record when the snapshot was taken.
     xmin_age: float = 1e6
     #: The fraction of the notification queue that may be used.
     notify_share: float = 0.1
     #: The fraction of the connections that may be used.
     connection_share: float = 0.9
-    #: Bytes of WAL that a replication slot may keep.
+    #: The maximum amount of WAL that a replication slot may retain.
     slot_bytes: float = 1e10
     #: The shortest acceptable statement_timeout or lock_timeout, in milliseconds.
     timeout_ms: float = 1000.0
-    #: The minimum number of tasks that must have died in the last hour for a finding.
+    #: Dead tasks are reported only if at least this many died in the last hour.
     dead_count: int = 10
-    #: The factor by which the number of tasks that died in the last hour must also exceed the hourly average of the
+    #: Dead tasks are reported only if the last hour's count is more than this many times the hourly average of the
     #: previous 24 hours.
     dead_factor: float = 3.0
     #: How many days in advance to report the end of support for the server's version.
@@ -84,7 +85,7 @@ class Limits:
 
 
 class DatabaseContext:
-    """A database, and the backends whose queues are in it."""
+    """Gives checks access to one database and to the backends that store their tasks in it."""
 
     def __init__(self, database: str, backends: Sequence[DharaBackend], limits: Limits) -> None:
         self.database, self.backends, self.limits = database, backends, limits
@@ -121,7 +122,7 @@ class DatabaseContext:
 
     @cached_property
     def settings(self) -> dict[str, str]:
-        """The settings of a new session of this role, in their base units."""
+        """The PostgreSQL settings that a new session of the current role starts with, in their base units."""
         rows = self.rows("SELECT name, coalesce(reset_val, setting, '') AS value FROM pg_settings")
         return {row.name: row.value for row in rows}
 
@@ -131,17 +132,20 @@ class DatabaseContext:
 
     @cached_property
     def unapplied(self) -> list[str]:
-        """The migrations that are not applied yet. While there are any, the tables may differ from the models."""
+        """The names of unapplied migrations. Until they are applied, the tables may not match the models."""
         modules = [module.name for module in pkgutil.iter_modules(migrations.__path__)]
-        known = sorted(name for name in modules if not name.startswith("_"))  # Django ignores the others, too
+        known = sorted(name for name in modules if not name.startswith("_"))  # as in Django's migration loader
         applied = set[str]()
         if self.row("SELECT to_regclass('django_migrations') IS NOT NULL AS found").found:
             applied = {row.name for row in self.rows("SELECT name FROM django_migrations WHERE app = 'dhara'")}
         return [name for name in known if name not in applied]
 
-    def of_backends(self) -> list[BackendContext]:
+    def backend_contexts(self) -> list[BackendContext]:
         """Return a context for each backend in this database."""
         return [BackendContext(self, backend) for backend in self.backends]
+
+    # Old names, kept for backward compatibility.
+    of_backends = backend_contexts
 
 
 class BackendContext:
@@ -149,7 +153,7 @@ class BackendContext:
 
     def __init__(self, case: DatabaseContext, backend: DharaBackend) -> None:
         self.db, self.alias, self.limits = case, backend.alias, case.limits
-        self.case = self.db  # Released under this name.
+        self.case = self.db  # Old name, kept for backward compatibility.
         self.options: Options = backend.settings
 
     def rows(self, statement: str, **parameters: Any) -> list[Any]:
@@ -168,9 +172,9 @@ class BackendContext:
 
     @cached_property
     def lanes(self) -> list[Any]:
-        """One row for each "lane": a combination of queue and priority that has waiting tasks.
+        """One row for each combination of queue and priority (a "lane") that has waiting tasks.
 
-        `seconds` is how long its first task has been due. Suspects (tasks whose worker died) are not included.
+        The `seconds` column is the time since the first task became due. Tasks whose worker died are not included.
         """
         return self.rows(f"""WITH RECURSIVE {LANES}
             SELECT queue, priority, extract(epoch FROM statement_timestamp() - run_at)::float8 AS seconds
@@ -178,7 +182,7 @@ class BackendContext:
 
     @cached_property
     def ready_queues(self) -> dict[str, float]:
-        """Queues with ready tasks, and how long the oldest has waited, in seconds."""
+        """A mapping from each queue with ready tasks to the number of seconds its oldest task has waited."""
         waits: dict[str, float] = {}
         for row in self.lanes:
             if row.seconds > 0:
@@ -186,7 +190,7 @@ class BackendContext:
         return waits
 
     def late_queues(self, *, are_served: bool) -> dict[str, float]:
-        """Queues that are not paused and whose oldest ready task has waited for too long, with that time in seconds."""
+        """Map each unpaused queue whose oldest ready task has waited too long to that wait time, in seconds."""
         limit = self.limits.ready_seconds
         return {
             queue: seconds for queue, seconds in sorted(self.ready_queues.items())
@@ -195,12 +199,12 @@ class BackendContext:
         }  # fmt: skip
 
     def serves(self, queue: str) -> bool:
-        """Whether a worker claims tasks from this queue."""
+        """Return whether any worker claims tasks from this queue."""
         return any(fleet.serves_queue(queue, worker.queues, worker.exclude) for worker in self.claiming)
 
     @cached_property
     def paused(self) -> dict[str, float]:
-        """Paused queues, and how long they have been paused, in seconds."""
+        """A mapping from each paused queue to the number of seconds it has been paused."""
         rows = self.rows("""
             SELECT name, extract(epoch FROM statement_timestamp() - paused_at)::float8 AS seconds FROM dhara_queue
             WHERE backend = %(backend)s AND paused_at IS NOT NULL""")
@@ -208,7 +212,7 @@ class BackendContext:
 
     @cached_property
     def workers(self) -> list[Any]:
-        """Workers that sent a heartbeat in the last day and have not stopped, latest lease expiry first.
+        """Workers that sent a heartbeat in the last day and have not stopped, sorted by descending lease expiry.
 
         The column `silent` is the number of seconds since the worker's last heartbeat.
         """
@@ -230,7 +234,7 @@ class BackendContext:
 
     @property
     def claiming(self) -> list[Any]:
-        """Workers that are alive and take new tasks."""
+        """The live workers that accept new tasks, i.e. those that are not draining."""
         return [worker for worker in self.alive if not worker.is_draining]
 
 

@@ -10,7 +10,7 @@ from typing import Any
 class Severity(IntEnum):
     """How serious a problem is. A larger number is worse."""
 
-    #: Worth knowing. Nothing needs to be done.
+    #: For information only. No action is required.
     INFO = 0
     #: The queue is slower or less safe than it should be, or is about to fail.
     WARNING = 1
@@ -23,8 +23,8 @@ class ProblemType:
     """A kind of problem that the doctor can detect. docs/reference/doctor.md has a section for each.
 
     Args:
-        title: what is wrong, in general.
-        why: the consequences.
+        title: a general description of the problem.
+        why: the consequences of the problem.
         remedy: what to do. A line that ends with a period or a colon is prose; any other line is part of a command.
             Placeholders in braces are filled in from the finding's details.
     """
@@ -35,14 +35,17 @@ class ProblemType:
     why: str
     remedy: str
 
-    def seen(self, what: str, **details: Any) -> Finding:
+    def finding(self, what: str, **details: Any) -> Finding:
         """Create a finding for this problem.
 
         Args:
-            what: what was found, with its value. It is printed after the title and a colon.
+            what: the specific observation, including any measured value. It is printed after the title and a colon.
             details: values that fill in the remedy. They also appear in the machine-readable output.
         """
         return Finding(self.id, self.severity, self.title, what, self.why, self.remedy.format(**details), details)
+
+    # Old names, kept for backward compatibility.
+    seen = finding
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +63,7 @@ class Finding:
     backend: str = ""
 
     def as_json(self) -> dict[str, Any]:
-        """Return the finding in machine-readable form. The keys stay the same in later versions."""
+        """Return the finding in machine-readable form. The keys are stable across releases."""
         return {
             "id": self.id,
             "severity": self.severity.name.lower(),

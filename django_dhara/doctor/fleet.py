@@ -13,14 +13,14 @@ from django_dhara.tasks import registry
 NO_LIVE_WORKER = ProblemType(
     "dhara.D070", Severity.ERROR,
     "Tasks are waiting, but no worker is alive",
-    "No task of this backend runs.",
+    "None of this backend's tasks are being run.",
     "manage.py dhara_worker --backend {backend}",
 )  # fmt: skip
 
 
 def check_live_workers(case: BackendContext) -> Iterator[Finding]:
     if not case.alive and (waits := case.late_queues(are_served=False)):
-        yield NO_LIVE_WORKER.seen(
+        yield NO_LIVE_WORKER.finding(
             f"the oldest ready task has waited for {format_duration(max(waits.values()))}", backend=case.alias
         )
 
@@ -28,8 +28,8 @@ def check_live_workers(case: BackendContext) -> Iterator[Finding]:
 LATE_WORKER = ProblemType(
     "dhara.D071", Severity.WARNING,
     "A worker is late or lost",
-    "It has sent no heartbeat for longer than its lease, and has not shut down. It was killed, is hanging, or cannot "
-    "reach the database. Other workers take over its tasks, and its runs count as lost.",
+    "It has sent no heartbeat for longer than its lease, and has not shut down. It may have been killed, be stuck, or "
+    "be unable to reach the database. Other workers take over its tasks, and its runs count as lost.",
     "Read its log on {host}. A common cause is that the kernel killed it for lack of memory:\n"
     "journalctl -u 'dhara-worker@*'\n"
     "dmesg | grep -i oom\n"
@@ -45,15 +45,15 @@ def check_late_workers(case: BackendContext) -> Iterator[Finding]:
         last = min(late, key=lambda worker: worker.silent)
         names = format_list([*dict.fromkeys(worker.name for worker in late)])
         what = f"{len(late)} in the last day ({names}), the last one {format_duration(last.silent)} ago"
-        yield LATE_WORKER.seen(what, host=last.host, workers=[str(worker.id) for worker in late])
+        yield LATE_WORKER.finding(what, host=last.host, workers=[str(worker.id) for worker in late])
 
 
 HANGING_CHILDREN = ProblemType(
     "dhara.D076", Severity.ERROR,
-    "The child processes of a worker do not start",
-    "The worker cannot run synchronous functions. Importing the settings, an app or its tasks fails, or has been "
-    "hanging for several seconds.",
-    "On {host}: read the worker's log, and check what one of its child processes is doing:\n"
+    "A worker's child processes are failing to start",
+    "The worker cannot run synchronous functions. An import of the settings, an app or a tasks module is failing, or "
+    "has been stuck for several seconds.",
+    "Read the worker's log on {host}, and check what one of its child processes is doing:\n"
     "py-spy dump --pid PID",
 )  # fmt: skip
 
@@ -61,13 +61,14 @@ HANGING_CHILDREN = ProblemType(
 def check_child_processes(case: BackendContext) -> Iterator[Finding]:
     hanging = [worker for worker in case.alive if not worker.concurrency]
     if hanging:
-        yield HANGING_CHILDREN.seen(format_list([worker.name for worker in hanging]), host=hanging[0].host)
+        yield HANGING_CHILDREN.finding(format_list([worker.name for worker in hanging]), host=hanging[0].host)
 
 
 MIXED_VERSIONS = ProblemType(
     "dhara.D072", Severity.WARNING,
-    "Workers of several versions run side by side",
-    "During a deployment this is fine for consecutive versions. Afterwards, it means that a worker was not replaced.",
+    "Workers are running different versions",
+    "Consecutive versions can safely run side by side during a deployment. After the deployment, this means that a "
+    "worker was not replaced.",
     "Replace the older workers: {old}.",
 )  # fmt: skip
 
@@ -82,15 +83,16 @@ def check_worker_versions(case: BackendContext) -> Iterator[Finding]:
         ordered = sorted(by_version, key=lambda version: [int(number) for number in re.findall(r"\d+", version)])
         counts = format_list([f"{len(by_version[version])} of {version}" for version in ordered])
         old = [worker.name for version in ordered[:-1] for worker in by_version[version]]
-        yield MIXED_VERSIONS.seen(f"{counts}, for {format_duration(overlap_seconds)}", old=format_list(old))
+        yield MIXED_VERSIONS.finding(f"{counts}, for {format_duration(overlap_seconds)}", old=format_list(old))
 
 
 CLOCK_SET_BACK = ProblemType(
     "dhara.D073", Severity.WARNING,
     "The server's clock was set back",
-    "By the server's clock, workers last reported in the future. Either the clock was corrected, or a server whose "
-    "clock is behind has taken over. Leases and due times are late by the difference.",
-    "Synchronize the servers with NTP. Let chrony set the clock only when it starts, and adjust it slowly later.\n"
+    "According to the server's clock, the latest worker heartbeats are in the future. Either the clock was corrected, "
+    "or a server whose clock is behind has taken over. Lease expiry and due times are delayed by the same amount.",
+    "Synchronize the servers with NTP. Configure chrony to step the clock only at startup, and to adjust it gradually "
+    "after that.\n"
     "In chrony.conf:\n"
     "makestep 1 3",
 )  # fmt: skip
@@ -99,25 +101,25 @@ CLOCK_SET_BACK = ProblemType(
 def check_future_heartbeats(case: BackendContext) -> Iterator[Finding]:
     heartbeat_age = min((worker.silent for worker in case.workers), default=0.0)
     if -heartbeat_age > case.limits.skew_seconds:
-        yield CLOCK_SET_BACK.seen(
-            f"a worker last reported {format_duration(-heartbeat_age)} from now", seconds=-heartbeat_age
+        yield CLOCK_SET_BACK.finding(
+            f"a worker's last heartbeat is {format_duration(-heartbeat_age)} in the future", seconds=-heartbeat_age
         )
 
 
 LONGER_THAN_DRAIN = ProblemType(
     "dhara.D074", Severity.INFO,
     "Functions may take longer than a worker's drain time",
-    "A deployment interrupts a run that takes longer, and the task starts again on another worker. After "
-    "MAX_INTERRUPTED interruptions it is DEAD.",
+    "A deployment interrupts any run that outlasts the drain time, and the task restarts on another worker. After "
+    "MAX_INTERRUPTED interruptions, the task is marked DEAD.",
     "Raise DRAIN_SECONDS, and raise the supervisor's grace period to match.\n"
-    "Or let the function save checkpoints, or check context.stopping.",
+    "Or have the function save checkpoints, or check context.stopping.",
 )  # fmt: skip
 INTERRUPTED = ProblemType(
     "dhara.D075", Severity.INFO,
     "Runs were interrupted by worker shutdowns",
-    "Their functions did not end within the drain time. The tasks started again on other workers.",
-    "Raise DRAIN_SECONDS (now {drain:g}), and raise the supervisor's grace period to match.\n"
-    "Or let the function save checkpoints.",
+    "The functions did not finish within the drain time, so their tasks were restarted on other workers.",
+    "Raise DRAIN_SECONDS (currently {drain:g}), and raise the supervisor's grace period to match.\n"
+    "Or have the function save checkpoints.",
 )  # fmt: skip
 
 
@@ -129,7 +131,7 @@ def check_long_functions(case: BackendContext) -> Iterator[Finding]:
         if task.backend == case.alias and (getattr(task, "timeout", None) or 0) > drain:
             slow_functions.append(f"{path} ({format_duration(task.timeout)})")
     if slow_functions:
-        yield LONGER_THAN_DRAIN.seen(
+        yield LONGER_THAN_DRAIN.finding(
             f"{format_list(slow_functions)}; DRAIN_SECONDS is {drain:g}", functions=slow_functions
         )
 
@@ -141,4 +143,4 @@ def check_interrupted_runs(case: BackendContext) -> Iterator[Finding]:
         GROUP BY function ORDER BY n DESC LIMIT 20""")
     if rows:
         what = format_list([f"{row.function} {format_count(row.n, 'time')}" for row in rows])
-        yield INTERRUPTED.seen(f"in the last day {what}", drain=case.options.drain_seconds)
+        yield INTERRUPTED.finding(f"in the last day {what}", drain=case.options.drain_seconds)

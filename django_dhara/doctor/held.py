@@ -22,15 +22,17 @@ NOT_SERVED = ProblemType(
 UNKNOWN_LIMIT = ProblemType(
     "dhara.D101", Severity.WARNING,
     "Tasks are waiting under a limit that no live worker declares",
-    "The workers run different code. Workers of the first release of django_dhara never start a held task.",
-    "Deploy this code to the workers of the queue {queue}.",
+    "The workers are running a different version of the code. Workers on the first release of django_dhara never start "
+    "held tasks.",
+    "Deploy this version of the code to the workers that serve the queue {queue}.",
 )  # fmt: skip
 LIMIT_BACKLOG = ProblemType(
     "dhara.D102", Severity.WARNING,
     "Tasks have waited under a limit for more than an hour",
-    "They arrive faster than the limit lets them start, hanging tasks hold its slots, or all workers are busy.",
+    "Either tasks are arriving faster than the limit allows, stuck tasks are occupying its slots, or all workers are "
+    "busy.",
     "In the admin, open the limits of {function}, and see which tasks hold the slots.\n"
-    "Raise the limit there. If the limits are not reached, start more workers.",
+    "Raise the limit there. If no limit has been reached, start more workers.",
 )  # fmt: skip
 FORGOTTEN_PAUSE = ProblemType(
     "dhara.D103", Severity.WARNING,
@@ -65,7 +67,7 @@ def check_held_tasks(case: BackendContext) -> Iterator[Finding]:
     due_queues = {backlog_entry.lane.queue for backlog_entry in summary.survey.backlogs if backlog_entry.depth.since}
     for queue in sorted((case.paused.keys() & due_queues) - case.ready_queues.keys()):
         what = f"{queue} has been paused for {format_duration(case.paused[queue])}, and has held tasks that are due"
-        yield queues.PAUSED.seen(what, queue=queue, backend=case.alias)
+        yield queues.PAUSED.finding(what, queue=queue, backend=case.alias)
 
 
 def _build_finding(problem: HeldProblem, now: datetime) -> Finding:
@@ -75,6 +77,6 @@ def _build_finding(problem: HeldProblem, now: datetime) -> Finding:
     details = {"backend": problem.backend, "queue": problem.queue, "function": problem.function, "limit": problem.limit}
     if problem.reason == "pause_forgotten":
         details["subject"] = shlex.join(["--limit" if problem.limit else "--function", name])
-    return _PROBLEM_TYPES[problem.reason].seen(
+    return _PROBLEM_TYPES[problem.reason].finding(
         what + f" ({problem.note})" * bool(problem.note), number=depth.number, **details
     )

@@ -16,9 +16,9 @@ from django_dhara.worker.maintenance import get_retention_periods
 
 UNKNOWN_FUNCTION = ProblemType(
     "dhara.D080", Severity.WARNING,
-    "Tasks are waiting for a function that this code does not have",
-    "A worker with this code returns them to the queue each minute. They wait forever unless another worker has the "
-    "function, which the doctor cannot check.",
+    "Waiting tasks refer to a function that is missing from this codebase",
+    "Workers running this code put them back in the queue every minute. They will wait forever unless another worker "
+    "has the function, which the doctor cannot check.",
     "If the function was renamed or moved, add its old path to @task(aliases=[...]) "
     "(docs/tasks.md#rename-or-move-a-function).\n"
     "Otherwise deploy the code that has the function, or cancel the tasks in the admin: {functions}.",
@@ -53,13 +53,13 @@ def check_unknown_functions(case: BackendContext) -> Iterator[Finding]:
             unknown[function] = " ".join(str(error).split())
     if unknown:
         what = format_list([f"{path} ({reason})" for path, reason in unknown.items()])
-        yield UNKNOWN_FUNCTION.seen(f"in a sample of waiting tasks: {what}", functions=format_list(list(unknown)))
+        yield UNKNOWN_FUNCTION.finding(f"in a sample of waiting tasks: {what}", functions=format_list(list(unknown)))
 
 
 NOT_SERVED = ProblemType(
     "dhara.D081", Severity.ERROR,
     "Tasks are waiting in a queue that no worker serves",
-    "They wait forever. A draining worker takes no new tasks.",
+    "They will not run until a worker serves the queue. Draining workers do not count, as they accept no new tasks.",
     "manage.py dhara_worker --backend {backend} --queues {queues}\n"
     "Without --queues, a worker serves all queues.",
 )  # fmt: skip
@@ -71,13 +71,13 @@ def check_unserved_queues(case: BackendContext) -> Iterator[Finding]:
         what = format_list(
             [f"{queue} (its oldest ready task has waited for {format_duration(waits[queue])})" for queue in waits]
         )
-        yield NOT_SERVED.seen(what, backend=case.alias, queues=",".join(waits))
+        yield NOT_SERVED.finding(what, backend=case.alias, queues=",".join(waits))
 
 
 PAUSED = ProblemType(
     "dhara.D082", Severity.WARNING,
     "Tasks are waiting in a paused queue",
-    "None of them runs until somebody resumes the queue. A pause survives restarts and deployments.",
+    "They will not run until the queue is resumed. A pause survives restarts and deployments.",
     "django_dhara.resume({queue!r}, backend={backend!r})",
 )  # fmt: skip
 
@@ -86,13 +86,13 @@ def check_paused_queues(case: BackendContext) -> Iterator[Finding]:
     for queue in sorted(case.paused.keys() & case.ready_queues.keys()):
         paused, waits = format_duration(case.paused[queue]), format_duration(case.ready_queues[queue])
         what = f"{queue} has been paused for {paused}, and its oldest ready task has waited for {waits}"
-        yield PAUSED.seen(what, queue=queue, backend=case.alias)
+        yield PAUSED.finding(what, queue=queue, backend=case.alias)
 
 
 BACKLOG = ProblemType(
     "dhara.D083", Severity.ERROR,
     "Ready tasks have been waiting for a long time",
-    "Tasks arrive faster than the workers of this queue finish them, or some functions take too long.",
+    "Tasks are arriving faster than this queue's workers can finish them, or some functions take too long.",
     "Start more workers for the queue, or give slow functions a queue of their own (docs/workers.md, How many "
     "workers).",
 )  # fmt: skip
@@ -101,15 +101,15 @@ BACKLOG = ProblemType(
 def check_backlog(case: BackendContext) -> Iterator[Finding]:
     for queue, seconds in case.late_queues(are_served=True).items():
         what = f"the oldest ready task of {queue} has waited for {format_duration(seconds)}"
-        yield BACKLOG.seen(what, queue=queue, seconds=seconds)
+        yield BACKLOG.finding(what, queue=queue, seconds=seconds)
 
 
 SUSPECTS = ProblemType(
     "dhara.D084", Severity.WARNING,
     "Tasks were running when a worker died",
-    "One of them may have killed it. Workers retry each of them in a child process, and run them one at a time "
-    "if they are lost a second time.",
-    "In the admin, search for is:suspect and read the attempts. Check the memory of the worker.\n"
+    "One of these tasks may have crashed the worker. Workers retry each of them in a child process, and run them one "
+    "at a time if they are lost a second time.",
+    "In the admin, search for is:suspect and read the attempts. Check the worker's memory usage.\n"
     "With --processes, a function that kills its process does not kill the worker.\n"
     "For containers, see docs/deployment.md, Out of memory.",
 )  # fmt: skip
@@ -122,14 +122,14 @@ def check_suspects(case: BackendContext) -> Iterator[Finding]:
             WHERE backend = %(backend)s AND {SUSPECTED} AND NOT {is_cleared_sql("dhara_task")} LIMIT 1000
         ) AS suspect GROUP BY function ORDER BY n DESC""")
     if rows:
-        yield SUSPECTS.seen(format_list([f"{row.n} of {row.function}" for row in rows]))
+        yield SUSPECTS.finding(format_list([f"{row.n} of {row.function}" for row in rows]))
 
 
 DEAD_GROWING = ProblemType(
     "dhara.D085", Severity.WARNING,
     "Many more tasks than usual are dying",
-    "Their work is not done, and they are not retried automatically. The query shows tasks that are DEAD now; some "
-    "may have been revived since.",
+    "These tasks did not complete and will not be retried automatically. The query below lists only the tasks that are "
+    "still DEAD; some may have been revived in the meantime.",
     "SELECT function, error_class, count(*)\n"
     "FROM dhara_task\n"
     "WHERE state = 'DEAD' AND backend = '{backend}'\n"
@@ -147,21 +147,21 @@ def check_dead_letters(case: BackendContext) -> Iterator[Finding]:
         WHERE backend = %(backend)s AND dead > 0 AND start > statement_timestamp() - interval '25 hours'""")
     usual = row.before / 24
     if row.now >= case.limits.dead_count and row.now > case.limits.dead_factor * usual:
-        what = f"{row.now} deaths in the last hour, compared with {usual:.3g} per hour in the 24 hours before"
-        yield DEAD_GROWING.seen(what, backend=case.alias, now=row.now)
+        what = f"{row.now} deaths in the last hour, compared with {usual:.3g} per hour over the previous 24 hours"
+        yield DEAD_GROWING.finding(what, backend=case.alias, now=row.now)
 
 
 _FAILING_REMEDY = "In the admin, read the errors of {function}. You can pause the function while you fix the cause."
 MOSTLY_FAILING = ProblemType(
     "dhara.D088", Severity.ERROR,
-    "At least half of the runs of a function fail",
-    "Its work is delayed, and its tasks are DEAD when they have used up their attempts.",
+    "At least half of a function's runs are failing",
+    "The function's tasks are delayed, and are marked DEAD once they run out of attempts.",
     _FAILING_REMEDY,
 )  # fmt: skip
 OFTEN_FAILING = ProblemType(
     "dhara.D089", Severity.WARNING,
-    "At least a tenth of the runs of a function fail",
-    "Its work is delayed by retries.",
+    "At least 10% of a function's runs are failing",
+    "The function's tasks are delayed by retries.",
     _FAILING_REMEDY,
 )  # fmt: skip
 
@@ -174,13 +174,13 @@ def check_failing_functions(case: BackendContext) -> Iterator[Finding]:
     for row in rows:
         if level := failure_level(row.failed, row.completed):
             what = f"{row.failed} of {row.failed + row.completed} runs of {row.function} in the last 5 minutes"
-            yield (MOSTLY_FAILING if level == "harm" else OFTEN_FAILING).seen(what, function=row.function)
+            yield (MOSTLY_FAILING if level == "harm" else OFTEN_FAILING).finding(what, function=row.function)
 
 
 NOT_RESCUED = ProblemType(
     "dhara.D086", Severity.ERROR,
-    "Runs with an expired lease are not rescued",
-    "Their workers are gone, and no other worker rescues them: either all workers use --no-reap, or none is alive.",
+    "Runs with expired leases are not being rescued",
+    "Their workers are gone, and no other worker is rescuing them: either all workers use --no-reap, or none is alive.",
     "manage.py dhara_reaper --backend {backend} --once\n"
     "Then start a worker without --no-reap.",
 )  # fmt: skip
@@ -197,7 +197,7 @@ def check_abandoned_runs(case: BackendContext) -> Iterator[Finding]:
         allowed=grace_seconds,
     )
     if row.n:
-        yield NOT_RESCUED.seen(
+        yield NOT_RESCUED.finding(
             f"{format_count(row.n, 'run')}; the first lease expired {format_duration(row.seconds)} ago",
             backend=case.alias,
         )
@@ -205,8 +205,9 @@ def check_abandoned_runs(case: BackendContext) -> Iterator[Finding]:
 
 NOT_PRUNED = ProblemType(
     "dhara.D087", Severity.WARNING,
-    "Finished tasks are not deleted in time",
-    "No worker is pruning, or tasks finish faster than they are deleted. The table, its indexes and its backups grow.",
+    "Finished tasks are not being deleted on time",
+    "No worker is pruning, or tasks finish faster than they are deleted. The table, its indexes and its backups will "
+    "keep growing.",
     "manage.py dhara_prune --backend {backend}\n"
     "Then start a worker without --no-prune.",
 )  # fmt: skip
@@ -234,4 +235,4 @@ def check_unpruned_tasks(case: BackendContext) -> Iterator[Finding]:
         for row in rows:
             limit = format_duration(max_age - 86_400)
             what = f"a {state.value} task is {format_duration(row.age)} old, and should have been deleted after {limit}"
-            yield NOT_PRUNED.seen(what, backend=case.alias)
+            yield NOT_PRUNED.finding(what, backend=case.alias)

@@ -9,7 +9,9 @@ from django_dhara.doctor.finding import Finding, ProblemType, Severity
 from django_dhara.stats import schedules
 from django_dhara.stats.schedules import ScheduleProblem
 
-_LATE_CONSEQUENCE = "Its tasks do not start. Missed runs are made up later, if the schedule's options allow it."
+_LATE_CONSEQUENCE = (
+    "The schedule's tasks are not starting. Missed runs are made up later, if the schedule's options allow it."
+)
 NO_WORKER = ProblemType(
     "dhara.D090", Severity.ERROR,
     "A schedule is late, and no worker is alive",
@@ -18,7 +20,7 @@ NO_WORKER = ProblemType(
 )  # fmt: skip
 NO_FUNCTION = ProblemType(
     "dhara.D091", Severity.ERROR,
-    "A schedule is late, and this code does not have its function",
+    "A schedule is late, and its function is missing from this codebase",
     _LATE_CONSEQUENCE,
     "If {function} was renamed or moved, add that path to @task(aliases=[...]) "
     "(docs/tasks.md#rename-or-move-a-function).\n"
@@ -27,14 +29,15 @@ NO_FUNCTION = ProblemType(
 )  # fmt: skip
 LATE_WITH_WORKERS = ProblemType(
     "dhara.D092", Severity.ERROR,
-    "A schedule is late, though workers are alive",
+    "A schedule is late even though workers are alive",
     f"{_LATE_CONSEQUENCE} The workers may be running code that does not have the function.",
-    "Deploy this code to the workers, and read their logs.",
+    "Deploy this version of the code to the workers, and check their logs.",
 )  # fmt: skip
 FAILED = ProblemType(
     "dhara.D096", Severity.ERROR,
     "A schedule is late because a worker could not start it",
-    f"{_LATE_CONSEQUENCE} The worker may lack its time zone, or its stored options may no longer fit the function.",
+    f"{_LATE_CONSEQUENCE} The schedule's time zone may not be installed on the worker, or its stored options may no "
+    "longer be valid for the function.",
     "Search the workers' logs for the event schedule.broken, which gives the reason.",
 )  # fmt: skip
 _PROBLEM_TYPE_BY_CAUSE = {
@@ -49,7 +52,7 @@ def check_late_schedules(case: BackendContext) -> Iterator[Finding]:
     served = {case.alias} if case.claiming else set[str]()
     for problem in _schedule_problems(case, "late"):
         problem_type = _PROBLEM_TYPE_BY_CAUSE[schedules.diagnose_late_schedule(problem, served)]
-        yield problem_type.seen(
+        yield problem_type.finding(
             _describe_problem(problem), function=problem.function, name=problem.name, backend=case.alias
         )
 
@@ -58,7 +61,7 @@ SKIPPING = ProblemType(
     "dhara.D093", Severity.WARNING,
     "A schedule keeps skipping slots",
     "Its previous task has not ended: it is running, or waiting for its next attempt or for a worker.",
-    "In the admin, see what the tasks of {function} wait for.\n"
+    "In the admin, check what the tasks of {function} are waiting for.\n"
     "If they take longer than the schedule's interval, run the schedule less often, or set overlap='allow'.",
 )  # fmt: skip
 
@@ -66,20 +69,20 @@ SKIPPING = ProblemType(
 def check_skipping_schedules(case: BackendContext) -> Iterator[Finding]:
     for problem in _schedule_problems(case, "skipping"):
         what = f"{_describe_problem(problem)}, {problem.skipped} in a row"
-        yield SKIPPING.seen(what, function=problem.function, skipped=problem.skipped)
+        yield SKIPPING.finding(what, function=problem.function, skipped=problem.skipped)
 
 
 DEAD = ProblemType(
     "dhara.D094", Severity.WARNING,
-    "The last tasks of a schedule are dead",
-    "Their work is not done, and the next ones will probably fail, too.",
+    "A schedule's most recent tasks are dead",
+    "These tasks did not complete, and the schedule's next tasks will probably fail too.",
     "In the admin, read the errors of {function}. Fix the cause, then retry the tasks.",
 )  # fmt: skip
 
 
 def check_dead_schedules(case: BackendContext) -> Iterator[Finding]:
     for problem in _schedule_problems(case, "dead"):
-        yield DEAD.seen(_describe_problem(problem), function=problem.function, number=problem.number)
+        yield DEAD.finding(_describe_problem(problem), function=problem.function, number=problem.number)
 
 
 NO_SUBSCRIBERS = ProblemType(
@@ -93,7 +96,7 @@ NO_SUBSCRIBERS = ProblemType(
 def check_unsubscribed_topics(case: BackendContext) -> Iterator[Finding]:
     if _has_tables(case):
         for problem in schedules.find_unsubscribed_topics(case.db.execute, case.alias):
-            yield NO_SUBSCRIBERS.seen(problem.topic, topic=problem.topic)
+            yield NO_SUBSCRIBERS.finding(problem.topic, topic=problem.topic)
 
 
 def _schedule_problems(context: BackendContext, reason: str) -> list[ScheduleProblem]:

@@ -18,13 +18,13 @@ _TABLE_OIDS = "(SELECT to_regclass(quote_ident(name)) FROM unnest(%(tables)s::te
 REQUIRED_UNAPPLIED = ProblemType(
     "dhara.D030", Severity.ERROR,
     "Required migrations are not applied",
-    "Workers of this version wait for them and run nothing.",
+    "Workers on this version will not run any tasks until these migrations are applied.",
     "manage.py dhara_migrate --database {database}",
 )  # fmt: skip
 UNAPPLIED = ProblemType(
     "dhara.D031", Severity.WARNING,
     "Migrations are not applied",
-    "Workers run without them, but this version's admin pages and commands may fail.",
+    "Workers can run without these migrations, but this version's admin pages and commands may fail.",
     "manage.py dhara_migrate --database {database}",
 )  # fmt: skip
 
@@ -33,16 +33,18 @@ def check_applied_migrations(case: DatabaseContext) -> Iterator[Finding]:
     missing = case.unapplied
     required = [name for name in missing if name <= REQUIRED_MIGRATION]
     if required:
-        yield REQUIRED_UNAPPLIED.seen(f"{format_list(missing)} not applied", database=case.database, migrations=missing)
+        yield REQUIRED_UNAPPLIED.finding(
+            f"{format_list(missing)} not applied", database=case.database, migrations=missing
+        )
     elif missing:
-        yield UNAPPLIED.seen(f"{format_list(missing)} not applied", database=case.database, migrations=missing)
+        yield UNAPPLIED.finding(f"{format_list(missing)} not applied", database=case.database, migrations=missing)
 
 
 COLUMN_MISSING = ProblemType(
     "dhara.D032", Severity.ERROR,
     "A table or a column is missing, although its migration is applied",
-    "Statements that use it fail. Somebody has changed the tables by hand, or restored only a part of them.",
-    "Restore it from a backup, or create it again without its data:\n"
+    "Queries that use it will fail. The tables were probably changed manually, or only partially restored.",
+    "Restore it from a backup, or recreate it without its data:\n"
     "{command}",
 )  # fmt: skip
 #: Aliases kept for compatibility with 0.1.0, which also compared column types and defaults.
@@ -60,8 +62,8 @@ def check_columns(case: DatabaseContext) -> Iterator[Finding]:
     for model in _managed_models():
         table = model._meta.db_table  # noqa: SLF001
         if table not in tables:
-            remedy = f"Run the CREATE TABLE {table} that `manage.py sqlmigrate dhara` prints for its migration."
-            yield COLUMN_MISSING.seen(f"no table {table}", command=remedy, table=table)
+            remedy = f"Run the CREATE TABLE {table} statement that `manage.py sqlmigrate dhara` prints for it."
+            yield COLUMN_MISSING.finding(f"no table {table}", command=remedy, table=table)
             continue
         for field in model._meta.local_concrete_fields:  # noqa: SLF001
             if (table, field.column) not in existing_columns:
@@ -69,7 +71,7 @@ def check_columns(case: DatabaseContext) -> Iterator[Finding]:
                 command = _format_statement(
                     editor, f"ALTER TABLE {table} ADD COLUMN {field.column} {definition}", values
                 )
-                yield COLUMN_MISSING.seen(f"{table}.{field.column} does not exist", command=command, table=table)
+                yield COLUMN_MISSING.finding(f"{table}.{field.column} does not exist", command=command, table=table)
 
 
 def _format_statement(editor: Any, statement: object, values: Iterable[Any] | None = None) -> str:
@@ -81,7 +83,7 @@ def _format_statement(editor: Any, statement: object, values: Iterable[Any] | No
 EXTRA_COLUMN = ProblemType(
     "dhara.D036", Severity.ERROR,
     "An additional column requires a value",
-    "It is NOT NULL and has no default. The inserts of django_dhara do not set it, so they fail.",
+    "It is NOT NULL and has no default. django_dhara does not set it, so its inserts will fail.",
     "ALTER TABLE {table}\n"
     "ALTER COLUMN {column} DROP NOT NULL;",
 )  # fmt: skip
@@ -95,13 +97,13 @@ def check_extra_columns(case: DatabaseContext) -> Iterator[Finding]:
     }
     for row in case.rows(_COLUMNS, tables=_table_names()):
         if row.is_required and (row.table, row.name) not in model_columns:
-            yield EXTRA_COLUMN.seen(f"{row.table}.{row.name} is NOT NULL", table=row.table, column=row.name)
+            yield EXTRA_COLUMN.finding(f"{row.table}.{row.name} is NOT NULL", table=row.table, column=row.name)
 
 
 INDEX_MISSING = ProblemType(
     "dhara.D037", Severity.ERROR,
     "An index is missing",
-    "Statements that need it read the whole table. If it is a unique index, duplicate keys are no longer refused.",
+    "Statements that need it read the whole table. If it is a unique index, duplicate keys are no longer rejected.",
     "{command}",
 )  # fmt: skip
 INDEX_INVALID = ProblemType(
@@ -116,8 +118,8 @@ INDEX_OTHER = INDEX_MISSING
 EXTRA_INDEX = ProblemType(
     "dhara.D040", Severity.INFO,
     "The task table has an additional index",
-    "Each task adds at least one entry to it, and vacuum reads it. If it contains lease_until, each renewal of a "
-    "lease has to update all indexes.",
+    "Every task adds at least one entry to the index, and vacuum has to scan it. If it includes lease_until, every "
+    "lease renewal has to update all indexes.",
     "DROP INDEX CONCURRENTLY {name};\n"
     "Keep it if one of your queries needs it.",
 )  # fmt: skip
@@ -138,13 +140,13 @@ def check_indexes(case: DatabaseContext) -> Iterator[Finding]:
             expected.add(name)
             if name not in existing:
                 what = f"{model._meta.db_table} has no index {name}"  # noqa: SLF001
-                yield INDEX_MISSING.seen(what, name=name, command=_format_statement(editor, command))
+                yield INDEX_MISSING.finding(what, name=name, command=_format_statement(editor, command))
     for row in rows:
         if not row.is_valid:
             remedy = f"{'REINDEX' if row.name in expected else 'DROP'} INDEX CONCURRENTLY {row.name};"
-            yield INDEX_INVALID.seen(f"{row.name} on {row.table} is invalid", command=remedy, name=row.name)
+            yield INDEX_INVALID.finding(f"{row.name} on {row.table} is invalid", command=remedy, name=row.name)
         elif row.table == "dhara_task" and row.name not in expected:
-            yield EXTRA_INDEX.seen(row.definition, name=row.name)
+            yield EXTRA_INDEX.finding(row.definition, name=row.name)
 
 
 def _expected_indexes(editor: Any, model: Any) -> Iterator[tuple[str, str]]:
@@ -168,8 +170,8 @@ def _expected_indexes(editor: Any, model: Any) -> Iterator[tuple[str, str]]:
 CONSTRAINT_MISSING = ProblemType(
     "dhara.D041", Severity.WARNING,
     "A constraint is missing",
-    "Invalid rows that somebody writes by hand are no longer refused. One such row can make every claim that reads it"
-    " fail.",
+    "The database no longer rejects invalid rows that are written manually. A single such row can make every claim "
+    "that reads it fail.",
     "{command}",
 )  # fmt: skip
 NOT_VALID = ProblemType(
@@ -194,17 +196,17 @@ def check_constraints(case: DatabaseContext) -> Iterator[Finding]:
         for constraint in model._meta.constraints:  # noqa: SLF001
             if isinstance(constraint, models.CheckConstraint) and constraint.name not in names:
                 what = f"{model._meta.db_table} has no {constraint.name}"  # noqa: SLF001
-                yield CONSTRAINT_MISSING.seen(
+                yield CONSTRAINT_MISSING.finding(
                     what, command=_format_statement(editor, constraint.create_sql(model, editor))
                 )
     for row in rows:
         if not row.is_valid:
-            yield NOT_VALID.seen(f"{row.name} on {row.table} is NOT VALID", table=row.table, name=row.name)
+            yield NOT_VALID.finding(f"{row.name} on {row.table} is NOT VALID", table=row.table, name=row.name)
 
 
 BAD_STORAGE_PARAMETERS = ProblemType(
     "dhara.D043", Severity.WARNING,
-    "Storage settings of a table are missing or too high",
+    "A table's storage parameters are missing or too high",
     "These settings leave free space on each page, so that updated rows stay on their page, and start vacuum early, "
     "so that few dead rows build up. Without them, the table grows and claims get slower.",
     "ALTER TABLE {table}\n"
@@ -213,7 +215,7 @@ BAD_STORAGE_PARAMETERS = ProblemType(
 TABLE_AUTOVACUUM = ProblemType(
     "dhara.D044", Severity.ERROR,
     "Autovacuum is off for a table",
-    "Each task leaves at least two dead rows. Nothing removes them, so each claim has to skip more of them.",
+    "Every task leaves at least two dead rows behind. Without vacuum they pile up, and claiming tasks gets slower.",
     "ALTER TABLE {table}\n"
     "RESET (autovacuum_enabled);",
 )  # fmt: skip
@@ -241,7 +243,7 @@ def check_storage_parameters(case: DatabaseContext) -> Iterator[Finding]:
     actual = {(row.table, row.name): row.value for row in rows}
     for table in sorted({row.table for row in rows}):
         if actual.get((table, "autovacuum_enabled"), "true").lower() in ("false", "off", "no", "0"):
-            yield TABLE_AUTOVACUUM.seen(f"autovacuum_enabled is off for {table}", table=table)
+            yield TABLE_AUTOVACUUM.finding(f"autovacuum_enabled is off for {table}", table=table)
         recommended = STORAGE.get(table, {})
         to_fix = {
             name: value for name, value in recommended.items() if float(actual.get((table, name)) or "inf") > value
@@ -249,13 +251,13 @@ def check_storage_parameters(case: DatabaseContext) -> Iterator[Finding]:
         if to_fix:
             what = format_list([f"{name} is {actual.get((table, name)) or 'not set'}" for name in to_fix])
             settings = ", ".join(f"{name} = {value}" for name, value in to_fix.items())
-            yield BAD_STORAGE_PARAMETERS.seen(f"{table}: {what}", table=table, wanted=settings)
+            yield BAD_STORAGE_PARAMETERS.finding(f"{table}: {what}", table=table, wanted=settings)
 
 
 UNLOGGED = ProblemType(
     "dhara.D045", Severity.ERROR,
     "A table is UNLOGGED",
-    "PostgreSQL empties it after a crash, and standbys do not have its rows.",
+    "PostgreSQL empties the table after a crash, and does not replicate it to standbys.",
     "ALTER TABLE {table} SET LOGGED;",
 )  # fmt: skip
 ROW_SECURITY = ProblemType(
@@ -275,8 +277,8 @@ MISSING_PRIVILEGES = ProblemType(
 REFERENCED = ProblemType(
     "dhara.D048", Severity.WARNING,
     "A foreign key refers to the task table",
-    "Writing a row with this key locks its task. A finished task cannot be deleted while a row refers to it, so "
-    "pruning fails.",
+    "Writing a row with this foreign key locks the task that it refers to. A finished task cannot be deleted while a "
+    "row refers to it, so pruning fails.",
     "ALTER TABLE {table} DROP CONSTRAINT {name};\n"
     "In Django, use a models.UUIDField instead of the ForeignKey.",
 )  # fmt: skip
@@ -285,7 +287,7 @@ TRIGGER = ProblemType(
     "The task table has a trigger",
     "It runs for each changed task, inside statements that claim or finish about 1,000 tasks at once.",
     "DROP TRIGGER {name} ON {table};\n"
-    "Keep it if you need it. The signals of django_dhara are cheaper.",
+    "Keep it if you need it. Otherwise, django_dhara's signals are a cheaper alternative.",
 )  # fmt: skip
 _TABLES = f"""
 SELECT relname AS table, relpersistence = 'u' AS is_unlogged, row_security_active(oid) AS has_row_security,
@@ -300,11 +302,11 @@ ORDER BY relname
 def check_table_properties(case: DatabaseContext) -> Iterator[Finding]:
     for row in case.rows(_TABLES, tables=_table_names()):
         if row.is_unlogged:
-            yield UNLOGGED.seen(f"{row.table} is UNLOGGED", table=row.table)
+            yield UNLOGGED.finding(f"{row.table} is UNLOGGED", table=row.table)
         if row.has_row_security:
-            yield ROW_SECURITY.seen(f"row security is on for {row.table} and applies to {row.role}", table=row.table)
+            yield ROW_SECURITY.finding(f"row security is on for {row.table} and applies to {row.role}", table=row.table)
         if not row.has_privileges:
-            yield MISSING_PRIVILEGES.seen(
+            yield MISSING_PRIVILEGES.finding(
                 f"{row.role} lacks permission to read and write {row.table}", table=row.table, role=row.role
             )
 
@@ -315,15 +317,15 @@ def check_dependent_objects(case: DatabaseContext) -> Iterator[Finding]:
         "SELECT conname AS name, conrelid::regclass::text AS table FROM pg_constraint WHERE contype = 'f'"
     )
     for row in case.rows(f"{foreign_keys_sql} AND confrelid = to_regclass('dhara_task') AND confdeltype IN ('a', 'r')"):
-        yield REFERENCED.seen(f"{row.name} of {row.table}", table=row.table, name=row.name)
+        yield REFERENCED.finding(f"{row.name} of {row.table}", table=row.table, name=row.name)
     for row in case.rows("""
         SELECT tgname AS name, tgrelid::regclass::text AS table FROM pg_trigger
         WHERE tgrelid = to_regclass('dhara_task') AND NOT tgisinternal AND tgenabled <> 'D'"""):
-        yield TRIGGER.seen(f"{row.name} on {row.table}", table=row.table, name=row.name)
+        yield TRIGGER.finding(f"{row.name} on {row.table}", table=row.table, name=row.name)
 
 
 def _models_with_tables(context: DatabaseContext) -> list[Any]:
-    """Return the models whose tables exist."""
+    """Return the models whose tables exist in the database."""
     rows = context.rows(f"SELECT relname AS name FROM pg_class WHERE oid IN {_TABLE_OIDS}", tables=_table_names())
     names = {row.name for row in rows}
     return [model for model in _managed_models() if model._meta.db_table in names]  # noqa: SLF001

@@ -1,4 +1,4 @@
-"""Checks of the server: its version, settings, connections, notifications and clock, and poolers."""
+"""Checks for the database server's version, settings, connections, notifications and clock, and for poolers."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def check_session_visibility(case: DatabaseContext) -> Iterator[Finding]:
         SELECT current_user AS role, quote_ident(current_user) AS quoted,
                pg_has_role(current_user, 'pg_read_all_stats', 'USAGE') AS is_member""")
     if not row.is_member:
-        yield SESSIONS_HIDDEN.seen(f"{row.role} is not a member of pg_read_all_stats", role=row.quoted)
+        yield SESSIONS_HIDDEN.finding(f"{row.role} is not a member of pg_read_all_stats", role=row.quoted)
 
 
 TOO_OLD = ProblemType(
@@ -46,8 +46,8 @@ TOO_OLD = ProblemType(
 END_OF_LIFE_PASSED = ProblemType(
     "dhara.D011", Severity.WARNING,
     "This version of PostgreSQL is no longer maintained",
-    "Bugs that lose or leak data are no longer fixed in it.",
-    "Upgrade the server with pg_upgrade, or as its provider describes.",
+    "It no longer receives fixes for security or data loss bugs.",
+    "Upgrade the server with pg_upgrade, or follow your hosting provider's instructions.",
 )  # fmt: skip
 
 
@@ -56,15 +56,15 @@ def check_server_version(case: DatabaseContext) -> Iterator[Finding]:
                              current_setting('server_version_num')::int / 10000 AS major""")
     end_of_life = END_OF_LIFE.get(row.major)
     if row.major < min(END_OF_LIFE):
-        yield TOO_OLD.seen(f"PostgreSQL {row.text}", version=row.text)
+        yield TOO_OLD.finding(f"PostgreSQL {row.text}", version=row.text)
     elif end_of_life and (end_of_life - row.today).days < case.limits.end_of_life_days:
-        yield END_OF_LIFE_PASSED.seen(f"PostgreSQL {row.text} is maintained until {end_of_life}", version=row.text)
+        yield END_OF_LIFE_PASSED.finding(f"PostgreSQL {row.text} is maintained until {end_of_life}", version=row.text)
 
 
 NOT_DURABLE = ProblemType(
     "dhara.D012", Severity.ERROR,
     "A server crash can corrupt the database",
-    "With fsync or full_page_writes off, a crash can leave pages on disk that are half old and half new.",
+    "With fsync or full_page_writes off, a crash can leave partially written pages on disk.",
     "ALTER SYSTEM SET {name} = on;\n"
     "SELECT pg_reload_conf();",
 )  # fmt: skip
@@ -80,15 +80,15 @@ ASYNC_COMMIT = ProblemType(
 def check_durability(case: DatabaseContext) -> Iterator[Finding]:
     for name in ("fsync", "full_page_writes"):
         if case.settings[name] == "off":
-            yield NOT_DURABLE.seen(f"{name} is off", name=name)
+            yield NOT_DURABLE.finding(f"{name} is off", name=name)
     if case.settings["synchronous_commit"] == "off":
-        yield ASYNC_COMMIT.seen("synchronous_commit is off", undo=reset_instructions(case, "synchronous_commit"))
+        yield ASYNC_COMMIT.finding("synchronous_commit is off", undo=reset_instructions(case, "synchronous_commit"))
 
 
 AUTOVACUUM_OFF = ProblemType(
     "dhara.D014", Severity.ERROR,
     "Autovacuum is off on the server",
-    "Each task leaves at least two dead rows. Nothing removes them, so each claim has to skip more of them.",
+    "Every task leaves at least two dead rows behind. Without vacuum they pile up, and claiming tasks gets slower.",
     "{undo}",
 )  # fmt: skip
 
@@ -96,12 +96,12 @@ AUTOVACUUM_OFF = ProblemType(
 def check_autovacuum(case: DatabaseContext) -> Iterator[Finding]:
     for name, note in (("autovacuum", ""), ("track_counts", ", without which autovacuum never starts")):
         if case.settings[name] == "off":
-            yield AUTOVACUUM_OFF.seen(f"{name} is off{note}", name=name, undo=reset_instructions(case, name))
+            yield AUTOVACUUM_OFF.finding(f"{name} is off{note}", name=name, undo=reset_instructions(case, name))
 
 
 ISOLATION = ProblemType(
     "dhara.D015", Severity.WARNING,
-    "The default isolation level is above READ COMMITTED",
+    "The default isolation level is stricter than READ COMMITTED",
     "Cancels, retries and enqueues with an idempotency key fail with a serialization error if they conflict with "
     "another session, instead of waiting for it. The outcome of a function with atomic=True cannot be stored once its "
     "lease has been renewed.",
@@ -113,7 +113,7 @@ def check_isolation_level(case: DatabaseContext) -> Iterator[Finding]:
     level = case.settings["default_transaction_isolation"]
     if level in ("repeatable read", "serializable"):
         instructions = reset_instructions(case, "default_transaction_isolation")
-        yield ISOLATION.seen(f"default_transaction_isolation is '{level}'", undo=instructions)
+        yield ISOLATION.finding(f"default_transaction_isolation is '{level}'", undo=instructions)
 
 
 SHORT_TIMEOUT = ProblemType(
@@ -129,12 +129,12 @@ def check_short_timeouts(case: DatabaseContext) -> Iterator[Finding]:
     for name in ("statement_timeout", "lock_timeout"):
         value = float(case.settings[name])
         if 0 < value < case.limits.timeout_ms:
-            yield SHORT_TIMEOUT.seen(f"{name} is {value:g} ms", name=name, undo=reset_instructions(case, name))
+            yield SHORT_TIMEOUT.finding(f"{name} is {value:g} ms", name=name, undo=reset_instructions(case, name))
 
 
 ENDS_SESSIONS = ProblemType(
     "dhara.D017", Severity.WARNING,
-    "A server timeout ends runs or listening sessions",
+    "A server timeout can terminate running tasks or listening sessions",
     "transaction_timeout and idle_in_transaction_session_timeout end the transaction of a function with atomic=True "
     "whose own timeout is longer. idle_session_timeout ends the sessions that listen for new tasks. Until a worker "
     "has reconnected, it finds new tasks only by polling.",
@@ -152,11 +152,11 @@ def check_session_timeouts(case: DatabaseContext) -> Iterator[Finding]:
                 f"{name} is {format_duration(value)}, "
                 f"and a function with atomic=True may take {format_duration(longest)}"
             )
-            yield ENDS_SESSIONS.seen(what, name=name, undo=reset_instructions(case, name))
+            yield ENDS_SESSIONS.finding(what, name=name, undo=reset_instructions(case, name))
     value = float(case.settings["idle_session_timeout"]) / 1000
     if value and not case.session.is_pooled and any(backend.settings.notify for backend in case.backends):
         what = f"idle_session_timeout is {format_duration(value)}"
-        yield ENDS_SESSIONS.seen(
+        yield ENDS_SESSIONS.finding(
             what, name="idle_session_timeout", undo=reset_instructions(case, "idle_session_timeout")
         )
 
@@ -172,8 +172,8 @@ def _atomic_timeouts(aliases: Collection[str]) -> Iterator[float]:
 NO_IDLE_LIMIT = ProblemType(
     "dhara.D018", Severity.INFO,
     "A forgotten transaction can stay open forever",
-    "A session that is idle in a transaction keeps its locks, and keeps vacuum from removing dead rows, until it "
-    "ends.",
+    "A session that is idle in a transaction holds its locks and prevents vacuum from removing dead rows until the "
+    "transaction ends.",
     "ALTER DATABASE {database}\n"
     "SET idle_in_transaction_session_timeout = '10min';",
 )  # fmt: skip
@@ -186,7 +186,7 @@ def check_idle_timeout(case: DatabaseContext) -> Iterator[Finding]:
     if value == 0 or value > _LONGEST_IDLE_MS:
         name = case.row("SELECT quote_ident(current_database()) AS name").name
         limit = format_duration(value / 1000) if value else "0 (no limit)"
-        yield NO_IDLE_LIMIT.seen(f"idle_in_transaction_session_timeout is {limit}", database=name)
+        yield NO_IDLE_LIMIT.finding(f"idle_in_transaction_session_timeout is {limit}", database=name)
 
 
 FEW_CONNECTIONS = ProblemType(
@@ -204,7 +204,7 @@ CONNECTIONS_USED = ProblemType(
     "dhara.D020", Severity.ERROR,
     "Almost all connections are in use",
     "Once they run out, the server refuses new connections: enqueues in your application and task functions both fail.",
-    "End sessions that are idle, or use a pooler (docs/database.md, PgBouncer). This lists the sessions:\n"
+    "Close idle sessions, or use a pooler (docs/database.md, PgBouncer). To list the sessions:\n"
     "SELECT usename, application_name, state, count(*)\n"
     "FROM pg_stat_activity\n"
     "GROUP BY 1, 2, 3 ORDER BY 4 DESC;",
@@ -240,7 +240,7 @@ def check_connection_count(case: DatabaseContext) -> Iterator[Finding]:
     for row in case.rows(_CONNECTIONS):
         if row.used >= row.max_allowed * case.limits.connection_share:
             what = f"{row.used} of {row.max_allowed} connections are used ({row.name})"
-            yield CONNECTIONS_USED.seen(what, used=row.used, most=row.max_allowed)
+            yield CONNECTIONS_USED.finding(what, used=row.used, most=row.max_allowed)
         if case.has_table:
             demand = case.row(_WORKER_CONNECTIONS_SQL)
             if demand.connections > row.max_allowed:
@@ -248,7 +248,7 @@ def check_connection_count(case: DatabaseContext) -> Iterator[Finding]:
                     f"{format_count(demand.workers, 'worker')} may open {demand.connections} connections, "
                     f"but the limit is {row.max_allowed} ({row.name})"
                 )
-                yield FEW_CONNECTIONS.seen(what, wanted=demand.connections + 20, most=row.max_allowed)
+                yield FEW_CONNECTIONS.finding(what, wanted=demand.connections + 20, most=row.max_allowed)
 
 
 POOLED = ProblemType(
@@ -257,26 +257,26 @@ POOLED = ProblemType(
     "In transaction mode, workers use no prepared statements, cannot set timeouts on the server, and are not woken by"
     " new tasks unless LISTEN_DSN bypasses the pooler. dhara_migrate must bypass it, too.",
     "See docs/database.md, PgBouncer.\n"
-    "This database needs DISABLE_SERVER_SIDE_CURSORS = True in DATABASES.",
+    "Set DISABLE_SERVER_SIDE_CURSORS = True for this database in DATABASES.",
 )  # fmt: skip
 
 
 def check_pooler(case: DatabaseContext) -> Iterator[Finding]:
     if case.session.is_pooled:
-        yield POOLED.seen("the server's process id differs from the one reported when connecting")
+        yield POOLED.finding("the server's process id differs from the one reported when connecting")
 
 
 NO_NOTIFICATIONS = ProblemType(
     "dhara.D022", Severity.WARNING,
-    "Notifications do not arrive",
-    "An enqueue does not wake the workers. A new task waits until they poll, for up to POLL_SECONDS.",
+    "Notifications are not being delivered",
+    "Enqueueing a task does not wake the workers, so new tasks wait up to POLL_SECONDS for the next poll.",
     "In OPTIONS of TASKS['{backend}'], set LISTEN_DSN to a connection string that bypasses the pooler.\n"
     "Or set NOTIFY = False there, to stop sending notifications that nobody receives.",
 )  # fmt: skip
 CANNOT_LISTEN = ProblemType(
     "dhara.D023", Severity.WARNING,
     "The listening connection cannot be opened",
-    "Workers keep trying. Until they succeed, an enqueue does not wake them, and a new task waits until they poll.",
+    "Workers keep trying to connect. Until they succeed, they find new tasks only by polling.",
     "Correct or remove LISTEN_DSN in OPTIONS of TASKS['{backend}'].",
 )  # fmt: skip
 
@@ -292,9 +292,9 @@ def check_notifications(case: BackendContext) -> Iterator[Finding]:
         if listening.shares_sessions(case.db.session) or not _receives_notification(
             listening, case.db.session, case.alias
         ):
-            yield NO_NOTIFICATIONS.seen("a test notification did not arrive", backend=case.alias)
+            yield NO_NOTIFICATIONS.finding("a test notification did not arrive", backend=case.alias)
     except (Disconnected, Busy, psycopg.Error) as error:
-        yield CANNOT_LISTEN.seen(" ".join(str(error).split()), backend=case.alias)
+        yield CANNOT_LISTEN.finding(" ".join(str(error).split()), backend=case.alias)
     finally:
         listening.close()
 
@@ -314,9 +314,9 @@ NOTIFY_QUEUE = ProblemType(
     "dhara.D024", Severity.WARNING,
     "The notification queue is filling up",
     "The server keeps all notifications while a listening session stays in a transaction. When the queue is full, "
-    "tasks can still be enqueued, but wait until a worker polls, for up to POLL_SECONDS. Your own transactions that "
-    "notify fail when they commit.",
-    "Find the oldest transaction of a session that listens:\n"
+    "tasks can still be enqueued, but wait until a worker polls, for up to POLL_SECONDS. Any of your own transactions "
+    "that use NOTIFY will fail on commit.",
+    "Find the listening session with the oldest open transaction:\n"
     "SELECT pid, usename, application_name, xact_start\n"
     "FROM pg_stat_activity\n"
     "WHERE state LIKE 'idle in transaction%'\n"
@@ -329,15 +329,15 @@ NOTIFY_QUEUE = ProblemType(
 def check_notification_queue(case: DatabaseContext) -> Iterator[Finding]:
     usage = case.row("SELECT pg_notification_queue_usage() AS usage").usage
     if usage > case.limits.notify_share:
-        yield NOTIFY_QUEUE.seen(f"{usage:.0%} of the notification queue is used", usage=usage)
+        yield NOTIFY_QUEUE.finding(f"{usage:.0%} of the notification queue is used", usage=usage)
 
 
 SKEW = ProblemType(
     "dhara.D025", Severity.WARNING,
-    "The clock of this machine differs from the server's",
-    "Due times, leases and retries use only the server's clock. But if your code computes run_after from the clock of"
-    " this machine, it is off by the difference. So are the times in the log, compared with those in the admin.",
-    "Synchronize both machines with NTP. One of these shows the state:\n"
+    "This machine's clock differs from the server's",
+    "Due times, leases and retries use only the server's clock. However, any run_after that your code computes from "
+    "this machine's clock will be off by the same amount, and log timestamps will not match the times in the admin.",
+    "Synchronize both machines with NTP. To check the synchronization status, run one of these commands:\n"
     "chronyc tracking\n"
     "timedatectl timesync-status",
 )  # fmt: skip
@@ -350,7 +350,7 @@ def check_clock_skew(case: DatabaseContext) -> Iterator[Finding]:
     skew = server_time - (sent_at + round_trip / 2)
     if abs(skew) - round_trip > case.limits.skew_seconds:
         direction = "behind" if skew > 0 else "ahead of"
-        yield SKEW.seen(f"this machine is {format_duration(abs(skew))} {direction} the server", seconds=skew)
+        yield SKEW.finding(f"this machine is {format_duration(abs(skew))} {direction} the server", seconds=skew)
 
 
 def reset_instructions(case: DatabaseContext, name: str) -> str:

@@ -13,9 +13,9 @@ DEAD_ROWS = ProblemType(
     "Autovacuum is not keeping up",
     "Claims have to skip dead rows, and the table grows. Either an old snapshot keeps vacuum from removing them "
     "(dhara.D060 to dhara.D063), or autovacuum is too slow.",
-    "Run a vacuum. It says how many dead rows it could not remove, and why:\n"
+    "Run VACUUM manually. It reports how many dead rows it could not remove, and why:\n"
     "VACUUM (ANALYZE, VERBOSE) {table};\n"
-    "If it has removed them, make autovacuum faster, and restart the server:\n"
+    "If it was able to remove them, speed up autovacuum and restart the server:\n"
     "ALTER SYSTEM SET autovacuum_max_workers = 6;\n"
     "ALTER SYSTEM SET autovacuum_vacuum_cost_limit = 2000;",
 )  # fmt: skip
@@ -49,15 +49,15 @@ def check_dead_rows(case: DatabaseContext) -> Iterator[Finding]:
         ago = "never" if row.ago is None else f"{format_duration(row.ago)} ago"
         if row.dead > factor * row.due:
             what = f"{row.table} has {row.dead:,} dead rows and {row.live:,} live ones; last vacuum: {ago}"
-            yield DEAD_ROWS.seen(what, table=row.table, dead=row.dead, live=row.live)
+            yield DEAD_ROWS.finding(what, table=row.table, dead=row.dead, live=row.live)
         elif row.inserted > factor * row.insert_due:
             what = f"{row.table} has had {row.inserted:,} rows inserted since its last vacuum ({ago})"
-            yield DEAD_ROWS.seen(what, table=row.table, inserted=row.inserted)
+            yield DEAD_ROWS.finding(what, table=row.table, inserted=row.inserted)
 
 
 LARGE_INDEX = ProblemType(
     "dhara.D051", Severity.INFO,
-    "The index of ready tasks is much larger than its content",
+    "The index of ready tasks is bloated",
     "A long backlog has left half-empty pages behind. They use memory, and a worker reads them when it searches the "
     "whole index.",
     "REINDEX INDEX CONCURRENTLY dhara_task_ready;",
@@ -76,14 +76,14 @@ def check_ready_index_size(case: DatabaseContext) -> Iterator[Finding]:
         threshold=threshold,
     ).n
     if waiting < threshold:
-        yield LARGE_INDEX.seen(
+        yield LARGE_INDEX.finding(
             f"{format_bytes(index_bytes)} for {waiting:,} waiting tasks", bytes=index_bytes, waiting=waiting
         )
 
 
 OLD_IDS = ProblemType(
     "dhara.D052", Severity.ERROR,
-    "The transaction ids of a table are about to run out",
+    "A table is approaching transaction ID wraparound",
     "Vacuum could not freeze its old rows. At 2.1 billion transactions the server refuses all writes.",
     "End the transactions that hold an old snapshot (dhara.D060 to dhara.D063). Then run:\n"
     "VACUUM (FREEZE, VERBOSE) {table};",
@@ -101,16 +101,16 @@ def check_transaction_ids(case: DatabaseContext) -> Iterator[Finding]:
     for row in rows:
         if row.age > case.limits.xid_age:
             table = "" if row.table == "the database" else row.table
-            yield OLD_IDS.seen(f"{row.table} is {row.age:,} transactions old", table=table, age=row.age)
+            yield OLD_IDS.finding(f"{row.table} is {row.age:,} transactions old", table=table, age=row.age)
 
 
 SNAPSHOT = ProblemType(
     "dhara.D060", Severity.WARNING,
     "A session holds an old snapshot",
-    "Vacuum cannot remove rows that became dead after the snapshot was taken. Most claims avoid them, but everything "
-    "else that reads these tables has to skip them.",
+    "Vacuum cannot remove rows that became dead after the snapshot was taken. Most claims are unaffected, but all "
+    "other queries on these tables have to skip those rows.",
     "SELECT pg_terminate_backend({pid});\n"
-    "Do this only if nobody needs the session. Run reports and dumps on a standby.\n"
+    "Do this only if the session is no longer needed. Run reports and dumps on a standby.\n"
     "To end forgotten transactions of this role automatically:\n"
     "ALTER ROLE {role}\n"
     "SET idle_in_transaction_session_timeout = '10min';",
@@ -133,16 +133,16 @@ def check_old_snapshots(case: DatabaseContext) -> Iterator[Finding]:
     for row in rows:
         session = f"process {row.pid} ({row.user}, {row.name or 'no application_name'}, {row.state})"
         what = f"{session} has been in a transaction for {format_duration(row.seconds)} ({row.age:,} transactions)"
-        yield SNAPSHOT.seen(what, pid=row.pid, role=row.role, seconds=row.seconds)
+        yield SNAPSHOT.finding(what, pid=row.pid, role=row.role, seconds=row.seconds)
 
 
 PREPARED = ProblemType(
     "dhara.D061", Severity.WARNING,
     "A prepared transaction was forgotten",
-    "It keeps its snapshot and its locks until somebody ends it, even after a restart. Vacuum cannot remove rows that "
-    "became dead after the snapshot was taken.",
+    "It keeps its snapshot and its locks until it is committed or rolled back, even across restarts. Vacuum cannot "
+    "remove rows that became dead after the snapshot was taken.",
     "ROLLBACK PREPARED {name};\n"
-    "Use COMMIT PREPARED instead if its transaction manager says so.",
+    "Use COMMIT PREPARED instead if its transaction manager decided to commit it.",
 )  # fmt: skip
 
 
@@ -158,7 +158,9 @@ def check_prepared_transactions(case: DatabaseContext) -> Iterator[Finding]:
         seconds=case.limits.held_seconds,
     )
     for row in rows:
-        yield PREPARED.seen(f"{row.gid!r} of {row.owner}, prepared {format_duration(row.seconds)} ago", name=row.quoted)
+        yield PREPARED.finding(
+            f"{row.gid!r} of {row.owner}, prepared {format_duration(row.seconds)} ago", name=row.quoted
+        )
 
 
 STANDBY = ProblemType(
@@ -175,7 +177,7 @@ SLOT = ProblemType(
     "A replication slot is far behind",
     "The server keeps WAL for it until the disk is full. If the slot has an xmin, vacuum cannot remove dead rows.",
     "SELECT pg_drop_replication_slot({quoted});\n"
-    "Do this only if its reader is gone. To limit the WAL of all slots:\n"
+    "Do this only if the slot is no longer in use. To limit how much WAL any slot can retain:\n"
     "ALTER SYSTEM SET max_slot_wal_keep_size = '10GB';\n"
     "SELECT pg_reload_conf();",
 )  # fmt: skip
@@ -185,7 +187,7 @@ def check_replication(case: DatabaseContext) -> Iterator[Finding]:
     """Report standbys and replication slots that hold an old snapshot or retain too much WAL."""
     for row in case.rows("SELECT application_name AS name, age(backend_xmin) AS age FROM pg_stat_replication"):
         if (row.age or 0) > case.limits.xmin_age:
-            yield STANDBY.seen(f"{row.name} holds a snapshot that is {row.age:,} transactions old", name=row.name)
+            yield STANDBY.finding(f"{row.name} holds a snapshot that is {row.age:,} transactions old", name=row.name)
     rows = case.rows("""
         SELECT slot_name AS name, quote_literal(slot_name) AS quoted, active, slot_type AS kind,
                coalesce(greatest(age(xmin), age(catalog_xmin)), 0) AS age,
@@ -195,7 +197,7 @@ def check_replication(case: DatabaseContext) -> Iterator[Finding]:
         if row.bytes > case.limits.slot_bytes or (not row.active and row.age > case.limits.xmin_age):
             slot = f"{row.name} ({row.kind}, {'active' if row.active else 'inactive'})"
             what = f"{slot} keeps {format_bytes(row.bytes)} of WAL and the dead rows of {row.age:,} transactions"
-            yield SLOT.seen(what, name=row.name, quoted=row.quoted)
+            yield SLOT.finding(what, name=row.name, quoted=row.quoted)
 
 
 LONG_WRITE = ProblemType(
@@ -204,7 +206,7 @@ LONG_WRITE = ProblemType(
     "Other sessions cannot see the tasks that it enqueued. Workers skip the tasks that it changed, and canceling or "
     "finishing such a task has to wait.",
     "SELECT pg_terminate_backend({pid});\n"
-    "Do this only if nobody needs the transaction: it is rolled back.",
+    "This rolls the transaction back, so do it only if the transaction is no longer needed.",
 )  # fmt: skip
 TABLE_LOCK = ProblemType(
     "dhara.D065", Severity.ERROR,
@@ -233,6 +235,6 @@ def check_locks(case: DatabaseContext) -> Iterator[Finding]:
         verb = "has held" if row.granted else "has waited for"
         what = f"{session} {verb} {row.mode} on {row.table} for {format_duration(row.age or 0.0)}"
         if row.is_table_lock and (row.age or 0) > case.limits.table_lock_seconds:
-            yield TABLE_LOCK.seen(what, pid=row.pid)
+            yield TABLE_LOCK.finding(what, pid=row.pid)
         elif row.granted and not row.is_table_lock and (row.age or 0) > case.limits.held_seconds:
-            yield LONG_WRITE.seen(what, pid=row.pid)
+            yield LONG_WRITE.finding(what, pid=row.pid)

@@ -15,8 +15,8 @@ from django_dhara.formatters import FORMATTERS, LineFormatter
 LOG_FORMAT_ENV_VAR = "DHARA_LOG_FORMAT"
 
 
-class _OwnHandler(logging.StreamHandler):  # type: ignore[type-arg]
-    """Marks a handler as added by this module, so that `has_own_handler` can recognize it."""
+class _ConsoleHandler(logging.StreamHandler):  # type: ignore[type-arg]
+    """The handler that this module adds. It is a subclass so that `has_own_handler` can recognize it."""
 
 
 def setup_logging(format_: str | None = None) -> None:
@@ -43,8 +43,8 @@ def setup_logging(format_: str | None = None) -> None:
             terminal_handler.setFormatter(FORMATTERS[format_]())
 
 
-def _new_handler() -> _OwnHandler:
-    handler = _OwnHandler()
+def _new_handler() -> _ConsoleHandler:
+    handler = _ConsoleHandler()
     handler.setFormatter(LineFormatter("%(asctime)s %(levelname)s %(message)s"))
     return handler
 
@@ -75,7 +75,7 @@ def is_json() -> bool:
 
 def has_own_handler() -> bool:
     """Return whether `setup_logging` added its own handler to the `django_dhara` logger."""
-    return any(isinstance(handler, _OwnHandler) for handler in logging.getLogger("django_dhara").handlers)
+    return any(isinstance(handler, _ConsoleHandler) for handler in logging.getLogger("django_dhara").handlers)
 
 
 def _terminal_handlers() -> Iterator[logging.Handler]:

@@ -38,12 +38,12 @@ def _format_error(error: Error) -> str:
     state = getattr(error.__cause__, "sqlstate", None) or ""
     database, reason = f"DATABASES[{_failed_alias()!r}]", _error_reason(error)
     if state in NOT_MIGRATED:
-        return f"{database} lacks tables of this version ({reason}): run `manage.py migrate` or `dhara_migrate`."
+        return f"{database} is not fully migrated ({reason}): run `manage.py migrate` or `dhara_migrate`."
     if state == NOT_ALLOWED:
-        return f"{database} refuses access: {reason}. Grant its USER the privilege, or use another USER."
+        return f"{database} denied access: {reason}. Grant the missing privilege, or connect as a different USER."
     if isinstance(error, (OperationalError, InterfaceError)) and not state.startswith(_BUSY_SQLSTATES):
         return f"{database} cannot be reached: {reason}. Is the server up, and are HOST, PORT and USER right?"
-    return f"{database} reports an error: {reason}. Nothing more was done; --traceback shows the statement."
+    return f"{database} reported an error: {reason}. The command was aborted; use --traceback to see the statement."
 
 
 def _error_reason(error: Error) -> str:

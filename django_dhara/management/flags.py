@@ -112,7 +112,7 @@ def add_option(parser: CommandParser, flag: str, option: str, help: str) -> None
         parser,
         flag,
         f"DHARA_{option.upper()}",
-        f"{help} Default: {option.upper()} of the backend's OPTIONS, or {default:g}.",
+        f"{help} Default: {option.upper()} in the backend's OPTIONS, or {default:g}.",
         read=option_parser(option),
         dest=option,
         metavar="SECONDS" if option.endswith("seconds") else "N",
@@ -146,7 +146,7 @@ def parse_port(raw: str) -> int:
 
 
 def _is_integer(raw: str) -> bool:
-    """Whether the text consists only of digits, and is short enough for `int()`."""
+    """Return whether the text consists only of digits and is short enough for `int()`."""
     return raw.isdecimal() and len(raw) <= 20
 
 
@@ -197,7 +197,7 @@ def parse_name(raw: str) -> str:
 def parse_names(raw: str) -> tuple[str, ...]:
     parsed_names = tuple(dict.fromkeys(parse_name(part.strip()) for part in raw.split(",")))
     if not all(parsed_names):
-        raise argparse.ArgumentTypeError(f"must be names separated by commas, not {raw!r}")
+        raise argparse.ArgumentTypeError(f"must be a comma-separated list of names, not {raw!r}")
     return parsed_names
 
 
@@ -209,7 +209,7 @@ def get_backend(alias: str) -> DharaBackend:
     """
     if alias not in task_backends.settings:
         aliases = ", ".join(map(repr, task_backends.settings))
-        raise CommandError(f"--backend {alias}: TASKS has no such alias; it has {aliases}.")
+        raise CommandError(f"--backend {alias}: TASKS has no such alias. Available aliases: {aliases}.")
     try:
         task_backend = task_backends[alias]
     except ImproperlyConfigured as error:

@@ -1,9 +1,9 @@
 """An advisory lock that lets only one `dhara_migrate` run at a time.
 
 The lock is held by the database session that runs the migrations, so it lasts exactly as long as they do. If the
-process is killed, the server first ends the running statement and then releases the lock. A lock in another session
-would be free while, for example, an index is still being built. If the session is lost, the migration fails instead of
-continuing without the lock.
+process is killed, the server first ends the running statement and then releases the lock. If a separate session held
+the lock, it could be released while, for example, an index was still being built. If the session is lost, the migration
+fails instead of continuing without the lock.
 
 A waiting process polls with `pg_try_advisory_lock`. A blocking call would hold a snapshot while it waits. `CREATE INDEX
 CONCURRENTLY` in the other process waits for all older snapshots, so the two would deadlock.
@@ -24,11 +24,11 @@ from django.db import Error, OperationalError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.conninfo import conninfo_to_dict
 
-#: The key of the lock, "dhara_mg" in ASCII, which must be the same in every version. Each database has its own lock.
+#: The advisory lock's key ("dhara_mg" in ASCII). It must never change between releases. The lock is per database.
 LOCK_KEY = int.from_bytes(b"dhara_mg", "big")
 #: The delay between attempts to acquire the lock.
 PAUSE_SECONDS = 0.5
-#: Exit code if another process still held the lock at the end of `--wait`.
+#: The exit code if another process still holds the lock when `--wait` expires.
 LOCKED_EXIT_CODE = 3
 
 _LOCK_HOLDER_SQL = """/* dhara:migrating */
@@ -45,8 +45,8 @@ _POOLER_MESSAGE = (
     "parameters are taken from DATABASES."
 )
 _LOCK_LOST_MESSAGE = (
-    "The session that migrates DATABASES[{alias!r}] has lost its lock{reason}. Another dhara_migrate may hold it now. "
-    "Run this command again: it continues with the migrations that are not applied."
+    "The session migrating DATABASES[{alias!r}] has lost its lock{reason}. Another dhara_migrate may hold it now. "
+    "Run this command again to apply the remaining migrations."
 )
 
 
@@ -96,23 +96,23 @@ class Lock:
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self._connection = connection
 
-    def take(self) -> bool:
+    def try_acquire(self) -> bool:
         """Try to take the lock, and return whether that succeeded."""
-        [[taken]] = self._query("SELECT pg_try_advisory_lock(%s)")
-        return bool(taken)
+        [[acquired]] = self._query("SELECT pg_try_advisory_lock(%s)")
+        return bool(acquired)
 
     def holder(self) -> str:
         """Describe the session that holds the lock. Return an empty string if the lock is free."""
         return "".join(f"session {pid}, {name!r}" for pid, name, _ in self._query(_LOCK_HOLDER_SQL))
 
     def is_held(self) -> bool:
-        """Whether this session still holds the lock. A migration may have closed the connection."""
+        """Return whether this session still holds the lock. A migration may have closed the connection."""
         try:
             return [is_this_session for *_, is_this_session in self._query(_LOCK_HOLDER_SQL)] == [True]
         except Error:
             return False
 
-    def must_be_held(self, error: BaseException | None = None) -> None:
+    def ensure_held(self, error: BaseException | None = None) -> None:
         """Raise an error if the lock was lost. `error` is the exception, if any, that prompted this check.
 
         Raises:
@@ -123,7 +123,7 @@ class Lock:
             raise CommandError(_LOCK_LOST_MESSAGE.format(alias=self._connection.alias, reason=reason)) from error
 
     def release(self) -> None:
-        """Release the lock and reset the session's name. Errors are ignored: closing the session does both."""
+        """Release the lock and reset the session's name. Ignore errors, since closing the session also does both."""
         with suppress(Error), self._connection.cursor() as cursor:
             cursor.execute("SELECT pg_advisory_unlock(%s)", [LOCK_KEY])
             cursor.execute("RESET application_name")
@@ -132,6 +132,10 @@ class Lock:
         with self._connection.cursor() as cursor:
             cursor.execute(statement, [LOCK_KEY])
             return list(cursor.fetchall())
+
+    # Old names, kept for backward compatibility.
+    take = try_acquire
+    must_be_held = ensure_held
 
 
 @contextmanager
@@ -155,7 +159,7 @@ def hold_lock(connection: BaseDatabaseWrapper, wait_seconds: float, tell: Callab
 
 
 def _name_session(connection: Any) -> None:
-    """Check that no pooler shares the session, and name it, so that waiting processes can show who holds the lock."""
+    """Reject pooled connections, and set application_name so that waiting processes can show who holds the lock."""
     client_pid = connection.connection.info.backend_pid
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_backend_pid()")
@@ -170,7 +174,7 @@ def _name_session(connection: Any) -> None:
 
 def _wait_for_lock(lock: Lock, seconds: float, print_message: Callable[[str], None]) -> None:
     deadline, reported = monotonic() + seconds, False
-    while not lock.take():
+    while not lock.try_acquire():
         holder = lock.holder() or "which has just ended"
         remaining = deadline - monotonic()
         if remaining <= 0:

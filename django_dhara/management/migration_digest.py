@@ -29,7 +29,7 @@ def digest(source: str) -> str:
 
 
 def is_comparable(digest: str) -> bool:
-    """Whether the digest was made by this version of the algorithm."""
+    """Return whether the digest was computed by the current version of the algorithm."""
     return digest.startswith(f"{SCHEME}:")
 
 

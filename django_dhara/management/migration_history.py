@@ -104,16 +104,17 @@ class History:
         unapplied_names = sorted(name for name in self.files - self.applied.keys() if name.app == missing.app)
         return next((name for name in unapplied_names if stored and self._get_digest(name) == stored), None)
 
-    def troubles(self, accepted: Collection[MigrationName] = ()) -> list[str]:
+    def find_problems(self, accepted: Collection[MigrationName] = ()) -> list[str]:
         """Return a message for each problem that prevents migrating. Migrations in `accepted` are ignored."""
-        lines = [f"{name} was changed since it was applied" for name in self.changed if name not in accepted]
+        lines = [f"{name} has changed since it was applied" for name in self.changed if name not in accepted]
         for name in self.missing:
             if name not in accepted:
-                new = self.new_name(name)
-                lines.append(f"{name} was applied and is now " + (f"called {new.name}" if new else "gone"))
+                renamed = self.new_name(name)
+                change = f"renamed to {renamed.name}" if renamed else "deleted"
+                lines.append(f"{name} was applied but has since been {change}")
         return lines
 
-    def keep(self, accepted: Collection[MigrationName] = ()) -> None:
+    def save_digests(self, accepted: Collection[MigrationName] = ()) -> None:
         """Save the digests of newly applied and `accepted` migrations. Delete the rows of unapplied migrations."""
         if not self.has_table:
             return
@@ -141,6 +142,10 @@ class History:
             if (row.digest or row.file_may_go) and (stored is None or _stored_values(stored) != _stored_values(row)):
                 yield row
 
+    # Old names, kept for backward compatibility.
+    troubles = find_problems
+    keep = save_digests
+
 
 def _stored_values(row: AppliedMigration) -> tuple[object, ...]:
     return row.digest, row.file_may_go, row.accepted_at
@@ -150,19 +155,19 @@ def unapplied_migrations(connection: BaseDatabaseWrapper, app: str | None = None
     """Return the migrations in the code that are not applied, in the order in which they would run.
 
     Raises:
-        CommandError: the app does not exist or has no migrations, or an app has several newest migrations.
+        CommandError: the app does not exist or has no migrations, or an app has conflicting migrations.
     """
     executor = MigrationExecutor(connection)
     if app is not None and app not in executor.loader.migrated_apps:
         raise CommandError(f"there is no app {app!r} that has migrations.")
     for label, names in executor.loader.detect_conflicts().items():
-        raise CommandError(f"{label} has several newest migrations, {', '.join(names)}: run makemigrations --merge.")
+        raise CommandError(f"{label} has conflicting migrations ({', '.join(names)}): run makemigrations --merge.")
     targets = executor.loader.graph.leaf_nodes(app)
     return [MigrationName(migration.app_label, migration.name) for migration, _ in executor.migration_plan(targets)]
 
 
 def _has_migrations(app: str) -> bool:
-    """Whether the app is in the project and `MIGRATION_MODULES` does not disable its migrations."""
+    """Return whether the app is installed and `MIGRATION_MODULES` does not disable its migrations."""
     labels = {config.label for config in apps.get_app_configs()}
     return app in labels and MigrationLoader.migrations_module(app)[0] is not None
 

@@ -74,7 +74,7 @@ def _fit_tables(tables: list[list[str]], height: int) -> list[list[str]]:
     lengths = [len(table) for table in tables]
     while sum(lengths) + len(lengths) > max(height, 0) and max(lengths) > 0:
         lengths[lengths.index(max(lengths))] -= 1
-    # A table with only its header row is left out.
+    # Omit any table that has been reduced to its header row.
     return [table[:length] if length > 1 else [] for table, length in zip(tables, lengths, strict=True)]
 
 
@@ -143,7 +143,7 @@ def _format_age(overview: Overview, since: datetime) -> str:
 
 
 def _queue_table(overview: Overview) -> list[str]:
-    waiting = {each.queue: each for each in overview.waiting or ()}
+    waiting = {backlog.queue: backlog for backlog in overview.waiting or ()}
     run_stats = overview.past.queues if overview.past else {}
     rows = []
     for queue in _sort_by_runs({**dict.fromkeys(waiting, Tally()), **run_stats}):
@@ -188,7 +188,7 @@ def _limit_table(overview: Overview) -> list[str]:
     """Format a table of the limits that are in use, full, throttled or paused, sorted by the number of held tasks."""
     status_labels = {"open": _("Open"), "full": _("Full"), "throttled": _("Throttled"), "paused": _("Paused")}
     rows = []
-    for limit in sorted(_all_limits(overview), key=lambda each: -each.whole.waiting.number):
+    for limit in sorted(_all_limits(overview), key=lambda state: -state.whole.waiting.number):
         overall, waiting = limit.whole, limit.whole.waiting
         if overall.running or waiting.number or overall.status != "open":
             counts = [
@@ -269,7 +269,7 @@ def _char_width(character: str) -> int:
 
 
 def truncate(text: str, width: int) -> str:
-    """Truncate text to `width` cells. A dotted path keeps its end, because that is the part that differs."""
+    """Truncate text to `width` cells. For a dotted path, keep the end, which is the distinctive part."""
     if display_width(text) <= width:
         return text
     if " " not in text:

@@ -38,7 +38,7 @@ class Reloader(autoreload.StatReloader):
                 return
 
     def notify_file_changed(self, path: str | os.PathLike[str]) -> None:
-        """Called by Django's watcher. A receiver, such as the template loader, may report that no restart is needed."""
+        """Record the change, unless a signal receiver such as the template loader has already handled it."""
         if not any(is_handled for _, is_handled in autoreload.file_changed.send(sender=self, file_path=path)):
             self.changed = Path(path)
 

@@ -31,7 +31,7 @@ class Terminal:
         self._no_color = bool(os.environ.get("NO_COLOR"))
 
     @contextmanager
-    def taken(self) -> Iterator[None]:
+    def full_screen(self) -> Iterator[None]:
         """Switch the terminal to full-screen mode for the duration of the block.
 
         Ctrl-C raises KeyboardInterrupt. SIGTERM and SIGHUP raise SystemExit.
@@ -40,7 +40,7 @@ class Terminal:
             signal.SIGTERM: _exit_on_signal,
             signal.SIGHUP: _exit_on_signal,
             signal.SIGTSTP: self._suspend,
-            signal.SIGWINCH: lambda *_: None,  # makes `key()` return when the window is resized
+            signal.SIGWINCH: lambda *_: None,  # makes `read_key()` return when the window is resized
         }
         previous_handlers = {signum: signal.signal(signum, handler) for signum, handler in handlers.items()}
         previous_wakeup_fd = signal.set_wakeup_fd(self._wakeup_writer, warn_on_full_buffer=False)
@@ -62,7 +62,7 @@ class Terminal:
         """Return the terminal's width and height in cells."""
         return shutil.get_terminal_size((80, 24))
 
-    def key(self, seconds: float) -> str:
+    def read_key(self, seconds: float) -> str:
         """Wait up to `seconds` for a key press and return it. Return "" on timeout or if the window was resized."""
         poll = select.poll()
         for source in (self._input, self._wakeup_reader):
@@ -95,7 +95,7 @@ class Terminal:
         self._saved_attributes = None
 
     def _suspend(self, number: int, frame: FrameType | None) -> None:
-        """Handle Ctrl-Z: restore the terminal, and use the full screen again when the process continues."""
+        """Handle Ctrl-Z: restore the terminal, and return to full-screen mode when the process resumes."""
         self._leave()
         os.kill(os.getpid(), signal.SIGSTOP)
         self._enter()
@@ -103,6 +103,10 @@ class Terminal:
     def _write(self, text: str) -> None:
         sys.stdout.write(text)
         sys.stdout.flush()
+
+    # Old names, kept for backward compatibility.
+    taken = full_screen
+    key = read_key
 
 
 def _exit_on_signal(number: int, frame: FrameType | None) -> None:

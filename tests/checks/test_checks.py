@@ -156,7 +156,7 @@ def test_the_database_is_one_of_databases(tasks):
     message = only_message()
     assert (message.id, message.hint) == ("dhara.E007", "Did you mean 'default'?")
     tasks(OPTIONS={"DATABASE": "zebra"})
-    assert only_message().hint == "DATABASES has 'default'."
+    assert only_message().hint == "Available aliases: 'default'."
 
 
 def test_the_database_is_checked_beside_another_mistake(tasks):

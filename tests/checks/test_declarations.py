@@ -112,7 +112,7 @@ def test_reports_subscribers_with_incompatible_signatures():
     on("order.placed")(mail)
     told = found()
     assert [id_ for id_, _ in told] == ["dhara.E014"] * 2
-    assert told[0][1].startswith("No event of 'order.placed' can be published")
+    assert told[0][1].startswith("Cannot publish to topic 'order.placed'")
 
 
 def test_reports_a_module_that_cannot_be_imported(monkeypatch):

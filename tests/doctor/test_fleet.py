@@ -97,7 +97,7 @@ def test_versions_are_compared_as_numbers(patient, worker):
 
 def test_reports_a_heartbeat_in_the_future(patient, worker):
     worker(silent=-600)
-    assert patient.has("dhara.D073").what == "a worker last reported 10 min from now"
+    assert patient.has("dhara.D073").what == "a worker's last heartbeat is 10 min in the future"
 
 
 def test_reports_functions_that_may_outlast_the_drain_time(patient):
@@ -178,7 +178,8 @@ def test_reports_a_rising_number_of_dead_tasks(patient):
         SELECT minute, backend, queue, function, dead, '{}', '{}' FROM dhara_minute WHERE dead = 24"""
     patient.does(moved, "DELETE FROM dhara_minute WHERE dead = 24")  # as a worker rolls it up
     assert (
-        patient.has("dhara.D085").what == "12 deaths in the last hour, compared with 1 per hour in the 24 hours before"
+        patient.has("dhara.D085").what
+        == "12 deaths in the last hour, compared with 1 per hour over the previous 24 hours"
     )
     patient.does(MINUTE.format(3, 0, 2400))
     assert patient.is_well()

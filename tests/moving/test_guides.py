@@ -72,7 +72,7 @@ def test_from_django_tasks_db(shop):
     """
     shop.python("old", orders, migrate=True).output()
     output = import_and_undo(shop, "db_worker")
-    assert "5 tasks  shop.tasks.send_receipt, queue default, priority 7, for later" in output
+    assert "5 tasks  shop.tasks.send_receipt, queue default, priority 7, deferred" in output
     shop.sql("UPDATE django_tasks_database_dbtaskresult SET run_after = now()")
     go_back(shop, "db_worker", LATER)
 
@@ -92,7 +92,7 @@ def test_from_procrastinate(shop):
         for order in {LATER}: send_receipt.configure(schedule_at=later, queueing_lock=str(order)).defer(order_id=order)
     """
     shop.python("old", orders, migrate=True).output()
-    assert "5 tasks  shop.tasks.send_receipt, queue mail, for later" in import_and_undo(shop, "procrastinate worker")
+    assert "5 tasks  shop.tasks.send_receipt, queue mail, deferred" in import_and_undo(shop, "procrastinate worker")
     shop.sql("UPDATE procrastinate_jobs SET scheduled_at = now()")
     go_back(shop, "procrastinate worker", LATER)
 

@@ -49,7 +49,7 @@ def test_the_preview_lists_everything_and_changes_nothing(theirs):
     assert [line.strip() for line in dhara_import("procrastinate").splitlines()] == [
         "procrastinate_jobs",
         "2 tasks  tests.moving.tables.mail, queue default, priority 100",
-        "Priorities beyond 100 become 100.",
+        "Its priority is out of range and is clamped to 100.",
         (
             "1 row stays  No task is called shop.pdf. Decorate the function with @task, or add aliases=['shop.pdf'] "
             "to an existing task."
@@ -86,7 +86,7 @@ def test_a_row_moves_once_even_if_its_task_was_pruned(theirs):
     ("values", "reason"),
     [
         ({"args": '{"cc": 1}'}, "unexpected keyword argument 'cc'"),
-        ({"args": "[1]"}, "make them a list and a dictionary"),
+        ({"args": "[1]"}, "they must be a list and a dict"),
         ({"queue_name": "a,b"}, "must not contain a comma"),
         ({"task_name": "os.getcwd"}, "No task is called os.getcwd"),
         ({"task_name": "two\nlines"}, "No task is called two\\nlines."),

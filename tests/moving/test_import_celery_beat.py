@@ -75,7 +75,7 @@ def test_a_task_of_celery_keeps_its_arguments_and_options():
     args = f'[{{"__type__": "uuid", "__value__": {{"hex": "{7:032}"}}}}, {{"__type__": "bytes", "__value__": "a"}}]'
     options = {"queue": "slow", "priority": 3, "headers": '{"tenant": 1}', "expire_seconds": 9, "exchange": "x"}
     add(BEAT, task="shop.report", args=args, kwargs='{"context": 1}', **options, **hourly())
-    assert "Its option exchange is dropped." in apply()
+    assert "Its exchange option is not imported." in apply()
     ours, facts = Schedule.objects.get(), {"headers": {"tenant": 1}, "lasts": 9}
     assert _arguments.decode(**ours.payload) == ([UUID(int=7), b"a"], {"context": 1})
     metadata = {"celery": facts, "celery.flow": {"retries_expire": True}}

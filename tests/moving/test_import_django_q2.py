@@ -54,7 +54,7 @@ class Loud:
 
 def test_a_pickle_is_loaded_only_with_the_signature_of_the_project(capsys, settings):
     add(ORMQ, payload=signed(key="another", args=(Loud(),)))
-    assert "signature is wrong" in apply()
+    assert "signature is invalid" in apply()
     assert capsys.readouterr().out == ""
     settings.SECRET_KEY_FALLBACKS = ["another"]
     apply()
@@ -74,7 +74,7 @@ def test_a_pickle_is_loaded_only_with_the_signature_of_the_project(capsys, setti
         (SCHEDULES, {"intended_date_kwarg": "to"}, "context.slot"),
         (SCHEDULES, {"schedule_type": "C", "cron": "* * * * * 5"}, "6 fields"),
         (SCHEDULES, {"next_run": None}, "no next run"),
-        (SCHEDULES, {"repeats": 10**9}, "Set them to -1"),
+        (SCHEDULES, {"repeats": 10**9}, "Set repeats to -1"),
     ],
 )
 def test_rows_that_cannot_move_stay_with_a_reason(table, values, reason):

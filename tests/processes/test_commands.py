@@ -22,7 +22,9 @@ from tests.support.processes import for_as_long_as, until
         (["--max-tasks", "0"], {}, "--max-tasks"),
         pytest.param(["--queues", "a,,b"], {}, "--queues", marks=pytest.mark.slow),
         (["--queues", "a", "--exclude-queues", "b"], {}, "cannot be combined"),
-        pytest.param(["--backend", "nobody"], {}, "TASKS has no such alias; it has 'default'", marks=pytest.mark.slow),
+        pytest.param(
+            ["--backend", "nobody"], {}, "TASKS has no such alias. Available aliases: 'default'", marks=pytest.mark.slow
+        ),
         pytest.param(["--name", "x" * 300], {}, "--name", marks=pytest.mark.slow),
         (["--name", "\udcff"], {}, "--name"),
         pytest.param(["--queues", "\udcff"], {}, "--queues", marks=pytest.mark.slow),

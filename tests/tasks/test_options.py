@@ -97,9 +97,9 @@ def test_a_task_from_before_the_hook_runs_with_the_defaults(configure):
         ({"HOOKS": [hooked.Tenant]}, "list of dotted paths"),
         ({"ROUTES": "mail"}, "must be a dict such as"),
         ({"ROUTES": {"a.*": 5}}, "must be a dict such as"),
-        ({"ROUTES": {"a.*": {"exchange": "x"}}}, "only queue_name and priority for 'a.*'"),
+        ({"ROUTES": {"a.*": {"exchange": "x"}}}, "only set queue_name and priority for 'a.*'"),
         ({"ROUTES": {"a.*": {"priority": 101}}}, "between -100 and 100"),
-        ({"ROUTES": {"a.*": ""}}, "must give a queue name"),
+        ({"ROUTES": {"a.*": ""}}, "must specify a queue name"),
     ],
 )
 def test_a_check_names_mistakes_in_hooks_and_routes(configure, options, told):

@@ -53,7 +53,7 @@ def test_new_migrations_are_applied_and_their_digests_stored(garden, database):
 def test_a_changed_migration_is_refused_until_a_person_accepts_it(planted, database):
     planted.change("0002_size", "size int", "size bigint")
     line = only_line(planted.run(code=1))
-    assert line.startswith("CommandError: garden.0002_size was changed since it was applied. ")
+    assert line.startswith("CommandError: garden.0002_size has changed since it was applied. ")
     assert REFUSED in line
     assert "name" not in columns(database)
     assert "garden.0002_size was changed" in planted.run("--plan", code=1)
@@ -74,7 +74,7 @@ def test_a_reformatted_migration_is_accepted(planted):
 def test_a_deleted_migration_is_refused_and_named(planted, database):
     planted.path("0001_initial").unlink()
     line = only_line(planted.run(code=1))
-    assert line.startswith("CommandError: garden.0001_initial was applied and is now gone. ")
+    assert line.startswith("CommandError: garden.0001_initial was applied but has since been deleted. ")
     assert REFUSED in line
     assert "name" not in columns(database)
 
@@ -83,7 +83,7 @@ def test_a_renamed_migration_is_refused_with_its_old_and_new_name(planted, datab
     planted.path("0002_size").rename(planted.path("0002_extent"))
     planted.change("0003_name", "0002_size", "0002_extent")
     line = only_line(planted.run(code=1))
-    assert "garden.0002_size was applied and is now called 0002_extent. " in line
+    assert "garden.0002_size was applied but has since been renamed to 0002_extent. " in line
     planted.path("0002_extent").rename(planted.path("0002_size"))
     planted.change("0003_name", "0002_extent", "0002_size")
     planted.run()
@@ -103,7 +103,10 @@ def test_several_problems_are_reported_together(planted):
     planted.change("0001_initial", "id int", "id bigint")
     planted.path("0002_size").unlink()
     line = only_line(planted.run(code=1))
-    assert "garden.0001_initial was changed since it was applied; garden.0002_size was applied and is now gone." in line
+    assert (
+        "garden.0001_initial has changed since it was applied; garden.0002_size was applied but has since been deleted."
+        in line
+    )
     assert "garden.0001_initial" in planted.run("--accept", "garden.0002_size", code=1)
     planted.change("0003_name", "0002_size", "0001_initial")
     planted.run("--accept", "garden.0002_size", "--accept", "garden.0001_initial")
@@ -177,17 +180,17 @@ def test_allow_newer_accepts_code_that_is_older_than_the_database(planted, datab
     files = {name: planted.path(name).read_text() for name in ("0002_size", "0003_name")}
     for name in files:
         planted.path(name).unlink()
-    assert "garden.0002_size was applied and is now gone" in only_line(planted.run(code=1))
+    assert "garden.0002_size was applied but has since been deleted" in only_line(planted.run(code=1))
     planted.run("--check", code=1)
     assert "Applied by a newer version of the code: garden.0002_size, garden.0003_name." in planted.run("--allow-newer")
     planted.run("--check", DHARA_MIGRATE_ALLOW_NEWER="1")
     assert set(kept(database)) == {"0001_initial", "0002_size", "0003_name"}
     # --allow-newer does not help if there are migrations to apply, or if an older one is missing.
     planted.write("0002_other", "SELECT 1", after=["0001_initial"])
-    assert "garden.0002_size was applied and is now gone" in only_line(planted.run("--allow-newer", code=1))
+    assert "garden.0002_size was applied but has since been deleted" in only_line(planted.run("--allow-newer", code=1))
     planted.path("0002_other").unlink()
     planted.path("0003_name").write_text(files["0003_name"].replace("0002_size", "0001_initial"))
-    assert "garden.0002_size was applied and is now gone" in only_line(planted.run("--allow-newer", code=1))
+    assert "garden.0002_size was applied but has since been deleted" in only_line(planted.run("--allow-newer", code=1))
 
 
 def test_our_rewritten_migrations_keep_their_released_digests(garden, database, tmp_path):
@@ -229,9 +232,9 @@ def test_check_reports_problems_and_changes_nothing(garden, database):
     garden.write("0002_size", "ALTER TABLE bed ADD size int")
     garden.change("0001_initial", "id int", "id bigint")
     line = only_line(garden.run(DHARA_MIGRATE_CHECK="true", code=1))
-    assert line.endswith("garden.0002_size is not applied; garden.0001_initial was changed since it was applied.")
+    assert line.endswith("garden.0002_size is not applied; garden.0001_initial has changed since it was applied.")
     garden.path("0001_initial").unlink()
-    assert "garden.0001_initial was applied and is now gone" in only_line(garden.run("--check", code=1))
+    assert "garden.0001_initial was applied but has since been deleted" in only_line(garden.run("--check", code=1))
     assert set(kept(database)) == {"0001_initial"}
 
 
@@ -295,7 +298,7 @@ def test_migration_names_are_compared_even_without_the_digest_table(databases, t
     garden.run("--check", **env)
     garden.path("0001_initial").unlink()
     garden.change("0002_size", "('garden', '0001_initial')", "")
-    assert "garden.0001_initial was applied and is now gone" in only_line(garden.run(code=1, **env))
+    assert "garden.0001_initial was applied but has since been deleted" in only_line(garden.run(code=1, **env))
     garden.end()
 
 

@@ -125,7 +125,7 @@ def test_terminating_the_session_aborts_the_migration(gated, database):
         database.rows("SELECT pg_terminate_backend(%s)", pid)
         assert first.ends(20) == 1
     last = first.log.splitlines()[-1]
-    assert "The session that migrates DATABASES['default'] has lost its lock (" in last
+    assert "The session migrating DATABASES['default'] has lost its lock (" in last
     assert "Run this command again" in last
     assert "Traceback" not in first.log
     assert applied(database) == []

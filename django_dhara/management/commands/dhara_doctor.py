@@ -20,8 +20,8 @@ from django_dhara.management import flags
 
 class Command(flags.Command):
     help = (
-        "Examine the database server and the tables of the queue, and suggest fixes. It is read-only, and each "
-        "statement has a time limit of two seconds. Exit code: 2 if there are errors, 1 if there are warnings and "
+        "Examine the database server and the queue's tables, and suggest fixes. The command is read-only, and each "
+        "query has a time limit of two seconds. Exit code: 2 if there are errors, 1 if there are warnings and "
         "--fail-on is warning, 0 otherwise."
     )
     # The system checks also examine the server. Skip them so that their errors cannot abort this command.
@@ -42,7 +42,7 @@ class Command(flags.Command):
             read=flags.one_of("text", "json"), default="text", metavar="text|json",
         )  # fmt: skip
         flags.add(
-            parser, "--fail-on", "DHARA_DOCTOR_FAIL_ON", "The lowest severity that sets the exit code. Default: error.",
+            parser, "--fail-on", "DHARA_DOCTOR_FAIL_ON", "Lowest severity that causes a failure. Default: error.",
             read=flags.one_of("warning", "error"), default="error", metavar="warning|error",
         )  # fmt: skip
 

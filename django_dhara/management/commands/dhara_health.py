@@ -32,7 +32,7 @@ class Command(flags.Command):
         )  # fmt: skip
         parser.add_argument(
             "--worker", nargs="?", const="", type=flags.parse_name, metavar="WHO",
-            help="Require a running worker: any, or the one with this name, id or HOST:PID.",
+            help="Require a running worker. To require a specific one, pass its name, id or HOST:PID.",
         )  # fmt: skip
         parser.add_argument("--queue", type=flags.parse_name, help="Require a running worker that serves this queue.")
         parser.add_argument(
@@ -41,7 +41,7 @@ class Command(flags.Command):
         )  # fmt: skip
         parser.add_argument(
             "--heartbeat-file", metavar="PATH",
-            help="Check only this file, which a worker with --heartbeat-file touches.",
+            help="Check only the age of this file, which a worker started with --heartbeat-file updates regularly.",
         )  # fmt: skip
         parser.add_argument(
             "--timeout", type=flags.duration_parser("seconds", 600), default=5.0, metavar="SECONDS",
@@ -51,10 +51,10 @@ class Command(flags.Command):
 
     def handle(self, *args: Any, **options: Any) -> None:
         findings = self._examine(options)
-        is_good = all(finding.is_good for finding in findings)
+        is_healthy = all(finding.is_good for finding in findings)
         self.stdout.write(_as_json(findings) if options["format"] == "json" else _as_text(findings))
         self.stdout.flush()
-        sys.exit(0 if is_good else 1)
+        sys.exit(0 if is_healthy else 1)
 
     def _examine(self, options: dict[str, Any]) -> list[CheckResult]:
         if options["heartbeat_file"]:
@@ -91,8 +91,10 @@ def _check_heartbeat_file(path: Path, max_age: float) -> CheckResult:
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
         return CheckResult("heartbeat", False, f"there is no heartbeat file: {reason}: {flags.to_one_line(str(path))}")
-    is_good = age <= max_age
-    return CheckResult("heartbeat", is_good, f"the control loop last ran {max(age, 0):.0f} s ago (limit {max_age:g} s)")
+    is_fresh = age <= max_age
+    return CheckResult(
+        "heartbeat", is_fresh, f"the control loop last ran {max(age, 0):.0f} s ago (limit {max_age:g} s)"
+    )
 
 
 def _as_text(findings: list[CheckResult]) -> str:

@@ -20,7 +20,7 @@ LOCK_TIMEOUT = "10s"
 
 
 class Command(flags.Command):
-    help = "Move the waiting tasks and the schedules of another queue to Dhara. Without --apply it only shows them."
+    help = "Move waiting tasks and schedules from another task queue to Dhara. Without --apply, this is a dry run."
 
     def add_arguments(self, parser: CommandParser) -> None:
         flags.use_one_line_errors(parser)
@@ -30,7 +30,8 @@ class Command(flags.Command):
         parser.add_argument("--undo", action="store_true", help="Move imported schedules and waiting tasks back.")
         parser.add_argument(
             "--owner", type=flags.one_of("admin", "program"), default="admin",
-            help="Where the imported schedules can be edited: admin (the default), or program, with schedules.set().",
+            help="Where the imported schedules can be edited: in the admin (admin, the default) or with "
+            "schedules.set() (program).",
         )  # fmt: skip
         parser.add_argument(
             "--beat-stopped",
@@ -62,8 +63,9 @@ def _existing_tables(source: str, database: str) -> list[Table]:
     tables = [table for table in SOURCES[source] if table.exists(database)]
     if not tables:
         raise CommandError(
-            f"DATABASES[{database!r}] has no table {SOURCES[source][0].name}. The import is one transaction, so both "
-            f"queues must be in one database: if {source} uses another, let its workers drain it."
+            f"DATABASES[{database!r}] has no table {SOURCES[source][0].name}. The import runs in a single transaction, "
+            f"so both queues must be in the same database. If {source} uses a different database, let its workers "
+            "finish the remaining tasks instead."
         )
     return tables
 

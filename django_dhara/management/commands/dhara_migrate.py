@@ -13,7 +13,7 @@ from django_dhara.management import flags
 from django_dhara.management.migrate_lock import Lock, connect_directly, hold_lock
 from django_dhara.management.migration_history import History, MigrationName, unapplied_migrations
 
-#: Django's exceptions for inconsistent migration files. Each message is one sentence.
+#: The exceptions that Django raises for inconsistent migration files. They are reported without a traceback.
 _MIGRATION_ERRORS = (
     exceptions.BadMigrationError,
     exceptions.CircularDependencyError,
@@ -35,7 +35,7 @@ class Command(flags.Command):
 
     def add_arguments(self, parser: CommandParser) -> None:
         flags.use_one_line_errors(parser)
-        parser.add_argument("app_label", nargs="?", help="Migrate only this app and what it depends on.")
+        parser.add_argument("app_label", nargs="?", help="Migrate only this app and its dependencies.")
         parser.add_argument(
             "migration_name", nargs="?", help="Migrate to this migration, forwards or backwards; `zero` unapplies all."
         )
@@ -45,16 +45,16 @@ class Command(flags.Command):
         )  # fmt: skip
         flags.add(
             parser, "--dsn", "DHARA_MIGRATE_DSN",
-            "Connect to this address, to bypass a pooler. Missing parameters are taken from DATABASES.",
+            "Connection string to use, to bypass a pooler. Missing parameters are taken from DATABASES.",
             default="",
         )  # fmt: skip
         flags.add(
-            parser, "--wait", "DHARA_MIGRATE_WAIT", "How long to wait for another process. Default: 300.",
+            parser, "--wait", "DHARA_MIGRATE_WAIT", "How long to wait for the migration lock. Default: 300.",
             read=flags.duration_parser("seconds", 86_400), default=300.0, metavar="SECONDS",
         )  # fmt: skip
         flags.add_switch(
             parser, "--check", "DHARA_MIGRATE_CHECK",
-            "Change nothing. Exit code: 0 if all migrations are applied and none was renamed, deleted or changed.",
+            "Only check the migrations. Exit with 0 if all are applied and none has been renamed, deleted or changed.",
         )  # fmt: skip
         parser.add_argument(
             "--accept", action="append", type=_parse_migration_name, default=[], metavar="APP.NAME",
@@ -62,8 +62,8 @@ class Command(flags.Command):
         )  # fmt: skip
         flags.add_switch(
             parser, "--allow-newer", "DHARA_MIGRATE_ALLOW_NEWER",
-            "Accept missing migrations that were applied after all those in the code, if there is nothing to apply. "
-            "This is normal for old code, before a deploy or after a rollback.",
+            "Allow the database to have migrations that are newer than the code, as long as there is nothing to apply. "
+            "This is normal when older code runs during a deployment or after a rollback.",
         )  # fmt: skip
         _add_django_options(parser)
 
@@ -81,7 +81,9 @@ class Command(flags.Command):
             self._check(connection, options)
         elif options["plan"]:
             history = History(connection)
-            _raise_if_problems(history.troubles(self._allowed_differences(connection, history, options)), _ADVICE)
+            _raise_if_problems(
+                history.find_problems(self._allowed_differences(connection, history, options)), _RESTORE_HINT
+            )
             _migrate(options)
         else:
             with hold_lock(connection, options["wait"], self._print) as lock:
@@ -89,7 +91,7 @@ class Command(flags.Command):
 
     def _check(self, connection: BaseDatabaseWrapper, options: dict[str, Any]) -> None:
         history = History(connection)
-        problems = history.troubles(self._allowed_differences(connection, history, options))
+        problems = history.find_problems(self._allowed_differences(connection, history, options))
         # Check for missing files first: without an old file, Django may be unable to plan the unapplied migrations.
         pending = [] if history.missing else unapplied_migrations(connection, options["app_label"])
         _raise_if_problems([f"{name} is not applied" for name in pending] + problems)
@@ -98,22 +100,24 @@ class Command(flags.Command):
     def _run(self, connection: BaseDatabaseWrapper, lock: Lock, options: dict[str, Any]) -> None:
         history = History(connection)
         self._check_accepted(history, options["accept"])
-        _raise_if_problems(history.troubles(self._allowed_differences(connection, history, options)), _ADVICE)
-        history.keep(options["accept"])
+        _raise_if_problems(
+            history.find_problems(self._allowed_differences(connection, history, options)), _RESTORE_HINT
+        )
+        history.save_digests(options["accept"])
         try:
             _migrate(options, lock)
-            lock.must_be_held()
+            lock.ensure_held()
         except CommandError:
             raise
         except Exception as error:
-            lock.must_be_held(error)
+            lock.ensure_held(error)
             raise
         finally:
             if lock.is_held():
                 history = History(connection)
-                history.keep(options["accept"])
+                history.save_digests(options["accept"])
         if not history.has_table:
-            self.stderr.write(_NO_TABLE.format(alias=connection.alias))
+            self.stderr.write(_NO_TABLE_WARNING.format(alias=connection.alias))
 
     def _allowed_differences(
         self, connection: BaseDatabaseWrapper, history: History, options: dict[str, Any]
@@ -130,7 +134,7 @@ class Command(flags.Command):
             if name not in history.applied:
                 raise CommandError(f"--accept {name}: no such migration is applied.")
             if name not in history.changed + history.missing:
-                self._print(f"--accept {name}: there is nothing to accept, it has not changed.")
+                self._print(f"--accept {name}: the migration has not changed, so there is nothing to accept.")
 
     def _print(self, message: str) -> None:
         self.stdout.write(message)
@@ -142,7 +146,7 @@ def _add_django_options(parser: CommandParser) -> None:
     parser.add_argument("--plan", action="store_true", help="Only show the migrations that would run.")
     parser.add_argument("--fake", action="store_true", help="Mark migrations as applied without running them.")
     parser.add_argument(
-        "--fake-initial", action="store_true", help="Mark initial migrations as applied where their tables exist."
+        "--fake-initial", action="store_true", help="Mark initial migrations as applied if their tables exist."
     )
     parser.add_argument("--run-syncdb", action="store_true", help="Also create tables for apps without migrations.")
     parser.add_argument(
@@ -162,7 +166,7 @@ def _migrate(options: dict[str, Any], lock: Lock | None = None) -> None:
         "database", "plan", "fake", "fake_initial", "run_syncdb", "interactive", "verbosity", "no_color", "force_color",
     )  # fmt: skip
     labels = [options[name] for name in ("app_label", "migration_name") if options[name]]
-    # Callers in Python may pass streams; the command line does not.
+    # `stdout` and `stderr` are among the options only if they were passed to `call_command()`.
     migrate_options = {name: options[name] for name in forwarded} | {
         name: options.get(name) for name in ("stdout", "stderr")
     }
@@ -175,7 +179,7 @@ def _install_lock_check(migrate: Any, lock: Lock) -> None:
 
     def check_lock_then_report(action: str, *args: Any, **kwargs: Any) -> None:
         if action in ("apply_start", "unapply_start"):
-            lock.must_be_held()
+            lock.ensure_held()
         original_callback(action, *args, **kwargs)
 
     if original_callback is not None:
@@ -195,16 +199,16 @@ def _check_option_conflicts(options: dict[str, Any]) -> None:
     if options["check"]:
         # --check may have been set by an environment variable that is meant for a health probe. Fail rather than
         # silently ignore the user's other options.
-        others = [name for name in ("accept", "plan", "fake", "fake_initial", "migration_name") if options[name]]
-        for name in others:
-            raise CommandError(f"--check changes nothing and checks whole apps, so it cannot be combined with {name}.")
+        conflicts = [name for name in ("accept", "plan", "fake", "fake_initial", "migration_name") if options[name]]
+        for name in conflicts:
+            raise CommandError(f"--check is read-only and checks entire apps, so it cannot be combined with {name}.")
 
 
-_NO_TABLE = (
+_NO_TABLE_WARNING = (
     "DATABASES[{alias!r}] has no table dhara_migration, so changes to migration files will not be detected. The "
     "migrations of the app dhara create that table."
 )
-_ADVICE = " Nothing was changed. Restore the files, or accept the difference with --accept APP.NAME."
+_RESTORE_HINT = " Nothing was changed. Restore the files, or accept the difference with --accept APP.NAME."
 
 
 def _raise_if_problems(problems: list[str], advice: str = "") -> None:

@@ -26,12 +26,12 @@ from django_dhara.tasks import registry
 
 class Command(flags.Command):
     help = (
-        "Pause queues, a function, a limit or a key: workers start no more of their tasks. Running tasks continue. "
-        "The pause survives restarts."
+        "Pause queues, a function, a limit or a limit key, so that workers stop starting their tasks. Running tasks "
+        "continue. The pause survives restarts."
     )
 
     change: Callable[..., bool] = staticmethod(tasks.pause)
-    changed = "Queue {} is paused: workers claim no more tasks from it. To undo this, run `manage.py dhara_resume`."
+    changed = "Queue {} is paused: workers will not claim tasks from it. To undo this, run `manage.py dhara_resume`."
     unchanged = "Queue {} is already paused."
     unknown = (
         "Warning: no task, function, worker or setting uses a queue named {}. Is it misspelled? "
@@ -41,7 +41,7 @@ class Command(flags.Command):
     def add_arguments(self, parser: CommandParser) -> None:
         self.add_subjects(parser)
         parser.add_argument(
-            "--reason", metavar="TEXT", help="Shown with each waiting task. Cannot be used with queues."
+            "--reason", metavar="TEXT", help="The reason to show on each waiting task. Cannot be used with queues."
         )
         until_help = (
             "When the pause ends automatically, such as 30m, 2h or 2030-01-31T08:00. Cannot be used with queues."
@@ -55,7 +55,7 @@ class Command(flags.Command):
         )
         parser.add_argument("--function", type=flags.parse_name, metavar="PATH", help="Dotted path of a function.")
         parser.add_argument("--limit", metavar="NAME", help="Name of a limit or a rate.")
-        parser.add_argument("--key", metavar="VALUE", help="Only this key of --limit.")
+        parser.add_argument("--key", metavar="VALUE", help="Apply only to this key of the limit.")
         flags.add_backend(parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -104,15 +104,15 @@ def _parse_end(raw: str) -> datetime | timedelta:
 def _check_options(options: dict[str, Any]) -> None:
     provided = {name for name, value in options.items() if value not in (None, [])}
     if "key" in provided and "limit" not in provided:
-        raise CommandError("--key needs --limit.", returncode=2)
+        raise CommandError("--key requires --limit.", returncode=2)
     if len(provided & {"queues", "function", "limit"}) != 1:
         raise CommandError("Specify one of: queue names, --function or --limit.", returncode=2)
     if "queues" in provided and provided & {"reason", "until"}:
-        raise CommandError("--reason and --until cannot be used when pausing a queue: leave them out.", returncode=2)
+        raise CommandError("--reason and --until cannot be used when pausing a queue.", returncode=2)
 
 
 def _resolve_subject(backend: DharaBackend, options: dict[str, Any]) -> tuple[str, Subject]:
-    """Return what the options refer to, as a label for messages and as a `Subject` for `overrides`."""
+    """Return the function, limit or key that the options select, as a display label and a `Subject`."""
     database, path, name, key = backend.settings.database, options["function"], options["limit"], options["key"]
     declared_limits = limits.declared_limits(sql.on(database), backend.alias)
     if path is not None:
@@ -126,7 +126,7 @@ def _resolve_subject(backend: DharaBackend, options: dict[str, Any]) -> tuple[st
     if key is None:
         return f"Limit {name}", Subject(database, backend.alias, name)
     if not declared_limits[name].rule.per:
-        raise CommandError(f"--key {key}: the limit {name} has no per=..., so it has no keys. Leave --key out.")
+        raise CommandError(f"--key {key}: the limit {name} is not defined with per=..., so it has no keys. Omit --key.")
     return f"Key {format_key_value(key)} of limit {name}", Subject(database, backend.alias, name, format_key_value(key))
 
 
@@ -142,7 +142,7 @@ def _check_function(backend: DharaBackend, path: str) -> None:
     try:
         task = registry.resolve(path)
     except UnknownFunction as error:
-        raise CommandError(f"--function {error} Give the path of a task, such as shop.tasks.mail.") from None
+        raise CommandError(f"--function {error} Use the dotted path of a task, such as shop.tasks.mail.") from None
     except Exception:  # noqa: BLE001 - importing a module can raise any exception
         return
     if path not in registry.names_of(task):

@@ -66,7 +66,7 @@ def _count_expired(execute: sql.Execute, options: Options, backend: str, state: 
 
 
 def _delete_expired(execute: sql.Execute, options: Options, backend: str) -> dict[State, int]:
-    """Prune all states until nothing more is deleted. Deleting a task can free its dependencies for deletion."""
+    """Prune all states until nothing more is deleted. Deleting a task may allow its dependencies to be deleted."""
     jobs = {
         state: maintenance.TaskPruningJob(options.database, backend, options, state, seconds)
         for state, seconds in maintenance.get_retention_periods(options)

@@ -17,15 +17,15 @@ from django_dhara.worker.maintenance import Reaper, run_services
 
 class Command(flags.Command):
     help = (
-        "Rescue tasks of lost workers. Workers do this by default; use this command to do it in a separate process, or "
-        "from cron."
+        "Rescue tasks from lost workers. Workers do this by default; use this command to do it in a separate process, "
+        "or from cron."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
         flags.use_one_line_errors(parser)
         flags.add_backend(parser)
         flags.add_switch(
-            parser, "--once", "DHARA_ONCE", "Rescue once and exit. After an outage this waits for one lease period."
+            parser, "--once", "DHARA_ONCE", "Run once and exit. After an outage, wait one lease period first."
         )
 
     def handle(self, *args: Any, **options: Any) -> None:

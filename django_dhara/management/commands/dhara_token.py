@@ -12,7 +12,7 @@ from django_dhara.encoding.payload import plain
 from django_dhara.management import flags
 from django_dhara.models import Token
 
-#: The maximum number of tokens to list, the newest first.
+#: The maximum number of tokens to list. The newest are listed first.
 _MAX_ROWS = 1000
 
 
@@ -67,7 +67,7 @@ class Command(flags.Command):
             )
         except ValueError as error:
             raise CommandError(str(error), returncode=2) from None
-        self.stderr.write(f"Token {row.pk}. It is shown only once:")
+        self.stderr.write(f"Created token {row.pk}. It will not be shown again:")
         self.stdout.write(secret)
 
     def _list(self, options: dict[str, Any]) -> None:

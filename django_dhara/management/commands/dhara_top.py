@@ -19,7 +19,7 @@ REFRESH_SECONDS = 2.0
 
 
 class Command(flags.Command):
-    help = "Watch the queue in a terminal. It updates every 2 seconds. q or Ctrl-C quits, r changes the period."
+    help = "Show a live view of the queue, updated every 2 seconds. Press q or Ctrl-C to quit, r to change the period."
 
     def add_arguments(self, parser: CommandParser) -> None:
         flags.use_one_line_errors(parser)
@@ -32,12 +32,12 @@ class Command(flags.Command):
             raise CommandError("dhara_top needs a terminal. Use dhara_stats instead.", returncode=2)
         view = _View(backend.alias, backend.settings.database, options["range"])
         terminal = Terminal()
-        with suppress(KeyboardInterrupt), terminal.taken():
+        with suppress(KeyboardInterrupt), terminal.full_screen():
             view.run(terminal)
 
 
 class _View:
-    """The state of the display."""
+    """Holds the data on the screen, and refreshes it periodically."""
 
     def __init__(self, backend: str, database: str, range_: stats.Range) -> None:
         self._backend, self._database, self._range = backend, database, range_
@@ -52,7 +52,7 @@ class _View:
                 self._update()
                 due_at = monotonic() + REFRESH_SECONDS
             terminal.draw(self._lines(*terminal.size()))
-            match terminal.key(max(due_at - monotonic(), 0)):
+            match terminal.read_key(max(due_at - monotonic(), 0)):
                 case "q" | "Q" | "\x04":
                     return
                 case "r":

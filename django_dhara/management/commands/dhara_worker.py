@@ -30,8 +30,8 @@ from django_dhara.worker.scheduler import Scheduler
 
 class Command(flags.Command):
     help = (
-        "Run tasks until SIGTERM or SIGINT. Running functions then have --drain-timeout to finish; a second signal "
-        "releases their tasks at once. Exit code: 0 after a clean shutdown, 2 if an option cannot be parsed, 1 "
+        "Run tasks until SIGTERM or SIGINT. Tasks in progress then get --drain-timeout seconds to finish; a second "
+        "signal releases them immediately. Exit code: 0 after a clean shutdown, 2 if an option cannot be parsed, 1 "
         "otherwise."
     )
 
@@ -52,7 +52,7 @@ class Command(flags.Command):
             parser,
             "--max-tasks-per-child",
             "max_tasks_per_child",
-            "Replace a child process after this many tasks; 0: never.",
+            "Replace a child process after this many tasks (0 means never).",
         )
         flags.add_option(
             parser, "--async-concurrency", "async_concurrency", "Number of `async def` functions that can run at once."
@@ -73,7 +73,8 @@ class Command(flags.Command):
             default="", metavar="PATH",
         )  # fmt: skip
         flags.add(
-            parser, "--metrics-port", "DHARA_METRICS_PORT", "Serve /metrics and /livez on this port; 0: any free port.",
+            parser, "--metrics-port", "DHARA_METRICS_PORT",
+            "Serve /metrics and /livez on this port (0 picks a free port).",
             read=flags.parse_port, default=None, metavar="PORT",
         )  # fmt: skip
         flags.add(
@@ -87,7 +88,7 @@ class Command(flags.Command):
         self._add_switches(parser)
 
     def _add_switches(self, parser: CommandParser) -> None:
-        flags.add_switch(parser, "--reap", "DHARA_REAP", "Also rescue tasks of lost workers.", default=True)
+        flags.add_switch(parser, "--reap", "DHARA_REAP", "Also rescue tasks from lost workers.", default=True)
         flags.add_switch(parser, "--prune", "DHARA_PRUNE", "Also delete old finished tasks.", default=True)
         flags.add_switch(parser, "--schedule", "DHARA_SCHEDULE", "Also enqueue scheduled tasks.", default=True)
         flags.add_switch(
@@ -101,7 +102,7 @@ class Command(flags.Command):
         return super().execute(*args, **options)
 
     def check(self, *args: Any, **kwargs: Any) -> None:
-        """Log the warnings of the system checks if the log is JSON. Otherwise Django prints them."""
+        """Run the system checks. If the log format is JSON, log any warnings instead of letting Django print them."""
         messages = (
             [message for message in checks.run_checks() if not message.is_silenced()] if console.is_json() else []
         )
@@ -168,7 +169,7 @@ class Command(flags.Command):
         overrides = {name: options[name] for name in _OPTIONS if options[name] is not None}
         backend_options: Options = dataclasses.replace(backend.settings, **overrides)
         if connections[backend_options.database].in_atomic_block:
-            raise CommandError(_IN_TRANSACTION)
+            raise CommandError(_IN_TRANSACTION_MESSAGE)
         selection = _select_queues(backend.alias, set(backend.queues), options)
         try:
             worker = Worker(
@@ -199,7 +200,7 @@ class Command(flags.Command):
         return heartbeat_file
 
 
-_IN_TRANSACTION = (
+_IN_TRANSACTION_MESSAGE = (
     "A worker cannot run inside a transaction, such as a TestCase's: its own connections do not see uncommitted rows. "
     "In a TestCase call django_dhara.testing.run_all(), or use a TransactionTestCase."
 )
@@ -215,7 +216,7 @@ def _select_queues(alias: str, known: set[str], options: dict[str, Any]) -> Queu
     unknown = sorted({*queues, *exclude} - known) if known else []
     if unknown:
         raise CommandError(
-            f"no queue {', '.join(map(repr, unknown))} in QUEUES of TASKS[{alias!r}], which has: "
+            f"no queue {', '.join(map(repr, unknown))} in QUEUES of TASKS[{alias!r}]. Available queues: "
             f"{', '.join(sorted(known))}."
         )
     return QueueSelection(alias, tuple(queues), tuple(exclude))
@@ -248,5 +249,5 @@ def _describe_worker(worker: Worker) -> str:
     return (
         f"Worker {worker.registration.name} serves {queues} of {selection.backend!r}: "
         f"{options.slots} {'processes' if options.processes else 'threads'}, "
-        f"{options.async_concurrency} coroutines, lease {options.lease_seconds:g} s. Ctrl-C stops it."
+        f"{options.async_concurrency} coroutines, lease {options.lease_seconds:g} s. Press Ctrl-C to stop."
     )

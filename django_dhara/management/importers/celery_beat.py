@@ -18,12 +18,18 @@ from django_dhara.contrib.celery.schedules import crontab, recurrence_of, runnin
 from django_dhara.database import sql
 from django_dhara.database.times import to_utc
 from django_dhara.management.importers.tables import Table
-from django_dhara.management.importers.translation import Needless, ScheduleSpec, Stays, Translation, find_task
+from django_dhara.management.importers.translation import (
+    RowNotMovable,
+    RowNotNeeded,
+    ScheduleSpec,
+    Translation,
+    find_task,
+)
 from django_dhara.schedules.options import Recurrence
 
-_IN_CODE = "Workers run this entry of beat_schedule automatically."
+_RUNS_FROM_CODE_MESSAGE = "Workers run this entry of beat_schedule automatically."
 _OPTIONS = ("queue", "priority", "exchange", "routing_key", "expire_seconds")
-#: The options that a task of `contrib.celery` keeps. Any other task keeps only its queue.
+#: The options that are imported for `contrib.celery` tasks. For other tasks, only the queue is imported.
 _SUPPORTED_OPTIONS = {"queue", "priority", "headers", "expires", "expire_seconds", "time_limit", "soft_time_limit"}
 
 
@@ -38,7 +44,7 @@ def _translate_row(row: Any) -> Translation:
         return _as_one_off_task(row, translation, to_utc(max(row.clocked_time, row.start_time or row.clocked_time)))
     recurrence, first_slot = _recurrence_and_first_slot(row, translation.notes)
     if first_slot is None or (row.expires and to_utc(row.expires) <= first_slot):
-        raise Needless("It expires before its next run.")
+        raise RowNotNeeded("It expires before its next run.")
     if row.one_off:
         return _as_one_off_task(row, translation, first_slot)
     return replace(
@@ -73,17 +79,19 @@ def _crontab_timezone(row: Any) -> str | tzinfo:
 
 def _check_is_needed(row: Any) -> None:
     if row.task == "celery.backend_cleanup":
-        raise Needless("Workers prune results automatically.")
+        raise RowNotNeeded("Workers prune results automatically.")
     if row.name in running_entries():
         raise (
-            Needless(_IN_CODE)
+            RowNotNeeded(_RUNS_FROM_CODE_MESSAGE)
             if row.enabled
-            else Stays(f"{_IN_CODE} Its row is disabled, so remove it from beat_schedule.")
+            else RowNotMovable(f"{_RUNS_FROM_CODE_MESSAGE} Its row is disabled, so remove it from beat_schedule.")
         )
     if (row.one_off and row.total_run_count) or (row.expires and row.expires <= timezone.now()):
-        raise Needless("It has no runs left.")
+        raise RowNotNeeded("It has no runs left.")
     if row.solar_id:
-        raise Stays("It is a solar schedule. Use a daily task that computes the time and enqueues it with run_after.")
+        raise RowNotMovable(
+            "It is a solar schedule. Replace it with a daily task that computes the time and sets run_after."
+        )
 
 
 def _decode_json(text: str) -> Any:
@@ -105,7 +113,7 @@ def _translate_call(name: str, args: Any, kwargs: Any, raw_options: Mapping[str,
     options = {option: value for option, value in raw_options.items() if value not in (None, "", {})}
     task = _state.declared.tasks.get(translation.task.module_path)
     for option in sorted(options.keys() - ({"queue"} if task is None else _SUPPORTED_OPTIONS)):
-        translation.notes.append(f"Its option {option} is dropped.")
+        translation.notes.append(f"Its {option} option is not imported.")
     if task is None:
         queue = options.get("queue")
         return replace(translation, task=translation.task.using(queue_name="default" if queue == "celery" else queue))
@@ -147,7 +155,7 @@ def _crontab_warnings(cron_schedule: Any) -> Iterator[str]:
 
 def _translate_entry(entry: Any) -> Translation:
     if entry.id in running_entries():
-        raise Needless(_IN_CODE)
+        raise RowNotNeeded(_RUNS_FROM_CODE_MESSAGE)
     definition = entry.definition
     translation = _translate_call(
         definition["task"],

@@ -1,4 +1,4 @@
-"""Translates django-q2's cron expressions. It parses them with croniter, which differs from cron in a few cases."""
+"""Translates django-q2's cron expressions. django-q2 uses croniter, which differs slightly from standard cron."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from importlib import import_module
 from itertools import islice, zip_longest
 from typing import Any
 
-from django_dhara.management.importers.translation import Stays
+from django_dhara.management.importers.translation import RowNotMovable
 from django_dhara.schedules.options import cron
 
 NOT_COMPARED = "Its run times could not be compared with django-q2's. Install croniter to compare them."
@@ -23,7 +23,7 @@ def translate_cron_line(line: str, notes: list[str]) -> str:
     """Return a cron expression that runs at the same times in Dhara as `line` does in django-q2.
 
     Raises:
-        Stays: there is no equivalent line.
+        RowNotMovable: there is no equivalent line.
         ScheduleError: the line is not valid.
     """
     translated = cron(_rewrite_line(line)).line
@@ -57,7 +57,9 @@ def _find_equivalent_line(croniter: Any, original: str, translated: str) -> str:
     expanded = " ".join(",".join(map(str, values)) for values in croniter.expand(original)[0])
     if _has_same_slots(croniter, original, expanded):
         return expanded
-    raise Stays(f"django-q2 and Dhara read its cron line {original!r} differently. Use plain lists of numbers.")
+    raise RowNotMovable(
+        f"django-q2 and Dhara interpret the cron line {original!r} differently. Use plain lists of numbers."
+    )
 
 
 def _has_same_slots(croniter: Any, original: str, translated: str) -> bool:

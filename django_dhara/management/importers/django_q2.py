@@ -1,6 +1,6 @@
 """Imports django-q2's schedules, and the tasks in its ORM broker.
 
-In django-q2's tables, a moved schedule is left with no repeats, and a moved task with a lock that never expires.
+To stop django-q2 from running moved rows, schedules get `repeats = 0` and tasks get a lock that never expires.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from django_dhara.compat import DjangoTask
 from django_dhara.database.times import to_utc
 from django_dhara.management.importers.croniter_lines import translate_cron_line
 from django_dhara.management.importers.tables import Table
-from django_dhara.management.importers.translation import ScheduleSpec, Stays, Translation, find_task
+from django_dhara.management.importers.translation import RowNotMovable, ScheduleSpec, Translation, find_task
 from django_dhara.schedules.options import Recurrence, cron, every, get_time_zone
 from django_dhara.tasks import registry
 
@@ -34,7 +34,7 @@ _OPTIONS = (
 )  # fmt: skip
 #: Options that prevent an import, because dropping them would leave work undone.
 _UNSUPPORTED_OPTIONS = {
-    "hook": "has a hook. Let the cluster run it, or remove the hook and follow the function with @on.",
+    "hook": "has a hook. Let the cluster run it, or replace the hook with an @on subscriber.",
     "chain": "is part of a chain. Let the cluster finish it.",
     "iter_count": "is part of an async_iter. Let the cluster finish it.",
 }
@@ -47,7 +47,7 @@ _NEVER = "'9000-01-01T00:00Z'"
 
 def _translate_task(row: Any) -> Translation:
     if row.is_claimed:
-        raise Stays("A cluster is running it, or will retry it. Import again after its lock has expired.")
+        raise RowNotMovable("A cluster is running it, or will retry it. Import again after its lock has expired.")
     package = _load_signed_payload(row.payload)
     return _translate_call(
         _function_path(package["func"]), package["args"], package["kwargs"], {**package, "cluster": row.key}
@@ -59,11 +59,13 @@ def _load_signed_payload(payload: str) -> Any:
     try:
         return signing.loads(payload, salt=_cluster_setting("name", "default"), serializer=_PickleSerializer)  # type: ignore[arg-type]
     except signing.BadSignature:
-        raise Stays(
-            "Its signature is wrong. Use the SECRET_KEY and Q_CLUSTER['name'] that it was signed with."
+        raise RowNotMovable(
+            "Its signature is invalid. Use the SECRET_KEY and Q_CLUSTER['name'] that it was signed with."
         ) from None
     except Exception as error:
-        raise Stays(f"It cannot be unpickled ({type(error).__name__}: {error}). Let the cluster run it.") from error
+        raise RowNotMovable(
+            f"It cannot be unpickled ({type(error).__name__}: {error}). Let the cluster run it."
+        ) from error
 
 
 class _PickleSerializer:
@@ -86,7 +88,7 @@ def _function_path(function: Any) -> str:
 def _translate_call(name: str, args: Any, kwargs: Any, options: Mapping[str, Any]) -> Translation:
     for option, reason in _UNSUPPORTED_OPTIONS.items():
         if options.get(option):
-            raise Stays(f"This call of {name} {reason}")
+            raise RowNotMovable(f"This call of {name} {reason}")
     cluster, timeout = options.get("cluster"), options.get("timeout") or 0
     task = find_task(name).using(
         queue_name=cluster if cluster and cluster != _cluster_setting("name", "default") else None,
@@ -102,7 +104,7 @@ def _cluster_setting(name: str, default: Any) -> Any:
 
 def _translate_schedule(row: Any) -> Translation:
     if row.next_run is None:
-        raise Stays("It has no next run, so it is switched off. Set next_run to import it.")
+        raise RowNotMovable("It has no next run, so it is disabled. Set next_run to import it.")
     args, kwargs = _parse_arguments(row)
     options = {name: kwargs.pop(name) for name in _OPTIONS if name in kwargs} | kwargs.pop("q_options", {})
     options["hook"] = row.hook or options.get("hook")
@@ -112,7 +114,7 @@ def _translate_schedule(row: Any) -> Translation:
         date_kwarg = {row.intended_date_kwarg: row.next_run.isoformat()} if row.intended_date_kwarg else {}
         return replace(translation, task=translation.task.using(run_after=row.next_run), kwargs=kwargs | date_kwarg)
     if row.intended_date_kwarg:
-        raise Stays(f"It has an intended_date_kwarg. Remove that, and read context.slot in {row.func}.")
+        raise RowNotMovable(f"It has an intended_date_kwarg. Remove that, and read context.slot in {row.func}.")
     return replace(translation, repeat=_build_schedule_spec(row, translation.notes))
 
 
@@ -124,7 +126,7 @@ def _parse_arguments(row: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
         kwargs = {keyword.arg: ast.literal_eval(keyword.value) for keyword in call.keywords}
         return args if isinstance(args, tuple) else (args,), dict(*map(ast.literal_eval, call.args), **kwargs)
     except (AttributeError, SyntaxError, TypeError, ValueError):
-        raise Stays("Its arguments are not Python literals. Write them like 1, 'a' and x=1.") from None
+        raise RowNotMovable("Its arguments are not Python literals. Write them like 1, 'a' and x=1.") from None
 
 
 def _build_schedule_spec(row: Any, notes: list[str]) -> ScheduleSpec:
@@ -135,12 +137,12 @@ def _build_schedule_spec(row: Any, notes: list[str]) -> ScheduleSpec:
     if (second_slot := recurrence.after(first_slot)) and second_slot < to_utc(timezone.now()):
         notes.append("It has missed several runs. Only the most recent one will run.")
     if row.repeats > MAX_REPEATS:
-        raise Stays(f"It has {row.repeats} repeats. Set them to -1, or to at most {MAX_REPEATS}.")
+        raise RowNotMovable(f"It has {row.repeats} repeats. Set repeats to -1, or to at most {MAX_REPEATS}.")
     if row.repeats > 0:
         recurrence = replace(
             recurrence, end=max(islice(recurrence.upcoming(first_slot), row.repeats - 1), default=first_slot)
         )
-        notes.append(f"Its {row.repeats} repeats become an end time: {recurrence.end:%Y-%m-%d %H:%M} UTC.")
+        notes.append(f"Its {row.repeats} repeats are converted to an end time: {recurrence.end:%Y-%m-%d %H:%M} UTC.")
     name = row.name if row.name and not row.has_duplicate_name else f"{row.name or row.func} {row.id}"
     return ScheduleSpec(name, recurrence, first_slot)
 

@@ -1,8 +1,8 @@
 """Moves the rows of a table into our queue.
 
 Each row is locked, copied to Dhara's tables and hidden from the old queue's workers in one transaction. It therefore
-belongs to exactly one queue at any time, and a second import skips it, whatever has happened to the imported task or
-schedule.
+belongs to exactly one queue at any time, and a second import skips it, regardless of what has happened to the imported
+task or schedule.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from django_dhara.errors import DharaError
 from django_dhara.lifecycle.insert import NewTask, insert
 from django_dhara.management.importers.report import Report
 from django_dhara.management.importers.tables import Table
-from django_dhara.management.importers.translation import Needless, ScheduleSpec, Stays, Translation
+from django_dhara.management.importers.translation import RowNotMovable, RowNotNeeded, ScheduleSpec, Translation
 from django_dhara.models import Schedule
 from django_dhara.schedules.define import Definition, build_definition, define
 from django_dhara.schedules.options import get_time_zone
@@ -63,7 +63,7 @@ class Importer:
                 sql.on(database)(_MARK_MOVED_SQL.format(table=table), params)
 
     def _import_batch(self, table: Table, rows: Sequence[Any]) -> dict[Any, int | None]:
-        """Import a batch of rows. Returns a map from each imported row's id to its new schedule's id, or to None."""
+        """Import a batch of rows. Return a mapping of imported row ids to new schedule ids (None for tasks)."""
         imported: dict[Any, int | None] = {}
         tasks = []
         for row in rows:
@@ -90,9 +90,9 @@ class Importer:
                 if translation.repeat
                 else self._prepare_task(table, row, translation)
             )
-        except Needless as error:
+        except RowNotNeeded as error:
             self.report.add("needless", label, str(error))
-        except (Stays, DharaError, InvalidTask) as error:
+        except (RowNotMovable, DharaError, InvalidTask) as error:
             self.report.add("stays", label, str(error))
         except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
             reason = (
@@ -103,7 +103,9 @@ class Importer:
 
     def _check_backend(self, task: Task) -> None:
         if task.backend != self.backend.alias:
-            raise Stays(f"{task.module_path} belongs to another backend. Import it with --backend {task.backend}.")
+            raise RowNotMovable(
+                f"{task.module_path} belongs to another backend. Import it with --backend {task.backend}."
+            )
 
     def _prepare_task(self, table: Table, row: Any, translation: Translation) -> NewTask:
         origin = {ORIGIN_KEY: {"table": table.name, "id": str(row.id)}}
@@ -113,7 +115,7 @@ class Importer:
         )
         is_deferred = task.run_after is not None and to_utc(task.run_after) > to_utc(timezone.now())
         notes = [*translation.notes, *[NOT_MERGED] * (translation.task.unique is not None)]
-        self.report.add("task", row.id, _describe_task(task) + (", for later" if is_deferred else ""), notes)
+        self.report.add("task", row.id, _describe_task(task) + (", deferred" if is_deferred else ""), notes)
         return new_task(task_row)
 
     def _prepare_schedule(
@@ -125,7 +127,7 @@ class Importer:
         )
         definition = build_definition(spec.name, self.owner, spec.when, call, max_bytes=max_bytes)
         if self._schedules_named(spec.name).exists():
-            raise Stays("Dhara already has a schedule with this name. If they differ, rename one of them.")
+            raise RowNotMovable("Dhara already has a schedule with this name. If they differ, rename one of them.")
         self.report.add(
             "schedule",
             row.id,

@@ -8,7 +8,7 @@ from typing import Any
 
 from django_dhara.limits import Limit
 from django_dhara.management.importers.tables import Table
-from django_dhara.management.importers.translation import Stays, Translation, find_task, get_max_attempts
+from django_dhara.management.importers.translation import RowNotMovable, Translation, find_task, get_max_attempts
 from django_dhara.models.bounds import MAX_PRIORITY, MIN_PRIORITY
 from django_dhara.tasks import Task
 
@@ -23,25 +23,27 @@ def _translate(row: Any) -> Translation:
         run_after=row.scheduled_at,
         max_attempts=max(1, get_max_attempts(task) - row.attempts),
     )
-    return Translation(task, (), json.loads(row.args), list(_migration_notes(row, task)))
+    return Translation(task, (), json.loads(row.args), list(_import_notes(row, task)))
 
 
 def _check_lock(row: Any, task: Task) -> None:
     if not any(isinstance(limit, Limit) and limit.number == 1 for limit in task.limits):
-        raise Stays(f"It has a lock. Give {row.task_name} limits=Limit(1, per=..., fifo=True) instead.")
+        raise RowNotMovable(
+            f"It has a lock. To replace it, set limits=Limit(1, per=..., fifo=True) on {row.task_name}."
+        )
     if row.is_blocked:
-        raise Stays("A running job holds its lock. Import again when that job has ended.")
+        raise RowNotMovable("A running job holds its lock. Import again when that job has ended.")
 
 
-def _migration_notes(row: Any, task: Task) -> Iterator[str]:
+def _import_notes(row: Any, task: Task) -> Iterator[str]:
     if task.priority != row.priority:
-        yield f"Priorities beyond {task.priority} become {task.priority}."
+        yield f"Its priority is out of range and is clamped to {task.priority}."
     if row.attempts:
-        yield "Its earlier attempts count, but it gets at least one more."
+        yield "Its previous attempts count toward max_attempts, but it gets at least one more."
     if row.lock is not None:
         yield "The function's Limit replaces the lock. It does not count jobs running in procrastinate."
     if row.queueing_lock is not None and task.unique is None:
-        yield "The queueing lock is dropped. For new calls, give the function unique=Unique(...)."
+        yield "The queueing lock is dropped. To deduplicate new calls, set unique=Unique(...) on the task."
 
 
 JOBS = Table(

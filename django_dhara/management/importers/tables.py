@@ -18,7 +18,7 @@ BATCH = 500
 
 @dataclass(frozen=True, kw_only=True)
 class Table:
-    """A table of waiting tasks or of schedules. The SQL fragments refer to its row as `theirs`."""
+    """Another queue's table of tasks or schedules. The SQL fragments refer to it by the alias `theirs`."""
 
     name: str
     id_type: str = "bigint"

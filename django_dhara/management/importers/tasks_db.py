@@ -19,7 +19,7 @@ def _translate(row: Any) -> Translation:
     translation = Translation(task, arguments["args"], arguments["kwargs"])
     if task.max_attempts is None and get_max_attempts(task) > 1:
         translation.notes.append(
-            f"It gets {get_max_attempts(task)} attempts instead of one. To keep one, set max_attempts=1."
+            f"It gets {get_max_attempts(task)} attempts instead of one. To disable retries, set max_attempts=1."
         )
     return translation
 

@@ -14,11 +14,11 @@ from django_dhara.tasks import Task, registry
 from django_dhara.tasks.backends import backend_of
 
 
-class Stays(Exception):
+class RowNotMovable(Exception):
     """Raised when a row cannot be moved and so stays in the old queue. The message gives the reason and what to do."""
 
 
-class Needless(Exception):
+class RowNotNeeded(Exception):
     """Raised when a row does not need to be moved. The message says why."""
 
 
@@ -41,33 +41,35 @@ class Translation:
     task: Task
     args: Sequence[Any]
     kwargs: Mapping[str, Any]
-    #: Sentences that tell the user what will behave differently after the import.
+    #: Notes for the user about behavior that will change after the import.
     notes: list[str] = field(default_factory=list)
     repeat: ScheduleSpec | None = None
 
     def __post_init__(self) -> None:
         if not isinstance(self.args, (list, tuple)) or not isinstance(self.kwargs, dict):
             kinds = f"{type(self.args).__name__} and {type(self.kwargs).__name__}"
-            raise Stays(f"The arguments of {self.task.module_path} are {kinds}: make them a list and a dictionary.")
+            raise RowNotMovable(
+                f"The arguments of {self.task.module_path} are {kinds}: they must be a list and a dict."
+            )
 
 
 def find_task(name: str) -> Task:
     """Return the task with this name or alias.
 
     Raises:
-        Stays: there is no such task, or its backend is not a DharaBackend.
+        RowNotMovable: there is no such task, or its backend is not a DharaBackend.
     """
     try:
         task = registry.resolve(name)
     except UnknownFunction:
-        raise Stays(
+        raise RowNotMovable(
             f"No task is called {name}. Decorate the function with @task, or add aliases=[{name!r}] to an existing "
             "task."
         ) from None
     except Exception as error:
-        raise Stays(f"The module of {name} cannot be imported: {type(error).__name__}: {error}") from error
+        raise RowNotMovable(f"The module of {name} cannot be imported: {type(error).__name__}: {error}") from error
     if not isinstance(task, Task) or not isinstance(task.get_backend(), DharaBackend):
-        raise Stays(f"{name} belongs to TASKS[{task.backend!r}]. Make that a DharaBackend.")
+        raise RowNotMovable(f"{name} belongs to TASKS[{task.backend!r}]. Change that backend to DharaBackend.")
     return task
 
 
