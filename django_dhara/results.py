@@ -148,12 +148,12 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
         if not watch.is_in_transaction:
             return watch, False
         self.refresh()  # in a TestCase, only this connection can see the changes made by `run_all()`
-        part = watch.undone_part() if self.state == State.COMPLETED else None
+        part = watch.find_incomplete_part() if self.state == State.COMPLETED else None
         return watch, part.has_failed if part else self.is_finished
 
     def _return_or_raise(self, watch: Any) -> Any:
         self._refresh_after_wait()
-        part = watch.undone_part() if self.state == State.COMPLETED else None
+        part = watch.find_incomplete_part() if self.state == State.COMPLETED else None
         if self.state == State.COMPLETED and part is None:
             return self.return_value
         if not (part.has_failed if part else self.is_finished):

@@ -1120,7 +1120,8 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "stats.trouble": {
         "Item": "AttentionItem",
-        "NAMED": "MAX_LISTED",
+        "Kind": "stats.attention_items.Kind",
+        "NAMED": "stats.attention_items.MAX_LISTED",
         "attention": "find_attention_items",
         "in_words": "describe_range",
         "of_schedules": "schedule_problem_item",

@@ -47,13 +47,13 @@ if TYPE_CHECKING:
 
 #: The maximum length of a topic's name, in characters. There is a limit because the column is indexed.
 MAX_TOPIC_LENGTH = 255
-#: How long an event stays visible if its topic has no `keep`.
+#: How long an event is stored if its topic does not set `keep`.
 MIN_RETENTION = timedelta(days=1)
 #: The maximum value of `keep`.
 MAX_RETENTION = timedelta(days=3650)
 
 End = Literal["succeeded", "dead", "canceled", "ended"]
-#: The final states for each value of `when`.
+#: Maps each value of the `when` argument of `on()` to the task states that trigger the subscriber.
 ENDS: dict[str, tuple[State, ...]] = {
     "succeeded": (State.COMPLETED,),
     "dead": (State.DEAD,),
@@ -71,10 +71,10 @@ class Topic:
     """A topic that functions can subscribe to. A plain name is enough, unless you want to keep its events.
 
     Args:
-        name: such as "order.placed".
+        name: the name of the topic, such as "order.placed".
         keep: how long events are kept with their arguments, so that a new subscriber can receive them; see `replay`.
-            Seconds or a timedelta.
-        backend: the alias in TASKS that stores them.
+            Pass a number of seconds or a timedelta.
+        backend: the alias in TASKS of the backend that stores the events.
     """
 
     name: str
@@ -97,12 +97,13 @@ _subscribers: dict[str, dict[str, Task]] = {}
 def on(what: str | Topic | DjangoTask, when: End = "ended") -> Callable[[Callable[..., Any] | Task], Task]:
     """Subscribe a function to a topic, or to the end of another task.
 
-    The decorated function becomes a task. If it already is one, it keeps its options. It receives either the event's
+    The decorated function becomes a task. If it is already a task, it keeps its options. It receives either the event's
     arguments as keyword arguments, or the result of the task that has ended.
 
     Args:
         what: the topic to subscribe to, or the task whose end triggers the function.
-        when: if `what` is a task, how it must end: "succeeded", "dead", "canceled", or "ended" for all three.
+        when: if `what` is a task, the outcome that triggers the function: "succeeded", "dead", "canceled", or "ended"
+            for all three.
     """
 
     def decorate(function: Callable[..., Any] | Task) -> Task:
@@ -113,12 +114,12 @@ def on(what: str | Topic | DjangoTask, when: End = "ended") -> Callable[[Callabl
         if not hasattr(what, "module_path"):
             raise InvalidTask(f"on() takes a topic or a task, not {what!r}.")
         if when not in ENDS:
-            raise InvalidTask(f"on({what.module_path}, …) takes one of {', '.join(ENDS)}, not {when!r}.")
+            raise InvalidTask(f"on({what.module_path}, …) needs `when` to be one of {', '.join(ENDS)}, not {when!r}.")
         if subscriber.module_path == what.module_path:
             raise InvalidTask(f"{what.module_path} cannot subscribe to itself: it would run forever.")
         if any(limit.per for limit in subscriber.limits):
             raise InvalidTask(
-                f"{subscriber.module_path} only receives a task result, so its limits cannot have per=..."
+                f"{subscriber.module_path} only receives a task result, so its limits cannot use the `per` option."
             )
         for end in product(registry.names_of(what), ENDS[when]):
             registry.followers.setdefault(end, {})[subscriber.module_path] = subscriber
@@ -152,7 +153,7 @@ def _discover() -> None:
 
 @cache
 def _import_topics() -> None:
-    """Import the `topics` module of every installed app. An error is not cached, so it is raised every time."""
+    """Import the `topics` module of every installed app. Import errors are raised again on every call."""
     autodiscover_modules("topics")
 
 
@@ -163,7 +164,7 @@ def publish(topic: str | Topic, /, **arguments: Any) -> Sequence[TaskResult]:
         arguments: the keyword arguments for the subscribers.
 
     Returns:
-        The results of the tasks. It is not an error if the topic has no subscribers; the admin shows it.
+        The results of the tasks. A topic without subscribers is not an error, but it is reported in the admin.
 
     Raises:
         ArgumentsError: a subscriber does not take these arguments. Nothing was published.
@@ -216,7 +217,7 @@ VALUES (%(id)s, %(backend)s, %(topic)s, %(payload)s, %(parent)s, %(tasks)s, stat
 BATCH = 500
 #: How often a replay checks whether the transactions that it waits for have ended.
 POLL_SECONDS = 0.2
-#: Gets a new transaction id. Every transaction that has already written something has an older one.
+#: Gets a new transaction id. Any transaction that has already written data has a lower id.
 _NEW_TRANSACTION_ID = "/* dhara:replay */ SELECT pg_current_xact_id()::xid::text"
 #: Whether an older transaction is still open. Every transaction holds a lock on its own id until its changes are
 #: visible. Transactions in the server's other databases are ignored.
@@ -231,14 +232,14 @@ SELECT EXISTS (
 def replay(
     topic: Topic, subscriber: Task, *, since: datetime | timedelta | float, patience: float | timedelta = 600.0
 ) -> int:
-    """Enqueue a subscriber's tasks for kept events that it has not received, because it is new or has been fixed.
+    """Deliver stored events to a subscriber that missed them, such as a new subscriber or one that has been fixed.
 
     Each event reaches a subscriber once, even if several processes replay at once. Transactions that are open at the
-    start may have published events that are not visible yet, so this first waits for them to end. Run it only after all
-    processes have the code with the new subscription.
+    start may have published events that are not visible yet, so this function first waits for those transactions to
+    end. Run it only after all processes have the code with the new subscription.
 
     Args:
-        since: only events since this datetime. Seconds or a timedelta count back from now.
+        since: replay only events published since this datetime. A number of seconds or a timedelta means that long ago.
         patience: the longest time to wait for open transactions, as seconds or a timedelta.
 
     Returns:
@@ -250,11 +251,11 @@ def replay(
     from django_dhara.models import Event
 
     if math.isnan(seconds := to_seconds(patience)):
-        raise ValueError(f"patience must be seconds or a timedelta, not {patience!r}.")
+        raise ValueError(f"patience must be a number of seconds or a timedelta, not {patience!r}.")
     database = get_dhara_backend(topic.backend).settings.database
     if connections[database].in_atomic_block:
         raise TransactionManagementError(
-            "replay() cannot run inside a transaction: it waits for other transactions to end."
+            "replay() cannot run inside a transaction, because it waits for other transactions to end."
         )
     _wait_for_open_transactions(sql.on(database), monotonic() + seconds)
     start = timezone.now() - length if (length := to_timedelta(since)) is not None else since
@@ -270,7 +271,7 @@ def _wait_for_open_transactions(execute: sql.Execute, until: float) -> None:
     [[newest]] = execute(_NEW_TRANSACTION_ID, {})
     while execute(_HAS_OLDER_TRANSACTION, {"newest": newest})[0][0]:
         if monotonic() > until:
-            raise TimeoutError("a transaction that was open before the replay has not ended; nothing was enqueued.")
+            raise TimeoutError("replay() timed out waiting for an older transaction to end; nothing was enqueued.")
         sleep(POLL_SECONDS)
 
 

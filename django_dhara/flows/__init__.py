@@ -7,7 +7,7 @@
     release.py     the statement that releases or cancels a waiting task
     advance.py     updates links and releases tasks when their upstreams have ended
     follow_up.py   advances flows after an enqueue or an operator's change has committed
-    sweep.py       periodically advances any flows that the fast path missed
+    sweep.py       periodically advances any flows that were not advanced when a task ended
     cycles.py      finds subtasks that wait for the task that added them
     wait.py        `result.wait()`
     explain.py     describes what a task waits for
@@ -17,9 +17,9 @@ A waiting task is HELD and has a *link* to each task that it waits for, its *ups
 links. Tasks that a running task (a *step*) adds with `context.add()` become its parts in the same way.
 
 When a task ends, one statement records the outcome on the links to it, and a second statement releases or cancels their
-owners. If the last two upstreams end at the same moment, the one that is recorded later sees both. There is no counter,
-so they do not contend for one row. This is only the fast path: if a worker dies in between, the sweep does the same
-work.
+owners. If the last two upstreams end at the same moment, the one that is recorded later sees both. There is no shared
+counter, so upstreams never contend for the same row. This is only the fast path: if a worker dies in between, the sweep
+does the same work.
 """
 
 from django_dhara.flows.operations import Flow, batch, chain

@@ -30,8 +30,8 @@ class Advance:
 
     def __init__(self, ended: Iterable[UUID] = (), waiters: Iterable[UUID] = ()) -> None:
         self.ended, self.waiters = set(ended), set(waiters)
-        #: The sets and tasks of which a part (a member or subtask) has just succeeded. Their own status changes only if
-        #: that was their last unfinished part.
+        #: The task sets and tasks that have a member or subtask (a *part*) that has just succeeded. Their own status
+        #: changes only if that was their last unfinished part.
         self.progressed: set[UUID] = set()
         #: Released and canceled tasks that `run` has not returned yet, for example because a later statement failed.
         self.decided: list[DecidedTask] = []
@@ -40,7 +40,7 @@ class Advance:
         return bool(self.ended or self.progressed or self.waiters or self.decided)
 
     def step(self, execute: Execute) -> list[DecidedTask]:
-        """Run the next statement. If it fails, the sweep does the work later."""
+        """Run the next SQL statement. If it fails, the periodic sweep does the work later."""
         if self.waiters:
             decided = release(execute, _pop_batch(self.waiters))
             self.ended.update(task.id for task in decided if task.reason)
@@ -66,7 +66,7 @@ class Advance:
             self.ended.update(task.id for task in canceled)
 
     def run(self, execute: Execute, seconds: float = float("inf")) -> list[DecidedTask]:
-        """Run statements until nothing is left, or `seconds` have passed."""
+        """Run statements until there is no work left or `seconds` have passed."""
         deadline = monotonic() + seconds
         while (self.ended or self.progressed or self.waiters) and monotonic() < deadline:
             self.decided += self.step(execute)

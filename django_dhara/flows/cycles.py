@@ -16,7 +16,7 @@ from django_dhara.database.link_sql import NOT_COMPLETED
 from django_dhara.database.sql import Execute, array
 from django_dhara.models import AWAITING
 
-#: The maximum number of links that one search reads, nearest first.
+#: The maximum number of dependency links that one search for cycles reads. The nearest links are read first.
 MAX_LINKS = 50_000
 
 #: Selects the links to the dependencies that the row `node` is still waiting for.
@@ -48,7 +48,7 @@ def parts_in_cycles(execute: Execute, ids: Sequence[UUID]) -> list[UUID]:
 
 
 def _remove_dead_ends(edges: list[tuple[UUID, UUID]]) -> list[tuple[UUID, UUID]]:
-    """Return the edges that are in a cycle or lead to one, by removing all dead ends."""
+    """Return the edges that are in a cycle or lead to one, by discarding all paths that end without one."""
     sorter: TopologicalSorter[UUID] = TopologicalSorter()
     for start, end in edges:
         sorter.add(start, end)

@@ -14,7 +14,7 @@ from django_dhara.humanize import format_capped_count, format_duration, format_n
 from django_dhara.limits.explain import blocking_reasons
 from django_dhara.models import Queue, Task
 
-#: Counting stops after this many upstreams.
+#: The maximum number of upstream tasks (dependencies) to count.
 MAX_COUNTED = 200_000
 
 #: Counts a task's upstream tasks. Failed ones are read first, so that they are included even if the count is capped.
@@ -63,7 +63,7 @@ def _describe_upstreams(execute: sql.Execute, id_: UUID) -> str:
 
 
 def describe_progress(total: int, done: int, dead: int, function: str) -> str:
-    """Describe the progress of a task's upstreams. `function` is the function of one dead upstream."""
+    """Describe how many of a task's dependencies are done. If any is dead, `function` names one of those."""
     if total < MAX_COUNTED:
         text = _("%(done)s of %(total)s done") % {"done": format_number(done), "total": format_number(total)}
     else:

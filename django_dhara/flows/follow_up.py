@@ -18,7 +18,8 @@ from django_dhara.signals import has_active_receivers, send_signal, task_cancele
 from django_dhara.states import NOT_NEEDED
 from django_dhara.tasks.backends import backend_class, wake
 
-#: The longest time that a caller spends releasing and canceling waiting tasks. The sweep does the rest.
+#: The maximum time that a caller spends releasing and canceling waiting tasks. Any remaining work is left to the
+#: periodic sweep.
 FOLLOW_SECONDS = 2.0
 
 

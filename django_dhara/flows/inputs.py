@@ -24,12 +24,12 @@ def encode(call: Call, options: Options) -> tuple[payload.Encoded, tuple[str, ..
     """Encode a call's arguments. Also return the ids of any task results that are passed as arguments.
 
     Raises:
-        PayloadError: as in `payload.encode`.
+        PayloadError: the arguments cannot be stored; see `payload.encode`.
     """
     max_bytes, strict = options.max_payload_bytes, options.strict_json
     try:
         return payload.encode(call.args, call.kwargs, max_bytes=max_bytes, strict=strict), ()
-    except PayloadTypeError:  # search for results only now, so that ordinary calls stay fast
+    except PayloadTypeError:  # look for task results only if encoding fails, so ordinary calls stay fast
         ids: dict[str, None] = {}
         args, kwargs = _marked([call.args, call.kwargs], ids, {}, MAX_DEPTH + 1)
         if not ids:
@@ -75,7 +75,7 @@ def filled(arguments: Sequence[Any], results: Mapping[str, Any], form: str) -> A
     try:
         return _filled(list(arguments), results, lambda result: result.return_value if form == "values" else result)
     except ResultMissing as error:
-        raise Discard(f"An argument of this task is missing. {error}") from error
+        raise Discard(f"An argument of this task is unavailable. {error}") from error
 
 
 def _filled(value: Any, results: Mapping[str, Any], convert: Callable[[Any], Any]) -> Any:
@@ -89,7 +89,7 @@ def _filled(value: Any, results: Mapping[str, Any], convert: Callable[[Any], Any
 
 
 def read(database: str, task: UUID) -> dict[str, Any]:
-    """Read a task's inputs, in the form that `filled` takes as `results`."""
+    """Load the results that a task receives as arguments. The return value can be passed to `filled`."""
     from django_dhara.models import Link, Task
 
     links = Link.objects.using(database).filter(status__in=Link.Status.values, owner_id=task, argument__isnull=False)

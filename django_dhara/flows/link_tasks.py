@@ -35,7 +35,7 @@ WHERE NOT EXISTS (SELECT FROM dhara_task WHERE id = given.id AND finished_at IS 
 
 
 class Waiter(NamedTuple):
-    """A task that was inserted with `LINKED_LATER`, and what it waits for."""
+    """A new task and its dependencies. The task was inserted with `LINKED_LATER`, so it has no links yet."""
 
     id: str
     after: After
@@ -43,7 +43,7 @@ class Waiter(NamedTuple):
 
 
 def link_new_tasks(database: str, rows: Sequence[Row | Waiter]) -> None:
-    """Insert the links of tasks that were just inserted. Call it in the same transaction.
+    """Insert the links of tasks that were just inserted. Call this in the transaction that inserted them.
 
     Raises:
         TaskResultDoesNotExist: an upstream task is not in this database.
@@ -61,8 +61,8 @@ def link_new_tasks(database: str, rows: Sequence[Row | Waiter]) -> None:
     for chunk in chunks(upstreams):
         for (missing,) in execute(_MISSING, {"id": sql.array(chunk)}):
             raise TaskResultDoesNotExist(
-                f"Task {missing} cannot be waited for: it is not in the database {database!r}. It was rolled back or "
-                "pruned, or is not committed yet. Nothing was enqueued."
+                f"Cannot wait for task {missing}, because it is not in the database {database!r}. It was rolled back "
+                "or pruned, or is not committed yet. Nothing was enqueued."
             )
     links.insert(execute, new_links)
     owners = {link.owner for link in new_links}
@@ -80,7 +80,7 @@ def _build_links(row: Row | Waiter, sets: dict[TaskSet, str]) -> Iterator[NewLin
 #: Checks the lease without locking the row. Claims skip locked rows, so a run that hangs before its commit would
 #: otherwise block the next run. If the hung run does commit later, its subtasks are added to those of the newer run, as
 #: happens after any retry.
-_FENCE = """/* dhara:fence */
+_CHECK_LEASE = """/* dhara:fence */
 SELECT cancel_requested_at IS NOT NULL FROM dhara_task
 WHERE id = %(id)s AND lease = %(lease)s AND coalesce(state = 'RUNNING', false)
 """
@@ -93,17 +93,20 @@ WITH RECURSIVE reached(id) AS (
 )
 SELECT true FROM reached WHERE id = %(id)s LIMIT 1
 """
-CYCLE = "context.add(): a part cannot wait for its own step, or for a task after it: they would wait for each other."
+CYCLE = (
+    "context.add(): a subtask cannot wait for the task that added it, or for a task that depends on that task, "
+    "because they would wait for each other."
+)
 
 
 def add_parts(database: str, step: UUID, lease: int, parts: Sequence[str]) -> None:
     """Add tasks as parts (subtasks) of a running task. Call this in the enqueuing transaction; see `Context.add`."""
     execute = sql.on(database)
-    rows = execute(_FENCE, {"id": step, "lease": lease})
+    rows = execute(_CHECK_LEASE, {"id": step, "lease": lease})
     if not rows:
-        raise LeaseLost(f"this run of task {step} has lost its lease; nothing was added")
+        raise LeaseLost(f"this run of task {step} has lost its lease, so no subtasks were added")
     if rows[0][0]:
-        raise TaskCanceled(f"task {step} was canceled; nothing was added")
+        raise TaskCanceled(f"task {step} was canceled, so no subtasks were added")
     if execute(_WAITS_FOR_STEP, {"id": step, "parts": sql.array(parts)}):
         raise InvalidTask(CYCLE)
     links.insert(execute, [NewLink(str(step), part, "PART") for part in parts])
@@ -120,7 +123,7 @@ WHERE link.is_set OR (SELECT finished_at IS NOT NULL FROM dhara_task WHERE id = 
 def _check_upstreams_on_commit(
     database: str, owners: list[str], without_links: list[UUID], parts: Sequence[UUID] = ()
 ) -> None:
-    """Check for finished upstreams after the commit.
+    """After the commit, check whether any of the upstream tasks have already finished.
 
     An upstream that ends before the commit cannot see the new links, so it does not update them.
     """

@@ -18,8 +18,9 @@ from django_dhara.states import DISCARDED, NOT_NEEDED
 CHANNEL = "dhara ended"
 
 
-#: An SQL condition that checks whether any link has failed. Usually none has, which saves two lookups per task. After
-#: many tasks are revived, the check has to scan many dead index entries, so it is skipped for fewer than 100 tasks.
+#: An SQL condition that checks whether any link has failed. Usually no link has failed, and this check then saves two
+#: lookups per task. After many tasks are revived, the check has to scan many dead index entries, so it is skipped for
+#: fewer than 100 tasks.
 ANY_FAILED = f"""(cardinality(%(id)s::uuid[]) < 100 OR (
     SELECT true FROM dhara_link WHERE status IN ({DEAD}, {CANCELED}) ORDER BY status LIMIT 1) IS NOT NULL)"""
 #: An SQL condition that is true if the row `task` was canceled, discarded or deleted.
@@ -27,7 +28,7 @@ WILL_NEVER_SUCCEED = f"(coalesce(task.state, 'CANCELED') = 'CANCELED' OR task.re
 
 
 class NewLink(NamedTuple):
-    """The values of a link's columns."""
+    """The column values of a link that is about to be inserted."""
 
     owner: str
     upstream: str
@@ -51,10 +52,11 @@ def insert(execute: Execute, links: Sequence[NewLink]) -> None:
 
 
 class MarkResult(NamedTuple):
-    """The result of `mark`: what has to be checked next.
+    """The result of `mark`, which lists the tasks and sets to check next.
 
     Attributes:
-        wholes: the sets and tasks with a part (a member or subtask) whose new status is anything but success.
+        wholes: the sets and tasks with a part (a member or subtask) whose status has changed to something other than
+            success.
         waiters: the waiting tasks whose dependencies may now be met.
         has_more: whether there were too many links for one statement.
         progressed: sets and tasks whose changed parts all succeeded. They are not in `wholes`.

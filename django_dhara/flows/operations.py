@@ -52,7 +52,7 @@ def chain(*steps: Call | Iterable[Call]) -> Any:
 
 
 def _enqueue_at_once(stages: list[list[Call]], database: str) -> Sequence[TaskResult]:
-    """Insert all tasks first and their links afterward, because a call with a key may resolve to an existing task."""
+    """Insert all tasks before their links, because a call with a key may turn out to match an existing task."""
     from django_dhara.flows.link_tasks import Waiter, link_new_tasks
 
     first, *others = nonempty_stages = [stage for stage in stages if stage]
@@ -82,7 +82,7 @@ def batch(calls: Iterable[Call], *, then: Call, when: When | None = None) -> Tas
 
     Args:
         calls, then: created with `task.bind(...)`. If `calls` is empty, the final task starts immediately.
-        when: as in `Task.using`.
+        when: the condition under which the final task runs; see `Task.using`.
 
     Returns:
         The result of the final task.
@@ -128,7 +128,7 @@ WHERE EXISTS (SELECT FROM dhara_link WHERE upstream_id = given.id AND kind <> 'W
 class Flow:
     """A group of tasks that are connected by dependencies, directly or indirectly.
 
-    Each method reads the flow again, and raises Django's TaskResultDoesNotExist if none of its tasks is left.
+    Each method reads the flow again, and raises Django's TaskResultDoesNotExist if all of its tasks have been deleted.
 
     Args:
         member: any task in the flow, given as the result of `enqueue` or as its id.
@@ -198,15 +198,17 @@ class Flow:
                 raise TaskResultDoesNotExist(str(self.id))
             if not (set(members) <= set(ids) and self._unlink(list(nodes)) and self._delete(members)):
                 raise ValueError(
-                    "Another task still needs a task of this flow: an @on() task that has not completed, or one that "
-                    "is being enqueued. Try again later, or delete that task first."
+                    "Cannot delete this flow, because an @on() task that has not completed, or a task that is being "
+                    "enqueued, still depends on it. Try again later, or delete that task first."
                 )
         return len(members)
 
     @staticmethod
     def _require_ended(states: dict[UUID, str]) -> list[UUID]:
         if unfinished := sum(state not in FINAL for state in states.values()):
-            raise ValueError(f"{unfinished} of the {len(states)} tasks of this flow have not ended: cancel it first.")
+            raise ValueError(
+                f"Cannot delete a flow with unfinished tasks ({unfinished} of {len(states)}): cancel it first."
+            )
         return list(states)
 
     def _unlink(self, nodes: list[UUID]) -> bool:
@@ -245,6 +247,6 @@ def _query_flow(database: str, statement: str, member: UUID) -> Sequence[Any]:
 
 def _change_each(verb: Verb, ids: Sequence[UUID], *, database: str) -> dict[UUID, str]:
     """Cancel, revive or delete these tasks, with the same code that the admin's actions use."""
-    from django_dhara.operate.tasks import change_each  # imported late: that module imports this package
+    from django_dhara.operate.tasks import change_each  # avoid a circular import
 
     return change_each(verb, ids, database=database)

@@ -16,7 +16,7 @@ from django_dhara.states import IN_CYCLE, NOT_NEEDED
 
 
 def _first_match_sql(condition: str, statuses: str, expression: str = "true") -> str:
-    """Return SQL that finds the first task that meets `condition`, among the row `failed` and its failed parts.
+    """Return SQL that searches the row `failed` and its failed parts for the first task matching `condition`.
 
     The condition is checked against the current task rows rather than the status stored in the links.
     """
@@ -44,11 +44,12 @@ _IS_UNFINISHED = _first_match_sql(
     f"task.state IN ('PENDING', 'HELD', 'RUNNING') OR {has_link('node.id', 'PART', OPEN)}", _FAILED
 )
 
-#: A release clears `awaits`, so a failure handler's `when="dead"` is saved in its metadata; see `wait_again`.
+#: Releasing a task clears its `awaits` column, so a failure handler's `when="dead"` is saved in its metadata; see
+#: `wait_again`.
 _METADATA_WITH_WHEN = f"""coalesce(metadata, jsonb_build_object()) || jsonb_build_object(
             '{OPTIONS_KEY}', coalesce(metadata -> '{OPTIONS_KEY}', jsonb_build_object()) || '{{"when": "dead"}}')"""
 
-#: - `failed`: the upstreams whose links say DEAD or CANCELED. They may have been revived since, so `fact` checks
+#: - `failed`: the upstreams whose links are marked DEAD or CANCELED. They may have been revived since, so `fact` checks
 #:   their task rows, once per upstream rather than once per waiter.
 #: - `evaluated`: whether each waiting task can start and, if it never can, the reason.
 #: - `locked`: the state is checked again under the lock, so a task is released only once. The UPDATE finds the row by

@@ -1,8 +1,8 @@
-"""The sweep checks every link that is not COMPLETED, and then every task that waits for other tasks.
+"""The periodic sweep, which checks every link that is not COMPLETED and then every task that waits for others.
 
 It catches up on work that a dead worker left unfinished, on tasks that were finished by a worker running the first
-release of this package, and on rows that were deleted manually. It runs in slices: one worker at a time continues where
-the previous one stopped.
+release of this package, and on rows that were deleted manually. It runs in batches, called *slices*. One worker at a
+time processes a slice, starting where the previous slice ended.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from django_dhara.flows.advance import Advance
 from django_dhara.lifecycle.expire import DecidedTask
 from django_dhara.models import AWAITING
 
-#: The number of rows per slice.
+#: The number of rows that the sweep checks in one batch.
 SLICE = 2000
 
 #: The sweep's cursor: the status, owner and upstream of the last link checked. Once the links are done, the status is
@@ -28,7 +28,7 @@ START: SweepCursor = [0, _NIL_ID, _NIL_ID]
 
 _UNFINISHED = f"SELECT * FROM dhara_link WHERE status < {COMPLETED} {{}} ORDER BY status, owner_id, upstream_id LIMIT"
 _AWAITING = f"SELECT id FROM dhara_task WHERE {AWAITING} {{}} ORDER BY id LIMIT"
-#: An SQL condition that is true if there is anything to sweep.
+#: An SQL condition that is true if there are any links or waiting tasks for the sweep to check.
 HAS_WORK = f"EXISTS (({_UNFINISHED.format('')} 1) OFFSET 0) OR EXISTS (({_AWAITING.format('')} 1) OFFSET 0)"
 
 #: Reads the next slice of links. It also deletes orphaned links, whose owner is neither an existing task nor a set that

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 #: The initial delay between polls. The delay doubles after each poll, up to the POLL_SECONDS setting.
 FIRST_POLL_SECONDS = 0.05
-#: The minimum time that a statement may take, even if the wait has already timed out. It is also the longest delay
+#: The minimum statement timeout, which applies even if the wait has already timed out. It is also the longest delay
 #: between attempts to reconnect during an outage.
 MIN_STATEMENT_SECONDS = 0.5
 
@@ -62,7 +62,7 @@ class Part(NamedTuple):
 
 
 class Watch:
-    """One call to `result.wait()`. Create it on the thread whose transaction may have enqueued the task."""
+    """The state of one `result.wait()` call. Create it on the caller's thread, which may have an open transaction."""
 
     def __init__(self, backend: DharaBackend, task: str, seconds: float) -> None:
         self._alias, self._options, self._task = backend.alias, backend.settings, task
@@ -79,13 +79,13 @@ class Watch:
             while not self._is_abandoned.is_set() and not self._has_ended():
                 if monotonic() >= self._deadline:
                     raise WaitTimeout(
-                        f"Task {self._task} has not ended within {self._seconds:g} s: {self._last_status}."
+                        f"Task {self._task} did not finish within {self._seconds:g} s: {self._last_status}."
                     )
                 self._listen(min(monotonic() + delay, self._deadline))
                 delay = min(delay * 2, max(self._options.poll_seconds, FIRST_POLL_SECONDS))
 
     async def await_(self) -> None:
-        """Wait on a dedicated thread. In a shared pool, long waits would make other waits miss their timeouts."""
+        """Wait on a dedicated thread, because long waits could fill a shared pool and delay other timeouts."""
         thread = ThreadPoolExecutor(1, "dhara-wait")
         try:
             await asyncio.wrap_future(thread.submit(self.wait))
@@ -93,7 +93,7 @@ class Watch:
             self._is_abandoned.set()
             thread.shutdown(wait=False)
 
-    def undone_part(self, execute: sql.Execute | None = None) -> Part | None:
+    def find_incomplete_part(self, execute: sql.Execute | None = None) -> Part | None:
         """Return a failed subtask if there is one, or else an unfinished one, or None.
 
         By default, the query runs on Django's connection.
@@ -117,18 +117,19 @@ class Watch:
     def _read_status(self) -> tuple[bool, str]:
         """Return whether the task has ended, and the name of its queue."""
         for state, has_ended, queue in self._session.execute(_STATE, {"id": self._task}):
-            part = self.undone_part(self._session.execute) if state == State.COMPLETED else None
+            part = self.find_incomplete_part(self._session.execute) if state == State.COMPLETED else None
             self._last_status = f"its part {part.id} is {part.state}" if part else f"it is {state}"
             return part.has_failed if part else has_ended, queue
         if self.is_in_transaction:
             raise NotCommitted(
                 f"Task {self._task} is not committed, so no worker can run it while this transaction is open. Call "
-                "wait() after the atomic() block; ATOMIC_REQUESTS opens one, too. In a TestCase, call run_all() first."
+                "wait() after the atomic() block. Note that ATOMIC_REQUESTS also opens a transaction. In a TestCase, "
+                "call run_all() first."
             )
         raise TaskResultDoesNotExist(self._task)
 
     def _subscribe(self) -> None:
-        """Ask to be notified when the task ends.
+        """Subscribe to the notification that is sent when the task ends.
 
         This also wakes the workers, because they only detect that links exist when they claim tasks.
         """

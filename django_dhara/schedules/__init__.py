@@ -9,7 +9,7 @@
     renames.py      prevents duplicate schedules when a function is renamed
     change.py       pauses, resumes, runs and removes schedules
     tick.py         enqueues the tasks of the slots that are due
-    slots.py        stores a task's slot in its metadata
+    slots.py        stores a task's scheduled time in its metadata
 
 A *slot* is a point in time at which a schedule is due. Starting the due slots is called a *tick*. There is no leader,
 so any worker can do it. A single statement inserts both a slot and its task, and the slots table rejects duplicates.

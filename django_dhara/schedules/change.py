@@ -55,7 +55,7 @@ WHERE id = %(id)s AND NOT EXISTS (SELECT FROM dhara_task WHERE id = last_task_id
 
 
 def pause(execute: Execute, id_: int) -> bool:
-    """Pause a schedule, so that it starts no tasks until `resume`."""
+    """Pause a schedule, so that it starts no tasks until it is resumed."""
     return bool(execute(_PAUSE, {"id": id_}))
 
 
@@ -76,7 +76,7 @@ def remove(execute: Execute, id_: int) -> bool:
 
 
 def run_now(execute: Execute, backend: str, options: Options, id_: int) -> StartedTask | None:
-    """Start a task of this schedule now, even if it is paused or its last task has not ended.
+    """Run the schedule's task now, even if the schedule is paused or its previous task has not finished.
 
     The task's slot is the current time. The regular slots, and the `previous` slot that each of them sees, are not
     affected. If the function is unique and an equal task is waiting, that task is returned instead. Returns None if the

@@ -28,7 +28,7 @@ class Field(NamedTuple):
     cycle: range
     #: The `CronSim` attribute that holds the values selected for this field.
     attribute: str
-    #: The argument of `every()` that counts in the same unit, if there is one.
+    #: The matching keyword argument of `every()`, such as "minutes", if there is one.
     unit: str = ""
     names: tuple[str, ...] = ()
 
@@ -46,7 +46,8 @@ _FIELDS = _MINUTE, _HOUR, _DAY, _MONTH, _WEEKDAY = (
     Field("day of week", range(7), "weekdays", "days", _WEEKDAYS),
 )
 
-#: `mon #2` is not a comment. It is more likely a mistake for `mon#2`, the second Monday.
+#: Matches a trailing comment. `mon #2` is not treated as one, because it is probably a typo for `mon#2` (the second
+#: Monday).
 _COMMENT = re.compile(r"(?:^|\s)#(?![1-5]\s*$).*")
 _ZONE = re.compile(r"""(?:CRON_)?TZ=(["']?)(?P<name>\S+?)\1 """, re.IGNORECASE)
 _RANGE = re.compile(r"(?P<first>\w+)-(?P<last>\w+)(?:/(?P<step>0*[1-9][0-9]*))?", re.ASCII)
@@ -121,7 +122,7 @@ def _suggest_fixes(line: str) -> Iterator[str]:
         arguments = ", ".join(f"{_UNITS[unit]}={number}" for number, unit in amounts)
         yield f"For an interval, use every({arguments or 'minutes=5'})"
     elif line.lower() == "@reboot":
-        yield "A schedule cannot run at startup: enqueue the task from the script that starts or deploys your project"
+        yield "A schedule cannot run at startup. Enqueue the task from your startup or deployment script instead"
     elif len(parts) > len(_FIELDS):
         yield from _suggest_five_fields(parts)
     elif any(re.match(r"H\b", part, re.IGNORECASE) for part in parts):
@@ -143,23 +144,23 @@ def _suggest_five_fields(parts: list[str]) -> Iterator[str]:
         with suppress(ValueError):  # skip a suggestion that is not a valid expression
             yield f"If {condition}, write {validate_cron_line(_normalize_fields(five_fields))!r}"
     if "?" in parts:
-        yield "Monday is day 1 of the week here, and day 2 in Quartz and AWS"
+        yield "Note that Monday is day 1 of the week in cron, but day 2 in Quartz and AWS"
 
 
 def cron_warnings(line: str) -> list[str]:
     """Return warnings for a cron expression that is valid but probably does not do what its author intended."""
     parts = validate_cron_line(line).split()
     parsed = CronSim(" ".join(parts), BEGINNING)
-    meanings = [
+    explanations = [
         *(_long_step_warning(field, part, parsed) for field, part in zip(_FIELDS, parts, strict=True)),
         _every_minute_warning(parts, parsed),
         _either_day_warning(parts, parsed),
     ]
-    return [f"The cron line {line!r} {meaning}." for meaning in meanings if meaning]
+    return [f"The cron line {line!r} {explanation}." for explanation in explanations if explanation]
 
 
 def _long_step_warning(field: Field, text: str, parsed: CronSim) -> str:
-    """Warn about a step that is long enough to give uneven gaps.
+    """Warn about a step value that is so large that the runs are unevenly spaced.
 
     A minute step, for example, restarts every hour. `*/7` still gives almost equal gaps, but `*/45` does not.
     """
@@ -176,19 +177,22 @@ def _long_step_warning(field: Field, text: str, parsed: CronSim) -> str:
 
 
 def _every_minute_warning(parts: list[str], parsed: CronSim) -> str:
-    """Warn about a line like `* 3 * * *`. With a range of hours, as in `* 9-17 * * *`, it is usually intended."""
+    """Warn that an expression like `* 3 * * *` runs every minute.
+
+    A range of hours, as in `* 9-17 * * *`, gets no warning, because it is usually intentional.
+    """
     if parts[0] != "*" or any((hour + 1) % 24 in parsed.hours for hour in parsed.hours):
         return ""
     once = " ".join(["0", *parts[1:]])
-    return f"runs every minute of the hours that it selects. To run once in each of them, write {once!r}"
+    return f"runs every minute during the selected hours. To run once per selected hour, write {once!r}"
 
 
 def _either_day_warning(parts: list[str], parsed: CronSim) -> str:
     minute, hour, day, month, weekday = parts
     if day.startswith("*") or weekday.startswith("*"):
         return ""
-    meaning = f"runs when the day of month is {day}, and also whenever the day of week is {weekday}"
+    explanation = f"runs when the day of month is {day}, and also whenever the day of week is {weekday}"
     week = next((week for week in range(1, 5) if parsed.days == {*range(7 * week - 6, 7 * week + 1)}), None)
     if week is None or _parse_value(_WEEKDAY, weekday) is None:
-        return f"{meaning}. To require both, set one of them to * and check it in the function"
-    return f"{meaning}. To require both, write '{minute} {hour} * {month} {weekday}#{week}'"
+        return f"{explanation}. To require both, set one of them to * and check that condition in your function"
+    return f"{explanation}. To require both, write '{minute} {hour} * {month} {weekday}#{week}'"

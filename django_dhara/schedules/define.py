@@ -96,12 +96,13 @@ def _overridden_options(task: DjangoTask) -> dict[str, Any]:
     declared_task = registry.known(task.module_path)
     _check_repeatable(task)
     if getattr(task, "unique", None) is not getattr(declared_task, "unique", None):
-        raise ScheduleError("a schedule uses the `unique` option of its function: set it on @task.")
+        raise ScheduleError("`unique` cannot be set for a schedule: set it on the function's @task decorator instead.")
     options = {name: getattr(task, name, None) for name in OPTIONS}
     if options["metadata"]:
         options["metadata"] = json.loads(payload.encode_metadata(options["metadata"], max_bytes=MAX_METADATA_BYTES))
     if isinstance(expires := getattr(task, "expires", None), timedelta):
-        # Stored in the metadata, because workers of the previous release reject unknown options but ignore this key.
+        # This option is stored in the metadata, because workers of the previous release reject unknown options but
+        # ignore this key.
         options["metadata"] = {**(options["metadata"] or {}), OPTIONS_KEY: {"expires": expires.total_seconds()}}
     return {name: value for name, value in options.items() if value != getattr(declared_task, name, None)}
 
@@ -109,9 +110,9 @@ def _overridden_options(task: DjangoTask) -> dict[str, Any]:
 def _check_repeatable(task: DjangoTask) -> None:
     names = [*one_time_options(task), *["run_after"] * bool(getattr(task, "delay", None))]
     if names == ["expires"]:
-        raise ScheduleError("a schedule starts a new task for each slot: set expires to a timedelta, not a datetime.")
+        raise ScheduleError("a schedule runs repeatedly, so expires must be a timedelta, not a datetime.")
     if names:
-        raise ScheduleError(f"a schedule starts a new task for each slot: leave out {' and '.join(names)}.")
+        raise ScheduleError(f"a schedule starts a new task for each run, so it cannot use {' and '.join(names)}.")
 
 
 def decode_task_options(stored: Mapping[str, Any]) -> dict[str, Any]:
@@ -119,8 +120,8 @@ def decode_task_options(stored: Mapping[str, Any]) -> dict[str, Any]:
     options = {**stored}
     if isinstance(metadata := options.get("metadata"), dict) and isinstance(metadata.get(OPTIONS_KEY), dict):
         del options["metadata"]
-        rest = {key: value for key, value in metadata.items() if key != OPTIONS_KEY}
-        options |= metadata[OPTIONS_KEY] | ({"metadata": rest} if rest else {})
+        user_metadata = {key: value for key, value in metadata.items() if key != OPTIONS_KEY}
+        options |= metadata[OPTIONS_KEY] | ({"metadata": user_metadata} if user_metadata else {})
     return options
 
 
@@ -184,8 +185,8 @@ _TIMING_COLUMNS = ("cron", "every_seconds", "time_zone", "starts_at", "ends_at",
 _DEFINITION_COLUMNS = ("source", "function", "payload", "options", "makes_up", "may_overlap", *_TIMING_COLUMNS)
 _SAME_TIMES = f"{_row_sql('old', *_TIMING_COLUMNS)} IS NOT DISTINCT FROM {_row_sql('excluded', *_TIMING_COLUMNS)}"
 
-#: An unchanged schedule is neither written nor locked. If a schedule that a worker could not start is changed, it is
-#: retried immediately.
+#: Inserts or updates schedules. Unchanged ones are neither written nor locked. Changing a schedule that failed to start
+#: causes an immediate retry.
 _DEFINE = f"""/* dhara:define */
 INSERT INTO dhara_schedule AS old (backend, name, {", ".join(_DEFINITION_COLUMNS)}, next_slot, due_at, changed_at)
 SELECT %(backend)s::text, given.name, {", ".join(f"given.{each}" for each in _DEFINITION_COLUMNS)},
@@ -261,8 +262,9 @@ DELETE FROM dhara_slot WHERE schedule_id IN (SELECT id FROM ended)
 def write_declared(execute: Execute, backend: str) -> None:
     """Save the schedules that the code declares, and delete those that it no longer declares.
 
-    If processes run different code, the one that starts last determines the stored schedules. Schedules of functions
-    that this process has not imported are kept, because they may belong to a newer or older release.
+    If processes run different versions of the code, the process that starts last determines the stored schedules.
+    Schedules of functions that this process has not imported are kept, because they may belong to a newer or older
+    release.
 
     Raises:
         ScheduleError: some schedules cannot be stored. All the others have been saved.
@@ -273,7 +275,7 @@ def write_declared(execute: Execute, backend: str) -> None:
             definitions.append(declared_definition(task, recurrence))
         except (DharaError, InvalidTask) as error:
             problems.append(f"{name:.300}: {error}")
-    owners.free_names(execute, backend, [each.name for each in definitions])
+    owners.delete_conflicting_api_schedules(execute, backend, [each.name for each in definitions])
     renames.apply_renames(execute, backend)
     try:
         define(execute, backend, definitions)

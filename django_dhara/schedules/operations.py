@@ -34,17 +34,17 @@ def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - 
     If the cron expression is one that is often misread, a warning is logged that explains what it means.
 
     Args:
-        name: unique in the backend, up to 255 characters.
+        name: a name of up to 255 characters that is unique within the backend.
         when: the result of `cron()` or `every()`, a cron expression, a number of seconds or a timedelta.
         call: the call to enqueue, created with `task.bind(...)`.
 
     Raises:
         ScheduleError: the name belongs to a schedule declared in code or created in the admin, or a value is not valid.
-        ArgumentsError, PayloadError: as in `enqueue`.
+        ArgumentsError, PayloadError: the call's arguments are invalid; see `enqueue`.
     """
     when = to_recurrence(when)
     if not isinstance(call, Call):
-        raise ScheduleError(f"schedule {name!r}: its call must be created with task.bind(...), not {call!r}.")
+        raise ScheduleError(f"schedule {name!r}: `call` must be created with task.bind(...), not {call!r}.")
     backend: DharaBackend = backend_of(call.task)
     backend.validate_task(call.task)
     definition = build_definition(name, "PROGRAM", when, call, max_bytes=backend.settings.max_payload_bytes)
@@ -74,7 +74,7 @@ def remove(name: str, *, backend: str = "default") -> bool:
 
 
 def pause(name: str, *, backend: str = "default") -> bool:
-    """Pause a schedule until `resume()`. Returns False if it does not exist or is already paused."""
+    """Pause a schedule until `resume()` is called. Returns False if it does not exist or is already paused."""
     return _apply_change("pause", name, backend)
 
 
@@ -84,11 +84,11 @@ def resume(name: str, *, backend: str = "default") -> bool:
 
 
 def run_now(name: str, *, backend: str = "default") -> str | None:
-    """Start a task of this schedule now. Its regular slots are not affected.
+    """Run the schedule's task now. Its regular runs are not affected.
 
     Returns:
         The id of the task, or None if there is no such schedule. If the function is unique and an equal task is
-        waiting, no task is added, and the id is that of the waiting one.
+        waiting, no task is added, and the waiting task's id is returned.
     """
     from django_dhara.schedules import change
 

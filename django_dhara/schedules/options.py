@@ -24,7 +24,8 @@ from django_dhara.schedules.times import Cron, Interval, Timing
 
 #: The named values of `missed`, and how many missed slots each one runs.
 MISSED = {"none": 0, "latest": 1, "all": 1000}
-#: With `missed="none"`, a slot still runs if it is no later than this, for example because workers were restarting.
+#: With `missed="none"`, a slot still runs if it is overdue by no more than this, for example because workers were
+#: restarting.
 GRACE_PERIOD = timedelta(seconds=60)
 MIN_INTERVAL, MAX_INTERVAL = timedelta(seconds=1), timedelta(days=36_500)
 _EPOCH, _MICROSECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
@@ -39,15 +40,15 @@ class Recurrence:
     interval: timedelta | None = None
     #: The name of the time zone, or "" for the TIME_ZONE setting.
     tz: str = ""
-    #: No slot is before `start` or after `end`.
+    #: The schedule runs only between `start` and `end`.
     start: datetime | None = None
     end: datetime | None = None
-    #: How many of the most recent missed slots still run.
+    #: The maximum number of missed runs to catch up on. The most recent ones are chosen.
     missed: int = 1
     #: Whether a slot runs even if the schedule's previous task has not ended.
     overlaps: bool = False
     jitter: timedelta = timedelta()
-    #: Distinguishes the schedules of a function that has more than one.
+    #: A name that tells this schedule apart from other schedules of the same function.
     name: str = ""
     args: Sequence[Any] = ()
     kwargs: Mapping[str, Any] = field(default_factory=dict)
@@ -103,10 +104,10 @@ Times = Recurrence | str | timedelta | float
 class Options(TypedDict, total=False):
     """The options that both `cron()` and `every()` accept."""
 
-    #: Nothing runs before this time. `every()` counts its intervals from `start`, or by default from midnight UTC on 1
-    #: January 1970.
+    #: The schedule does not run before this time. `every()` counts its intervals from `start`, or by default from
+    #: midnight UTC on 1 January 1970.
     start: datetime | None
-    #: Nothing runs after this time.
+    #: The schedule does not run after this time.
     end: datetime | None
     #: What to do with slots that were missed because no worker was running. "latest": run the newest one. "none": skip
     #: any that is more than a minute late. "all" or a number: run that many of the newest, up to 1,000.
@@ -116,9 +117,9 @@ class Options(TypedDict, total=False):
     overlap: Literal["skip", "allow"] | None
     #: A random delay of up to this many seconds for each slot, so that not all schedules start at once.
     jitter: float | timedelta
-    #: Required if a function has several schedules.
+    #: The name of the schedule. It is required if a function has several schedules.
     name: str
-    #: The function's arguments, for a schedule on the decorator.
+    #: The arguments to pass to the function, if the schedule is declared on the task's decorator.
     args: Sequence[Any]
     kwargs: Mapping[str, Any] | None
 
@@ -127,9 +128,10 @@ def cron(line: str, *, tz: str | tzinfo | None = "", **options: Unpack[Options])
     """Run according to a cron expression, such as `"0 3 * * *"` (minute, hour, day of month, month, day of week).
 
     Args:
-        line: up to 1,000 characters. It may start with `CRON_TZ=Europe/Berlin` and end with a comment.
-        tz: the time zone, such as "Europe/Berlin". Default: the TIME_ZONE setting. A fixed time runs once on the
-            days on which clocks change.
+        line: the cron expression, up to 1,000 characters long. It may start with `CRON_TZ=Europe/Berlin` and end with a
+            comment.
+        tz: the time zone, such as "Europe/Berlin". Default: the TIME_ZONE setting. A schedule with a fixed time of day
+            runs exactly once on days when the clocks change.
         options: see `Options`.
 
     Raises:
@@ -143,7 +145,7 @@ def cron(line: str, *, tz: str | tzinfo | None = "", **options: Unpack[Options])
         raise ScheduleError(f"{error}.") from None
     zones = {_zone_name(tz), _zone_name(inline_zone)} - {""}
     if len(zones) > 1:
-        raise ScheduleError(f"the time zone in {line!r} conflicts with tz={tz!r}: give only one of them.")
+        raise ScheduleError(f"the time zone in {line!r} conflicts with tz={tz!r}: specify only one of them.")
     return _build_recurrence(line=stored, tz=next(iter(zones), ""), **_clean_options(**options))
 
 
@@ -160,7 +162,8 @@ def every(
     """Run at a fixed interval, such as `every(minutes=5)`: at 0, 5, 10 … minutes past the hour.
 
     Args:
-        interval: seconds or a timedelta, instead of `days`, `hours`, `minutes` and `seconds`. At least a second.
+        interval: a number of seconds or a timedelta, as an alternative to `days`, `hours`, `minutes` and `seconds`. The
+            minimum is one second.
         options: see `Options`.
 
     Raises:
@@ -176,14 +179,14 @@ def every(
         arguments = [] if interval is None else [repr(interval)]
         arguments += [f"{name}={value!r}" for name, value in parts.items() if value != 0]
         raise ScheduleError(
-            f"every() needs an interval between a second and {MAX_INTERVAL.days} days, such as every(minutes=5), "
+            f"every() needs an interval between one second and {MAX_INTERVAL.days} days, such as every(minutes=5), "
             f"not every({', '.join(arguments)})."
         )
     return _build_recurrence(interval=length, **_clean_options(**options))
 
 
 def to_recurrence(times: object) -> Recurrence:
-    """Return the recurrence for any form of `Times`.
+    """Convert a cron expression or an interval to a `Recurrence`. A `Recurrence` is also accepted.
 
     Raises:
         ScheduleError: the value is not valid.
@@ -207,13 +210,13 @@ def _build_recurrence(**fields: Any) -> Recurrence:
 
 
 def _check_jitter(recurrence: Recurrence) -> None:
-    """Reject a jitter that could delay a slot until the next one is due, because it would then count as missed."""
+    """Reject jitter that could delay a run until the next run is due, because the first would count as missed."""
     slots = pairwise(islice(recurrence.upcoming(datetime(2000, 1, 1, tzinfo=UTC)), 50))
     shortest = min((later - slot for slot, later in slots), default=MAX_INTERVAL)
     if recurrence.jitter >= shortest:
         jitter, gap = recurrence.jitter.total_seconds(), shortest.total_seconds()
         raise ScheduleError(
-            f"jitter={jitter:g} is too long for slots that are {gap:g} seconds apart: use a smaller jitter, or "
+            f"jitter={jitter:g} is too large for runs that are {gap:g} seconds apart: use a smaller jitter, or "
             "missed='all'."
         )
 
@@ -260,14 +263,16 @@ def _clean_overlap(overlap: str | None, missed: str | int) -> bool:
     if overlap not in (None, "skip", "allow"):
         raise ScheduleError(f"overlap must be 'skip' or 'allow', not {overlap!r}.")
     if overlap == "skip" and runs_multiple:
-        raise ScheduleError(f"missed={missed!r} runs slots concurrently: use overlap='allow', or missed='latest'.")
+        raise ScheduleError(
+            f"missed={missed!r} can start several runs at once: use overlap='allow' or missed='latest'."
+        )
     return overlap == "allow" or runs_multiple
 
 
 def _clean_jitter(jitter: object) -> timedelta:
     seconds = to_seconds(jitter)
     if not 0 <= seconds <= 86_400:
-        raise ScheduleError(f"jitter must be a timedelta or seconds, between 0 and 86400, not {jitter!r}.")
+        raise ScheduleError(f"jitter must be between 0 and 86400 seconds, as a number or a timedelta, not {jitter!r}.")
     return timedelta(seconds=seconds)
 
 
@@ -296,14 +301,14 @@ def get_time_zone(name: str) -> tzinfo:
     """Return the time zone with this name, ignoring case. An empty name means the TIME_ZONE setting.
 
     Raises:
-        ScheduleError: there is no such time zone.
+        ScheduleError: the time zone does not exist.
     """
     with suppress(OSError, ValueError, LookupError):  # the name is unknown, a directory or an invalid path
         return ZoneInfo(name or settings.TIME_ZONE)
     if canonical_name := _zone_names().get(name.strip().lower().replace(" ", "_")):
         return ZoneInfo(canonical_name)
     raise ScheduleError(
-        f"there is no time zone {short_repr(name)}; use a name such as 'Europe/Berlin'.{_offset_hint(name)}"
+        f"unknown time zone {short_repr(name)}; use a name such as 'Europe/Berlin'.{_offset_hint(name)}"
     )
 
 

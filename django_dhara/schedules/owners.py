@@ -1,4 +1,6 @@
-"""Distinguishes schedules created through the HTTP API from those of `schedules.set()`. Both have the source PROGRAM.
+"""Distinguishes schedules created through the HTTP API from those created with `schedules.set()`.
+
+Both kinds have the source PROGRAM, so the `by_api` column records the difference.
 
 The previous release's schema has no `by_api` column, so it is NULL in rows that were written by that release. Such a
 row may have come from either the API or `schedules.set()`, so it is neither protected from the API nor replaced by a
@@ -15,11 +17,11 @@ from django_dhara.telemetry import log_lines
 _HAS_COLUMN = """/* dhara:has_owners */
 SELECT true FROM pg_attribute WHERE attrelid = to_regclass('dhara_schedule') AND attname = 'by_api'
 """
-_NAMED = "backend = %(backend)s AND name = ANY (%(name)s) AND source = 'PROGRAM'"
+_MATCHES_NAMES = "backend = %(backend)s AND name = ANY (%(name)s) AND source = 'PROGRAM'"
 
 #: `schedules.set()` can take over a schedule from the API, but not the other way around.
 _RECORD = f"""/* dhara:schedule_owner */
-UPDATE dhara_schedule SET by_api = %(by_api)s WHERE {_NAMED} AND (by_api IS NULL OR (by_api AND NOT %(by_api)s))
+UPDATE dhara_schedule SET by_api = %(by_api)s WHERE {_MATCHES_NAMES} AND (by_api IS NULL OR (by_api AND NOT %(by_api)s))
 """
 
 
@@ -29,7 +31,7 @@ def record_owner(execute: Execute, backend: str, names: Sequence[str], *, by_api
         execute(_RECORD, {"backend": backend, "name": list(names), "by_api": by_api})
 
 
-_IS_PROTECTED = f"/* dhara:schedule_owner */ SELECT true FROM dhara_schedule WHERE {_NAMED} AND NOT by_api"
+_IS_PROTECTED = f"/* dhara:schedule_owner */ SELECT true FROM dhara_schedule WHERE {_MATCHES_NAMES} AND NOT by_api"
 
 
 def is_protected(execute: Execute, backend: str, name: str) -> bool:
@@ -37,15 +39,15 @@ def is_protected(execute: Execute, backend: str, name: str) -> bool:
     return bool(execute(_HAS_COLUMN, {}) and execute(_IS_PROTECTED, {"backend": backend, "name": [name]}))
 
 
-_FREE = f"""/* dhara:free_schedule_names */
-WITH removed AS (DELETE FROM dhara_schedule WHERE {_NAMED} AND by_api RETURNING id, name),
+_DELETE_API_SCHEDULES = f"""/* dhara:free_schedule_names */
+WITH removed AS (DELETE FROM dhara_schedule WHERE {_MATCHES_NAMES} AND by_api RETURNING id, name),
 history AS (DELETE FROM dhara_slot WHERE schedule_id IN (SELECT id FROM removed))
 SELECT name FROM removed
 """
 
 
-def free_names(execute: Execute, backend: str, names: Sequence[str]) -> None:
-    """Delete API schedules whose names the code declares, so that an API client cannot block a declared schedule."""
+def delete_conflicting_api_schedules(execute: Execute, backend: str, names: Sequence[str]) -> None:
+    """Delete API schedules that have the same name as a schedule in the code, so that clients cannot block it."""
     if names and execute(_HAS_COLUMN, {}):
-        for (name,) in execute(_FREE, {"backend": backend, "name": list(names)}):
+        for (name,) in execute(_DELETE_API_SCHEDULES, {"backend": backend, "name": list(names)}):
             log_lines.SCHEDULE_REPLACED.log(schedule=name)

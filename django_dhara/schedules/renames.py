@@ -1,8 +1,8 @@
 """Prevents duplicate schedules when a function that declares a schedule is renamed with `aliases=`.
 
-The name of such a schedule contains the name of its function, so its row is renamed, keeping its next slot, its pause
-and its history. If a worker of the old release starts later, it recreates the old row. New workers merge the two rows
-before they start a slot of either, so each slot still starts only one task.
+The name of such a schedule contains the name of its function, so its row is renamed, keeping its next slot, its paused
+state and its history. If a worker of the old release starts later, it recreates the old row. New workers merge the two
+rows before they start a slot of either, so each slot still starts only one task.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from django_dhara.tasks import registry
 if TYPE_CHECKING:
     from django_dhara.schedules.tick import DueSchedule
 
-_FORMER = """/* dhara:former_schedules */
+_SCHEDULES_WITH_OLD_NAMES = """/* dhara:former_schedules */
 SELECT id, name, function FROM dhara_schedule
 WHERE backend = %(backend)s AND source = 'CODE' AND function = ANY (%(aliases)s) ORDER BY id
 """
@@ -84,7 +84,9 @@ def apply_renames(execute: Execute, backend: str) -> set[str]:
         The current names of the functions that had such a schedule.
     """
     aliases, renamed_functions = registry.aliases(backend), set()
-    for id_, former_name, alias in execute(_FORMER, {"backend": backend, "aliases": aliases}) if aliases else ():
+    for id_, former_name, alias in (
+        execute(_SCHEDULES_WITH_OLD_NAMES, {"backend": backend, "aliases": aliases}) if aliases else ()
+    ):
         task = registry.known(alias)
         if task is None or task.module_path == alias:  # another function now has this name
             continue
@@ -101,7 +103,7 @@ def _get_schedules(task: object) -> Sequence[Recurrence]:
 
 
 def exclude_renamed(execute: Execute, backend: str, due: list[DueSchedule]) -> list[DueSchedule]:
-    """Apply renames before slots are started. Returns the due schedules that no rename can have affected."""
+    """Apply any pending renames, and return only the due schedules that cannot have been affected by them."""
     tasks = {schedule: task for schedule in due if (task := registry.known(schedule.function))}
     if not any(getattr(task, "aliases", None) for task in tasks.values()):
         return due

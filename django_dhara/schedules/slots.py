@@ -22,7 +22,7 @@ class TaskSlot(NamedTuple):
 
 
 def dump_metadata_with_slot(metadata: Mapping[str, Any] | None, slot: TaskSlot) -> str:
-    """Return a task's metadata with its slot, as JSON text."""
+    """Add the slot to a task's metadata, and return the result as JSON text."""
     return json.dumps({**(metadata or {}), **as_metadata(slot)})
 
 

@@ -72,7 +72,7 @@ def next_due_time(execute: Execute, backend: str, unknown: Collection[str] = ())
     """Return the database's current time, and when the next schedule is due.
 
     Args:
-        unknown: the paths of functions that this process does not have. Their slots are left to other workers.
+        unknown: the paths of functions that are not defined in this process. Their slots are left to other workers.
     """
     [[now, due_at]] = execute(_NEXT, {"backend": backend, "unknown": list(unknown)})
     return now, due_at
@@ -174,15 +174,19 @@ SELECT id, function, queue FROM inserted
 UNION ALL SELECT NULL, NULL, NULL FROM (SELECT FROM held LIMIT 1) AS moved
 """
 
-#: How many unique schedules to retry one by one after the statement for the whole batch hit the lock timeout.
-MAX_SINGLE_TRIES = 10
+#: If the statement for a whole batch hits the lock timeout, up to this many schedules with unique tasks are retried
+#: individually.
+MAX_INDIVIDUAL_RETRIES = 10
 
 
 class TickResult(NamedTuple):
-    """The tasks that were started, and whether any schedule advanced. A locked schedule does not advance."""
+    """The tasks that were started, and whether any schedule advanced to its next slot.
+
+    A schedule that another transaction has locked does not advance.
+    """
 
     started: list[StartedTask]
-    has_moved: bool
+    has_advanced: bool
 
 
 class _SlotPlan(NamedTuple):
@@ -203,10 +207,10 @@ def tick(
     execute: Execute, backend: str, options: Options, now: datetime, schedules: Sequence[DueSchedule]
 ) -> list[StartedTask]:
     """Start the slots of these schedules that are due at `now`. Returns the tasks that were started."""
-    return take_slots(execute, backend, options, now, dict.fromkeys(schedules)).started
+    return start_due_slots(execute, backend, options, now, dict.fromkeys(schedules)).started
 
 
-def take_slots(
+def start_due_slots(
     execute: Execute, backend: str, options: Options, now: datetime, schedules: Mapping[DueSchedule, str | None]
 ) -> TickResult:
     """Start the due slots, like `tick`, and also report whether any schedule advanced.
@@ -219,10 +223,10 @@ def take_slots(
     plans = [_plan_slots(schedule, line, options, to_utc(now)) for schedule, line in schedules.items()]
     if (result := _try_write_slots(execute, backend, plans)) is not None:
         return result
-    unique = [[plan] for plan in plans if plan.is_unique][:MAX_SINGLE_TRIES] if len(plans) > 1 else []
+    unique = [[plan] for plan in plans if plan.is_unique][:MAX_INDIVIDUAL_RETRIES] if len(plans) > 1 else []
     groups = [[plan for plan in plans if not plan.is_unique], *unique]
     results = [result for group in groups if (result := _try_write_slots(execute, backend, group))]
-    return TickResult([task for each in results for task in each.started], any(each.has_moved for each in results))
+    return TickResult([task for each in results for task in each.started], any(each.has_advanced for each in results))
 
 
 def _plan_slots(schedule: DueSchedule, line: str | None, options: Options, now: datetime) -> _SlotPlan:
@@ -258,7 +262,7 @@ def _try_write_slots(execute: Execute, backend: str, plans: list[_SlotPlan]) -> 
 
 
 def _extend_existing(execute: Execute, plan: _SlotPlan, existing_tasks: dict[bytes, unique_keys.ExistingTask]) -> bool:
-    """If a slot duplicates a waiting task, extend that task's expiry to the slot's. Returns False to retry later."""
+    """Extend the expiry of a waiting task that the slot's task duplicates. Returns False if this must be retried."""
     for row in plan.rows.values():
         existing = existing_tasks.get(row.twin_key or b"")
         if existing and existing.is_alive and existing.is_waiting and existing.expires:
@@ -270,7 +274,7 @@ def _write_slots(
     execute: Execute, backend: str, plans: list[_SlotPlan], existing_tasks: dict[bytes, unique_keys.ExistingTask]
 ) -> TickResult:
     if not plans:
-        return TickResult([], has_moved=False)
+        return TickResult([], has_advanced=False)
     rows = [row for plan in plans for row in plan.rows.values()]
     assignments = [unique_keys.KeyAssignment(row.twin_key, row.id, 0.0) for row in rows if row.twin_key]
     params: dict[str, list[Any]] = {
@@ -293,7 +297,9 @@ def _write_slots(
         assignments, existing_tasks
     )
     returned_rows = execute(_TICK, {**parameters, "backend": backend, "parent": None})
-    return TickResult([StartedTask(*row) for row in returned_rows if row[0] is not None], has_moved=bool(returned_rows))
+    return TickResult(
+        [StartedTask(*row) for row in returned_rows if row[0] is not None], has_advanced=bool(returned_rows)
+    )
 
 
 def _is_duplicate_slot(slot: datetime, existing: unique_keys.ExistingTask | None, now: datetime) -> bool:
@@ -320,7 +326,7 @@ def build_slot_row(
 
 
 def new_task(schedule: DueSchedule, slot: TaskSlot, options: Options) -> NewTask:
-    """Return the column values of the row that `build_slot_row` builds."""
+    """Return the column values for a slot's task; see `build_slot_row`."""
     return task_rows.new_task(build_slot_row(schedule, slot, options))
 
 

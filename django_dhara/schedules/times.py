@@ -27,7 +27,8 @@ LONGEST_CHANGE = timedelta(hours=3)
 BEGINNING, END_OF_TIME = datetime(1900, 1, 1, tzinfo=UTC), datetime(9900, 1, 1, tzinfo=UTC)
 #: A placeholder for "no wall-clock time". In this module, every naive datetime is a wall-clock time.
 NEVER = datetime.min  # noqa: DTZ901
-#: The step for finding clock changes. It is shorter than the time between two changes in any time zone.
+#: The step size used when searching for clock changes. It is shorter than the gap between any two changes in any time
+#: zone.
 STRIDE = timedelta(days=5)
 
 NICKNAMES = {
@@ -49,11 +50,11 @@ class Timing(Protocol):
         """Return the first slot after `moment`, or None if there is none."""
 
     def newest(self, after: datetime, until: datetime, most: int) -> list[datetime]:
-        """Return up to `most` of the latest slots with `after < slot <= until`, oldest first."""
+        """Return the latest slots with `after < slot <= until`, oldest first. `most` is the maximum number."""
 
 
 class Interval:
-    """Slots at a fixed interval of real time.
+    """Calculates slots that are a fixed interval apart, regardless of clock changes.
 
     Args:
         start: the time of any one slot. All other slots are calculated from it.
@@ -80,7 +81,7 @@ class Interval:
 
 
 class Cron:
-    """The slots of a cron expression in a time zone.
+    """Calculates the slots of a cron expression in a given time zone.
 
     Raises:
         ValueError: the line is invalid or never matches.
@@ -121,7 +122,7 @@ class Cron:
         return None
 
     def newest(self, after: datetime, until: datetime, most: int) -> list[datetime]:
-        # Search backward, because the workers may have been down for a year.
+        # Search backward from `until`, because there can be a huge number of missed slots after a long outage.
         slots: list[datetime] = []
         searched = wall = NEVER
         wall_times: Iterator[datetime] = iter(())
@@ -222,11 +223,11 @@ def validate_cron_line(text: str, *, shown: str = "") -> str:
     """
     line = NICKNAMES.get(text.strip().lower(), text)
     if line.strip().startswith("@"):
-        raise ValueError(f"{shown or text!r} is not a cron line. The nicknames are {', '.join(NICKNAMES)}")
+        raise ValueError(f"{shown or text!r} is not a cron line. The available shortcuts are {', '.join(NICKNAMES)}")
     fields = line.split()
     # cronsim accepts six fields and reads the first as seconds, but other schedulers read the sixth as a year.
     if problem := _syntax_error(line) if len(fields) == 5 else f"{len(fields)} field{'' if len(fields) == 1 else 's'}":
-        raise ValueError(f"{shown or text!r} is not a cron line: {problem}. A line has five fields: {FIELDS}")
+        raise ValueError(f"{shown or text!r} is not a cron line: {problem}. A cron line has five fields: {FIELDS}")
     return " ".join(fields)
 
 

@@ -2,17 +2,18 @@
 
 Tasks are processed normally even if statistics are unavailable.
 
-    record.py         counts each worker's runs and saves them by minute
-    rollup.py         merges old rows into 15-minute rows, and later into two-hour rows
-    histogram.py      histograms of durations, and their percentiles
-    aggregates.py     run statistics for a period
-    current.py        the current state of tasks and workers
-    schedules.py      the current state of schedules and topics, and their problems
-    limit_backlog.py  the tasks that are held back by limits
-    limits.py         the current state of limits, their keys and pauses
-    held_problems.py  the rules for held tasks that need attention
-    problems.py       the problems that need attention, most severe first
-    overview_data.py  combines all of the above for the overview page
+    record.py           counts each worker's runs and saves them by minute
+    rollup.py           merges old rows into 15-minute rows, and later into two-hour rows
+    histogram.py        histograms of durations, and their percentiles
+    aggregates.py       run statistics for a period
+    current.py          the current state of tasks and workers
+    schedules.py        the current state of schedules and topics, and their problems
+    limit_backlog.py    the tasks that are held back by limits
+    limits.py           the current state of limits, their keys and pauses
+    held_problems.py    the rules for held tasks that need attention
+    problems.py         the problems that need attention, most severe first
+    attention_items.py  the class that represents one of these problems
+    overview_data.py    combines all of the above for the overview page
 
 The database computes the sums, in statements with a time limit of `LIMIT_SECONDS`.
 """
@@ -30,6 +31,7 @@ from django_dhara.stats.aggregates import (
     series,
     totals,
 )
+from django_dhara.stats.attention_items import AttentionItem
 from django_dhara.stats.current import (
     COUNT_LIMIT,
     DEPTH_LIMIT,
@@ -48,7 +50,7 @@ from django_dhara.stats.current import (
 )
 from django_dhara.stats.histogram import BUCKETS, bucket, percentile, upper_bound
 from django_dhara.stats.overview_data import Overview, overview
-from django_dhara.stats.problems import AttentionItem, Facts, describe_range, find_attention_items
+from django_dhara.stats.problems import Facts, describe_range, find_attention_items
 from django_dhara.stats.record import COUNTED, Counts, Event, Recorder, events_for_run
 from django_dhara.stats.rollup import roll_up
 

@@ -34,7 +34,7 @@ class Range(NamedTuple):
     step: int
 
 
-#: The ranges that pages, commands and charts offer.
+#: The time ranges that users can choose in the admin, in commands and in charts.
 RANGES = {
     each.name: each
     for each in (
@@ -50,7 +50,7 @@ GroupBy = Literal["queue", "function", "worker"]
 
 @dataclass(slots=True)
 class Tally:
-    """Run statistics: a count for each name in `COUNTED`, and histograms of run times and wait times."""
+    """Statistics about runs: a count for each outcome in `COUNTED`, and histograms of run times and wait times."""
 
     counts: Counter[str] = field(default_factory=Counter)
     run_seconds: float = 0.0

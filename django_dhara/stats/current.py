@@ -20,7 +20,7 @@ from django_dhara.operate import fleet
 from django_dhara.states import State
 from django_dhara.stats.aggregates import LIMIT_SECONDS
 
-#: Counting stops at this number, so that it takes milliseconds however large the table is. The admin then shows
+#: Task counts are capped at this number, so that counting stays fast on large tables. The admin shows a capped count as
 #: "10,000+".
 COUNT_LIMIT = 10_000
 #: The maximum number of tasks to count for each queue and priority, and the maximum number of such combinations to
@@ -28,7 +28,7 @@ COUNT_LIMIT = 10_000
 DEPTH_LIMIT, LANES = 2_000, 1_000
 #: The maximum number of (queue, priority) combinations to scan. It also limits how many paused queues are read.
 KNOWN_LANES = 10_000
-#: The maximum number of workers to read (running ones first), and the seconds for which a lost worker is shown.
+#: The maximum number of workers to read (running ones first), and how many seconds a lost worker remains listed.
 WORKERS, LOST_SECONDS = 10_000, 3600
 #: The maximum number of dead tasks to read, across all backends.
 MAX_DEAD_TASKS = 50_000
@@ -228,7 +228,7 @@ def _count_awaiting(alias: str, backend: str | None) -> Sequence[tuple[Any, ...]
 
 
 class WorkerInfo(NamedTuple):
-    """A worker that is running, late, or was lost within `LOST_SECONDS`; see `fleet.Status`."""
+    """A worker that is running, has a late heartbeat, or was lost within `LOST_SECONDS`; see `fleet.Status`."""
 
     id: UUID
     backend: str
@@ -301,7 +301,7 @@ def workers(alias: str, backend: str | None) -> list[WorkerInfo]:
 
 
 class DeadTasks(NamedTuple):
-    """Tasks of one function that recently became DEAD."""
+    """The number of tasks of one function that recently became DEAD, and when they did."""
 
     function: str
     number: int
@@ -309,7 +309,7 @@ class DeadTasks(NamedTuple):
     last: datetime
 
 
-_DIED = f"""/* dhara:stats_died */
+_RECENTLY_DEAD = f"""/* dhara:stats_died */
 SELECT function, count(*), min(finished_at), max(finished_at) FROM (
     SELECT function, finished_at FROM (
         SELECT function, finished_at, backend FROM dhara_task
@@ -322,12 +322,15 @@ GROUP BY function ORDER BY count(*) DESC, function
 
 
 def count_recently_dead(alias: str, backend: str | None, seconds: float) -> list[DeadTasks]:
-    """Count the tasks that became DEAD in the last `seconds`, by function. At most the last `DEPTH_LIMIT` are counted.
+    """Count the tasks that became DEAD in the last `seconds`, by function. The count is capped at `DEPTH_LIMIT`.
 
     Raises:
         TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
-    return [DeadTasks(*row) for row in _query_with_time_limit(alias, _DIED, {"backend": backend, "seconds": seconds})]
+    return [
+        DeadTasks(*row)
+        for row in _query_with_time_limit(alias, _RECENTLY_DEAD, {"backend": backend, "seconds": seconds})
+    ]
 
 
 class SnapshotHolder(NamedTuple):
@@ -337,7 +340,7 @@ class SnapshotHolder(NamedTuple):
     #: The name of the application, of the prepared transaction or of the slot.
     name: str
     user: str
-    #: The process id of a session.
+    #: The process id, if the snapshot is held by a session.
     pid: int | None
     #: When the transaction started. It is None for a replication slot.
     since: datetime | None
@@ -350,7 +353,7 @@ class SnapshotHolder(NamedTuple):
 HELD_SECONDS, HELD_TRANSACTIONS = 300, 200_000
 
 # Without the role pg_read_all_stats, PostgreSQL hides the transactions of other roles.
-_HOLDERS = f"""/* dhara:stats_holders */
+_SNAPSHOT_HOLDERS = f"""/* dhara:stats_holders */
 SELECT * FROM (
     SELECT 'session' AS kind, coalesce(application_name, '') AS name, coalesce(usename, '')::text, pid,
            xact_start AS since, greatest(age(backend_xmin), age(backend_xid)) AS transactions
@@ -375,10 +378,10 @@ def find_snapshot_holders(alias: str) -> list[SnapshotHolder]:
     Raises:
         TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
-    return [SnapshotHolder(*row) for row in _query_with_time_limit(alias, _HOLDERS, {})]
+    return [SnapshotHolder(*row) for row in _query_with_time_limit(alias, _SNAPSHOT_HOLDERS, {})]
 
 
-_HIDES = f"""/* dhara:stats_hidden */
+_HAS_HIDDEN_SESSIONS = f"""/* dhara:stats_hidden */
 SELECT EXISTS (SELECT FROM pg_stat_activity
                WHERE {sql.HIDDEN_SESSION} AND datname = current_database() AND pid <> pg_backend_pid())
 """
@@ -390,7 +393,7 @@ def hides_sessions(alias: str) -> bool:
     Raises:
         TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
-    [[has_hidden]] = _query_with_time_limit(alias, _HIDES, {})
+    [[has_hidden]] = _query_with_time_limit(alias, _HAS_HIDDEN_SESSIONS, {})
     return bool(has_hidden)
 
 

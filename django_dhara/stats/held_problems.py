@@ -1,4 +1,4 @@
-"""The rules for which held tasks need attention, shared by the overview, the doctor and the metrics."""
+"""Decides which held tasks need attention. The overview, the doctor and the metrics all use these rules."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ UNCLAIMED_SECONDS = 60
 #: It is normal for tasks under a limit to wait. A backlog, or a pause with no end time, is therefore reported as a
 #: problem only after this many seconds.
 LONG_SECONDS = 3600
-#: `OWNERS` is the maximum number of tasks and sets to read that depend on a dead task, newest first. `PARTS` is the
-#: maximum number of links to follow from each of them.
+#: These cap the search for tasks that are blocked by a dead task. It reads up to `OWNERS` dependent tasks and task
+#: sets, newest first, and follows up to `PARTS` links from each of them.
 OWNERS, PARTS = 2_000, 1_000
 
 Reason = Literal[
@@ -35,11 +35,11 @@ Reason = Literal[
 
 
 class HeldProblem(NamedTuple):
-    """Held tasks that need attention for one reason; see `describe_problem`."""
+    """A group of held tasks that all need attention for the same reason; see `describe_problem`."""
 
     reason: Reason
     backend: str
-    #: The number of tasks, and when the problem began. For "keys_paused", it counts keys instead of tasks.
+    #: The number of tasks, and when the problem began. For "keys_paused", this is the number of keys instead.
     depth: Depth
     queue: str = ""
     function: str = ""
@@ -106,7 +106,7 @@ _OWNER = f"SELECT owner_id FROM dhara_link WHERE status = {DEAD} AND {{}} ORDER 
 #: - `owner`: a skip scan over the owners of dead links, so a set with a million dead members takes one step.
 #: - `waiting`: the owners that need their upstreams to succeed, grouped by upstream.
 #: - `cause`: a dead task in each upstream. A link stays DEAD when its task is revived, so the task's state is checked.
-_BEHIND_DEAD = f"""/* dhara:stats_behind_dead */
+_BLOCKED_BY_DEAD = f"""/* dhara:stats_behind_dead */
 WITH RECURSIVE owner(id) AS (
     ({_OWNER.format("true")})
     UNION ALL
@@ -141,11 +141,11 @@ GROUP BY function ORDER BY function
 
 
 def _count_blocked_by_dead(execute: Execute, backend: str) -> list[HeldProblem]:
-    """Count the tasks that wait directly for a dead task, by the dead task's function.
+    """Count the tasks that depend directly on a dead task, grouped by the dead task's function.
 
     Tasks further down the flow are not counted.
     """
-    rows = execute(_BEHIND_DEAD, {"backend": backend})
+    rows = execute(_BLOCKED_BY_DEAD, {"backend": backend})
     return [HeldProblem("upstream_dead", backend, Depth(*depth), function=function) for function, *depth in rows]
 
 
@@ -167,7 +167,7 @@ def find_held_problems(held: HeldSummary, now: datetime, is_served: Callable[[st
 
 
 def _served_queue_problems(held: HeldSummary, now: datetime, queue: str, lanes: list[Backlog]) -> Iterator[HeldProblem]:
-    """Yield the problems of a queue that has a worker.
+    """Yield the problems with held tasks in a queue that at least one worker serves.
 
     Each worker registers the limits that its code defines. Workers that run the first release of this package register
     no limits, and never claim held tasks.

@@ -23,7 +23,7 @@ from django_dhara.stats.current import COUNT_LIMIT, LANES
 
 #: The maximum number of key groups (`Line`) to read for a summary, and for the details of a single limit.
 FEW_LINES, MANY_LINES = 2_000, 20_000
-#: The maximum numbers of tasks and of key groups that a single statement counts.
+#: The maximum number of tasks, and of key groups, that a single statement counts.
 COUNTED_TASKS, COUNTED_LINES = 100_000, 1_000
 
 
@@ -43,7 +43,7 @@ class Depth(NamedTuple):
     number: int = 0
     #: Whether counting stopped early, so that there may be more tasks.
     is_capped: bool = False
-    #: When the oldest task that was read became due, or None if no task is due.
+    #: The due time of the oldest task that was read, or None if no task is due.
     since: datetime | None = None
 
     @property
@@ -137,7 +137,7 @@ def _due_since(line: Line) -> datetime | None:
 
 
 def _divide_budget(budget: int, requested: Sequence[int]) -> list[int]:
-    """Divide a budget fairly: small requests are met in full, and the others share the rest equally."""
+    """Divide a budget among requests. Small requests are granted in full, and larger ones split the rest equally."""
     quotas = list(requested)
     for position, index in enumerate(sorted(range(len(requested)), key=requested.__getitem__)):
         quotas[index] = min(requested[index], budget // (len(requested) - position))
@@ -186,7 +186,7 @@ def find_oldest_tasks(
 ) -> list[tuple[Line, UUID, datetime]]:
     """Return the key group, id and `run_at` of the earliest due tasks in these groups.
 
-    At most `most` tasks are returned.
+    `most` is the maximum number of tasks to return.
     """
     first = sorted(lines, key=lambda line: line.run_at)[:most]
     rows = execute(_OLDEST, _line_parameters(backend, first, most)) if first else ()

@@ -33,10 +33,10 @@ from django_dhara.tasks import registry
 
 #: The number of keys and of tasks that `read_limit_detail` returns by default.
 KEYS, TASKS = 50, 20
-#: The maximum numbers of paused functions to read, of keys to list for a limit, and of table rows to scan.
+#: Caps on the number of paused functions to read, keys to list for a limit, and table rows to scan.
 MAX_PAUSES, MAX_KEYS, MAX_ROWS = 1_000, 20_000, 200_000
 
-#: "full" means that all slots are taken, or that a rate has no token left.
+#: The status of a limit or a key. "full" means that all slots are taken, or that the rate limit has been reached.
 Status = Literal["open", "full", "throttled", "paused"]
 
 
@@ -62,7 +62,7 @@ def redact_key_value(value: str) -> str | None:
 
 
 class PauseInfo(NamedTuple):
-    """An active pause."""
+    """The details of a pause that is currently in effect."""
 
     since: datetime
     until: datetime | None
@@ -114,15 +114,16 @@ class LimitState(NamedTuple):
 
     backend: str
     name: str
-    #: The rule as declared in code. If there are several versions, it is taken from the live workers, or else from this
-    #: process, or else from the last worker that declared it.
+    #: The limit as declared in code. If declarations differ, those of live workers take precedence, then the one in
+    #: this process, and finally the one from the last worker that declared the limit.
     rule: Rule
     functions: list[str]
     #: Whether a live worker has declared the limit.
     is_live: bool
-    #: The limit as a whole. With `per`, the counts are totals over all keys, and the status is either open or paused.
+    #: The overall state of the limit. If the limit has `per`, the counts are totals over all keys, and the status is
+    #: either open or paused.
     whole: KeyState
-    #: The numbers of keys that have an overridden value, that are paused, and that are throttled.
+    #: How many keys have an override, how many are paused, and how many are throttled.
     changed_keys: int
     paused_keys: int
     throttled_keys: int
@@ -241,7 +242,7 @@ def _paused_functions(execute: Execute, backend: str, lanes: Sequence[Backlog]) 
 
 
 class TaskUnderLimit(NamedTuple):
-    """A task that has a slot, or waits for one."""
+    """A task that holds one of a limit's slots, or is waiting for one."""
 
     id: UUID
     function: str
@@ -254,7 +255,7 @@ class TaskUnderLimit(NamedTuple):
 
 
 class LimitWithKeys(NamedTuple):
-    """One limit with its keys and tasks."""
+    """The details of one limit, including its keys and its running and waiting tasks."""
 
     limit: LimitState
     #: Paused and throttled keys come first, then keys with waiting tasks (oldest first), then all other known keys.
@@ -343,7 +344,7 @@ def _read_key_states(
     ]
 
 
-_HOLDING = f"""/* dhara:stats_slots */
+_SLOT_HOLDERS = f"""/* dhara:stats_slots */
 SELECT id, function, queue, split_part(key, E'\\t', 2) AS value, coalesce(attempted_at, run_at) AS since, worker_id
 FROM (SELECT id, unnest(string_to_array(line, E'\\n')) AS key FROM ({SLOT_HOLDERS} LIMIT {MAX_ROWS}) AS task) AS use
 CROSS JOIN LATERAL (
@@ -354,7 +355,7 @@ WHERE %(key)s IN (key, split_part(key, E'\\t', 1)) ORDER BY since, id LIMIT %(mo
 
 def _read_slot_holders(execute: Execute, limit: LimitState, value: str, max_tasks: int) -> list[TaskUnderLimit]:
     params = {"backend": limit.backend, "key": make_limit_key(limit.name, value), "most": max_tasks}
-    return [TaskUnderLimit(*row) for row in execute(_HOLDING, params)]
+    return [TaskUnderLimit(*row) for row in execute(_SLOT_HOLDERS, params)]
 
 
 def _read_waiting_tasks(

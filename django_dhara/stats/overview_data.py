@@ -11,12 +11,13 @@ from django_dhara.database import sql
 from django_dhara.database.sql import TooSlow
 from django_dhara.stats import aggregates, current, problems
 from django_dhara.stats.aggregates import RANGES, History, Range
+from django_dhara.stats.attention_items import AttentionItem
 from django_dhara.stats.current import QueueBacklog, StatusCounts, WorkerInfo
 from django_dhara.stats.held_problems import HeldSummary, read_held_summaries
-from django_dhara.stats.problems import AttentionItem, Facts
+from django_dhara.stats.problems import Facts
 from django_dhara.stats.schedules import ScheduleOverview, read_schedule_overview
 
-_Part = TypeVar("_Part")
+_Section = TypeVar("_Section")
 
 
 @dataclass(slots=True)
@@ -34,7 +35,7 @@ class Overview:
     workers: list[WorkerInfo] | None = None
     agenda: ScheduleOverview | None = None
     attention: list[AttentionItem] = field(default_factory=list)
-    #: Whether sessions of other roles are hidden, so that an old snapshot may go unnoticed.
+    #: Whether PostgreSQL hides the sessions of other roles. If so, a session that blocks vacuum may go unreported.
     hides_sessions: bool = False
     #: The names of the sections that took too long to load.
     slow: list[str] = field(default_factory=list)
@@ -87,7 +88,7 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
     return data
 
 
-def _read_unless_slow(data: Overview, name: str, load: Callable[[], _Part]) -> _Part | None:
+def _read_unless_slow(data: Overview, name: str, load: Callable[[], _Section]) -> _Section | None:
     try:
         return load()
     except TooSlow:

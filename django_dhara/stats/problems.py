@@ -6,10 +6,10 @@ This module runs no queries. It uses the data that `aggregates`, `current`, `sch
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Literal, NamedTuple, get_args
+from typing import Any, Literal, NamedTuple
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
@@ -17,6 +17,7 @@ from django.utils.translation import ngettext
 from django_dhara.humanize import format_capped_count, format_duration, format_number, isolate_name
 from django_dhara.stats import held_problems, schedules
 from django_dhara.stats.aggregates import History, Range, Tally
+from django_dhara.stats.attention_items import AttentionItem, Level, truncate_items
 from django_dhara.stats.current import (
     COUNT_LIMIT,
     DEPTH_LIMIT,
@@ -35,32 +36,6 @@ from django_dhara.stats.rules import (  # noqa: F401 - the released path of the 
     failure_level,
     queue_problem,
 )
-
-Level = Literal["harm", "warning", "notice"]
-Kind = Literal[
-    "no_workers", "unserved", "behind", "paused", "failing", "dead", "schedule_late", "schedule_skipping",
-    "schedule_dead", "late", "lost", "snapshot", "suspects", "retries", "unheard", held_problems.Reason,
-]  # fmt: skip
-
-#: The maximum number of items of one kind that are listed individually.
-MAX_LISTED = 5
-
-
-@dataclass(frozen=True, slots=True)
-class AttentionItem:
-    """A problem that needs attention."""
-
-    kind: Kind
-    level: Level
-    #: The description, in the active language. Names are wrapped in Unicode bidi isolates; see
-    #: `humanize.strip_isolates`.
-    sentence: str
-    since: datetime | None
-    backend: str = ""
-    queue: str = ""
-    function: str = ""
-    #: The number of tasks, runs or workers. For a queue, the count is capped.
-    number: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,21 +74,11 @@ def find_attention_items(facts: Facts) -> list[AttentionItem]:
     )
     for check in checks:
         items = sorted(check(facts), key=lambda item: (_LEVELS.index(item.level), item.since or facts.now))
-        all_items.extend(_truncate_items(items))
+        all_items.extend(truncate_items(items))
     return sorted(all_items, key=lambda item: _LEVELS.index(item.level))
 
 
 _LEVELS: tuple[Level, ...] = ("harm", "warning", "notice")
-
-
-def _truncate_items(items: list[AttentionItem]) -> Iterator[AttentionItem]:
-    """Yield the worst items of a kind, and then one item that says how many more there are."""
-    yield from items[:MAX_LISTED]
-    if (remaining := len(items) - MAX_LISTED) > 0:
-        last = items[MAX_LISTED]
-        yield replace(
-            last, sentence=_OVERFLOW_MESSAGES[last.kind](remaining) % remaining, queue="", function="", number=remaining
-        )
 
 
 def _check_queues(facts: Facts) -> Iterator[AttentionItem]:
@@ -181,7 +146,7 @@ def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
 
 
 def _describe_trend(queue: str, facts: Facts, waited: float) -> str:
-    """Describe whether the wait is growing, compared with the median wait of the last 5 minutes."""
+    """Describe whether a queue's wait time is growing, compared with its median over the last 5 minutes."""
     recent = facts.lately.queues.get(queue) if facts.lately else None
     median_wait = recent.latency(0.5) if recent else None
     if median_wait is None:
@@ -197,8 +162,9 @@ def _is_served(facts: Facts, backend: str, queue: str) -> bool:
 
 def _check_held_tasks(facts: Facts) -> Iterator[AttentionItem]:
     levels: dict[str, Level] = {"held_unserved": "harm", "limit_paused": "notice", "keys_paused": "notice"}
-    for each in facts.held_tasks or ():
-        for problem in held_problems.find_held_problems(each, facts.now, partial(_is_served, facts, each.backend)):
+    for summary in facts.held_tasks or ():
+        is_served = partial(_is_served, facts, summary.backend)
+        for problem in held_problems.find_held_problems(summary, facts.now, is_served):
             level, fields = levels.get(problem.reason, "warning"), (problem.backend, problem.queue, problem.function)
             yield AttentionItem(
                 problem.reason,
@@ -217,12 +183,12 @@ class _Failure(NamedTuple):
     tally: Tally
     range: Range
     #: The function's runs in the last 5 minutes, or in the whole period if the recent ones could not be loaded.
-    lately: Tally
+    recent: Tally
 
     @property
-    def is_over(self) -> bool:
+    def has_recovered(self) -> bool:
         """Whether the function has recovered, meaning that few or none of its recent runs failed."""
-        return self.lately.failure_share < FAILED_SHARE
+        return self.recent.failure_share < FAILED_SHARE
 
 
 def _find_failures(facts: Facts) -> Iterator[_Failure]:
@@ -237,7 +203,7 @@ def _find_failures(facts: Facts) -> Iterator[_Failure]:
 
 def _check_current_failures(facts: Facts) -> Iterator[AttentionItem]:
     for failure in _find_failures(facts):
-        if not failure.is_over:
+        if not failure.has_recovered:
             message = _("%(function)s is failing: %(failed)s of %(runs)s runs (%(share)s) in %(range)s.")
             yield _failure_item(failure, message, _failure_severity(failure.tally))
 
@@ -248,12 +214,12 @@ def _check_past_failures(facts: Facts) -> Iterator[AttentionItem]:
     If a function has succeeded recently, the item is only a notice. Otherwise the function may still be broken.
     """
     for failure in _find_failures(facts):
-        if failure.is_over:
+        if failure.has_recovered:
             message = _(
                 "%(function)s failed: %(failed)s of %(runs)s runs (%(share)s) in %(range)s, "
                 "%(lately)s in the last 5 minutes."
             )
-            has_succeeded = failure.lately.completed > 0
+            has_succeeded = failure.recent.completed > 0
             yield _failure_item(failure, message, "notice" if has_succeeded else _failure_severity(failure.tally))
 
 
@@ -262,7 +228,7 @@ def _failure_severity(tally: Tally) -> Level:
 
 
 def _failure_item(failure: _Failure, sentence: str, level: Level) -> AttentionItem:
-    function, tally, recent = failure.function, failure.tally, failure.lately
+    function, tally, recent = failure.function, failure.tally, failure.recent
     message = sentence % {
         "function": isolate_name(function),
         "failed": format_number(tally.failed),
@@ -449,31 +415,6 @@ def _check_unsubscribed_topics(facts: Facts) -> Iterator[AttentionItem]:
             activity.published_at,
             activity.backend,
         )
-
-
-_OVERFLOW_MESSAGES: dict[Kind, Callable[[int], str]] = {
-    "no_workers": lambda more: ngettext("%s more backend has no worker.", "%s more backends have no worker.", more),
-    "unserved": lambda more: ngettext("%s more queue needs attention.", "%s more queues need attention.", more),
-    "behind": lambda more: ngettext("%s more queue needs attention.", "%s more queues need attention.", more),
-    "paused": lambda more: ngettext("%s more queue needs attention.", "%s more queues need attention.", more),
-    "failing": lambda more: ngettext("%s more function is failing.", "%s more functions are failing.", more),
-    **dict.fromkeys(
-        ("schedule_late", "schedule_skipping", "schedule_dead"),
-        lambda more: ngettext(
-            "%s more function has schedules that need attention.",
-            "%s more functions have schedules that need attention.",
-            more,
-        ),
-    ),
-    **dict.fromkeys(
-        get_args(held_problems.Reason),
-        lambda more: ngettext("Tasks are held for %s more reason.", "Tasks are held for %s more reasons.", more),
-    ),
-    "unheard": lambda more: ngettext("%s more topic has no subscriber.", "%s more topics have no subscriber.", more),
-    "snapshot": lambda more: ngettext(
-        "%s more old snapshot is being held.", "%s more old snapshots are being held.", more
-    ),
-}
 
 
 def describe_range(range_: Range) -> str:

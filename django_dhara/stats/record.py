@@ -35,7 +35,7 @@ class Event(NamedTuple):
     wait_seconds: float | None = None
 
 
-#: Maps the verb of each outcome to the column that counts it. A task that was handed back to the queue did not run, so
+#: Maps each kind of outcome to the column that counts it. A task that was returned to the queue did not run, so
 #: it is not counted.
 _COUNTED_AS = {
     "complete": "completed",
@@ -105,7 +105,7 @@ def _add_counts(first: Mapping[K, int], other: Mapping[K, int]) -> dict[K, int]:
     return total
 
 
-#: The columns of `Minute` and `Quarter` with counts, and those with histograms.
+#: The names of the count columns and of the histogram columns in `Minute` and `Quarter`.
 COUNTED = ("completed", "failed", "dead", "canceled", "lost", "snoozed", "interrupted")
 HISTOGRAMS = ("run_histogram", "wait_histogram")
 
@@ -134,7 +134,7 @@ class Recorder:
         self._counts[run.alias, claim.queue, claim.function].count("completed", seconds, claim.waited)
 
     def flush(self, execute: Execute) -> None:
-        """Add the unsaved counts, if there are any, to the rows for the current minute. This takes one statement."""
+        """Add the unsaved counts, if there are any, to the rows for the current minute. This runs a single query."""
         if not self._counts:
             return
         keys, counts = list(self._counts), list(self._counts.values())
@@ -153,7 +153,7 @@ class Recorder:
         self._state = sums, self._counts
 
     def totals(self) -> dict[Key, Counts]:
-        """Return the totals since the worker started, by backend, queue and function. Any thread may call this.
+        """Return the totals since the worker started, by backend, queue and function. This method is thread-safe.
 
         Once the limit on metric series is reached, new queues and functions are counted as "other".
         """

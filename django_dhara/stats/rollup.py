@@ -9,8 +9,8 @@ from __future__ import annotations
 from django_dhara.database.sql import Execute
 from django_dhara.stats.record import COUNTED, merge_histograms_sql, upsert_assignments
 
-#: How long rows for one minute, 15 minutes and two hours are kept. Charts show up to an hour by the minute, and up to a
-#: day by 15 minutes; the rows are kept a little longer.
+#: How long one-minute, 15-minute and two-hour rows are kept. Charts use one-minute rows for up to an hour and 15-minute
+#: rows for up to a day, so the rows are kept a little longer than that.
 MINUTES_RETENTION, QUARTERS_RETENTION, HOURS_RETENTION = "75 minutes", "25 hours", "35 days"
 #: The step size for the longest range. It gives a one-week chart 84 data points.
 HOURS = "2 hours"
@@ -24,9 +24,9 @@ ORIGIN = "timestamptz '2000-01-01 00:00:00+00'"
 
 _HAS_QUARTERS = "/* dhara:has_quarters */ SELECT to_regclass('dhara_quarter') IS NOT NULL"
 
-# Histograms make an hour of statistics slow to read. So the histograms of all workers for one minute and function are
-# merged into one worker's row. The counts stay in each worker's own row.
-_FOLD = f"""/* dhara:fold_minutes */
+# Reading every worker's histograms for a whole hour is slow, so the histograms of all workers for one minute and
+# function are merged into one worker's row. The counts stay in each worker's own row.
+_MERGE_HISTOGRAMS = f"""/* dhara:fold_minutes */
 WITH part AS MATERIALIZED (
     SELECT id, minute, backend, queue, function, run_histogram, wait_histogram FROM dhara_minute
     WHERE minute < statement_timestamp() - interval '{MINUTE_IS_OVER}'
@@ -114,5 +114,5 @@ def roll_up(execute: Execute) -> int:
     if not table_exists:
         return 0
     limit = {"limit": BATCH}
-    execute(_FOLD, {"limit": 5 * BATCH})
+    execute(_MERGE_HISTOGRAMS, {"limit": 5 * BATCH})
     return max(int(execute(statement, limit)[0][0]) for statement in (_MINUTES, _QUARTERS, _PRUNE))

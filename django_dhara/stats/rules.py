@@ -1,7 +1,7 @@
 """The rules that decide whether a queue or a function needs attention. The overview and the doctor share them.
 
-A problem that is critical in the overview is an error for the doctor. The rules for schedules and for held tasks are in
-`schedules.py` and `held_problems.py`.
+The doctor reports an error for any problem that the overview shows as critical. The rules for schedules and for held
+tasks are in `schedules.py` and `held_problems.py`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ FAILED_RUNS, FAILED_SHARE, BROKEN_SHARE = 5, 0.1, 0.5
 
 
 def queue_problem(waited: float, *, is_served: bool) -> Literal["unserved", "behind"] | None:
-    """Return the problem of an unpaused queue whose oldest task has been ready for `waited` seconds, or None."""
+    """Return what is wrong with an unpaused queue, or None. Its oldest task has been ready for `waited` seconds."""
     if not is_served:
         return "unserved" if waited >= UNSERVED_SECONDS else None
     return "behind" if waited >= BEHIND_SECONDS else None

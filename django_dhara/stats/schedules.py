@@ -1,7 +1,7 @@
 """The current state of schedules and topics: their upcoming slots and their problems.
 
 The overview, the doctor, the API and the metrics share these rules. Each of them uses its own connection and time
-limit, so most functions take an `execute`.
+limit, so most functions take an `execute` callable that runs their SQL.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class ScheduleCounts(NamedTuple):
     active: int
     late: int
     paused: int
-    #: The number of schedules that have no slots left.
+    #: The number of schedules that have ended and will not run again.
     ended: int
     #: How long the most overdue slot has been due.
     late_seconds: float
@@ -76,7 +76,7 @@ def count_schedules(execute: Execute, backend: str | None) -> ScheduleCounts:
 
 
 class UpcomingSlot(NamedTuple):
-    """An upcoming slot."""
+    """The next time at which a schedule is due."""
 
     name: str
     due_at: datetime
@@ -115,8 +115,9 @@ class ScheduleProblem(NamedTuple):
     has_failed: bool = False
 
 
-#: When the schedule's last task died. It is NULL unless the task before that one is also DEAD or has been deleted.
-_DIED = """(
+#: An SQL expression for when the schedule's last task died. It is NULL unless the task before that one is also DEAD or
+#: has been deleted.
+_LAST_TASK_DIED_AT = """(
     SELECT last.finished_at FROM dhara_task AS last
     WHERE last.id = schedule.last_task_id AND last.state = 'DEAD' AND coalesce((
         SELECT before.state FROM dhara_slot AS slot JOIN dhara_task AS before ON before.id = slot.task_id
@@ -129,7 +130,7 @@ SELECT reason, backend, function, count(*) AS number, min(name) AS name, min(sin
        bool_or(has_failed) IS TRUE AS has_failed
 FROM (
     SELECT backend, function, name, {DUE_SINCE} AS due_at, due_at > {_LATEST_DUE} AS has_failed, last_slot, skipped,
-           {SCHEDULE_STATUS} AS status, {_DIED} AS died_at
+           {SCHEDULE_STATUS} AS status, {_LAST_TASK_DIED_AT} AS died_at
     FROM dhara_schedule AS schedule
     WHERE {_IN_BACKEND} AND paused_at IS NULL AND (%(name)s::text IS NULL OR name = %(name)s)) AS seen
 CROSS JOIN LATERAL (VALUES ('late', status = 'LATE', due_at), ('skipping', skipped >= {SKIPPED_SLOTS}, last_slot),
@@ -143,7 +144,7 @@ def find_schedule_problems(execute: Execute, backend: str | None, name: str | No
     return [ScheduleProblem(*row) for row in execute(_SCHEDULE_PROBLEMS, {"backend": backend, "name": name})]
 
 
-#: Why a schedule is late.
+#: The possible reasons why a schedule is late.
 Cause = Literal["no_worker", "failed", "no_function", "workers"]
 
 
@@ -170,14 +171,14 @@ def diagnose_late_schedule(late: ScheduleProblem, served: Collection[str]) -> Ca
 
 
 class TopicActivity(NamedTuple):
-    """A topic, and its last event."""
+    """Information about the most recent event of a topic."""
 
     backend: str
     topic: str
     published_at: datetime
     #: Whether the last event had a subscriber.
     was_heard: bool
-    #: Whether the last event is younger than `RECENT_EVENT_SECONDS`.
+    #: Whether the last event was published within the last `RECENT_EVENT_SECONDS`.
     is_recent: bool
 
 

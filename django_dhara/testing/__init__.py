@@ -10,9 +10,9 @@
             self.assertEqual(result.status, "SUCCESSFUL")
 
 `run_all` and `run_one` run the tasks of the real backend inside the test's transaction; `drain` lists the differences
-from a worker. `fire` and `fire_all` enqueue the tasks of schedules without waiting, and `assert_published` is for
-events. For tests without the queue, `InlineBackend` runs each call immediately, and `ManualBackend` keeps calls in
-memory. Importing this package imports no models.
+from a worker. `fire` and `fire_all` enqueue the tasks of schedules without waiting, and `assert_published` checks
+published events. For tests without the queue, `InlineBackend` runs each call immediately, and `ManualBackend` keeps
+calls in memory. Importing this package imports no models.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ MAX_SHOWN = 20
 
 
 def enqueued(task: DjangoTask | str | None = None, /, *, backend: str | None = None) -> list[TaskResult]:
-    """Return the tasks that this test can see, in the order they were enqueued, including those that have run.
+    """Return the enqueued tasks that are visible to this test, oldest first, including those that have already run.
 
     Args:
         task: include only this function, given as its task or its dotted path.
@@ -91,7 +91,7 @@ def assert_not_enqueued(
     if matches:
         subject = f"{_format_call(_function_path(task), args, kwargs, queue)} should not" if task else "nothing should"
         raise AssertionError(
-            f"{subject} have been enqueued, but found {len(matches)}. {_format_enqueued(task, backend)}"
+            f"{subject} have been enqueued, but {len(matches)} matched. {_format_enqueued(task, backend)}"
         )
 
 

@@ -96,11 +96,11 @@ class MemoryBackend(QueueBackend):
 
     @property
     def events(self) -> list[tuple[str, dict[str, Any]]]:
-        """The topic and the arguments of each event since the last `clear()`."""
+        """The topic and arguments of each event published since the last `clear()`."""
         return _events.setdefault(self.alias, [])
 
     def clear(self) -> None:
-        """Forget all calls and events. A change of TASKS, for example with `override_settings`, has the same effect."""
+        """Delete all recorded calls and events. This also happens when the TASKS setting is overridden."""
         self.memory.entries.clear()
         self.events.clear()
 
@@ -118,7 +118,7 @@ class MemoryBackend(QueueBackend):
         return [backend_of(call.task).enqueue_many([call])[0] for call in calls]
 
     def follow(self, ended: Entry) -> None:
-        """Enqueue the `@on(task, ...)` functions that the end of this task triggers."""
+        """Enqueue the functions that subscribe to this task's outcome with `@on(task, ...)`."""
         with suppress(Exception):  # the real backend also ignores import errors here
             registry.discover()
         for follower in registry.followers.get((ended.claim.function, ended.state), {}).values():
@@ -163,7 +163,7 @@ class MemoryBackend(QueueBackend):
     def add_parts(self, step: UUID, lease: int, calls: Sequence[Call]) -> list[TaskResult]:
         entry = self.memory.find(step)
         if entry.state is not State.RUNNING or entry.claim.lease != lease:
-            raise LeaseLost(f"this run of task {step} has lost its lease; nothing was added")
+            raise LeaseLost(f"this run of task {step} has lost its lease, so no subtasks were added")
         with self.atomic():
             added = self.enqueue_many(calls)
             parts = _find_upstreams([result.id for result in added])
@@ -229,7 +229,7 @@ class MemoryBackend(QueueBackend):
 
 
 class ManualBackend(MemoryBackend):
-    """Keeps calls until the test runs them with `backend.run_all()`."""
+    """Stores enqueued tasks until the test runs them with `backend.run_all()`."""
 
     def follow(self, ended: Entry) -> None:
         super().follow(ended)
@@ -271,24 +271,24 @@ class _Watch:
     is_in_transaction = False
 
     def wait(self) -> None:
-        part = self.undone_part() if self.entry.state is State.COMPLETED else None
+        part = self.find_incomplete_part() if self.entry.state is State.COMPLETED else None
         if (part or self.entry).state not in FINAL:
             status = f"has completed, but its part {part.id} is {part.state}" if part else f"is {self.entry.state}"
             raise WaitTimeout(
-                f"Task {self.entry.id} {status}, and no worker runs tasks in memory. "
+                f"Task {self.entry.id} {status}, and in-memory backends have no workers. "
                 "Call run_all() first, or use waits_for() to find out why it is waiting."
             )
 
     async def await_(self) -> None:
         self.wait()
 
-    def undone_part(self) -> Part | None:
-        part = graph.undone_part(self.entry)
+    def find_incomplete_part(self) -> Part | None:
+        part = graph.find_incomplete_part(self.entry)
         return Part(str(part.id), part.state) if part else None
 
 
 def release_and_run(new: Iterable[Entry] = ()) -> None:
-    """Release the tasks whose dependencies are met. Run the new and the released tasks of each `InlineBackend`."""
+    """Release the tasks whose dependencies are met, and run the new and released ones that use `InlineBackend`."""
     entries = [*new, *_release_tasks()]
     for entry in entries:  # the list grows during the loop, so a long chain needs no recursion
         if entry.is_released and isinstance(backend := task_backends[entry.backend], InlineBackend):
@@ -316,7 +316,7 @@ def _find_upstreams(ids: Sequence[str]) -> list[Entry]:
         return [known[UUID(id_)] for id_ in ids]
     except KeyError as error:
         raise TaskResultDoesNotExist(
-            f"Task {error.args[0]} cannot be waited for: no backend has it in memory. Nothing was enqueued."
+            f"Cannot wait for task {error.args[0]}, because it is not in any in-memory backend. Nothing was enqueued."
         ) from None
 
 
@@ -338,7 +338,7 @@ def _merge_duplicate(existing: Entry, new: Entry, unique: Unique) -> None:
 
 
 def _copy_call_values(existing: Entry, source: Entry) -> None:
-    """Copy the values that a duplicate call can change."""
+    """Copy the fields that can change when a duplicate call is merged into a waiting task."""
     existing.args, existing.kwargs, existing.run_at, existing.expires_at = (
         source.args,
         source.kwargs,
@@ -357,7 +357,7 @@ def _run_until_finished(entry: Entry, backend: InlineBackend) -> None:
         drain.run(mark_running(entry, drain.worker))
         if entry.state in FINAL:
             return
-    raise RuntimeError(f"{entry.claim.function} has run {MAX_RUNS} times. Does it always snooze?")
+    raise RuntimeError(f"{entry.claim.function} has run {MAX_RUNS} times. Check whether it always snoozes.")
 
 
 def _new_entry(alias: str, row: Row) -> Entry:

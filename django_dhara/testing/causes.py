@@ -41,7 +41,7 @@ def record_failure(function: str, traceback: str) -> None:
 
 
 def clear_failures() -> None:
-    """Clear the records for a new test."""
+    """Clear the recorded failures before a new test starts."""
     _causes.clear()
 
 
@@ -56,7 +56,7 @@ def format_failures() -> str:
 
 
 def _current_test_case() -> tuple[SimpleTestCase | None, TestResult | None]:
-    """Return the Django test that is running on this thread, and the object to which unittest reports it.
+    """Return the Django test that is running on this thread, and its unittest result object.
 
     unittest offers no API for this, so both are read from the stack frame of `TestCase.run`. Under pytest the result is
     not a `TestResult`, so this returns (None, None).

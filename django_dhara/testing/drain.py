@@ -2,14 +2,14 @@
 
 It uses the statements of `lifecycle` and the functions of `run.execution`. It differs from a worker in these ways:
 
-- Tasks run one at a time, in the order of claiming, in this thread. Leases are not renewed, nothing is rescued, and
-  no worker rows or statistics are written.
-- In a TestCase, functions run inside the test's transaction. As in a worker, what a function wrote before it raised
-  stays, and its `on_commit` callbacks are called when its outermost `atomic()` block ends (see `shield`). But after a
-  failed query outside `atomic()`, in the function or in a receiver of `task_started`, its later queries fail too, and
-  all that it wrote is rolled back, with its checkpoints.
-- A plain function that exceeds its timeout runs to its end and is then recorded as timed out. An `async def` function
-  gets a CancelledError at its timeout.
+- Tasks run one at a time, in the order of claiming, in this thread. Leases are not renewed, nothing is rescued, and no
+  worker rows or statistics are written.
+- In a TestCase, functions run inside the test's transaction. As in a worker, changes that a function made before
+  raising an exception are kept, and its `on_commit` callbacks are called when its outermost `atomic()` block ends (see
+  `shield`). But after a failed query outside `atomic()`, in the function or in a receiver of `task_started`, its later
+  queries fail too, and all of its changes are rolled back, including its checkpoints.
+- A plain function that exceeds its timeout runs to completion and is then recorded as timed out. An `async def`
+  function gets a CancelledError at its timeout.
 - `context.canceled`, `stopping` and `lease_at_risk` are always False. Progress and checkpoints are stored when the
   function ends.
 - Limits, their ordering and paused queues are respected. Rates and throttles do not delay anything.
@@ -73,7 +73,7 @@ class Store(Protocol):
     def now(self) -> datetime: ...
 
     def next_due(self, after: datetime, unknown: Collection[str]) -> timedelta | None:
-        """Return how long it is until the first task scheduled after `after` is due, or None if there is none."""
+        """Return the time until the next task is due, considering only due times later than `after`, or None."""
 
     def shift(self, back: timedelta) -> None:
         """Move the due times of all waiting tasks back by this amount, to simulate the passing of time."""
@@ -98,7 +98,7 @@ def run_all(
         queues: run only tasks on these queues; by default all.
         backend: the alias in TASKS of a `DharaBackend` or of a `ManualBackend`.
         max_runs: the number of runs after which to give up.
-        include_scheduled: also run scheduled tasks, retries and snoozed tasks, in the order of their times.
+        include_scheduled: also run scheduled tasks, retries and snoozed tasks, in the order in which they are due.
         at: also run the tasks that are due by this datetime, or within this many seconds or this timedelta. Only the
             stored due times are changed, not the clock that functions read.
 
@@ -163,13 +163,13 @@ def _too_many_runs_message(drain: Drain, max_runs: int) -> str:
         counts[drain.paths[id_]] += runs
     top_functions = ", ".join(f"{path} ({count})" for path, count in counts.most_common(5))
     return (
-        f"After {max_runs} runs there are still tasks to run. Most runs: {top_functions}. "
-        "Does a task enqueue itself, or always snooze? If not, increase max_runs."
+        f"There are still tasks to run after {max_runs} runs. Most frequently run: {top_functions}. "
+        "Check whether a task enqueues itself or always snoozes. Otherwise, increase max_runs."
     )
 
 
 class Drain:
-    """Runs the tasks of a store one after another.
+    """Runs the tasks in a `Store` one at a time.
 
     Args:
         horizon: how far into the future to simulate time, so that scheduled tasks become due.
@@ -206,7 +206,7 @@ class Drain:
     def run(self, claim: Claim) -> None:
         """Run a claimed task in its own context, and send its signals."""
         run = self._new_run(claim)
-        state = contextvars.copy_context().run(self._perform, run)
+        state = contextvars.copy_context().run(self._run_and_settle, run)
         # An expired task, or one that was sent back to wait under its limits, did not actually run.
         if not (claim.is_expired or getattr(run.outcome, "line", None) is not None):
             self.ran[claim.id], self.paths[claim.id] = self.ran.get(claim.id, 0) + 1, claim.function
@@ -231,7 +231,7 @@ class Drain:
     def end(self) -> None:
         """Restore the original times of tasks that are still waiting."""
         if self._elapsed:
-            with suppress(DatabaseError):  # if the transaction is gone, so are its rows
+            with suppress(DatabaseError):  # if the transaction has ended, there are no rows to restore
                 self._store.unshift(self._elapsed)
 
     def results(self) -> list[TaskResult]:
@@ -263,9 +263,9 @@ class Drain:
                 return claim
 
     def _advance_time(self, attempted_at: datetime) -> bool:
-        """Make the next task due, if it is within the horizon. Tasks that became due after `attempted_at` count too.
+        """Simulate the passing of time until the next task is due, unless that would exceed the horizon.
 
-        `attempted_at` is the time of the last attempt to claim.
+        `attempted_at` is the time of the last attempt to claim. Tasks that have become due since then also count.
         """
         wait = self._store.next_due(attempted_at, self._unknown) if self._horizon > timedelta(0) else None
         if wait is None or wait > self._horizon - self._elapsed:
@@ -274,7 +274,7 @@ class Drain:
         self._elapsed += wait
         return True
 
-    def _perform(self, run: Run) -> State | None:
+    def _run_and_settle(self, run: Run) -> State | None:
         rate_tokens.is_enforced.set(False)
         translation.deactivate()
         timezone.deactivate()

@@ -14,7 +14,7 @@ from django_dhara.testing.backends import MemoryBackend
 
 
 def published(topic: str | Topic, /) -> list[dict[str, Any]]:
-    """Return the arguments of each of the topic's events that this test can see, in the order they were published."""
+    """Return the arguments of every event of this topic that is visible to the test, oldest first."""
     return [arguments for name, arguments in _all_events(topic) if name == _topic_name(topic)]
 
 
@@ -65,7 +65,7 @@ def _count_published(topic: str | Topic, arguments: dict[str, Any]) -> int:
 
 
 def _all_events(topic: str | Topic) -> list[tuple[str, dict[str, Any]]]:
-    """Return the topic and the arguments of all events of the topic's backend."""
+    """Return a (topic, arguments) pair for every event in the backend that this topic uses."""
     alias = topic.backend if isinstance(topic, Topic) else "default"
     backend = task_backends[alias]
     if isinstance(backend, MemoryBackend):

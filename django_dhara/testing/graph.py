@@ -1,4 +1,4 @@
-"""Task dependencies for the in-memory backends. It applies the same rules as `flows/release.py`."""
+"""Task dependencies for the in-memory backends. The rules are the same as in `flows/release.py`."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def upstreams(entry: Entry) -> list[Entry]:
     return _find_reachable(entry.after, _needed_parts)
 
 
-def undone_part(step: Entry) -> Entry | None:
+def find_incomplete_part(step: Entry) -> Entry | None:
     """Return a dead or canceled subtask, or else an unfinished one. Returns None if all subtasks have completed."""
     incomplete = [
         part for part in _find_reachable(_needed_parts(step), _needed_parts) if part.state is not State.COMPLETED

@@ -32,13 +32,14 @@ def assert_limited(call: Call | TaskResult, limit: AnyLimit | str | None = None,
     __tracebackhide__ = True
     value: object = call
     if not isinstance(value, (Call, TaskResult)):
-        raise TypeError(f"assert_limited takes task.bind(...) or the result of enqueue(), not {type(call).__name__}.")
+        raise TypeError(f"assert_limited() takes task.bind(...) or the result of enqueue(), not {type(call).__name__}.")
     task = registry.resolve(call.task.module_path)
     keys = split_line(build_row(backend_of(task), Call(task, tuple(call.args), call.kwargs)).line or "")
     if not any(_matches(each, limit, key) for each in keys):
         actual = ", ".join(map(_format_key, keys)) or "none"
         raise AssertionError(
-            f"This call of {task.module_path} should be under {_format_limit(limit, key)}. Its limits are: {actual}."
+            f"This call of {task.module_path} should be subject to {_format_limit(limit, key)}. "
+            f"Its limits are: {actual}."
         )
 
 
@@ -49,7 +50,7 @@ def assert_throttles(
     """Assert that something in the `with` block calls `context.throttle()`, or `throttle()` of a limit.
 
     Args:
-        limit, key: as in `assert_limited`.
+        limit, key: the expected limit and key; see `assert_limited`.
         seconds: the expected duration of the throttle. By default, any duration matches.
 
     Raises:

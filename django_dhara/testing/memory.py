@@ -1,4 +1,4 @@
-"""Tasks in memory, for test backends without a database. They have the same states as rows."""
+"""Stores tasks in memory for the test backends. These tasks go through the same states as tasks in the database."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True, eq=False)
 class Entry:
-    """An enqueued call, with the values that its row would have."""
+    """An in-memory task. Its fields mirror the columns of a task in the database."""
 
     task: DjangoTask
     backend: str
@@ -79,7 +79,7 @@ class Entry:
 
     @property
     def result(self) -> TaskResult:
-        """The TaskResult with the current state."""
+        """A TaskResult that reflects the task's current state."""
         claim, has_current_attempt = self.claim, self.state in (State.RUNNING, State.COMPLETED)
         value = json.loads(self.outcome.result) if isinstance(self.outcome, Completed) else None
         errors = [TaskError(exception_class_path=path, traceback=trace) for path, trace, _ in self.history]

@@ -2,8 +2,8 @@
 
 It provides fixtures for testing tasks, and adds the exceptions of tasks to the report of a failing test.
 
-pytest imports it before Django is configured, and in projects without Django, too. So this module imports nothing from
-Django, and each fixture imports what it needs.
+pytest imports this module before Django is configured, and even in projects without Django. It therefore imports
+nothing from Django, and each fixture imports what it needs.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def _override_backends(path: str) -> Iterator[Any]:
 
     aliases = [alias for alias in settings.TASKS if isinstance(task_backends[alias], QueueBackend)]
     if not aliases:
-        raise pytest.UsageError("TASKS has no django_dhara backend to replace.")
+        raise pytest.UsageError("The TASKS setting contains no django_dhara backend for this fixture to replace.")
     overrides = {alias: {**settings.TASKS[alias], "BACKEND": path} for alias in aliases}
     with override_settings(TASKS={**settings.TASKS, **overrides}):
         yield task_backends["default" if "default" in aliases else aliases[0]]

@@ -29,7 +29,7 @@ from django_dhara.run import execution
 from django_dhara.run.execution import Run
 from django_dhara.states import QUEUED, Outcome, State
 
-#: Leases are long because tests do not renew them.
+#: Tasks claimed in a test get a long lease, because nothing renews it.
 LEASE_SECONDS = 86_400.0
 
 

@@ -28,8 +28,8 @@ MAX_SLOTS = 10_000
 def fire(schedule: DjangoTask | str, /, *, backend: str | None = None) -> TaskResult:
     """Enqueue the task of a schedule's next slot, as a worker does when the slot is due.
 
-    The function finds this slot in `context.slot`, and the previously fired one in `context.previous_slot`. Calling
-    this again fires the following slot, even if the task has not finished.
+    The function can read this slot from `context.slot`, and the previously fired one from `context.previous_slot`.
+    Calling this again fires the following slot, even if the task has not finished.
 
     Args:
         schedule: a function that has one schedule, or the name of a schedule.
@@ -46,7 +46,7 @@ def fire(schedule: DjangoTask | str, /, *, backend: str | None = None) -> TaskRe
     if len(matches) != 1:
         names = ", ".join(repr(each.name) for each in matches or all_schedules) or "none"
         problem = (
-            "has several schedules; fire one by its name" if matches else "has no schedule; the known schedules are"
+            "has several schedules; pass one of these names" if matches else "has no schedule; the known schedules are"
         )
         raise ScheduleError(f"{_function_path(schedule)!r} {problem}: {names}.")
     slot = matches[0].next_slot()
@@ -64,13 +64,13 @@ def fire_all(
     since: datetime | None = None,
     backend: str | None = None,
 ) -> list[Fired]:
-    """Enqueue the tasks of all slots up to a time, as if each task ended before the next slot. Jitter is ignored.
+    """Enqueue a task for every slot up to `until`, as if each task finished before the next slot. Jitter is ignored.
 
     Args:
         schedule: fire only the slots of this function, or of the schedule with this name.
         until: the time of the last possible slot, or its offset from `since` in seconds or as a timedelta.
-        since: start from this time, which may be in the past or in the future. By default each schedule continues after
-            its last slot, or from now.
+        since: start from this time, which may be in the past or in the future. By default each schedule resumes after
+            its last slot, or starts now if it has never fired.
         backend: the alias in TASKS; defaults to the function's backend, or to "default".
 
     Returns:
@@ -156,7 +156,9 @@ def _slots_until(schedule: FireableSchedule, end: datetime) -> list[datetime]:
     slots = takewhile(lambda slot: slot <= end, chain([first], schedule.recurrence.upcoming(first)))
     due = list(islice(slots, MAX_SLOTS + 1))
     if len(due) > MAX_SLOTS:
-        raise ScheduleError(f"the schedule {schedule.name!r} has more than {MAX_SLOTS:,} slots until {end}.")
+        raise ScheduleError(
+            f"the schedule {schedule.name!r} has more than {MAX_SLOTS:,} slots up to {end}: use an earlier `until`."
+        )
     return due
 
 

@@ -1,9 +1,9 @@
 """Protects the test's transaction while a function runs in it, and makes the function behave as in autocommit mode.
 
-A worker calls functions in autocommit mode: what a function wrote before it failed stays, and `on_commit` callbacks are
-called when its outermost `atomic()` block ends. So a savepoint is set before each function. It is rolled back only if
-the function broke the transaction, by a failed query or by an `atomic()` block that it did not leave. Meanwhile three
-methods of the connection are replaced: `close`, `on_commit` and `savepoint_commit`.
+A worker calls functions in autocommit mode: changes that a function made before it failed are kept, and `on_commit`
+callbacks are called when its outermost `atomic()` block ends. To imitate this, a savepoint is set before each function.
+It is rolled back only if the function broke the transaction, by a failed query or by leaving an `atomic()` block open.
+While the function runs, three methods of the connection are replaced: `close`, `on_commit` and `savepoint_commit`.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Shield:
 
     @property
     def will_roll_back(self) -> bool:
-        """Whether everything that the function wrote to some database will be undone."""
+        """Whether the function's changes will be rolled back in at least one database."""
         return any(saved.is_broken or saved.is_left_open for saved in self._saved)
 
     def call_hooks(self) -> None:
@@ -91,7 +91,7 @@ class _SavedTransaction:
     def of(cls, connection: BaseDatabaseWrapper) -> _SavedTransaction:
         saved = cls(
             connection,
-            connection.savepoint(),  # not an atomic() block, in which atomic(durable=True) would fail
+            connection.savepoint(),  # an atomic() block here would make atomic(durable=True) fail
             len(connection.savepoint_ids),
             len(connection.atomic_blocks),
             len(connection.run_on_commit),
@@ -110,7 +110,7 @@ class _SavedTransaction:
 
     @property
     def is_broken(self) -> bool:
-        """Whether the next query would fail."""
+        """Whether the transaction is broken, so that the next query would fail."""
         info = getattr(self.connection.connection, "info", None)
         is_failed = getattr(info, "transaction_status", None) == TransactionStatus.INERROR
         return self.connection.needs_rollback or self.is_dead or is_failed
@@ -152,7 +152,7 @@ class _SavedTransaction:
             return False
         roll_back = self.is_broken or self.is_left_open
         if self.is_left_open:
-            logger.warning("%s left an open atomic block: it was rolled back", function)
+            logger.warning("%s left an open atomic block, which was rolled back", function)
         connection.in_atomic_block = True
         del connection.atomic_blocks[self.blocks :], connection.savepoint_ids[self.depth :]
         del connection.run_on_commit[self.hooks :]

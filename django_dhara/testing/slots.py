@@ -22,14 +22,14 @@ from django_dhara.schedules.slots import TaskSlot, parse_slot
 from django_dhara.tasks import registry
 from django_dhara.testing.backends import MemoryBackend
 
-#: A slot and its task.
+#: A fired slot and the result of the task that was enqueued for it.
 Fired = tuple[datetime, TaskResult]
 #: The maximum number of due schedules to read. It is high enough to be effectively unlimited.
 MAX_SCHEDULES = 1_000_000
 
 
 class FireableSchedule(Protocol):
-    """A schedule and its current position in time."""
+    """The interface to a schedule that a test can fire."""
 
     name: str
     function: str
@@ -41,7 +41,7 @@ class FireableSchedule(Protocol):
         """Return the next slot to fire, in UTC, or None if the schedule is paused or has ended."""
 
     def go_to(self, moment: datetime) -> None:
-        """Move the schedule to this time, as if later slots had never fired."""
+        """Rewind or advance the schedule to this time, as if no later slot had fired."""
 
     def take(self, slots: Sequence[datetime]) -> list[Fired]:
         """Enqueue the tasks of these slots, which must be consecutive and start with the next one."""
@@ -113,7 +113,7 @@ class DatabaseSchedule:
 
 
 class MemorySchedule:
-    """A schedule declared in code, on an in-memory backend. Its position is derived from the tasks it has enqueued."""
+    """A schedule declared in code, on an in-memory backend. Its enqueued tasks determine its next slot."""
 
     def __init__(self, backend: MemoryBackend, definition: define.Definition) -> None:
         self._backend, self._definition = backend, definition

@@ -92,7 +92,7 @@ class Scheduler:
         self._import_functions({each.function for each in schedules} - {each.function for each in known})
         current = renames.exclude_renamed(execute, alias, known)
         ready = self._get_ready_schedules(current)
-        started, has_advanced = tick.take_slots(execute, alias, self._options, now, ready)
+        started, has_advanced = tick.start_due_slots(execute, alias, self._options, now, ready)
         if started:
             self._announce(execute, started)
         if has_advanced or not schedules or len(known) < len(schedules):

@@ -306,7 +306,11 @@ def test_settling_a_task_twice_starts_its_follower_once(execute, follows):
 
 @pytest.mark.parametrize(
     ("what", "when", "words"),
-    [(add, "died", "one of succeeded"), (7, "dead", "a topic or a task"), (tell, "dead", "cannot subscribe to itself")],
+    [
+        (add, "died", "to be one of succeeded"),
+        (7, "dead", "a topic or a task"),
+        (tell, "dead", "cannot subscribe to itself"),
+    ],
 )
 def test_invalid_subscriptions_raise_helpful_errors(what, when, words):
     with pytest.raises(InvalidTask, match=words):

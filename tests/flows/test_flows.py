@@ -307,7 +307,7 @@ def test_a_retry_does_not_expire():
         (lambda: echo.using(after="7"), "'7' is not a django_dhara task id"),
         (lambda: echo.using(when="failed"), "not 'failed'"),
         (lambda: echo.using(when="dead").enqueue(), "add after="),
-        (lambda: echo.using(after=uuid4()).enqueue(), "cannot be waited for"),
+        (lambda: echo.using(after=uuid4()).enqueue(), "Cannot wait for task"),
         (lambda: echo.using(after=uuid4(), unique=Unique()).enqueue(), "unique task cannot wait"),
         (lambda: echo.using(expires="60"), "not '60'"),
         (lambda: echo.using(expires=datetime(2030, 1, 1)), "aware"),

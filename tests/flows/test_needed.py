@@ -63,7 +63,7 @@ def test_the_copy_of_a_follower_keeps_the_task_that_it_follows(followed):
 def test_a_flow_is_not_deleted_while_a_follower_needs_a_member(followed):
     result = echo.enqueue()
     run_one()
-    with pytest.raises(ValueError, match="still needs"):
+    with pytest.raises(ValueError, match="still depends on it"):
         result.flow.delete()
     run_one()
     assert result.flow.delete() == 1
@@ -192,7 +192,7 @@ def test_a_flow_is_not_deleted_if_a_task_joins_one_of_its_sets_after_it_was_read
         return unlink(flow, nodes)
 
     monkeypatch.setattr(Flow, "_unlink", join_then_unlink)
-    with pytest.raises(ValueError, match="still needs"):
+    with pytest.raises(ValueError, match="still depends on it"):
         closing.flow.delete()
     assert (run_all(), closing.flow.counts()["HELD"]) == ([], 1)
 

@@ -430,7 +430,7 @@ def plain(a): ...
         (lambda: limits.set("pdf", 1, key=7), "Cannot use key=7"),
         (lambda: limits.pause(sync, key=7), "Pass a limit"),
         (lambda: limits.pause(sync, until="5"), "until must be"),
-        (lambda: on(add, "dead")(sync), "cannot have per="),
+        (lambda: on(add, "dead")(sync), "cannot use the `per` option"),
         (lambda: sync.enqueue(add.enqueue(1)), "cannot be the result of another task"),
     ],
 )

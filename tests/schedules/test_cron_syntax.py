@@ -79,16 +79,16 @@ def test_a_question_mark_leaves_the_choice_to_the_other_day_field():
 
 def test_a_line_and_tz_must_agree_on_the_time_zone():
     assert cron("CRON_TZ=utc @daily", tz=UTC).tz == "UTC"
-    assert "give only one of them" in refusal("CRON_TZ=Asia/Tokyo @daily", tz="Europe/Berlin")
-    assert "no time zone 'Mars'" in refusal("CRON_TZ=Mars @daily")
+    assert "specify only one of them" in refusal("CRON_TZ=Asia/Tokyo @daily", tz="Europe/Berlin")
+    assert "unknown time zone 'Mars'" in refusal("CRON_TZ=Mars @daily")
 
 
 @pytest.mark.parametrize(
     ("line", "remedy"),
     [
         ("0 30 3 * * *", "If the first field is for seconds, write '30 3 * * *'."),
-        ("0 0 3 ? * 2 *", "write '0 3 * * 2'. Monday is day 1 of the week here"),
-        ("0 0 12 * * ?", "write '0 12 * * *'. Monday is day 1"),
+        ("0 0 3 ? * 2 *", "write '0 3 * * 2'. Note that Monday is day 1 of the week in cron"),
+        ("0 0 12 * * ?", "write '0 12 * * *'. Note that Monday is day 1"),
         ("0 3 * * * 2030", "If it ends with a year or a command, write '0 3 * * *'."),
         ("0 3 * * * /usr/bin/backup --all", "or a command, write '0 3 * * *'."),
         ("*/30 * * * * *", "use every(seconds=30)."),
@@ -140,7 +140,7 @@ def test_a_long_line_is_refused_but_a_stored_one_still_loads():
         ("0 0 * * */14", "when the day of week is 0, not", "every(days=14)"),
         ("0 9 1-7 * 1", "is 1-7, and also whenever the day of week is 1", "write '0 9 * * 1#1'"),
         ("0 9 15-21 * fri", "is 15-21, and also", "write '0 9 * * fri#3'"),
-        ("0 9 13 * 5", "is 13, and also", "check it in the function"),
+        ("0 9 13 * 5", "is 13, and also", "check that condition in your function"),
         ("* */12 * * *", "every minute of the hours", "write '0 */12 * * *'"),
         ("* 3 * * *", "every minute of the hours", "write '0 3 * * *'"),
     ],

@@ -106,8 +106,8 @@ def test_an_invalid_time_zone_is_refused(tz):
         ({"missed": True}, "a number"),
         ({"missed": 1001}, "up to 1000"),
         ({"overlap": True}, "'skip' or 'allow'"),
-        ({"jitter": "1m"}, "a timedelta or seconds"),
-        ({"jitter": True}, "a timedelta or seconds"),
+        ({"jitter": "1m"}, "a number or a timedelta"),
+        ({"jitter": True}, "a number or a timedelta"),
         ({"jitter": -1}, "between 0 and 86400"),
         ({"jitter": float("nan")}, "between 0 and 86400"),
         ({"jitter": timedelta(days=2)}, "between 0 and 86400"),
@@ -144,7 +144,7 @@ def test_an_invalid_option_is_refused(options, remedy):
 )
 def test_an_invalid_interval_is_refused(given, shown):
     interval = given.pop("interval", None)
-    with pytest.raises(ScheduleError, match="between a second and 36500 days, such as every") as raised:
+    with pytest.raises(ScheduleError, match="between one second and 36500 days, such as every") as raised:
         every(interval, **given)
     assert f"not {shown}." in str(raised.value)
 
@@ -161,7 +161,7 @@ def test_contradictory_options_are_refused():
 
 def test_jitter_is_shorter_than_the_time_between_slots():
     for make in (lambda **given: cron("0 9,10 * * *", **given), lambda **given: every(hours=1, **given)):
-        with pytest.raises(ScheduleError, match=r"jitter=3600 is too long for slots that are 3600 seconds apart"):
+        with pytest.raises(ScheduleError, match=r"jitter=3600 is too large for runs that are 3600 seconds apart"):
             make(jitter=3600)
         assert make(jitter=3599).jitter == timedelta(seconds=3599)
         assert make(jitter=3600, missed="all").missed == 1000

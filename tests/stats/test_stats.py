@@ -517,7 +517,10 @@ def test_five_items_of_a_kind_are_named_and_the_rest_counted(db):
 
 def test_an_old_snapshot_is_reported_with_its_session(commits, sessions, monkeypatch):
     [session] = sessions(1)
-    monkeypatch.setattr("django_dhara.stats.current._HOLDERS", present._HOLDERS.replace("'300 seconds'", "'0 seconds'"))
+    monkeypatch.setattr(
+        "django_dhara.stats.current._SNAPSHOT_HOLDERS",
+        present._SNAPSHOT_HOLDERS.replace("'300 seconds'", "'0 seconds'"),
+    )
     assert stats.find_snapshot_holders("default") == []
     session.connection.execute("SET application_name = 'a report'")
     session.connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")

@@ -112,7 +112,7 @@ def test_a_branch_is_canceled_with_its_reasons(reason, request):
 def test_chains_batches_and_parts_are_enqueued_whole_or_not_at_all():
     with pytest.raises(ArgumentsError):
         chain(step.bind("a"), echo.bind(1, 2))
-    with pytest.raises(TaskResultDoesNotExist, match="cannot be waited for"):
+    with pytest.raises(TaskResultDoesNotExist, match="Cannot wait for task"):
         batch([step.bind("b")], then=echo.using(after=uuid4()).bind())
     wait_for_itself.enqueue()
     run_all()

@@ -320,7 +320,7 @@ def test_one_task_at_a_time_can_be_run(db):
 @pytest.mark.thorough
 def test_run_all_raises_if_a_task_keeps_enqueuing_itself(db):
     chain.enqueue(100)
-    with pytest.raises(RuntimeError, match=r"After 10 runs .*test_testing\.chain \(10\)"):
+    with pytest.raises(RuntimeError, match=r"after 10 runs.*test_testing\.chain \(10\)"):
         run_all(max_runs=10)
     assert len(run_all(max_runs=91)) == 91
 
@@ -1011,9 +1011,11 @@ def test_a_failing_assertion_lists_the_enqueued_tasks(backend):
     )
     assert lines[1].startswith("  tests.testing.test_testing.mail('a@x', urgent=True) on queue 'mail': ")
     assert lines[2].startswith("  tests.testing.test_testing.tell_types(7) on queue 'default': ")
-    with pytest.raises(AssertionError, match=r"nothing should have been enqueued, but found 2\."):
+    with pytest.raises(AssertionError, match=r"nothing should have been enqueued, but 2 matched\."):
         assert_not_enqueued()
-    with pytest.raises(AssertionError, match=r"mail\('a@x', urgent=True\) should not have been enqueued, but found 1"):
+    with pytest.raises(
+        AssertionError, match=r"mail\('a@x', urgent=True\) should not have been enqueued, but 1 matched"
+    ):
         assert_not_enqueued(mail, "a@x", urgent=True)
 
 

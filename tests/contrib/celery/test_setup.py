@@ -99,7 +99,7 @@ def test_an_invalid_beat_entry_does_not_disable_the_others(app, add):
     [
         (lambda app: app.conf.update(dhara_backend="nowhere"), "E101", "nowhere"),
         (lambda app: app.task(time_limit=-1)(lambda: 1), "E102", "timeout must be"),
-        (lambda app: app.add_periodic_task(0.1, app.signature("echo")), "E102", "between a second"),
+        (lambda app: app.add_periodic_task(0.1, app.signature("echo")), "E102", "between one second"),
         (lambda app: app.task(max_retry=1)(lambda: 1), "W101", "Did you mean 'max_retries'"),
         (lambda app: app.task(rate_limit="1/d")(lambda: 1), "W102", "such as '10/s', '10/m' or '10/h', not '1/d'"),
         (lambda app: app.task(rate_limit=5, dhara={"limits": Rate(1)})(lambda: 1), "W102", "already sets a Rate"),

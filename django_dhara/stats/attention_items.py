@@ -1,0 +1,73 @@
+"""Defines `AttentionItem`, which describes a problem that `problems.py` has found, and shortens long lists of them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Literal, get_args
+
+from django.utils.translation import ngettext
+
+from django_dhara.stats import held_problems
+
+Level = Literal["harm", "warning", "notice"]
+Kind = Literal[
+    "no_workers", "unserved", "behind", "paused", "failing", "dead", "schedule_late", "schedule_skipping",
+    "schedule_dead", "late", "lost", "snapshot", "suspects", "retries", "unheard", held_problems.Reason,
+]  # fmt: skip
+
+#: The maximum number of items of one kind that are listed individually.
+MAX_LISTED = 5
+
+
+@dataclass(frozen=True, slots=True)
+class AttentionItem:
+    """A problem that needs attention."""
+
+    kind: Kind
+    level: Level
+    #: The description, in the active language. Names are wrapped in Unicode bidi isolates; see
+    #: `humanize.strip_isolates`.
+    sentence: str
+    since: datetime | None
+    backend: str = ""
+    queue: str = ""
+    function: str = ""
+    #: The number of tasks, runs or workers. For a queue, the count is capped.
+    number: int = 0
+
+
+def truncate_items(items: list[AttentionItem]) -> Iterator[AttentionItem]:
+    """Yield the first `MAX_LISTED` items, followed by one item that reports how many were left out."""
+    yield from items[:MAX_LISTED]
+    if (remaining := len(items) - MAX_LISTED) > 0:
+        last = items[MAX_LISTED]
+        yield replace(
+            last, sentence=_OVERFLOW_MESSAGES[last.kind](remaining) % remaining, queue="", function="", number=remaining
+        )
+
+
+_OVERFLOW_MESSAGES: dict[Kind, Callable[[int], str]] = {
+    "no_workers": lambda more: ngettext("%s more backend has no worker.", "%s more backends have no worker.", more),
+    "unserved": lambda more: ngettext("%s more queue needs attention.", "%s more queues need attention.", more),
+    "behind": lambda more: ngettext("%s more queue needs attention.", "%s more queues need attention.", more),
+    "paused": lambda more: ngettext("%s more queue needs attention.", "%s more queues need attention.", more),
+    "failing": lambda more: ngettext("%s more function is failing.", "%s more functions are failing.", more),
+    **dict.fromkeys(
+        ("schedule_late", "schedule_skipping", "schedule_dead"),
+        lambda more: ngettext(
+            "%s more function has schedules that need attention.",
+            "%s more functions have schedules that need attention.",
+            more,
+        ),
+    ),
+    **dict.fromkeys(
+        get_args(held_problems.Reason),
+        lambda more: ngettext("Tasks are held for %s more reason.", "Tasks are held for %s more reasons.", more),
+    ),
+    "unheard": lambda more: ngettext("%s more topic has no subscriber.", "%s more topics have no subscriber.", more),
+    "snapshot": lambda more: ngettext(
+        "%s more old snapshot is being held.", "%s more old snapshots are being held.", more
+    ),
+}
