@@ -136,4 +136,4 @@ def test_tasks_work_on_the_old_tables_and_the_rest_asks_for_a_migration(api):
     for path in (f"/tasks/{id_}", "/tasks", "/tasks?status=HELD", "/tasks?retrying=true", "/queues", "/stats"):
         assert api.get(path).status_code == 200
     for path in (f"/tasks/{id_}/flow", "/limits"):
-        assert "not migrated" in problem(api.get(path), 503)["detail"]
+        assert "not been migrated" in problem(api.get(path), 503)["detail"]

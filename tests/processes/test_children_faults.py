@@ -121,7 +121,7 @@ def test_children_that_hang_on_startup_are_reported(crew, database, tmp_path):
         "    time.sleep(0.1)\n"
     )
     worker = crew.start("--processes", "2", PYTHONPATH=f"{tmp_path}{os.pathsep}{PROJECT}")
-    worker.says("in 0 of its 2 child processes", seconds=20)
+    worker.says("has only 0 of 2 child processes ready", seconds=20)
     wanted = health.WorkerFilter(f"{database.value('SELECT name FROM dhara_worker')}")
     until(lambda: not health.check_worker(on("default"), ["default"], wanted).is_good, 5)
     go.touch()

@@ -78,7 +78,7 @@ def test_a_task_that_outlasts_the_drain_moves_to_another_worker(crew, database, 
     begun = time.monotonic()
     worker.signal(signal.SIGTERM)
     if signals == 2:
-        worker.says("is draining: 1 running function")
+        worker.says("is draining: 1 running task")
         worker.signal(signal.SIGTERM)
     until(lambda: database.effects("held") == 2, 1 + 5 * 2)
     assert worker.ends() == 0
@@ -124,7 +124,7 @@ def test_a_drain_command_does_not_count_as_a_second_signal(crew, database, times
     until(lambda: database.effects("once") == 1)
     for _ in range(times):
         database.rows("INSERT INTO dhara_command (worker_id, verb) VALUES (%s, 'DRAIN')", crew.id_of(worker))
-    worker.says("is draining: 1 running function")
+    worker.says("is draining: 1 running task")
     worker.signal(signal.SIGTERM)
     assert worker.ends() == 0
     assert (database.states(task), database.task(task)["interrupted"]) == (["COMPLETED"], 0)
