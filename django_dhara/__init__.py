@@ -48,8 +48,8 @@ __all__ = [
 
 __version__ = "0.1.0"
 
-#: The module of each public name. The names are imported on first use. Otherwise every pytest run would import Django,
-#: because pytest loads this package for its plugin.
+#: Maps each public name to its module. The names are imported on first use, because pytest loads this package for its
+#: plugin, and every pytest run would otherwise import Django.
 _MODULES = {
     **dict.fromkeys(("Cancel", "Discard", "Retry", "Snooze"), "errors"),
     **dict.fromkeys(("Flow", "batch", "chain"), "flows"),

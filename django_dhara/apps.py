@@ -40,6 +40,6 @@ def _exit_on_sigterm() -> None:
     The kernel ignores signals for PID 1 unless it has a handler, so a container without an init process would keep
     running until it is killed at the end of its grace period. The commands install their own handlers later.
     """
-    is_ours = len(sys.argv) > 1 and sys.argv[1].startswith("dhara_")
-    if os.getpid() == 1 and is_ours and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+    is_dhara_command = len(sys.argv) > 1 and sys.argv[1].startswith("dhara_")
+    if os.getpid() == 1 and is_dhara_command and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, lambda number, frame: os._exit(128 + number))

@@ -38,13 +38,13 @@ VALIDATION_CACHE_SIZE = 10_000
 
 
 def _cache_key(task: DjangoTask) -> tuple[Any, ...] | None:
-    """The validation cache key of a task: every value that validation depends on. None if it must not be cached."""
+    """Return a cache key made of every value that affects the task's validation, or None if it can't be cached."""
     is_plain = isinstance(task.func, FunctionType) and type(task.priority) is int and type(task.queue_name) is str
     return (task.func, task.queue_name, task.takes_context, task.priority) if is_plain and not task.run_after else None
 
 
 class QueueBackend(BaseTaskBackend):
-    """The base of our backends, including those for tests: the Task class, the options and the validation of tasks."""
+    """Base class for all of our backends, including the test ones. It handles options and task validation."""
 
     task_class = Task
     supports_defer = True
@@ -56,7 +56,8 @@ class QueueBackend(BaseTaskBackend):
         #: `TASKS[alias]` as written in the settings, for the system checks.
         self.params = params
         if not _is_list_of_names(params.get("QUEUES", [])):
-            # A system check reports the mistake. Django would turn a str into the set of its letters.
+            # Ignore an invalid QUEUES value, which a system check reports. Django would turn a string into a set of its
+            # letters.
             params = {**params, "QUEUES": []}
         super().__init__(alias, params)
         self._valid: set[tuple[Any, ...]] = set()
@@ -65,11 +66,14 @@ class QueueBackend(BaseTaskBackend):
 
     @cached_property
     def settings(self) -> conf.Options:
-        """The options. They are read at first use, so a mistake is reported by a system check and breaks no import."""
+        """The backend's options. They are parsed on first use, so that an invalid one does not break imports.
+
+        A system check reports invalid options.
+        """
         return conf.read_options(self.alias, self.options)
 
     def route(self, name: str) -> dict[str, Any]:
-        """The options that `ROUTES` gives to the function with this name."""
+        """Return the options that the `ROUTES` setting assigns to the function with this name."""
         return routes.options_for(name, self._routes)
 
     @cached_property
@@ -83,7 +87,7 @@ class QueueBackend(BaseTaskBackend):
             InvalidTask: (Django's) the task cannot be enqueued.
         """
         rules = (self.supports_async_task, self.supports_priority, self.supports_defer, {*self.queues})
-        if rules != self._rules:  # the backend was changed after a validation, as tests do
+        if rules != self._rules:  # the backend's attributes have changed since the last validation, as in tests
             self._valid.clear()
             self._rules, self._last_valid = rules, None
         if task is self._last_valid:
@@ -103,7 +107,7 @@ class QueueBackend(BaseTaskBackend):
         super().validate_task(task)
         if not getattr(task, "stored_name", None) and not registry.is_reachable(task.module_path):
             raise InvalidTask(
-                f"{task.module_path} cannot be found by a worker: define it as a named function in an importable "
+                f"{task.module_path} cannot be imported by a worker. Define it as a named function in an importable "
                 "module, not in a script."
             )
         try:
@@ -112,12 +116,12 @@ class QueueBackend(BaseTaskBackend):
             raise InvalidTask(str(error)) from None
 
     def _check_queue_is_listed(self, queue: object) -> None:
-        """Check that the queue is in `QUEUES`. Django checks it, too, but its message does not say what to do."""
+        """Check that the queue is in `QUEUES`. Django checks this too, but its error message suggests no fix."""
         if self.queues and queue not in self.queues:
             names = ", ".join(repr(name) for name in sorted(self.queues))
             raise InvalidTask(
                 f"Queue {queue!r} is not valid for backend. TASKS[{self.alias!r}]['QUEUES'] has {names}: "
-                "use one of these, add this one, or set it to [] to allow any name."
+                "use one of these queues, add this queue to the list, or set QUEUES to [] to allow any name."
             )
 
     def enqueue(  # type: ignore[override]  # django-stubs declares a generic result
@@ -139,7 +143,7 @@ class QueueBackend(BaseTaskBackend):
         return nullcontext()
 
     def add_parts(self, step: UUID, lease: int, calls: Sequence[Call]) -> Sequence[TaskResult]:
-        """Enqueue calls as parts of a running task; see `Context.add`."""
+        """Enqueue calls as subtasks ("parts") of a running task; see `Context.add`."""
         raise NotImplementedError
 
     def read_inputs(self, task: UUID) -> dict[str, TaskResult | None]:
@@ -151,7 +155,7 @@ class QueueBackend(BaseTaskBackend):
         raise NotImplementedError
 
     def flow_of(self, member: TaskResult) -> Flow:
-        """See `TaskResult.flow`."""
+        """Return the task together with all tasks that are connected to it by dependencies."""
         return Flow(member)
 
     def count_flow(self, member: UUID) -> dict[str, int]:
@@ -159,7 +163,7 @@ class QueueBackend(BaseTaskBackend):
         raise NotImplementedError
 
     def waits_for(self, task: UUID) -> str | None:
-        """See `TaskResult.waits_for`."""
+        """Return a description of what a HELD task is waiting for; see `TaskResult.waits_for`."""
         raise NotImplementedError
 
     def watch(self, task: str, seconds: float) -> Any:
@@ -167,7 +171,7 @@ class QueueBackend(BaseTaskBackend):
         raise NotImplementedError
 
     async def aget_result(self, result_id: str) -> TaskResult:
-        """See `get_result()`."""
+        """Asynchronous version of `get_result()`."""
         return await sync_to_async(self.get_result, thread_sensitive=True)(result_id)
 
 
@@ -177,7 +181,7 @@ class DharaBackend(QueueBackend):
     def enqueue(  # type: ignore[override]  # django-stubs declares a generic result
         self, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> TaskResult:
-        """Enqueue one call. In a subclass every call goes through `enqueue_many()`, so overriding that is enough."""
+        """Enqueue one call. Subclasses only need to override `enqueue_many()`, which then receives every call."""
         _check_installed()
         args = tuple(args)
         result = self._enqueue_plain(self, task, args, kwargs) if type(self) is DharaBackend else None
@@ -205,7 +209,7 @@ class DharaBackend(QueueBackend):
         return enqueue
 
     def get_result(self, result_id: str) -> TaskResult:
-        """Read a task from the database that tasks are written to, never from a replica.
+        """Read a task from the primary database, never from a replica.
 
         Raises:
             TaskResultDoesNotExist: (Django's) there is no such task, or `result_id` is not a UUID.

@@ -52,11 +52,12 @@ else:
     from django_tasks.signals import task_enqueued, task_finished, task_started
     from django_tasks.utils import is_module_level_function as module_level
 
-    # The backport's main branch uses Django's name, but its releases do not yet.
+    # The backport's main branch names this exception as Django does, but its releases still use another name.
     InvalidTask = getattr(_exceptions, "InvalidTask", None) or _exceptions.InvalidTaskError
 
 if TYPE_CHECKING:
-    # Type checkers see them as generic in the function's signature and result, which a stored row does not contain.
+    # For type checkers, these classes are generic in the function's signature and return type. Neither is known for a
+    # task that is loaded from the database.
     DjangoTask: TypeAlias = _Task[..., Any]
     TaskContext: TypeAlias = _TaskContext[..., Any]
     TaskResult: TypeAlias = _TaskResult[..., Any]

@@ -5,14 +5,14 @@ from datetime import timedelta
 from decimal import Decimal
 from numbers import Real
 
-#: About 32 years. A larger number is almost certainly a Unix timestamp, such as `time.time() + 30`.
+#: About 32 years, in seconds. A larger number is almost certainly a Unix timestamp, such as `time.time() + 30`.
 SMALLEST_TIMESTAMP = 10**9
 
 
 def to_seconds(value: object) -> float:
     """Return a number or a timedelta as seconds.
 
-    Any other value returns NaN, which is outside every range, so the caller's range check rejects it.
+    For any other value, return NaN, which is outside every range, so the caller's range check rejects it.
     """
     if isinstance(value, timedelta):
         return value.total_seconds()
@@ -40,5 +40,5 @@ def parse_duration(value: object, name: str) -> timedelta:
     """
     duration = to_timedelta(value)
     if duration is None:
-        raise ValueError(f"{name}={value!r} is not a duration: use seconds or a timedelta.")
+        raise ValueError(f"{name}={value!r} is not a duration: use a number of seconds or a timedelta.")
     return duration

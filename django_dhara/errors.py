@@ -4,16 +4,16 @@ DharaError
 ├── PayloadError (ValueError)          arguments or a result that cannot be stored as JSON
 │   ├── PayloadTypeError (TypeError)   ... because of a value's type
 │   ├── PayloadTooLarge                ... because of its size
-│   └── ResultMissing                  a read of a result that could not be stored
+│   └── ResultMissing                  accessing a return value that could not be stored
 ├── ArgumentsError (TypeError)         arguments that do not match the function's signature
 ├── IdempotencyConflict                the same idempotency key with other arguments
-├── IsolationError                     a conflict of keyed enqueues above READ COMMITTED
+├── IsolationError                     conflicting enqueues under an isolation level stricter than READ COMMITTED
 ├── ScheduleError (ValueError)         an invalid schedule, such as one with a misspelled cron line
 ├── UnknownFunction (LookupError)      a path that does not exist in this process
-├── LeaseLost                          a write by a run that has lost its task
-├── NotCommitted                       a wait for a task inside the transaction that has enqueued it
+├── LeaseLost                          a write by a run that has lost its lease
+├── NotCommitted                       waiting for a task inside the transaction that enqueued it
 ├── WaitTimeout (TimeoutError)         a task has not ended within the timeout of `wait()`
-├── TaskFailed                         the task of a `wait()` is DEAD or CANCELED
+├── TaskFailed                         the task that `wait()` waited for is DEAD or CANCELED
 ├── Cancel                             raise it in a task to cancel it, and the tasks that depend on it
 ├── Discard                            raise it in a task to make it DEAD without a retry
 ├── Retry                              raise it in a task to retry after a given delay
@@ -23,7 +23,7 @@ DharaError
     ├── WorkerLost                     the worker died or lost its lease
     ├── ChildDied                      the child process died
     ├── TaskTimeout (TimeoutError)     the run exceeded its timeout
-    ├── TaskInterrupted                stopping workers interrupted the task too often
+    ├── TaskInterrupted                worker shutdowns interrupted the task too often
     └── TaskCanceled                   the task was canceled
 """
 
@@ -66,7 +66,7 @@ class DharaError(Exception):
 
 
 class PayloadError(DharaError, ValueError):
-    """JSON or PostgreSQL's jsonb cannot hold the arguments or the result; the message names the path of the value."""
+    """The arguments or the result cannot be stored as JSON (jsonb). The message includes the path to the value."""
 
 
 class PayloadTypeError(PayloadError, TypeError):
@@ -78,7 +78,7 @@ class PayloadTooLarge(PayloadError):
 
 
 class ResultMissing(PayloadError):
-    """The task is COMPLETED, but what its function returned could not be stored. The message names the cause."""
+    """The task is COMPLETED, but its return value could not be stored. The message explains why."""
 
 
 class ArgumentsError(DharaError, TypeError):
@@ -91,7 +91,7 @@ class IdempotencyConflict(DharaError, ValueError):
     Arguments are compared as they are written: `enqueue(7)` and `enqueue(order_id=7)` differ.
 
     Args:
-        message: names the key and the task or the call that has it.
+        message: the error message, which names the key and the task or call that uses it.
         task_id: the task that has the key; None if another call in the same bulk enqueue has it.
         function, key: the function's path and the key.
         position: the index of that other call; None if an existing task has the key.
@@ -112,7 +112,7 @@ class IsolationError(DharaError):
 
 
 class ScheduleError(DharaError, ValueError):
-    """A schedule is not valid. The message names the value and what it must be."""
+    """A schedule is invalid. The message shows the invalid value and what was expected."""
 
 
 class UnknownFunction(DharaError, LookupError):
@@ -120,7 +120,7 @@ class UnknownFunction(DharaError, LookupError):
 
 
 class LeaseLost(DharaError):
-    """The run no longer owns its task, which was rescued, revived or canceled. Its write is refused."""
+    """A write was rejected because the run has lost its lease: its task was rescued, revived or canceled."""
 
 
 class NotCommitted(DharaError):
@@ -128,37 +128,40 @@ class NotCommitted(DharaError):
 
 
 class WaitTimeout(DharaError, TimeoutError):
-    """The task has not ended within the timeout of `wait()`. This does not cancel it."""
+    """The task did not finish within the timeout passed to `wait()`. The task itself is not canceled."""
 
 
 class TaskFailed(DharaError):
-    """The task that `wait()` was waiting for is DEAD or CANCELED. Its result has the `errors` and the `reason`."""
+    """The task that `wait()` was waiting for is DEAD or CANCELED. See `errors` and `reason` on its result."""
 
 
 class Cancel(DharaError):
-    """Raise it in a task that has nothing to do. The task is CANCELED with the message as its reason, and so are the
-    tasks that depend on its success. This does not count as a failure."""
+    """Raise this in a task that has nothing to do, to cancel it.
+
+    The task becomes CANCELED with the message as its reason, and so do the tasks that depend on its success. This does
+    not count as a failure.
+    """
 
 
 class Discard(DharaError):
-    """Raise it in a task that can never succeed: the task is DEAD at once, even if it has attempts left."""
+    """Raise this in a task that can never succeed. The task becomes DEAD immediately, even if it has attempts left."""
 
 
-class _Later(DharaError):
+class _DelayError(DharaError):
     def __init__(self, delay: float | timedelta = 0, message: str = "") -> None:
         value: object = delay  # may also be a string, such as the value of a Retry-After header
         self.delay = float(value) if isinstance(value, str | bytes) else to_seconds(value)
         if not 0 <= self.delay < float("inf"):
-            raise ValueError(f"{type(self).__name__} needs a delay of zero or more seconds, not {delay!r}")
+            raise ValueError(f"{type(self).__name__} requires a delay of zero or more seconds, not {delay!r}")
         super().__init__(message or f"again in {self.delay:g} s")
 
 
-class Snooze(_Later):
-    """Raise it in a task that is not ready yet: it runs again after `delay` seconds, without using an attempt."""
+class Snooze(_DelayError):
+    """Raise this in a task that is not ready yet. It runs again after `delay` seconds, without using an attempt."""
 
 
-class Retry(_Later):
-    """Raise it in a task to fail the run and retry after `after` seconds, instead of the delay from `backoff`."""
+class Retry(_DelayError):
+    """Raise this in a task to fail the run and retry after `after` seconds, instead of the delay from `backoff`."""
 
     def __init__(self, after: float | timedelta = 0, message: str = "") -> None:
         super().__init__(after, message)
@@ -176,11 +179,11 @@ class Recorded(DharaError):
 
 
 class WorkerLost(Recorded):
-    """The worker died, or had no connection for longer than its lease."""
+    """The worker died, or was disconnected from the database until its lease expired."""
 
 
 class ChildDied(Recorded):
-    """The child process died: it crashed, the function ended it, or the kernel killed it for lack of memory."""
+    """The child process crashed, was terminated by the task function, or was killed because memory ran out."""
 
 
 class TaskTimeout(Recorded, TimeoutError):
@@ -191,7 +194,7 @@ class TaskTimeout(Recorded, TimeoutError):
 
 
 class TaskInterrupted(Recorded):
-    """Stopping workers interrupted the task's runs more often than `MAX_INTERRUPTED` allows."""
+    """The task was interrupted by worker shutdowns more often than `MAX_INTERRUPTED` allows."""
 
 
 class TaskCanceled(Recorded):

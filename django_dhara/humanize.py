@@ -1,4 +1,4 @@
-"""Text for pages and terminals: durations, numbers, and names with unprintable characters."""
+"""Formats durations, numbers and names with unprintable characters for web pages and terminals."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ _UNITS = (
 
 
 def format_short_time(seconds: float | None) -> str:
-    """Format a measured time with about two digits: "3.4 ms", "120 ms", "1.2 s", "2.5 min", "3.1 h"; None is a dash."""
+    """Format a measured time to about two digits: "3.4 ms", "120 ms", "1.2 s", "2.5 min". None becomes a dash."""
     if seconds is None:
         return "–"
     size, unit = next((size, unit) for below, size, unit in _UNITS if seconds < below)

@@ -68,15 +68,16 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
     state: State = field(default=State.PENDING, compare=False)
     #: True if the enqueue found a task with the same idempotency key and created no new one.
     duplicate: bool = field(default=False, compare=False)
-    #: False until the transaction of the enqueue has committed. An `atomic()` block that ended without an exception
-    #: does not prove a commit.
+    #: False until the transaction that enqueued the task has committed. Leaving an `atomic()` block without an
+    #: exception does not guarantee a commit.
     committed: bool = field(default=True, compare=False)
     #: The last value that the function passed to `context.progress()`.
     progress: Any = field(default=None, compare=False)
     #: The value of `attempts`. It counts failed and lost runs, plus the current or successful run.
     counted: int = field(default=0, compare=False)
-    #: Why the task is CANCELED: it expired, raised `Cancel`, or its `when` cannot be met. None if canceled on request.
-    #: A COMPLETED task has a reason if its result could not be stored, and a DEAD task if it was discarded.
+    #: Why the task is CANCELED: it expired, it raised `Cancel`, or its `when` condition cannot be met. None if it was
+    #: canceled on request. A COMPLETED task has a reason if its result could not be stored, and a DEAD task has one if
+    #: it was discarded.
     reason: str | None = field(default=None, compare=False)
 
     if not TYPE_CHECKING:
@@ -117,7 +118,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
         return None if text is None else strip_isolates(text)
 
     def wait(self, timeout: float | timedelta | None = None) -> Any:
-        """Wait until the task and its parts have ended, refresh this result, and return the function's value.
+        """Wait until the task and its subtasks have ended, refresh this result, and return the task's return value.
 
         It uses a separate database connection while it waits.
 
@@ -126,7 +127,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
 
         Raises:
             WaitTimeout: the task has not ended in time.
-            TaskFailed: it is DEAD or CANCELED, or one of its parts is.
+            TaskFailed: it is DEAD or CANCELED, or one of its subtasks is.
             ResultMissing: it has completed, but its value could not be stored.
             NotCommitted: it was enqueued in the transaction that is still open.
         """
@@ -136,7 +137,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
         return self._return_or_raise(watch)
 
     async def await_result(self, timeout: float | timedelta | None = None) -> Any:  # noqa: ASYNC109
-        """See `wait()`."""
+        """Asynchronous version of `wait()`."""
         watch, has_ended = await sync_to_async(self._start_watch)(timeout)
         if not has_ended:
             await watch.await_()
@@ -158,9 +159,9 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
             return self.return_value
         if not (part.has_failed if part else self.is_finished):
             raise IsolationError(
-                f"Task {self.id} has ended, but this connection reads {'a part' if part else 'it'} as "
-                f"{(part or self).state}. Unless somebody has just revived it, the transaction is above READ "
-                "COMMITTED: call wait() outside of it."
+                f"Task {self.id} has ended, but this connection reads {'a subtask' if part else 'it'} as "
+                f"{(part or self).state}. Unless it was just revived, the transaction is stricter than READ "
+                "COMMITTED. Call wait() outside the transaction."
             )
         if part is None:
             raise TaskFailed(f"Task {_describe_failure(self)}")
@@ -190,7 +191,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
             object.__setattr__(self, name, getattr(fresh, name))
 
     async def arefresh(self) -> None:
-        """See `refresh()`."""
+        """Asynchronous version of `refresh()`."""
         await sync_to_async(self.refresh, thread_sensitive=True)()
 
 
@@ -215,7 +216,7 @@ def _timeout_to_seconds(timeout: object) -> float:
 
 
 def build_result(task: DjangoTask, *, return_value: Any = None, **named: Any) -> TaskResult:
-    """Build a TaskResult. The return value is set separately: Django's constructor does not take it."""
+    """Build a TaskResult. The return value is set separately, because Django's constructor does not accept it."""
     result = TaskResult(task=task, status=STATUS[named["state"]], **named)
     object.__setattr__(result, "_return_value", return_value)
     return result
@@ -302,7 +303,7 @@ def append_canceled_error(errors: list[TaskError]) -> None:
 
 
 def task_from_row(row: models.Task, *, imports: bool = True) -> DjangoTask:
-    """Build the Task of a row. Unlike `using()` it does not validate: the row may come from other code or settings."""
+    """Build the Task for a row. It is not validated, since the row may have been written by other code or settings."""
     options = {
         "priority": row.priority,
         "queue_name": row.queue,
@@ -316,26 +317,26 @@ def task_from_row(row: models.Task, *, imports: bool = True) -> DjangoTask:
         task = missing_task(row.function)
     if isinstance(task, Task):
         options |= {"metadata": tracing.without_carrier(row.metadata), "idempotency_key": row.idempotency_key}
-        options |= {"delay": NoDelay()}  # `run_after` includes it
+        options |= {"delay": NoDelay()}  # `run_after` already includes the delay
     return copy_task(task, **options)
 
 
 def copy_task(task: DjangoTask, **changes: Any) -> DjangoTask:
-    """Copy a task with other options. They are not validated: they may come from other code or settings."""
-    kind: Any = type(task)
-    copy: DjangoTask = object.__new__(kind)
-    for name in _field_names(kind):
+    """Copy a task with other options, without validating them, since they may come from other code or settings."""
+    task_class: Any = type(task)
+    copy: DjangoTask = object.__new__(task_class)
+    for name in _field_names(task_class):
         object.__setattr__(copy, name, changes[name] if name in changes else getattr(task, name))
     return copy
 
 
 @cache
-def _field_names(kind: Any) -> list[str]:
-    return [each.name for each in fields(kind)]
+def _field_names(task_class: Any) -> list[str]:
+    return [each.name for each in fields(task_class)]
 
 
 def missing_task(path: str) -> DjangoTask:
-    """Build a stand-in for a task whose function does not exist in this process. A call raises UnknownFunction."""
+    """Build a placeholder for a task whose function does not exist here. Calling it raises UnknownFunction."""
 
     def missing(*args: Any, **kwargs: Any) -> None:
         raise UnknownFunction(f"{path} does not exist in this process.")
@@ -365,7 +366,7 @@ def enqueued_task(task: DjangoTask, **changes: Any) -> DjangoTask:
 
 
 def read_results(rows: models.TaskQuerySet, *, imports: bool = True) -> Iterator[tuple[models.Task, TaskResult]]:
-    """Read tasks and their results in one statement; `imports` as in `result_from_row`."""
+    """Read tasks and their results in one statement. See `result_from_row` for `imports`."""
     from django.contrib.postgres.expressions import ArraySubquery
     from django.db.models import OuterRef, TextField
     from django.db.models.functions import Cast, JSONObject

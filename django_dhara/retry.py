@@ -32,11 +32,11 @@ FALLBACK_DELAY = 60.0
 def full_jitter(
     attempt: int, *, base: float | timedelta, cap: float | timedelta, random: Callable[[float, float], float] = uniform
 ) -> float:
-    """Draw a delay in seconds between 0 and `base * 2 ** (attempt - 1)`, at most `cap`.
+    """Return a random delay in seconds between 0 and `base * 2 ** (attempt - 1)`, but no more than `cap`.
 
     The delay is drawn from the whole interval, so that tasks that failed together are not retried together. This is
     "full jitter" from Marc Brooker, "Exponential Backoff and Jitter" (AWS Architecture Blog, 2015). Logarithms are
-    compared before the power is computed, so that a large attempt number costs nothing.
+    compared before the power is computed, so that a large attempt number is not slow.
 
     Args:
         attempt: the number of the attempt that failed, from 1; smaller numbers count as 1.
@@ -157,7 +157,7 @@ def by_exception(
 def _check_exception_class(exception_class: object) -> type[BaseException]:
     if isinstance(exception_class, type) and issubclass(exception_class, BaseException):
         return exception_class
-    raise TypeError(f"by_exception maps exception classes to policies; {exception_class!r} is not an exception class")
+    raise TypeError(f"the keys passed to by_exception() must be exception classes, not {exception_class!r}")
 
 
 def _to_policy(value: Backoff | float | timedelta | None) -> Backoff:
@@ -212,5 +212,5 @@ def _validate_delay(value: object) -> float:
     if not 0 <= seconds < math.inf:
         raise ValueError(f"a backoff policy must return zero or more seconds, not {seconds}")
     if seconds > MAX_DELAY:
-        raise ValueError(f"a backoff policy must return at most {MAX_DELAY:.0f} s")
+        raise ValueError(f"a backoff policy must return at most {MAX_DELAY:.0f} seconds")
     return seconds

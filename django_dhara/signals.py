@@ -75,8 +75,8 @@ def has_active_receivers(signal: Signal, level: int) -> bool:
     If not, callers skip building the TaskResult, which can cost more than the run itself.
 
     Args:
-        level: the level at which the signal is logged. A receiver that only logs counts if a handler accepts this
-            level.
+        level: the level at which the signal is logged. A receiver that only writes to the log is considered active only
+            if a handler accepts this level.
     """
     for target in _get_receiver_loggers(signal):  # noqa: SIM110 - runs for every task: a generator would double the cost
         if target is None or _would_log(target, level):
@@ -119,7 +119,7 @@ _loggers: dict[Signal, tuple[list[Any], list[logging.Logger | None]]] = {}
 
 
 def _get_receiver_loggers(signal: Signal) -> list[logging.Logger | None]:
-    """The logger that each receiver writes to, or None for user code."""
+    """Return the logger that each receiver writes to, or None for a receiver that is user code."""
     cached = _loggers.get(signal)
     if cached is None or cached[0] != signal.receivers:
         receivers = list(signal.receivers)
@@ -139,7 +139,8 @@ def _find_loggers(receivers: list[Any]) -> Iterator[logging.Logger | None]:
 current_task: ContextVar[UUID | None] = ContextVar("dhara_current_task", default=None)
 #: The current run of `current_task`.
 current_run: ContextVar[Run | None] = ContextVar("dhara_current_run", default=None)
-#: Set in a worker, where repeated records are replaced by a summary each minute. Other processes log every record.
+#: Set in a worker process, where repeated log records are replaced by a summary each minute. Other processes log every
+#: record.
 summaries_enabled = threading.Event()
 #: While a signal is being sent: the log fields of the run that the signal is about.
 current_log_fields: ContextVar[Mapping[str, Any]] = ContextVar("dhara_facts", default=MappingProxyType({}))

@@ -95,7 +95,7 @@ TRANSITIONS: tuple[Transition, ...] = (
 
 @dataclass(frozen=True, slots=True)
 class Error:
-    """The parts of an exception that are stored: text without invalid characters, of limited length."""
+    """The stored details of an exception. Each text is truncated and has its invalid characters replaced."""
 
     class_path: str
     message: str
@@ -155,7 +155,7 @@ class Snoozed:
 
 @dataclass(frozen=True, slots=True)
 class Interrupted:
-    """The worker stopped before the function finished.
+    """The worker shut down before the function finished.
 
     The task is PENDING again. The run does not use up an attempt, but counts toward `MAX_INTERRUPTED`.
     """

@@ -1,4 +1,4 @@
-"""The ids of tasks and events."""
+"""Generates the ids of tasks and events."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ except ImportError:
 
 
 def new_id() -> UUID:
-    """Return the id of a new task: a UUIDv7, so ids sort by creation time, as far as the clocks agree."""
+    """Return a new task id. It is a UUIDv7, so ids sort by creation time, provided that the hosts' clocks agree."""
     return UUID(bytes=uuid7().bytes)
 
 

@@ -1,7 +1,7 @@
 """Normalizes values for PostgreSQL's jsonb and Python's json. All functions are pure.
 
-PostgreSQL aborts the caller's transaction if it refuses a value, so such values are refused here, before any SQL.
-Values that would come back changed are changed here, so that the result of `enqueue` equals what `get_result` reads
+PostgreSQL aborts the caller's transaction if it rejects a value, so such values are rejected here, before any SQL runs.
+Values that storage would alter are converted here, so that the result of `enqueue` equals what `get_result` reads
 later:
 
 - jsonb stores numbers as decimals. Python writes a float of 1e16 or more with an exponent, and jsonb returns it as
@@ -42,9 +42,9 @@ __all__ = [
     "storable",
 ]
 
-#: The deepest nesting of lists and objects, counted from the list of arguments. PostgreSQL parses about 10,000 levels
-#: on its default stack; Python 3.11's json fails near the recursion limit of 1,000, which the caller's frames count
-#: against.
+#: The maximum nesting depth of lists and objects, counted from the argument list. PostgreSQL can parse about 10,000
+#: levels with its default stack size. Python 3.11's json module fails near the recursion limit of 1,000, and the
+#: caller's frames count toward that limit.
 MAX_DEPTH = 200
 
 #: The maximum number of digits in an integer. By default Python refuses to parse longer ones (CVE-2020-10735).
@@ -53,7 +53,7 @@ MAX_DIGITS = sys.int_info.default_max_str_digits
 #: Encodes a normalized value as JSON text.
 compact = JSONEncoder(ensure_ascii=False, check_circular=False, allow_nan=False, separators=(",", ":")).encode
 
-#: Characters that PostgreSQL cannot store in text: NUL and lone surrogates, which UTF-8 does not have.
+#: Characters that PostgreSQL cannot store in text: NUL, and lone surrogates, which cannot be encoded in UTF-8.
 UNSTORABLE_CHARACTERS = re.compile("[\0\ud800-\udfff]")
 
 
@@ -66,7 +66,7 @@ def storable(text: str) -> str:
 
 
 def scalar(value: object) -> str | None:
-    """The JSON text, in ASCII, of a small value that needs no normalization. None for all other values."""
+    """Return a small value that needs no normalization as ASCII JSON text. Return None for any other value."""
     if type(value) is int:
         return str(value) if value.bit_length() < 64 else None
     if type(value) is str:
@@ -77,7 +77,8 @@ def scalar(value: object) -> str | None:
 def normalised(value: object, root: str, walk: "Walk") -> Any:
     """Return the value as it will be read back from the database: plain lists, dicts, str, int, float, bool and None.
 
-    It is one pass with one function per type. The path for an error message is built only when there is an error.
+    The value is traversed once, with one function per type. The path for an error message is built only when there is
+    an error.
 
     Args:
         value: any object.
@@ -91,7 +92,7 @@ def normalised(value: object, root: str, walk: "Walk") -> Any:
         return _any(value, walk, 1)
     except _Refused as refused:
         raise refused.under(root) from refused.__cause__
-    except Exception as error:  # for example a list that another thread changes, or a stack that is nearly full
+    except Exception as error:  # for example, another thread changed a list, or the stack is nearly full
         raise PayloadError(f"{root}: could not be read: {type(error).__name__}") from error
 
 
@@ -106,8 +107,9 @@ def fitting(text: str, root: str, max_bytes: int) -> str:
 class Walk:
     """The conversion rules and the remaining size budget for normalizing one value.
 
-    The size counted for a value never exceeds that of its JSON text, so nothing that fits is refused. The budget also
-    bounds the work: an object that refers to one list a billion times is refused after at most `max_bytes` steps.
+    The size counted for a value never exceeds that of its JSON text, so no value within the limit is rejected. The
+    budget also bounds the work: an object that refers to one list a billion times is rejected after at most `max_bytes`
+    steps.
     """
 
     __slots__ = ("left", "max_bytes", "mend", "strict")
@@ -124,12 +126,12 @@ class Walk:
 
     def enter(self, depth: int, size: int) -> None:
         if depth > MAX_DEPTH:
-            raise _Refused(f"nested more than {MAX_DEPTH} levels deep, or a value that contains itself; flatten it")
+            raise _Refused(f"the value is nested more than {MAX_DEPTH} levels deep or contains itself; flatten it")
         self.charge(size)
 
     def converts(self, what: str) -> None:
         if self.strict:
-            raise _Refused(f"{what}; strict mode refuses values that come back changed")
+            raise _Refused(f"{what}; strict mode does not allow values that change when stored")
 
     def mended(self, instead: Any, reason: str) -> Any:
         if self.mend:
@@ -185,31 +187,32 @@ def _dict(value: Mapping[Any, Any], walk: Walk, depth: int) -> dict[str, Any]:
         refused.pieces.append(_key_piece(key))
         raise
     if len(plain) != len(value):
-        raise _Refused(_collision(value, walk, depth))
+        raise _Refused(_describe_collision(value, walk, depth))
     return plain
 
 
 def _key(key: Any, walk: Walk, depth: int) -> str:
-    kind = type(key)
-    if issubclass(kind, Sequence | Mapping) and not issubclass(kind, str | bytes):
-        raise _Refused(f"a key of type {_name(kind)}; JSON has text keys only, send a list of pairs", PayloadTypeError)
+    cls = type(key)
+    if issubclass(cls, Sequence | Mapping) and not issubclass(cls, str | bytes):
+        raise _Refused(f"{_type_name(cls)} cannot be a JSON key; use a list of pairs instead", PayloadTypeError)
     # Use a separate size budget, because 1e300 has 301 digits as a value, but stays the text "1e+300" as a key.
     plain = _any(key, Walk(sys.maxsize, strict=walk.strict, mend=walk.mend), depth)
     if type(plain) is not str:
-        walk.converts(f"a key of type {_name(kind)} comes back as str")
+        walk.converts(f"a key of type {_type_name(cls)} comes back as a str")
         plain = compact(None if plain is None else key)
     walk.charge(len(plain))
     return plain
 
 
-def _collision(value: Mapping[Any, Any], walk: Walk, depth: int) -> str:
+def _describe_collision(value: Mapping[Any, Any], walk: Walk, depth: int) -> str:
     first: dict[str, Any] = {}
     for key in value:
         name = _key(key, walk, depth)
         if name in first:
-            return f"the keys {_show(first[name])} and {_show(key)} both become {_show(name)}; rename one of them"
+            keys = f"{_key_repr(first[name])} and {_key_repr(key)}"
+            return f"the keys {keys} both become {_key_repr(name)}; rename one of them"
         first[name] = key
-    return "its keys changed while they were read"  # pragma: no cover - only if another thread changes the dict
+    return "the dict changed while being read"  # pragma: no cover - only if another thread changes the dict
 
 
 def _str(value: str, walk: Walk, depth: int) -> str:
@@ -223,8 +226,8 @@ def _non_ascii_str(value: str, walk: Walk) -> Any:
     match = UNSTORABLE_CHARACTERS.search(value)
     if match is None:
         return value
-    what = "a NUL character" if match[0] == "\0" else f"a lone surrogate ({match[0]!a})"
-    reason = f"a str with {what} at index {match.start()}; PostgreSQL cannot store it, remove it or send base64"
+    character = "a NUL character" if match[0] == "\0" else f"a lone surrogate ({match[0]!a})"
+    reason = f"PostgreSQL cannot store {character} (found at index {match.start()}); remove it or use base64"
     return walk.mended(storable(value), reason)
 
 
@@ -233,13 +236,13 @@ def _int(value: int, walk: Walk, depth: int) -> int:
 
 
 def _big_int(value: int, walk: Walk) -> int:
-    if value.bit_length() < 4 * MAX_DIGITS:  # str() takes quadratic time; a digit has fewer than four bits
-        with suppress(ValueError):  # the process has a lower limit
+    if value.bit_length() < 4 * MAX_DIGITS:  # str() takes quadratic time; a digit is less than four bits
+        with suppress(ValueError):  # this process may be configured with a lower digit limit
             digits = len(str(abs(value)))
             if digits <= MAX_DIGITS:
                 walk.charge(digits - 1)
                 return value
-    raise _Refused(f"an int of more than {MAX_DIGITS:,} digits, which Python does not read back; send it as str or hex")
+    raise _Refused(f"Python cannot parse an int of more than {MAX_DIGITS:,} digits; use a str or hex() instead")
 
 
 def _float(value: float, walk: Walk, depth: int) -> Any:
@@ -248,7 +251,7 @@ def _float(value: float, walk: Walk, depth: int) -> Any:
 
 def _special_float(value: float, walk: Walk) -> Any:
     if not isfinite(value):
-        return walk.mended(None, f"{value} (float), which JSON does not have; send None or a str")
+        return walk.mended(None, f"{value} (float) is not valid in JSON; use None or a str instead")
     if value:
         return _large_float(value, walk)
     if copysign(1.0, value) < 0:
@@ -258,23 +261,23 @@ def _special_float(value: float, walk: Walk) -> Any:
 
 def _large_float(value: float, walk: Walk) -> int:
     plain = int(Decimal(repr(value)))
-    walk.converts(f"{value} (float) comes back as int")
+    walk.converts(f"{value} (float) comes back as an int")
     walk.charge(len(str(abs(plain))) - 1)
     return plain
 
 
 def _bytes(value: bytes, walk: Walk, depth: int) -> Any:
-    walk.converts("bytes come back as str")
+    walk.converts("bytes come back as a str")
     try:
         text = bytes.decode(value, "utf-8")
     except UnicodeDecodeError:
-        reason = "bytes that are not UTF-8; send value.hex() or base64"
+        reason = "the bytes are not valid UTF-8; use value.hex() or base64"
         text = walk.mended(bytes.decode(value, "utf-8", "backslashreplace"), reason)
     return _str(text, walk, depth)
 
 
 def _tuple(value: tuple[Any, ...], walk: Walk, depth: int) -> list[Any]:
-    walk.converts("a tuple comes back as list")
+    walk.converts("a tuple comes back as a list")
     return _list(value, walk, depth)
 
 
@@ -283,21 +286,22 @@ def _unchanged(value: Any, walk: Walk, depth: int) -> Any:
 
 
 def _other(value: Any, walk: Walk, depth: int) -> Any:
-    # type() and not isinstance(): a lazy object pretends to have the class of its value, but cannot be used like one.
-    kind = type(value)
-    if not issubclass(kind, Enum):
+    # Use type() rather than isinstance(), because a lazy object reports the class of the value that it wraps, but
+    # cannot be used as an instance of that class.
+    cls = type(value)
+    if not issubclass(cls, Enum):
         for base, plain, rule in _BY_BASE:
-            if issubclass(kind, base):
-                walk.converts(f"{_name(kind)} does not come back as that type")
+            if issubclass(cls, base):
+                walk.converts(f"{_type_name(cls)} comes back as a plain JSON type")
                 return rule(_read(plain, value, walk), walk, depth)
-    raise _Refused(f"{_name(kind)} is not a JSON type; {_remedy(kind)}", PayloadTypeError)
+    raise _Refused(f"{_type_name(cls)} is not a JSON type; {_remedy(cls)}", PayloadTypeError)
 
 
 def _read(plain: Callable[[Any, int], Any], value: Any, walk: Walk) -> Any:
     try:
         return plain(value, max(walk.left, 0) + 1)
     except Exception as error:
-        raise _Refused(f"{_name(type(value))} could not be read: {type(error).__name__}") from error
+        raise _Refused(f"{_type_name(type(value))} could not be read: {type(error).__name__}") from error
 
 
 _Rule = Callable[[Any, Walk, int], Any]
@@ -314,7 +318,8 @@ _RULES: dict[type, _Rule] = {
     bytes: _bytes,
 }
 
-#: For subclasses, in Django's order: how to get the plain value without calling methods that the subclass may override.
+#: Rules for subclasses of the JSON types, in the order in which Django checks them. Each entry has a function that
+#: extracts the plain value without calling methods that the subclass may override.
 _BY_BASE: tuple[tuple[type, Callable[[Any, int], Any], _Rule], ...] = (
     (Mapping, lambda value, limit: dict(islice(value.items(), limit)), _dict),
     (bytes, lambda value, limit: value, _bytes),
@@ -326,47 +331,47 @@ _BY_BASE: tuple[tuple[type, Callable[[Any, int], Any], _Rule], ...] = (
 
 #: Advice on what to pass instead, keyed by the name of a class or base class. Using names avoids importing the classes.
 _REMEDIES = {
-    "datetime.date": "send value.isoformat()",
-    "datetime.time": "send value.isoformat()",
-    "datetime.timedelta": "send value.total_seconds()",
-    "decimal.Decimal": "send str(value)",
-    "uuid.UUID": "send str(value)",
-    "pathlib.PurePath": "send str(value)",
-    "pathlib._local.PurePath": "send str(value)",
-    "enum.Enum": "send value.value or value.name",
-    "builtins.set": "send sorted(value) or list(value)",
-    "builtins.frozenset": "send sorted(value) or list(value)",
-    "builtins.generator": "send list(value)",
+    "datetime.date": "use value.isoformat()",
+    "datetime.time": "use value.isoformat()",
+    "datetime.timedelta": "use value.total_seconds()",
+    "decimal.Decimal": "use str(value)",
+    "uuid.UUID": "use str(value)",
+    "pathlib.PurePath": "use str(value)",
+    "pathlib._local.PurePath": "use str(value)",
+    "enum.Enum": "use value.value or value.name",
+    "builtins.set": "use sorted(value) or list(value)",
+    "builtins.frozenset": "use sorted(value) or list(value)",
+    "builtins.generator": "use list(value)",
     "builtins.coroutine": "await it first",
-    "numpy.generic": "send value.item()",
-    "numpy.ndarray": "send value.tolist()",
-    "django.db.models.base.Model": "send value.pk and read it in the task",
-    "django.db.models.query.QuerySet": "send a list of primary keys and read them in the task",
-    "django.utils.functional.Promise": "send str(value)",
-    "django.utils.functional.LazyObject": "send the object's primary key, or the value itself",
-    "builtins.object": "send str, int, float, bool, None, or lists and dicts of them",
+    "numpy.generic": "use value.item()",
+    "numpy.ndarray": "use value.tolist()",
+    "django.db.models.base.Model": "use value.pk and fetch the object in the task",
+    "django.db.models.query.QuerySet": "use a list of primary keys and fetch the objects in the task",
+    "django.utils.functional.Promise": "use str(value)",
+    "django.utils.functional.LazyObject": "use the object's primary key, or the value that it wraps",
+    "builtins.object": "use str, int, float, bool, None, or lists and dicts of them",
 }
 
 
-def _remedy(kind: type) -> str:
-    names = (f"{base.__module__}.{base.__qualname__}" for base in kind.__mro__)
+def _remedy(cls: type) -> str:
+    names = (f"{base.__module__}.{base.__qualname__}" for base in cls.__mro__)
     return next(_REMEDIES[name] for name in names if name in _REMEDIES)
 
 
-def _name(kind: type) -> str:
-    return kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
+def _type_name(cls: type) -> str:
+    return cls.__qualname__ if cls.__module__ == "builtins" else f"{cls.__module__}.{cls.__qualname__}"
 
 
-def _show(key: object) -> str:
+def _key_repr(key: object) -> str:
     try:
         return repr(key[:40] if type(key) is str else key)[:60]
     except Exception:  # noqa: BLE001 - the key's own __repr__ may raise anything
-        return f"<{_name(type(key))}>"
+        return f"<{_type_name(type(key))}>"
 
 
 def _key_piece(key: object) -> str:
-    return f".{key}" if type(key) is str and len(key) <= 40 and key.isidentifier() else f"[{_show(key)}]"
+    return f".{key}" if type(key) is str and len(key) <= 40 and key.isidentifier() else f"[{_key_repr(key)}]"
 
 
 def _too_large(size: str, max_bytes: int) -> str:
-    return f"{size} bytes of JSON, the limit is {max_bytes:,}; store it elsewhere and send its key"
+    return f"{size} bytes of JSON exceeds the limit of {max_bytes:,}; store the data elsewhere and pass a reference"

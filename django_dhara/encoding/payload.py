@@ -1,6 +1,6 @@
 """Pure functions that encode arguments, results and errors so that PostgreSQL can store them and Python can read them.
 
-`jsonb` explains which values are refused and which come back changed.
+`jsonb` explains which values are rejected and which are converted.
 """
 
 import os
@@ -38,8 +38,8 @@ __all__ = [
     "storable_result",
 ]
 
-#: How much `describe_exception` shows: the number of exceptions (including causes and group members), and the notes and
-#: frames of each.
+#: Limits for `describe_exception`: how many exceptions it shows (including causes and group members), and how many
+#: notes and frames it shows for each.
 EXCEPTIONS_SHOWN = 20
 NOTES_SHOWN = 10
 OUTER_FRAMES_SHOWN = 15
@@ -75,7 +75,7 @@ def encode(args: Sequence[Any], kwargs: Mapping[str, Any], *, max_bytes: int, st
         args: the positional arguments.
         kwargs: the keyword arguments.
         max_bytes: the largest size of the JSON text, in bytes.
-        strict: refuse values that would come back changed, instead of converting them.
+        strict: reject values that storage would alter, instead of converting them.
 
     Raises:
         PayloadTypeError: JSON has no equivalent for a value's type.
@@ -117,7 +117,7 @@ def decode(text: str) -> tuple[list[Any], dict[str, Any]]:
     except RecursionError:
         raise PayloadError(f"the arguments are nested more than {MAX_DEPTH} levels deep") from None
     except (TypeError, ValueError) as error:
-        raise PayloadError(f"the arguments cannot be read: {error}") from error
+        raise PayloadError(f"the arguments cannot be decoded: {error}") from error
     args, kwargs = _parts(row)
     # Counting brackets is much faster than measuring the depth, and almost every text has fewer than the limit.
     if len(text) > MAX_DEPTH and text.count("[") + text.count("{") > MAX_DEPTH and _depth(args, kwargs) > MAX_DEPTH:
@@ -134,7 +134,7 @@ def canonical_hash(encoded: Encoded) -> bytes:
     """Hash the arguments to 16 bytes. Calls with equal arguments have equal hashes, whatever the order of keys.
 
     Arguments are equal if the function receives equal values of the same types. So 1, 1.0 and True differ, as they do
-    in JSON. (1, 2) and [1, 2] are equal after normalisation, and so are 1e16 and 10 ** 16. The arguments that `decode`
+    in JSON. (1, 2) and [1, 2] are equal after normalization, and so are 1e16 and 10 ** 16. The arguments that `decode`
     reads from the stored row have the same hash.
     """
     text = _canonical({"args": encoded.args, "kwargs": encoded.kwargs})
@@ -155,7 +155,7 @@ def encode_value(value: object, name: str, *, max_bytes: int) -> str:
     return fitting(compact(normalised(value, name, Walk(max_bytes))), name, max_bytes)
 
 
-#: Reserved metadata keys: for the trace context, the slot of a schedule, and `rare_options`.
+#: The metadata keys that are reserved for the trace context, a schedule's slot, and `rare_options`.
 TRACE_KEY, SLOT_KEY, OPTIONS_KEY = "dhara.trace", "dhara.slot", "dhara.options"
 OWN_KEYS = {TRACE_KEY: "tracers", SLOT_KEY: "schedules", OPTIONS_KEY: "options"}
 
@@ -164,7 +164,7 @@ def encode_metadata(metadata: Mapping[str, Any], *, max_bytes: int) -> str:
     """Encode a task's metadata as JSON text; see `encode_value`.
 
     Raises:
-        PayloadTypeError: also if the metadata is not a mapping.
+        PayloadTypeError: the metadata is not a mapping, or contains a value of an unsupported type.
     """
     if not isinstance(metadata, Mapping):
         raise PayloadTypeError(f"metadata must be a mapping, not {type(metadata).__qualname__}")
@@ -179,9 +179,9 @@ def encode_result(value: object, *, max_bytes: int) -> str:
 
 
 def storable_result(value: object, *, max_bytes: int) -> tuple[str, str | None]:
-    """Return JSON text for any return value, and a warning of one line if the value had to be changed.
+    """Return JSON text for any return value, and a one-line warning if the value had to be changed.
 
-    A finished task must not run again because of its return value, so nothing is raised here. KeyboardInterrupt and
+    A finished task must not run again because of its return value, so this function never raises. KeyboardInterrupt and
     SystemExit are caught too (signals stop a worker through handlers that set a flag). NUL characters become U+FFFD,
     lone surrogates and undecodable bytes become escapes, NaN and infinities become null. A value that JSON cannot hold,
     or that exceeds `max_bytes`, is stored as null.
@@ -225,8 +225,8 @@ def clean_text(text: str, *, max_bytes: int) -> str:
 def describe_exception(exc: BaseException, *, max_bytes: int) -> Error:
     """Describe an exception for the task's history.
 
-    Nothing is raised here. If `str()` or an attribute of the exception raises, even KeyboardInterrupt, a placeholder
-    says so. Only a part of a long chain, a large group or a deep stack is formatted, which limits the cost.
+    This function never raises. If `str()` or an attribute of the exception raises, even KeyboardInterrupt, a
+    placeholder is shown instead. Long chains, large groups and deep stacks are truncated to limit the cost.
 
     The fingerprint has 16 hexadecimal digits and groups equal failures. It depends on the class path, and on the module
     and function of the innermost frame outside of libraries. It does not depend on the message, line numbers or file
@@ -237,7 +237,7 @@ def describe_exception(exc: BaseException, *, max_bytes: int) -> Error:
         max_bytes: the largest size of the traceback, in bytes. The message gets at most a quarter of it.
     """
     class_path = _class_path(exc)
-    report = _attempt(lambda: _report(exc, _Budget(EXCEPTIONS_SHOWN, max_bytes // 4)), "the traceback")
+    report = _safe_text(lambda: _report(exc, _Budget(EXCEPTIONS_SHOWN, max_bytes // 4)), "the traceback")
     return Error(
         class_path=class_path,
         message=clean_text(_message(exc), max_bytes=max_bytes // 4),
@@ -260,7 +260,7 @@ def check_text(value: object, name: str, *, max_length: int) -> str:
     Args:
         value: the value from the caller.
         name: the name of the argument, for the message.
-        max_length: in characters.
+        max_length: the maximum length, in characters.
 
     Raises:
         PayloadTypeError: the value is not a str.
@@ -270,7 +270,7 @@ def check_text(value: object, name: str, *, max_length: int) -> str:
         raise PayloadTypeError(f"{name} must be a str, not {type(value).__qualname__}")
     text = str.__str__(value)
     if not 0 < len(text) <= max_length:
-        raise PayloadError(f"{name} must have 1 to {max_length} characters, not {len(text):,}")
+        raise PayloadError(f"{name} must be 1 to {max_length} characters long, not {len(text):,}")
     if not text.isprintable():
         _check_characters(text, name)
     return text
@@ -279,8 +279,8 @@ def check_text(value: object, name: str, *, max_length: int) -> str:
 def _check_characters(text: str, name: str) -> None:
     for index, character in enumerate(text):
         if category(character) in ("Cc", "Cs"):
-            what = "a control character" if category(character) == "Cc" else "a lone surrogate"
-            raise PayloadError(f"{name} has {what} ({character!a}) at index {index}")
+            description = "a control character" if category(character) == "Cc" else "a lone surrogate"
+            raise PayloadError(f"{name} has {description} ({character!a}) at index {index}")
 
 
 def _refuse_constant(name: str) -> NoReturn:
@@ -291,19 +291,19 @@ _DECODER = JSONDecoder(parse_constant=_refuse_constant)
 
 
 def _loaded(text: str) -> Any:
-    """Parse JSON. Try `raw_decode` first, because `decode` spends as long on whitespace as on parsing a short value."""
+    """Parse JSON. Try `raw_decode` first, because for short values `decode` spends half its time on whitespace."""
     value, end = _DECODER.raw_decode(text) if text[:1] == "{" else (None, -1)
     return value if end == len(text) else _DECODER.decode(text)
 
 
 def _parts(row: Any) -> tuple[list[Any], dict[str, Any]]:
     if type(row) is not dict:
-        raise PayloadError(f"the arguments are not an object but {_json_name(row)}")
+        raise PayloadError(f"the arguments must be a JSON object, not {_json_name(row)}")
     args, kwargs = row.get("args"), row.get("kwargs")
     if type(args) is not list:
-        raise PayloadError(f"args is not a list but {_json_name(args)}")
+        raise PayloadError(f"args must be a list, not {_json_name(args)}")
     if type(kwargs) is not dict:
-        raise PayloadError(f"kwargs is not an object but {_json_name(kwargs)}")
+        raise PayloadError(f"kwargs must be an object, not {_json_name(kwargs)}")
     return args, kwargs
 
 
@@ -317,8 +317,8 @@ def _depth(*level: Any) -> int:
     depth = 0
     while containers:
         depth += 1
-        inside = (item for each in containers for item in (each.values() if type(each) is dict else each))
-        containers = [item for item in inside if type(item) in (list, dict)]
+        children = (item for each in containers for item in (each.values() if type(each) is dict else each))
+        containers = [item for item in children if type(item) in (list, dict)]
     return depth
 
 
@@ -339,21 +339,21 @@ def _omission_notice(size: int) -> str:
     return f"\n[... {size} bytes left out ...]\n"
 
 
-def _attempt(call: Callable[[], str], what: str) -> str:
+def _safe_text(call: Callable[[], str], description: str) -> str:
     try:
         return str.__str__(call())
     except BaseException as error:  # noqa: BLE001 - the failure must be recorded whatever the user's class does
-        return f"<{what} could not be read: {_class_name(type(error))}>"
+        return f"<{description} could not be read: {_class_name(type(error))}>"
 
 
 def _class_path(exc: BaseException) -> str:
-    kind = type(exc)
-    path = _attempt(lambda: f"{kind.__module__}.{kind.__qualname__}", "the class name")
+    exception_class = type(exc)
+    path = _safe_text(lambda: f"{exception_class.__module__}.{exception_class.__qualname__}", "the class name")
     return clean_text(path[:MAX_CLASS_PATH], max_bytes=4 * MAX_CLASS_PATH)
 
 
 def _message(exc: BaseException) -> str:
-    return _attempt(lambda: str(exc), "the message")
+    return _safe_text(lambda: str(exc), "the message")
 
 
 class _Budget:
@@ -377,9 +377,9 @@ def _report(exc: BaseException, budget: _Budget) -> str:
     # Avoid traceback.format_exception(). It never truncates messages or chains, and nested exception groups can
     # expand to 15 ** 10 entries.
     if not budget.spend(exc):
-        return "[exception omitted: shown elsewhere, or too many]\n"
+        return "[exception omitted: it was already shown, or there are too many to show]\n"
     parts = (_format_cause, _stack, _last_lines, _members)
-    return "".join(_attempt(partial(part, exc, budget), "this part of the traceback") for part in parts)
+    return "".join(_safe_text(partial(part, exc, budget), "this part of the traceback") for part in parts)
 
 
 def _format_cause(exc: BaseException, budget: _Budget) -> str:
@@ -431,11 +431,12 @@ def _members(exc: BaseException, budget: _Budget) -> str:
 
 
 def _fingerprint(exc: BaseException, class_path: str) -> str:
-    place = _attempt(lambda: _place(exc.__traceback__), "the place")  # without a traceback this is the placeholder
-    return blake2b(f"{class_path}|{place}".encode("utf-8", "replace"), digest_size=8).hexdigest()
+    # Without a traceback, the location is a placeholder text.
+    location = _safe_text(lambda: _error_location(exc.__traceback__), "the place")
+    return blake2b(f"{class_path}|{location}".encode("utf-8", "replace"), digest_size=8).hexdigest()
 
 
-def _place(stack: TracebackType | None) -> str:
+def _error_location(stack: TracebackType | None) -> str:
     frames = [frame for frame, _ in walk_tb(stack)]
     in_project = [frame for frame in frames if not _is_library(frame.f_code.co_filename)]
     innermost = (in_project or frames)[-1]

@@ -50,7 +50,7 @@ def read(metadata: str | None, name: str) -> float | None:
 
 
 def replace_key(metadata: str | None) -> bytes | None:
-    """The key of `Unique(replace=True)` from the JSON text of a row's metadata, if it has a valid one."""
+    """Return the `Unique(replace=True)` key from a row's metadata (JSON text), or None if there is no valid key."""
     if not metadata or REPLACE_KEY not in metadata:
         return None
     try:
@@ -60,7 +60,7 @@ def replace_key(metadata: str | None) -> bytes | None:
 
 
 def is_last_loss(row: str) -> str:
-    """SQL: whether one more lost run would make this task DEAD.
+    """Return an SQL condition that is true if one more lost run would make this task DEAD.
 
     The values are compared as jsonb, because a cast that failed for one row would fail the whole statement.
     """

@@ -51,7 +51,7 @@ CHUNK = 1000
 
 
 class AliasWarning(RuntimeWarning):
-    """The only open transaction is on another database, so rolling it back will not undo the enqueue."""
+    """Warns that the only open transaction is on another database, so a rollback will not undo the enqueue."""
 
 
 class Enqueued(Sequence[TaskResult]):
@@ -83,7 +83,7 @@ class Enqueued(Sequence[TaskResult]):
 
     @cached_property
     def upstreams(self) -> After:
-        """These tasks as a value for `after`. Cached, so that all tasks that wait for them share one set."""
+        """Return these tasks as a value for `after`. It is cached, so that all dependent tasks share one set."""
         return after_from_ids(row.result.id if row.result else row.id for row in self._rows)
 
     def _get_result(self, row: Row) -> TaskResult:
@@ -98,7 +98,7 @@ def enqueue(backend: DharaBackend, calls: Sequence[Call]) -> Sequence[TaskResult
     Raises:
         InvalidTask, ArgumentsError, PayloadError: a call is invalid; no SQL has run.
         IdempotencyConflict: a task with other arguments has the key; none of the calls is enqueued.
-        IsolationError: the transaction is above READ COMMITTED and conflicts with a concurrent one.
+        IsolationError: the transaction is stricter than READ COMMITTED and conflicts with a concurrent one.
         TaskResultDoesNotExist: a task to wait for is missing; none of the calls is enqueued.
     """
     rows = [build_row(backend, calls[0])] if len(calls) == 1 else build_rows(backend, calls)
@@ -160,20 +160,25 @@ def explain_bulk_conflict(error: IdempotencyConflict, rows: Sequence[Row]) -> Id
     position = next((number for number, row in enumerate(rows) if row.id == str(error.task_id)), None)
     if position is None:
         return error
-    one = rows[position]
-    [other, *_] = [row for row in rows if (row.function, row.key) == (one.function, one.key) and row.hash != one.hash]
+    conflicting = rows[position]
+    [other, *_] = [
+        row
+        for row in rows
+        if (row.function, row.key) == (conflicting.function, conflicting.key) and row.hash != conflicting.hash
+    ]
     return IdempotencyConflict(
-        f"idempotency_key {one.key!r} of {one.function} appears twice in this bulk enqueue, with different arguments: "
-        f"{_truncate(one.encoded.text)}, and {_truncate(other.encoded.text)}. {_ADVICE}",
-        function=one.function,
-        key=one.key or "",
+        f"idempotency_key {conflicting.key!r} of {conflicting.function} appears twice in this bulk enqueue, "
+        f"with different arguments: {_truncate(conflicting.encoded.text)}, "
+        f"and {_truncate(other.encoded.text)}. {_ADVICE}",
+        function=conflicting.function,
+        key=conflicting.key or "",
         position=position,
     )
 
 
-#: What the caller can do about an `IdempotencyConflict`.
+#: The advice that is appended to the message of an `IdempotencyConflict`.
 _ADVICE = (
-    "Use another key, or pass the same arguments in the same way: positional and keyword arguments count as different."
+    "Use another key, or pass the same arguments in the same way (positional and keyword arguments are not equal)."
 )
 
 
@@ -190,7 +195,8 @@ def warn_if_other_transaction(connection: BaseDatabaseWrapper) -> None:
             )
 
 
-#: Packages whose frames may lie between the caller and this module. The tracers among them wrap `Task.enqueue`.
+#: Packages whose frames are skipped when searching the stack for the caller. The list includes tracing libraries, which
+#: wrap `Task.enqueue`.
 _SKIPPED_PACKAGES = frozenset(
     ("django", "django_tasks", "django_dhara", "sentry_sdk", "wrapt", "ddtrace", "newrelic", "opentelemetry")
 )
@@ -204,12 +210,12 @@ def _caller_stacklevel() -> int:
     return level
 
 
-#: How often a bulk enqueue with idempotency keys is retried after a deadlock. Deadlocks can occur with a transaction
-#: that takes its keys in several separate enqueues.
+#: How many times a bulk enqueue with idempotency keys is retried after a deadlock. It can deadlock with a transaction
+#: that inserts the same keys in several separate enqueues.
 MAX_DEADLOCKS = 5
 
 
-class _Pruned(Exception):
+class _ExistingTaskPruned(Exception):
     """An existing task that had one of the keys of this bulk enqueue was pruned in the meantime.
 
     Inserting that key now would break the sort order of the keys and could deadlock, so the bulk enqueue starts over.
@@ -226,7 +232,7 @@ def _insert_many(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: l
     deadlocks = 0
     while True:
         try:
-            with suppress(_Pruned), transaction.atomic(using=connection.alias, savepoint=keyed):
+            with suppress(_ExistingTaskPruned), transaction.atomic(using=connection.alias, savepoint=keyed):
                 _insert_chunks(connection, backend, ordered, is_sorted=keyed)
                 return
         except OperationalError as error:
@@ -254,23 +260,24 @@ def _insert(
 ) -> None:
     missing = rows
     while missing:
-        _insert_fresh(connection, backend, missing, now)
-        # The keys of the other rows are taken. A second statement reads the tasks that have them: the INSERT may have
-        # waited for such a row to commit, and its own snapshot is older than that. If the row is pruned between the two
-        # statements, the second finds nothing, and the INSERT is tried again.
+        _insert_new_rows(connection, backend, missing, now)
+        # The remaining rows were skipped because their idempotency keys are already in use. Read the existing tasks in
+        # a second statement, because the INSERT may have waited for one of them to commit, and cannot see that row in
+        # its own snapshot. If the row is pruned between the two statements, the second finds nothing and the INSERT is
+        # retried.
         taken = [row for row in missing if row.enqueued_at is None]
         if not taken:
             return
-        _read_taken(connection, taken)
+        _read_existing_tasks(connection, taken)
         missing = [row for row in taken if row.result is None]
         if missing and len(rows) > 1:
-            raise _Pruned
+            raise _ExistingTaskPruned
 
 
-def _insert_fresh(
+def _insert_new_rows(
     connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row], now: datetime | None = None
 ) -> None:
-    """Insert the rows whose keys are not taken. Sets `enqueued_at` on those rows, and resets it to None on the rest."""
+    """Insert the rows whose keys are not in use yet. Set `enqueued_at` on those rows, and reset it on the others."""
     execute = partial(sql.run, connection, prepare=backend.settings.prepared_enqueues and len(rows) == 1)
     target = execute, backend.alias, current_task.get()
     times: Mapping[str, datetime]
@@ -293,7 +300,7 @@ def _differ_only_in_payload(rows: list[Row]) -> bool:
     return is_plain and all(row.task is first.task and row.awaits is None for row in rows)
 
 
-def _read_taken(connection: BaseDatabaseWrapper, rows: list[Row]) -> None:
+def _read_existing_tasks(connection: BaseDatabaseWrapper, rows: list[Row]) -> None:
     keys = defaultdict(list)
     for row in rows:
         keys[row.function].append(row.key)
@@ -317,7 +324,7 @@ def as_duplicate(row: Row, existing: Any, result: TaskResult) -> TaskResult:
     if bytes(existing.payload_hash or b"") != row.hash:
         raise IdempotencyConflict(
             f"idempotency_key {row.key!r} of {row.function} belongs to task {existing.id} with different arguments: "
-            f"it has {_truncate(existing.text)}, this call has {_truncate(row.encoded.text)}. {_ADVICE}",
+            f"that task has {_truncate(existing.text)}, but this call has {_truncate(row.encoded.text)}. {_ADVICE}",
             task_id=existing.id,
             function=row.function,
             key=row.key or "",
@@ -348,7 +355,7 @@ def _announce_enqueued(connection: BaseDatabaseWrapper, backend: DharaBackend, r
 
 
 #: The name of an attribute that we set on Django's connection. It counts the tasks enqueued since the last commit.
-_COUNT = "dhara_enqueued"
+_COUNT_ATTRIBUTE = "dhara_enqueued"
 
 
 def on_commit(connection: BaseDatabaseWrapper, tasks: int, committed: Callable[[bool], None]) -> None:
@@ -361,8 +368,8 @@ def on_commit(connection: BaseDatabaseWrapper, tasks: int, committed: Callable[[
         # and workers find the task by polling.
         return
     attributes = vars(connection)
-    attributes[_COUNT] = attributes.get(_COUNT, 0) + tasks
-    connection.on_commit(lambda: committed(attributes.pop(_COUNT, 0) == 1), robust=True)
+    attributes[_COUNT_ATTRIBUTE] = attributes.get(_COUNT_ATTRIBUTE, 0) + tasks
+    connection.on_commit(lambda: committed(attributes.pop(_COUNT_ATTRIBUTE, 0) == 1), robust=True)
 
 
 _QUEUE_AND_FUNCTION = attrgetter("task.queue_name", "function")

@@ -50,7 +50,7 @@ def enqueue_plain(
     bind_arguments(task, args, kwargs)
     try:
         encoded = payload.encode(args, kwargs, max_bytes=options.max_payload_bytes, strict=options.strict_json)
-    except PayloadError:  # results of other tasks may be among the arguments
+    except PayloadError:  # the arguments may include results of other tasks, which `general.py` handles
         return None
     id_, function, connection = new_id_as_text(), task.module_path, connections[options.database]
     values = {

@@ -21,7 +21,7 @@ def build_row(backend: QueueBackend, call: Call, *, has_caller: bool = True) -> 
     """Validate a call and return its row. If `has_caller` is False, hooks add no metadata.
 
     Raises:
-        InvalidTask, ArgumentsError, PayloadError: it cannot be enqueued.
+        InvalidTask, ArgumentsError, PayloadError: the call cannot be enqueued.
     """
     return _encode_and_build(call, _make_builder(backend, call.task, has_caller=has_caller), backend.settings)
 

@@ -19,7 +19,7 @@ Only this package, `limits/claim.py` (held -> running) and `flows/release.py` (t
     held.py        shared definitions for HELD tasks
     contents.py    reads the large columns of claimed tasks
     lanes.py       finds the (queue, priority) pairs that a claim scans
-    suspicion.py   how strongly a task is suspected of killing its workers
+    suspicion.py   rates how likely it is that a task crashes its workers
 
 These rules make concurrent statements safe:
 

@@ -30,9 +30,9 @@ class Tally:
 
     #: The ids of the changed tasks, keyed by the action that was taken, such as "canceled".
     changed: dict[str, list[UUID]]
-    #: Backends and queues whose workers should be woken: a task has become ready, or a run should stop.
+    #: The backends and queues whose workers should be woken, because a task has become ready or a run should stop.
     wake: set[tuple[str, str]] = field(default_factory=set)
-    #: Number of tasks to which the change does not apply, such as finished tasks in a cancel.
+    #: The number of tasks to which the change does not apply. For example, finished tasks cannot be canceled.
     refused: int = 0
     #: Number of tasks that another transaction had locked. The caller should try these again.
     busy: int = 0
@@ -96,8 +96,8 @@ FROM held WHERE task.id = held.id AND task.state IN ('PENDING', 'HELD')
 RETURNING task.id, 'hastened', task.backend, task.queue
 """
 
-#: The template for changing a pending or held task. `applies` is its condition, which excludes tasks that already have
-#: the new value.
+#: The SQL template for changing a pending or held task. The condition `applies` excludes tasks that already have the
+#: new value.
 _MOVE = """/* dhara:{verb} */
 WITH held AS MATERIALIZED (
     SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND {applies}

@@ -6,9 +6,9 @@ from uuid import UUID
 
 from django_dhara.database.sql import Execute
 
-#: Checks whether the open transaction can update the task. At isolation levels above READ COMMITTED, the update would
-#: fail if the lease was renewed during the transaction. The function may also have made its transaction read-only, or
-#: have changed the role or the search path.
+#: Checks whether the open transaction can update the task. At isolation levels stricter than READ COMMITTED, the update
+#: would fail if the lease was renewed during the transaction. The function may also have made its transaction
+#: read-only, or have changed the role or the search path.
 _CAN_WRITE = """/* dhara:can_checkpoint */
 SELECT current_setting('transaction_isolation') = 'read committed' AND current_setting('transaction_read_only') = 'off'
        AND has_table_privilege(to_regclass('dhara_task'), 'UPDATE')

@@ -54,8 +54,8 @@ class Claim:
     attempted_at: datetime
     #: The seconds between the task becoming due and being claimed.
     waited: float
-    #: Earlier failed and lost runs, as JSON: [[error class, traceback, worker], ...]. None if there are none. Older
-    #: tracebacks are empty if all of them together exceed `TRACEBACK_BYTES`.
+    #: Earlier failed and lost runs, as JSON: [[error class, traceback, worker], ...], or None if there are none. Older
+    #: tracebacks are left empty if the total size exceeds `TRACEBACK_BYTES`.
     history: str | None
     #: Whether the run must record its start with `lifecycle.record_starts` before it calls the function. This is
     #: required if losing the run would make the task DEAD, because such a loss only counts once the function has
@@ -81,7 +81,7 @@ class Claim:
 
 
 class WorkerCommand(NamedTuple):
-    """A command to this worker, from `dhara_command`."""
+    """A command addressed to this worker, read from the table `dhara_command`."""
 
     id: int
     verb: str
@@ -89,7 +89,7 @@ class WorkerCommand(NamedTuple):
 
 
 class ClaimView(NamedTuple):
-    """The index positions at which a claim starts scanning each lane (a queue and priority). The default scans all.
+    """The index positions at which a claim starts scanning each lane (queue and priority). The default is a full scan.
 
     Args:
         since: the scan of a lane that is not in `places` starts at this `run_at`. With "-infinity", all lanes are
@@ -182,7 +182,7 @@ def claim(
 
 
 class DueTask(NamedTuple):
-    """A ready task, for display."""
+    """A summary of a task that is ready to run, for display purposes."""
 
     id: UUID
     function: str
@@ -192,7 +192,7 @@ class DueTask(NamedTuple):
 def get_due_tasks(
     execute: Execute, alias: str, wanted: QueueSelection, *, limit: int, unknown: Collection[str] = ()
 ) -> list[DueTask]:
-    """Return the tasks that a claim would take if none were locked. It changes nothing and waits for no lock."""
+    """Return the tasks that a claim would select if none were locked, without changing rows or waiting for locks."""
     parameters = _build_parameters(wanted, unknown, FULL_SCAN, limit, limit)
     return [
         DueTask(*row) for row in execute(_build_due_statement(alias, has_queue_list=bool(wanted.queues)), parameters)
@@ -204,7 +204,7 @@ def _build_parameters(
 ) -> dict[str, Any]:
     return {
         "backend": selection.backend,
-        "queues": array(list(dict.fromkeys(selection.queues))),  # a repeated queue would get twice as many tasks
+        "queues": array(list(dict.fromkeys(selection.queues))),  # a queue listed twice would get a double share
         "exclude": array(selection.exclude),
         "unknown": array(list(unknown)),
         "limit": limit,
@@ -251,8 +251,8 @@ FLUSH = "CASE WHEN NOT %(durable)s THEN set_config('synchronous_commit', 'off', 
 #: Whether the run must record its start. That costs a write, so it is only done if a loss would make the task DEAD.
 _MUST_RECORD_START = f"(%(max_lost)s::int IS NOT NULL AND {is_last_loss('task')})"
 
-#: A `ClaimView` starts at least this many seconds before the scan that returned it. So the next claim also finds tasks
-#: that were enqueued in that time by a transaction that had not committed yet.
+#: A `ClaimView` starts at least this many seconds before the scan that returned it, so that the next claim also finds
+#: tasks whose transactions had not committed yet at the time of that scan.
 LATE_SECONDS = 0.25
 #: A `ClaimView` drops lanes (queue and priority pairs) that have been empty for `EMPTY_SECONDS`. If there are more than
 #: `MAX_LANES` lanes, it drops all of them, and the next claim is a full scan.
@@ -340,7 +340,7 @@ _START_RUN = """
 """
 #: SQL for the `Claim` fields `run_at`, `started_at` and `attempted_at`.
 _TIMES = "task.run_at, coalesce(task.started_at, statement_timestamp()), statement_timestamp()"
-#: psycopg parses a timestamp twenty times slower than a text value. So these columns are NULL whenever
+#: psycopg takes twenty times longer to parse a timestamp than a text value, so these columns are NULL whenever
 #: `_parse_claim_rows` can derive them.
 _TIMES_UNLESS_DERIVABLE = (
     "nullif(task.run_at, task.enqueued_at), nullif(task.started_at, statement_timestamp()), NULL::text"
@@ -399,7 +399,7 @@ def start_run_sql(*, with_contents: bool, times: str = _TIMES, **columns: str) -
 def _build_claim_statement(
     alias: str, *, has_queue_list: bool, with_contents: bool = True, can_hold: bool = False
 ) -> str:
-    """Build the claim statement. Like the admin and the metrics, it uses `Task.objects.ready()` to define "ready"."""
+    """Build the claim statement. It is based on `Task.objects.ready()`, like the admin and the metrics."""
     statement = _STATEMENT.format(
         **_build_sql_fragments(
             _ready_queryset().select_for_update(skip_locked=True), alias, has_queue_list=has_queue_list
@@ -452,8 +452,8 @@ def _build_sql_fragments(ready: Any, alias: str, *, has_queue_list: bool) -> dic
 def _opaque_exclude(text_: str) -> Any:
     """Exclude rows by a condition that the planner cannot estimate, because of its `coalesce`.
 
-    If the planner expected nearly all rows to be excluded, it would read and sort a whole lane. Its statistics or a
-    generic plan can make it expect that.
+    Statistics or a generic plan can lead the planner to expect that nearly all rows are excluded. It would then read
+    and sort all pending tasks of a queue and priority.
     """
     return condition(f"coalesce(NOT ({text_}), true)")
 

@@ -36,7 +36,7 @@ def claim_one(
     unknown: Collection[str] = (),
     durable: bool = True,
 ) -> list[Claim]:
-    """Claim a pending task if it has never failed and `claim` could take it with the same arguments."""
+    """Claim one pending task, provided that it has never failed and that `claim` would accept it too."""
     parameters = {
         "id": task,
         "backend": wanted.backend,

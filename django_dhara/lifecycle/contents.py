@@ -11,8 +11,8 @@ if TYPE_CHECKING:
 
 #: The maximum total size, in bytes, of the tracebacks that a claim reads for one task.
 TRACEBACK_BYTES = 1_000_000
-#: Every attempt is included with its error class and worker, but older tracebacks are left empty, because together
-#: they could exceed PostgreSQL's maximum field size. `octet_length` does not read the tracebacks.
+#: Every attempt is included with its error class and worker, but older tracebacks are left empty, because together they
+#: could exceed PostgreSQL's maximum field size. `octet_length` returns their size without loading them.
 _HISTORY = f"""
 CASE WHEN task.failures + task.lost > 0 THEN (
     SELECT json_agg(json_build_array(error_class, CASE WHEN size <= {TRACEBACK_BYTES} THEN traceback ELSE '' END,
@@ -32,7 +32,7 @@ SELECT id, {", ".join(CONTENTS.values())} FROM dhara_task AS task WHERE id = ANY
 
 
 def read_contents(execute: Execute, *claims: Claim) -> None:
-    """Read the large columns, which claims of held tasks and claims with `with_contents=False` omit."""
+    """Read the large columns of claimed tasks. They are omitted for held tasks and when `with_contents=False`."""
     by_id = {claim.id: claim for claim in claims}
     for id_, *contents in execute(_READ, {"id": array(list(by_id))}):
         for name, value in zip(CONTENTS, contents, strict=True):

@@ -11,7 +11,7 @@ from django_dhara.states import EXPIRED
 
 
 class DecidedTask(NamedTuple):
-    """A task whose wait has ended: it was either released to run, or canceled for `reason`."""
+    """A task that has stopped waiting, because it was either released to run or canceled for `reason`."""
 
     id: UUID
     backend: str

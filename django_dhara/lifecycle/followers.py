@@ -66,7 +66,8 @@ def with_followers(statement: str, ended: str) -> tuple[str, dict[str, Any]]:
         _Subscription(path, state, id(each), each, options)
         for (path, state), followers in registry.followers.items()
         for each in followers.values()
-        if (options := getattr(each.get_backend(), "settings", None))  # a system check reports other backends
+        # Skip other backends, which a system check reports.
+        if (options := getattr(each.get_backend(), "settings", None))
     )
     return (
         (_add_followers_cte(statement, ended), _follower_parameters(subscriptions))
@@ -77,7 +78,7 @@ def with_followers(statement: str, ended: str) -> tuple[str, dict[str, Any]]:
 
 @dataclass(frozen=True, slots=True)
 class _Subscription:
-    """The values that determine a follower's row, used as a cache key.
+    """The values that determine the row of an `@on` task (a follower), used as a cache key.
 
     `identity` is needed because tasks with different options can compare equal.
     """
@@ -91,7 +92,7 @@ class _Subscription:
 
 @lru_cache(maxsize=4)
 def _follower_parameters(subscriptions: tuple[_Subscription, ...]) -> dict[str, Any]:
-    """Return the followers' SQL parameters. They are cached, because every statement that ends tasks needs them."""
+    """Return the SQL parameters for `@on` tasks. They are cached, since every statement that ends tasks needs them."""
     return {
         "followed": array([each.path for each in subscriptions]),
         "at": array([each.state for each in subscriptions]),
@@ -101,14 +102,14 @@ def _follower_parameters(subscriptions: tuple[_Subscription, ...]) -> dict[str, 
 
 
 def follower_row(follower: Task, ended: UUID | None = None) -> Row:
-    """Build the row of a follower that is triggered by the task `ended`."""
+    """Build the row of an `@on` task (a follower) that is triggered by the task `ended`."""
     task = without_options(follower, ignored_options(follower))
     text = json.dumps({"args": [], "kwargs": {}, "ended": ended and str(ended)})
     return RowBuilder(task, follower.get_backend().settings, has_caller=False).build(Encoded([], {}, text))
 
 
 def ignored_options(follower: Task) -> list[str]:
-    """Return the names of the options that have no effect on a follower.
+    """Return the names of the options that have no effect on an `@on` task (a follower).
 
     They include `unique`, because each follower is triggered by a different task and so is never a duplicate.
     """

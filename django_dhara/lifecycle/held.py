@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from django_dhara.database.schema import optional_column
 
-#: SQL for the state, PENDING or HELD, in which the row `task` waits for its next run.
+#: SQL for the state (PENDING or HELD) that the row `task` should have until its next run.
 WAITING_STATE = f"CASE WHEN {optional_column('task', 'line')} IS NULL THEN 'PENDING' ELSE 'HELD' END"
 
 
@@ -22,5 +22,5 @@ class ClaimNotes:
     lowest_priority: int = -100
     #: Whether the claim skipped any task because of `lowest_priority`.
     has_lower: bool = False
-    #: Whether any links exist, that is, whether a task could be waiting for another to end.
+    #: Whether any dependencies between tasks exist, that is, whether a task could be waiting for another to end.
     has_links: bool = False

@@ -19,7 +19,7 @@ _SKIP_DUPLICATE_KEYS = """
 ON CONFLICT (function, idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING
 RETURNING id::text, enqueued_at
 """
-#: Inserts a single task. PostgreSQL plans a VALUES row in half the time that it needs for arrays.
+#: Inserts a single task. PostgreSQL plans a VALUES row twice as fast as an insert from arrays.
 _INSERT_ONE = f"""{_INSERT_INTO}
 VALUES (%(backend)s, %(parent)s, %(id)s, %(function)s, %(queue)s, %(priority)s,
         coalesce(%(run_at)s::timestamptz,
@@ -48,7 +48,7 @@ FROM unnest({_ARRAYS})
      AS call(id, function, queue, priority, run_at, delay, payload, hash, key, max_attempts, timeout, metadata)
 """
 _INSERT_KEYED = f"{INSERT_CALLS}{_SKIP_DUPLICATE_KEYS}"
-#: Without idempotency keys no row is skipped, so this returns a single timestamp for all of them.
+#: Without idempotency keys no row can be skipped, so this statement returns just one timestamp for all rows.
 _INSERT_KEYLESS = f"""WITH inserted AS ({INSERT_CALLS} RETURNING 1)
 SELECT statement_timestamp() FROM inserted LIMIT 1"""
 #: Inserts many calls of one task that differ only in their arguments. The payloads are sent as one newline-separated
@@ -90,7 +90,8 @@ SELECT backend, parent, id, function, queue, priority,
 FROM ({source}) AS new_task"""
 
 
-#: A source for `insert_from_sql`. Its parameters are `backend`, `parent` and those of `column_parameters`.
+#: The `source` argument of `insert_from_sql` for ordinary calls. Its SQL parameters are `backend`, `parent` and those
+#: returned by `column_parameters`.
 CALLS = f"""SELECT %(backend)s::text AS backend, %(parent)s::uuid AS parent, call.*
 FROM unnest({unnest_arguments_sql()}) AS call({", ".join(NewTask._fields)})"""
 _INSERT_ANY = insert_from_sql(CALLS, "coalesce(%(now)s::timestamptz, statement_timestamp())") + _SKIP_DUPLICATE_KEYS
@@ -132,6 +133,6 @@ def insert_similar(
 
 
 def column_parameters(tasks: Sequence[NewTask], prefix: str = "") -> dict[str, Any]:
-    """The parameters of `INSERT_CALLS` and of `unnest_arguments_sql` for these tasks."""
+    """Return the parameters that `INSERT_CALLS` and `unnest_arguments_sql` need to insert these tasks."""
     values = zip(*tasks, strict=True) if tasks else [()] * len(NewTask._fields)
     return {prefix + name: array(column) for name, column in zip(NewTask._fields, values, strict=True)}

@@ -1,17 +1,17 @@
-"""The SQL with which a claim finds its lanes. A lane is the pending tasks of one queue at one priority."""
+"""SQL that finds the (queue, priority) pairs that have pending tasks. Each such pair is called a lane."""
 
 from django_dhara.models import WAITING
 
-#: The condition of the index `dhara_task_ready`.
+#: The WHERE clause of the partial index `dhara_task_ready`.
 IN_READY_INDEX = f"{WAITING} AND backend = %(backend)s"
 
 #: Finds the (queue, priority) pairs that have pending tasks, called lanes.
 #:
 #: The recursive query jumps along the index `dhara_task_ready` from the first task of a lane to the
 #: first of the next lane, and does not read the tasks in between. So a million scheduled tasks of a higher priority do
-#: not slow down a claim. The known lanes come from `place`, and this query searches the gaps between them for new ones.
-#: Before version 18, PostgreSQL does not stop at the end of a gap that is written as `(queue, priority) < (...)`, and
-#: reads the whole lane that follows it. So queue and priority are compared one by one.
+#: not slow down a claim. The CTE `place` lists the known lanes, and this query searches the gaps between them for new
+#: ones. Before version 18, PostgreSQL does not stop at the end of a gap that is written as `(queue, priority) < (...)`,
+#: and reads the whole lane that follows it. So queue and priority are compared one by one.
 NAMED_QUEUE_LANES = f"""gap AS MATERIALIZED (
     SELECT queue, priority, lead(priority, 1, 101::smallint) OVER (PARTITION BY queue ORDER BY priority) AS until
     FROM (SELECT queue, priority FROM place

@@ -4,10 +4,10 @@ Until the commit, other transactions cannot see the links to those upstream task
 upstream would keep workers from claiming it. So a pin is a shared advisory lock, which nothing ever waits for: a
 deletion only checks for pins in `pg_locks`.
 
-The server can only hold a limited number of locks. A transaction with many upstreams therefore pins the minutes in
-which they were enqueued instead: the fourth byte of their ids, which has 256 values. This also delays the deletion of
-unrelated tasks with the same byte. Tasks that the transaction has inserted itself, such as the members of a batch, need
-no pin: no other transaction can see them.
+The server can only hold a limited number of locks. A transaction with many upstreams therefore locks groups of tasks
+instead. A task's group is the fourth byte of its id, which has 256 values and changes about once a minute. This also
+delays the deletion of unrelated tasks with the same byte. Tasks that the transaction has inserted itself, such as the
+members of a batch, need no pin: no other transaction can see them.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ IS_PINNED = f"""ARRAY[{_TASK_PIN_KEY}, {_MINUTE_PIN_KEY}] && ARRAY(
 
 def pin(database: str, ids: Sequence[str]) -> None:
     """Protect tasks from deletion until the transaction ends. The caller must then check that they still exist."""
-    # The number of callbacks shows how many enqueues this transaction has made: each enqueue registers one, and Django
-    # empties the list at the end of the transaction.
+    # Use the number of on-commit callbacks to estimate how many enqueues this transaction has made. Each enqueue
+    # registers one, and Django empties the list at the end of the transaction.
     max_single = MAX_INDIVIDUAL_PINS if len(connections[database].run_on_commit) <= MAX_INDIVIDUAL_PINS else 0
     if ids:
         sql.on(database)(_PIN, {"id": sql.array(ids), "max_single": max_single})

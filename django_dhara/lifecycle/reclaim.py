@@ -1,4 +1,4 @@
-"""Repeats claims that a server crash has undone, which can only happen without `DURABLE_CLAIMS`.
+"""Restores claims that were lost in a database crash, which can only happen if `DURABLE_CLAIMS` is off.
 
 After such a crash the task is PENDING again although its function is still running, and the next claim reuses the same
 lease number. That is why settling a run also checks the worker's id.
@@ -42,6 +42,6 @@ WHERE own_run.id NOT IN (SELECT id FROM chosen) AND task.worker_id IS DISTINCT F
 def reclaim(
     execute: Execute, worker: UUID, leases: Sequence[tuple[UUID, int]], *, lease_seconds: float, max_lost: int
 ) -> set[tuple[UUID, int]]:
-    """Repeat a worker's claims that a crash has undone. Return the runs that could not be reclaimed."""
+    """Restore a worker's claims that were lost in a database crash. Return the runs that could not be restored."""
     parameters = {"id": array([id_ for id_, _ in leases]), "number": array([number for _, number in leases])}
     return set(execute(_RECLAIM, {**parameters, "worker": worker, "lease": lease_seconds, "max_lost": max_lost}))

@@ -28,7 +28,7 @@ IS_REMOVABLE = f"((dhara_task.state = 'DEAD' AND dhara_task.reason IS NULL) OR N
 
 
 class RemovalResult(NamedTuple):
-    """The tasks that were deleted, and the DEAD ones that were discarded but are still needed."""
+    """The result of a removal: the deleted tasks, and the DEAD tasks that were only discarded as others need them."""
 
     deleted: list[UUID]
     discarded: list[UUID]

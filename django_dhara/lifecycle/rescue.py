@@ -21,7 +21,7 @@ from django_dhara.states import State
 
 
 class RescuedTask(NamedTuple):
-    """A task that was taken back from a lost run, and its new state."""
+    """A task that the reaper has recovered after its run was lost, and the task's new state."""
 
     id: UUID
     function: str
@@ -89,7 +89,7 @@ FROM moment
 def check_in_reaper(
     execute: Execute, alias: str, backend: str, *, lease_seconds: float, longest_gap: float
 ) -> ReaperCheckIn:
-    """Record that a reaper has reached the database. While no lease has expired, this is its only statement.
+    """Record that a reaper has reached the database. The reaper runs no other statement unless a lease has expired.
 
     Args:
         lease_seconds: length of the grace period after an outage.
@@ -112,15 +112,15 @@ def _any_abandoned_sql(alias: str) -> str:
     )
 
 
-#: A lost run that had not started does not count as an attempt. After this many interruptions it does count, since the
-#: task itself may kill its workers before its function is called.
+#: A run that is lost before its function starts does not count as an attempt. After this many interruptions it does
+#: count, since the task itself may be crashing its workers before the function is called.
 MAX_UNSTARTED = 20
 
-#: A rescued task keeps its `run_at`, and so its position in the queue. Nothing is rescued for one lease period after
-#: the server starts, so that live workers can reconnect and renew their leases first.
+#: A rescued task keeps its `run_at`, and so its position in the queue. No task is rescued for one lease period after
+#: the database server starts, so that live workers can reconnect and renew their leases first.
 #:
 #: A lost run may not be the fault of the task. So losses have their own limit, `max_lost`, and do not use up
-#: `max_attempts`, except where that is 1 and the task has no `max_lost` of its own.
+#: `max_attempts`, unless `max_attempts` is 1 and the task has no `max_lost` of its own.
 #:
 #: `is_last` is true if another lost run would make the task DEAD. Such a run records its start; see `tells_start` in
 #: `claim.py`. If `attempted_at` is still NULL, the function was not called, and the run is `free`: it counts as
@@ -175,14 +175,14 @@ def rescue(
     limit: int = 500,
     until: float = inf,
 ) -> list[RescuedTask]:
-    """Take back running tasks whose lease has expired. Each becomes pending, held, dead or canceled.
+    """Recover running tasks whose lease has expired. Each becomes pending, held, dead or canceled.
 
     If a task's worker is still writing heartbeats, it gets one extra lease period in which to renew the lease.
 
     Args:
         max_lost: the number of lost runs that makes a task DEAD.
         grace_seconds: nothing is rescued for this long after the server starts.
-        limit: the maximum number of tasks to rescue. Call again if it was reached.
+        limit: the maximum number of tasks to rescue. Call again if the limit was reached.
         until: Unix time in seconds. If the statement reaches the server later, it does nothing.
     """
     parameters = {"backend": backend, "max_lost": max_lost, "grace": grace_seconds, "limit": limit, "until": until}
@@ -193,7 +193,8 @@ def rescue(
     ]
 
 
-#: Used after a database outage. Live workers could not renew, so an expired lease does not mean a dead worker.
+#: Used after a database outage. Workers could not renew their leases during the outage, so an expired lease does not
+#: prove that its worker is dead.
 _EXTEND_EXPIRED_LEASES = """/* dhara:spare */
 WITH held AS MATERIALIZED ({abandoned})
 UPDATE dhara_task AS task SET lease_until = statement_timestamp() + make_interval(secs => %(seconds)s)
@@ -207,7 +208,7 @@ def extend_expired_leases(execute: Execute, alias: str, backend: str, *, lease_s
 
     Args:
         lease_seconds: the new length of the leases, counted from now.
-        limit: the maximum number of leases to extend. Call again if it was reached.
+        limit: the maximum number of leases to extend. Call again if the limit was reached.
     """
     parameters = {"backend": backend, "seconds": lease_seconds, "limit": limit}
     return len(execute(_build_extend_statement(alias), parameters))

@@ -34,7 +34,7 @@ from django_dhara.states import (
 
 
 class Ending(NamedTuple):
-    """One run and how it ended.
+    """The outcome of one run, ready to be written to the database ("settled").
 
     `seconds` is how long the function ran, or None if it was not started. `ended` is when it ended, by the worker's
     monotonic clock, or None for the current time. During an outage, the outcome is settled long after the run ended.
@@ -78,8 +78,8 @@ class SettleResult(NamedTuple):
 
 
 _NEXT_STATE = f"state = CASE held.next WHEN 'PENDING' THEN {WAITING_STATE} ELSE held.next END"
-#: Replaces `_NEXT_STATE` if an ending carries limit keys or a reason in its `message`. Older schemas lack the columns
-#: `line` and `reason`.
+#: Used instead of `_NEXT_STATE` if an outcome has limit keys or a reason in its `message`. It is separate because older
+#: schemas lack the columns `line` and `reason`.
 _WITH_NEW_COLUMNS = """state = CASE WHEN held.next <> 'PENDING' THEN held.next
                      WHEN task.line IS NOT NULL OR held.verb = 'hold' THEN 'HELD' ELSE 'PENDING' END,
         line = CASE held.verb WHEN 'hold' THEN coalesce(nullif(held.message, ''), task.line, '') ELSE task.line END,
@@ -89,8 +89,8 @@ _WITH_NEW_COLUMNS = """state = CASE WHEN held.next <> 'PENDING' THEN held.next
 #: the index of running tasks and, if it expected few of them, would scan that index once for each row of `ending`.
 #:
 #: `next` is the new state. The statement decides it while the row is locked, since the task may have been canceled
-#: after the claim. A canceled task is COMPLETED if its run succeeded, and otherwise CANCELED. An interrupted or handed
-#: back task keeps its `run_at`, and so its position in the queue.
+#: after the claim. A canceled task is COMPLETED if its run succeeded, and otherwise CANCELED. A task that was
+#: interrupted or returned unstarted keeps its `run_at`, and so its queue position.
 _SETTLE = f"""/* dhara:settle */
 WITH ending AS MATERIALIZED (
     SELECT *, 'RUNNING' AS state FROM unnest(
@@ -227,7 +227,7 @@ def _statement_for_any_outcomes(execute: Execute, endings: Sequence[Ending]) -> 
     return _SETTLE, parameters
 
 
-#: A task with limits cannot run before the tables are migrated. It is tried again after this many seconds.
+#: A task with limits cannot run until the migrations have been applied, so it is retried after this many seconds.
 UNMIGRATED_SECONDS = 5.0
 
 
@@ -279,9 +279,9 @@ def settle_in_transaction(execute: Execute, worker: UUID, ending: Ending) -> Sta
     return result.state
 
 
-#: Detects runs that this worker has already settled, with a statement whose response never arrived. A rescue inserts a
-#: LOST attempt with the run's lease number. So if a task still has that lease number, is not running and has no such
-#: attempt, it was this worker that settled it.
+#: Detects runs that this worker has already settled, but for which it never received the database's response. A rescue
+#: inserts a LOST attempt with the run's lease number. So if a task still has that lease number, is not running and has
+#: no such attempt, this worker must have settled it.
 _READ_BACK = """/* dhara:read_back */
 SELECT task.id, task.lease, task.state
 FROM dhara_task AS task JOIN unnest(%(id)s::uuid[], %(lease)s::bigint[]) AS own_run(id, lease)
@@ -295,7 +295,7 @@ WHERE NOT EXISTS (SELECT FROM dhara_attempt AS attempt
 def _resolve_unsettled(
     execute: Execute, worker: UUID, endings: Sequence[Ending], results: Sequence[SettleResult | None]
 ) -> list[SettleResult]:
-    """Find out what happened to the endings that changed no row.
+    """Determine why the settle statement updated no row for some of the runs.
 
     Either another transaction has the row locked, or an earlier statement has settled the run, or the run has lost its
     lease.
@@ -376,7 +376,7 @@ FROM own_run LEFT JOIN dhara_task AS task ON task.id = own_run.id AND task.lease
 UNION ALL
 SELECT NULL, NULL, EXISTS (SELECT FROM dhara_worker WHERE id = %(worker)s), NULL
 """
-#: The statement that is passed to the lease backup process, which does not import this package.
+#: The renewal SQL for the lease backup process. It is passed as text, as that process does not import this package.
 RENEW = _RENEW
 
 

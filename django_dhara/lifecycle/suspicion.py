@@ -1,4 +1,4 @@
-"""How strongly a task is suspected of killing its workers.
+"""Rates how likely it is that a task crashes its workers (its suspicion level).
 
 The column `lost` also counts toward `max_lost` and the attempt number, so it cannot be reset to clear a suspect.
 Instead, a run that ends normally stores the current value in the task's metadata, and only later losses count.
@@ -42,13 +42,13 @@ def is_cleared_sql(row: str) -> str:
 
 
 def at_most_one_repeated_sql(rows: str, columns: str) -> str:
-    """SQL that selects from the CTE `rows`, keeping at most one row whose column `suspicion` is REPEATED."""
+    """Return SQL that selects from the CTE `rows`, keeping at most one row whose `suspicion` is REPEATED."""
     select = f"SELECT {columns} FROM {rows} WHERE suspicion"
     return f"{select} < {REPEATED} UNION ALL ({select} = {REPEATED} LIMIT 1)"
 
 
 def metadata_after_run_sql(metadata: str) -> str:
-    """SQL for the settle statement: `metadata`, with the task's losses marked as cleared if the run ended normally.
+    """Return SQL for the task's new `metadata`, which clears the task of suspicion if its run ended normally.
 
     A run ends normally if its function snoozes or raises an exception of its own. Other programs may have written
     metadata that is not an object. Such a task stays a suspect.
@@ -62,7 +62,7 @@ def metadata_after_run_sql(metadata: str) -> str:
         ELSE {metadata} END"""
 
 
-#: The new metadata of `task` in the rescue statement. A revived or copied task counts its losses from 0 again, so the
-#: stored number is out of date.
+#: SQL for the new metadata of `task` in the rescue statement. It removes the stored count of cleared losses if that
+#: count is out of date, which happens because a revived or copied task counts its lost runs from 0 again.
 METADATA_AFTER_LOSS = f"""CASE WHEN task.lost = 0 AND task.metadata #> {_PATH} IS NOT NULL
                          THEN task.metadata #- {_PATH} ELSE task.metadata END"""

@@ -41,7 +41,7 @@ _WAS_REVIVED_TOO = """coalesce(run_at BETWEEN coalesce(
 
 
 def wait_again(execute: Execute, revived: Sequence[UUID], unfinished: Sequence[UUID]) -> None:
-    """Hold the pending tasks that were released because some of the given tasks had failed.
+    """Put pending tasks back on hold if they were released because some of the given tasks had failed.
 
     Args:
         revived: tasks that this transaction has revived.
@@ -52,7 +52,7 @@ def wait_again(execute: Execute, revived: Sequence[UUID], unfinished: Sequence[U
 
 
 def wait_for_revived(execute: Execute, revived: Sequence[UUID], since: datetime | None = None) -> None:
-    """Hold the pending tasks that were revived together with some of their upstreams.
+    """Put pending tasks back on hold if they were revived together with tasks that they depend on.
 
     Args:
         revived: tasks that one statement of this transaction has revived.

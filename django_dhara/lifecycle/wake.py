@@ -1,6 +1,6 @@
-"""Keeps a `run_now()` from being lost if its task is already due or running.
+"""Ensures that `run_now()` still has an effect if the task is already due or running.
 
-Such a run may read the caller's data before the caller has committed, and then snooze for a long time. So the task gets
+The task may read the caller's data before the caller has committed, and then snooze for a long time. So the task gets
 a flag in its metadata, which makes its next snooze or retry due at once. The flag is removed when it takes effect.
 """
 
@@ -12,7 +12,7 @@ from django_dhara.database.sql import Execute
 from django_dhara.encoding.payload import OPTIONS_KEY
 from django_dhara.encoding.rare_options import RUN_NOW
 
-#: For the statement that settles a run: whether the row `task` has the flag, and its metadata without it.
+#: SQL fragments for settling a run: whether the row `task` has the run-now flag, and its metadata without the flag.
 IS_FLAGGED = f"coalesce(task.metadata #> ARRAY['{OPTIONS_KEY}', '{RUN_NOW}'] = 'true', false)"
 WITHOUT_FLAG = f"task.metadata #- ARRAY['{OPTIONS_KEY}', '{RUN_NOW}']"
 

@@ -100,7 +100,7 @@ def settled_run_signals(run: Run, outcome: Outcome, state: State, raised: HeldEx
     """Return the calls that send the signals for a run whose task is now in `state`. The signal thread runs them.
 
     Args:
-        raised: the run's exception, if it is held separately from the run. The last returned call releases it.
+        raised: the run's exception, if it is held separately from the run. The last of the returned calls drops it.
     """
     calls: list[Call] = [
         partial(_call_with_log_fields, call, run, outcome, state)
@@ -118,7 +118,7 @@ def _build_signal_calls(run: Run, outcome: Outcome, state: State, source: Run | 
         )
     calls: list[Call] = []
     match outcome:
-        # If the task was canceled, no signal is sent for the failure of its run.
+        # Send no failure signal for the run if its task was canceled.
         case Failed() | TimedOut() | Discarded() if state is not State.CANCELED and has_active_receivers(
             signals.attempt_failed, logging.INFO
         ):

@@ -1,4 +1,4 @@
-"""The delay before the next run of a task whose function has raised an exception."""
+"""Computes the delay before the next run of a task whose function has raised an exception."""
 
 from __future__ import annotations
 

@@ -107,7 +107,7 @@ def lease_lost_error(run: Run) -> LeaseLost:
 
 
 def _store(run: Run, text: str) -> None:
-    if run.settled is None:  # otherwise the task is completed, and no run is left that could read the checkpoint
+    if run.settled is None:  # a settled task has completed, so no later run needs the checkpoint
         run.reporter.checkpoint(run, text)
     run.claim.checkpoint = text
 
@@ -150,7 +150,7 @@ def _store_on_commit(checkpoint: _Checkpoint, connection: Any) -> None:
 
 
 def _pending_callbacks(connection: Any) -> Iterator[_Callback]:
-    """The checkpoint callbacks that are waiting for this connection to commit, newest first."""
+    """Return the checkpoint callbacks that are waiting for this connection to commit, newest first."""
     return (callback for _, callback, _ in reversed(connection.run_on_commit) if isinstance(callback, _Callback))
 
 
@@ -180,7 +180,7 @@ def _savepoint_rollback(connection: Any, roll_back: Callable[[str], None], sid: 
 
 
 def _commit(connection: Any, commit: Callable[[], None]) -> None:
-    """Commit, and store the newest checkpoint if this is the last transaction that it waits for."""
+    """Commit, and store the newest checkpoint unless it is still waiting for another transaction."""
     if connection.in_atomic_block or next(_pending_callbacks(connection), None) is None:
         commit()
         return
@@ -206,7 +206,7 @@ def _transaction_status(connection: Any) -> int | None:
 
 
 def _write_before_commit(checkpoint: _Checkpoint, connection: Any) -> bool:
-    """Write the checkpoint in the connection's transaction. Returns False if that is not possible.
+    """Write the checkpoint in the connection's transaction. Return False if that is not possible.
 
     Raises:
         LeaseLost: the run has lost its lease. The transaction is rolled back.
@@ -216,7 +216,8 @@ def _write_before_commit(checkpoint: _Checkpoint, connection: Any) -> bool:
     if not is_queue_database or checkpoint.waits_for != [connection]:
         return False
     with commits.rollback_on_error(connection):
-        if not (run.is_atomic or can_write_checkpoint(execute)):  # an atomic run has just updated its task
+        # An atomic run can always write the checkpoint, since it has just updated its task.
+        if not (run.is_atomic or can_write_checkpoint(execute)):
             return False
         if run.lost or not write_checkpoint(execute, run.worker, *run.key, checkpoint.text):
             raise lease_lost_error(run)

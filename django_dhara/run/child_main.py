@@ -48,7 +48,7 @@ _PR_SET_PDEATHSIG = 1
 
 
 def _process_state() -> tuple[str, str]:
-    """The process-wide state that one function could change for the next: the locale and the working directory."""
+    """Return the locale and the working directory, which a function could change for later runs in this process."""
     try:
         return locale.setlocale(locale.LC_ALL), str(Path.cwd())
     except OSError:  # the directory was deleted
@@ -62,7 +62,8 @@ def main(socket: int) -> None:
         socket: the inherited file descriptor.
     """
     _exit_with_parent()
-    for signum in (signal.SIGINT, signal.SIGTERM):  # sent to the whole process group; the parent decides when to stop
+    # Ignore signals sent to the whole process group, because the parent decides when the child stops.
+    for signum in (signal.SIGINT, signal.SIGTERM):
         signal.signal(signum, lambda *_: None)
     registry.discover()
     isolation.watch_connections()
@@ -86,7 +87,7 @@ def _exit_with_parent() -> None:
 
 
 class Child:
-    """The child's side of the connection."""
+    """Runs functions in the child process, and exchanges messages with the parent."""
 
     def __init__(self, connection: Connection[Any, Any]) -> None:
         self._connection = connection
@@ -196,7 +197,7 @@ class Child:
     # ------------------------------------------------------------------------------------------ the run's `Reporter`
 
     def start(self, run: Run) -> bool:
-        """Return True: the parent has recorded the start already."""
+        """Always return True, because the parent has already recorded the start."""
         return True
 
     def progress(self, run: Run, text: str) -> None:

@@ -121,7 +121,7 @@ class ChildProcess:
             return ""
         if self.is_alive:
             self.end(0.0)
-            return f"no child reported django_dhara {__version__}. If the code was updated, restart this worker."
+            return f"the child did not start with django_dhara {__version__}. Restart this worker if the code changed."
         return f"{describe_exit_code(self.end(0.0))}. See their output above."
 
     def _wait_for_first_message(self) -> Any:
@@ -144,7 +144,8 @@ class ChildProcess:
         try:
             self._connection.send(("run", run.claim, run.worker, run.alias, run.options))
             while (message := self._next_message(run))[0] != "ended":
-                has_started = has_started or message[0] != "stack"  # a stack may belong to the previous run
+                # A stack message may be left over from the previous run.
+                has_started = has_started or message[0] != "stack"
                 self._on_message(run, *message)
             _, outcome, run.settled, unknown_function_message, enqueued = message
             counters.ENQUEUED.add_all(enqueued)
@@ -169,7 +170,7 @@ class ChildProcess:
         self._send_state(run)
         while not self._connection.poll(TICK_SECONDS):
             if not self.is_alive and not self._connection.poll(0):
-                raise EOFError  # a process that the function has forked may keep the connection open
+                raise EOFError  # the child has exited, but a process that it forked may be keeping the connection open
             self._send_state(run)
         return self._connection.recv()
 
@@ -282,7 +283,7 @@ class ChildProcess:
             with suppress(ProcessLookupError):
                 os.killpg(self._process.pid, signal.SIGKILL)
 
-    # Released under these names.
+    # Old names, kept for backward compatibility.
     lives, problem, ask = is_alive, wait_until_ready, request_stack
 
 

@@ -55,7 +55,7 @@ class Context(TaskContext):
 
     @property
     def lease(self) -> int:
-        """This run's lease number. It only grows, so an external system can reject writes from an older run."""
+        """This run's lease number. It only increases, so an external system can reject writes from older runs."""
         return self._run.claim.lease
 
     @property
@@ -76,12 +76,12 @@ class Context(TaskContext):
 
     @property
     def lease_at_risk(self) -> bool:
-        """True if the worker cannot reach the database. If that lasts, another worker will start this task, too."""
+        """True if the worker cannot reach the database. If this continues, another worker will also start this task."""
         return self._run.at_risk
 
     @property
     def metadata(self) -> dict[str, Any]:
-        """The value of `using(metadata=...)`."""
+        """The metadata that was passed to `using(metadata=...)`."""
         return tracing.without_carrier(json.loads(self._run.claim.metadata or "{}")) or {}
 
     @property
@@ -128,8 +128,9 @@ class Context(TaskContext):
         soft_timeout.raise_if_due()
 
     async def asave_checkpoint(self, value: Any) -> None:
-        """See `save_checkpoint()`."""
-        await sync_to_async(self.save_checkpoint)(value)  # use the thread on which transactions are open
+        """Asynchronous version of `save_checkpoint()`."""
+        # Run on the thread that holds the function's open transactions.
+        await sync_to_async(self.save_checkpoint)(value)
 
     def progress(self, value: Any) -> None:
         """Report the function's progress, such as 0.4 or {"done": 4, "of": 10}. It is stored within a second.
@@ -163,7 +164,7 @@ class Context(TaskContext):
         return added
 
     async def aadd(self, calls: Call | Iterable[Call]) -> Sequence[results.TaskResult]:
-        """See `add()`."""
+        """Asynchronous version of `add()`."""
         return await sync_to_async(self.add)(calls)
 
     def throttle(self, seconds: float | timedelta | str) -> None:
@@ -182,16 +183,18 @@ class Context(TaskContext):
         claim = self._run.claim
         keys = rate_tokens.keys_to_throttle(getattr(self._run.task, "limits", ()), claim.line or "")
         if not keys:
-            raise ValueError(f"{claim.function} has no limits to throttle: add @task(limits=Rate(...)).")
+            raise ValueError(
+                f"{claim.function} cannot be throttled because it has no limits. Add @task(limits=Rate(...))."
+            )
         rate_tokens.throttle(self._run.alias, keys, seconds)
 
     async def athrottle(self, seconds: float | timedelta | str) -> None:
-        """See `throttle()`."""
+        """Asynchronous version of `throttle()`."""
         await sync_to_async(self.throttle)(seconds)
 
 
 def build_run_result(run: Run, state: State, *errors: TaskError, **fields: Any) -> results.TaskResult:
-    """Build the TaskResult of the run's task without a query."""
+    """Build the TaskResult for the run's task without querying the database."""
     claim = run.claim
     history = json.loads(claim.history) if claim.history else []
     task = run.task or results.missing_task(claim.function)

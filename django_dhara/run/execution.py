@@ -130,7 +130,7 @@ class Run:
     exception: BaseException | None = None
     #: The task's new state, if the function's own transaction has settled it (`atomic=True`).
     settled: State | None = None
-    #: When to retry settling, after the database has rejected even the simplest form of this run's outcome.
+    #: When to try again to write this run's outcome, after the database has rejected even its simplest form.
     refused_until: float = 0.0
     #: True if the database rejected the outcome because of its data, rather than because of a missing table. The worker
     #: then stops renewing the lease.
@@ -385,7 +385,7 @@ def _call(function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any])
 
 
 def _send_task_started(run: Run) -> None:
-    """Send `task_started`, outside the transaction of an atomic run: a receiver's failed query would abort it."""
+    """Send `task_started`. Call this outside an atomic run's transaction, which a failing receiver could abort."""
     current_task.set(run.claim.id)
     current_run.set(run)
     try:
@@ -420,7 +420,7 @@ def outcome_for_exception(run: Run, error: BaseException) -> Outcome:
     if isinstance(error, CancelledError) and run.abandoned:
         return interrupt(run)
     if isinstance(error, CancelledError) and run.canceled:
-        error = run.exception = TaskCanceled("the run was asked to stop")
+        error = run.exception = TaskCanceled("the run was stopped before it finished")
     described = describe(run, error)
     if isinstance(error, Cancel):
         return CalledOff(described.message or "The function raised Cancel.")
@@ -448,7 +448,7 @@ def time_out(run: Run, place: TracebackType | None = None) -> tuple[Outcome, Tas
 
 
 def interrupt(run: Run) -> Outcome:
-    """Return the outcome of a run that a stopping worker interrupts."""
+    """Return the outcome of a run that is interrupted by a worker shutdown."""
     error = describe(run, TaskInterrupted("the worker stopped before the function finished"))
     return Interrupted(error) if run.survives_loss else Discarded(error)
 

@@ -26,9 +26,10 @@ from django_dhara.telemetry import log_lines
 
 #: An idle thread closes its connections, even persistent ones, after this many seconds.
 IDLE_SECONDS = 60.0
-#: An event loop that has not run for this many seconds is blocked by a function that does not await.
+#: The event loop counts as blocked (by a function that does not await) if it has not run for this many seconds.
 BLOCKED_SECONDS = 1.0
-#: Very short functions use `BRIEF_THREADS` threads. One more is added if no run has started for `MAX_WAIT_SECONDS`.
+#: While functions are very short, only `BRIEF_THREADS` threads run them. Another thread is added if no run has started
+#: for `MAX_WAIT_SECONDS`.
 BRIEF_THREADS, MAX_WAIT_SECONDS = 2, 0.002
 
 DoneCallback = Callable[[Run], None]
@@ -39,7 +40,7 @@ FailCallback = Callable[[str], None]
 
 
 def start_thread(name: str, serve: Callable[[], None], fail: FailCallback) -> threading.Thread:
-    """Start a thread that the worker cannot do without. If the thread crashes, the worker stops."""
+    """Start a thread that is essential to the worker. If the thread crashes, the worker stops."""
 
     def run() -> None:
         try:
@@ -88,7 +89,7 @@ class Executor:
             return None
 
     def show_stack(self, run: Run, tell: stacks.AnswerCallback) -> None:
-        """Pass the current stack of the run's function to the callback `tell`, possibly later and on another thread."""
+        """Pass the current stack of the run's function to the given callback, possibly later and on another thread."""
         stacks.request_stack(tell, lambda: self._describe_stack(run))
 
     def place(self, run: Run) -> TracebackType | None:
@@ -150,7 +151,7 @@ class PlainExecutor(Executor):
 
     def submit(self, run: Run) -> None:
         self._waiting.append(run)
-        self._wakeups.put(True)  # this only wakes a thread; `take_back()` may have removed the run by then
+        self._wakeups.put(True)  # only wake a thread, without passing it the run, which `take_back()` may still remove
 
     def close(self) -> None:
         """Stop idle threads immediately, and busy threads after their current run."""
@@ -168,7 +169,7 @@ class PlainExecutor(Executor):
             self._done(run)
 
     def _start(self, call: Callable[[Run], Outcome], run: Run) -> Outcome | None:
-        """Call the function, unless the run should no longer start. Returns None if it has to run on the event loop."""
+        """Call the function, unless the run must not start anymore. Return None if it has to run on the event loop."""
         if run.is_async and self._pass_on is not None:
             return None
         return call(run) if _record_start(run) and _try_mark_started(run) else HandedBack()
@@ -177,9 +178,9 @@ class PlainExecutor(Executor):
 class ThreadExecutor(PlainExecutor):
     """Runs each synchronous function on one of a fixed number of threads.
 
-    Threads that compete for the GIL slow each other down, and the control loop most of all: twenty threads run short
+    Threads that compete for the GIL slow down each other and especially the control loop: twenty threads run short
     functions half as fast as three. So threads are woken one at a time, each by the previous one. While functions are
-    very short, threads beyond `BRIEF_THREADS` join in only if no run has started for `MAX_WAIT_SECONDS`.
+    very short, threads beyond `BRIEF_THREADS` are woken only if no run has started for `MAX_WAIT_SECONDS`.
     """
 
     def __init__(self, size: int, done: DoneCallback, pass_on: DoneCallback, fail: FailCallback) -> None:
@@ -432,7 +433,7 @@ async def call_coroutine(run: Run) -> Outcome:
 
 
 async def _clean_up(run: Run) -> None:
-    """Close the connections of the run's thread, which ends with the run."""
+    """Close the database connections of the run's `sync_to_async` thread, which exits when the run ends."""
     try:
         await sync_to_async(_close_connections, thread_sensitive=True)(run)
     except BaseException:  # canceled again, or a connection failed to close; the run has ended either way

@@ -70,9 +70,9 @@ def _watch_connection(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
 
 
 def _inspect_query(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
-    # For a statement composed with psycopg.sql (to quote a tenant's schema name, say), str() does not return the SQL.
+    # `str()` does not return the SQL of a statement composed with psycopg.sql, such as one that quotes a schema name.
     text = sql if isinstance(sql, str) else sql.as_string(None) if isinstance(sql, Composable) else str(sql)
-    if "SAVEPOINT" not in text:  # `atomic()` must be able to clean up
+    if "SAVEPOINT" not in text:  # skip the check for savepoint statements, because `atomic()` must be able to clean up
         overdue.raise_if_superseded()
         soft_timeout.raise_if_due()
     if _ALTERS_SESSION.search(text):
@@ -81,7 +81,7 @@ def _inspect_query(execute: Callable[..., Any], sql: Any, params: Any, many: boo
 
 
 def make_thread_context(inherited: Context) -> Context:
-    """Return the context that this thread copies for each run. It has its own cache connections, as a web thread does.
+    """Return the context that this thread copies for each run. Like a web thread, it has its own cache connections.
 
     Django stores cache connections in the context. Without this, all threads would share the main thread's connections
     or, with newer versions of asgiref, each run would open new ones.
@@ -141,7 +141,7 @@ def close_all() -> None:
 
 @contextmanager
 def _discard_on_error(connection: BaseDatabaseWrapper) -> Iterator[None]:
-    """Log any error in the block and discard the connection. A task can leave a connection impossible to close."""
+    """Log any error in the block and discard the connection, since a task can leave it unable to close."""
     try:
         yield
     except Exception:  # depending on the driver and on what the task did, closing can raise any exception
@@ -199,7 +199,7 @@ def _force_close(connection: BaseDatabaseWrapper) -> None:
 
 
 def _session(connection: BaseDatabaseWrapper) -> Any:
-    """The underlying psycopg connection, or None if it is closed or the database is not PostgreSQL."""
+    """Return the underlying psycopg connection, or None if it is closed or the database is not PostgreSQL."""
     raw = connection.connection
     return raw if isinstance(raw, PsycopgConnection) and not raw.closed else None
 
@@ -207,7 +207,7 @@ def _session(connection: BaseDatabaseWrapper) -> Any:
 def _is_dead(connection: BaseDatabaseWrapper) -> bool:
     """Whether the server has closed the session.
 
-    The server sends nothing to an idle session until it terminates it, so a readable socket means it was closed.
+    The server only writes to an idle session when terminating it, so a readable socket means the session is closed.
     """
     raw = _session(connection)
     if raw is None:

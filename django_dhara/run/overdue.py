@@ -43,7 +43,7 @@ def allow_cleanup_queries(run: Run) -> None:
 
 
 def raise_if_superseded() -> None:
-    """Raise TaskTimeout, once, if another attempt supersedes the current run. Call this before each query."""
+    """Raise TaskTimeout, once, if the current run has timed out and will be retried. Call this before each query."""
     run = current_run.get()
     if run is not None and run.is_superseded and not run.was_stopped and not soft_timeout.would_be_swallowed():
         run.was_stopped = True

@@ -30,9 +30,10 @@ from django_dhara.states import Outcome
 
 #: How often a thread checks whether its idle child is alive.
 IDLE_TICK_SECONDS = 1.0
-#: A child that is not ready after this many seconds is logged, and does not count as a slot.
+#: A child that is still not ready after this many seconds is logged, and is not counted in the worker's capacity.
 LATE_SECONDS = 5.0
-#: The worker stops after this many consecutive failures to start a child. The pause grows with each failure.
+#: The worker stops after this many consecutive failures to start a child. The pause between attempts grows with each
+#: failure.
 MAX_FAILURES, PAUSE_SECONDS = 5, 0.5
 #: How long idle children are given to exit before they are killed.
 CLOSE_SECONDS = 2.0
@@ -91,7 +92,7 @@ class ProcessExecutor(PlainExecutor):
 
     @property
     def slots(self) -> int:
-        """The number of children, including those that are being replaced, unless the replacement is late to start."""
+        """The number of child processes, including any that are being replaced, unless the replacement is overdue."""
         cutoff = monotonic() - LATE_SECONDS
         return max(self.size - sum(since < cutoff for since in list(self._starting_since.values())), 0)
 
@@ -121,7 +122,7 @@ class ProcessExecutor(PlainExecutor):
             child.kill(run)
 
     def show_stack(self, run: Run, tell: stacks.AnswerCallback) -> None:
-        """Request the stack of the run's child process, and pass it to the callback `tell`.
+        """Request the stack of the run's child process, and pass it to the given callback.
 
         While the function is still being imported, the stack of the importing thread is used instead.
         """
@@ -167,7 +168,7 @@ class ProcessExecutor(PlainExecutor):
             child.end(CLOSE_SECONDS)
 
     def _serve_child(self, child: ChildProcess) -> bool:
-        """Send runs to the child as long as it can take them. Returns False if this thread is no longer needed."""
+        """Send runs to the child for as long as it can accept them. Return False if this thread should exit."""
         while self._can_take_run(child):
             try:
                 keep_running = self._wakeups.get(timeout=IDLE_TICK_SECONDS)

@@ -60,5 +60,5 @@ class SignalThread:
             isolation.before_run()
             call()
         except BaseException:
-            with suppress(BaseException):  # the cause may be a broken log handler
+            with suppress(BaseException):  # logging may fail too, if the original error came from a broken log handler
                 log_lines.ANNOUNCEMENT_FAILED.log_throttled("", exc_info=True)

@@ -40,10 +40,12 @@ _UNINTERRUPTIBLE = (
     "importlib",
     "logging",
 )
-#: These Django functions would swallow the exception, or skip the remaining `on_commit` callbacks.
+#: `SoftTimeout` is not raised inside these Django functions, because they would swallow it or skip the remaining
+#: `on_commit` callbacks.
 _CALLBACKS = {"on_commit", "run_and_clear_commit_hooks", "send_robust"}
 
-#: Each thread's deadline, by the monotonic clock. Only the code that removes an entry may raise the exception.
+#: Each thread's deadline, as a monotonic time. To ensure that `SoftTimeout` is raised only once, only the code that
+#: removes an entry may raise it.
 _alarms: dict[int, float] = {}
 _lock = threading.Lock()
 _watcher: threading.Thread | None = None
@@ -59,7 +61,8 @@ def call(seconds: float, function: Callable[[], Any]) -> Any:
             _set_alarm(seconds)
             return function()
         finally:
-            with _lock:  # an exception sent by the watcher is raised here at the latest, never in the next run
+            # A pending SoftTimeout from the watcher thread is raised here at the latest, never in the next run.
+            with _lock:
                 _alarms.pop(threading.get_ident(), None)
     finally:
         if handler is not None:
@@ -102,7 +105,7 @@ def _with_deadline_check(method: Callable[..., Any]) -> Callable[..., Any]:
             caller: FrameType | None = sys._getframe(1)  # noqa: SLF001
             if (
                 caller and _is_in_package(caller, "psycopg") and caller.f_code.co_name == "execute"
-            ):  # `Connection.execute()`
+            ):  # the method was called by psycopg's `Connection.execute()`
                 caller = caller.f_back
             if _can_raise_in(caller):
                 raise_if_due()

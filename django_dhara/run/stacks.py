@@ -30,7 +30,7 @@ ELSEWHERE, WAITS, ENDED, SILENT = (
 
 
 def request_stack(tell: AnswerCallback, look: Callable[[], Any]) -> None:
-    """On a new thread, call `look` to capture a stack, and pass the result to the callback `tell`."""
+    """On a new thread, call `look()` to capture a stack, and pass the result to the `tell` callback."""
     run_in_thread(lambda: tell(look()))
 
 
@@ -62,7 +62,7 @@ def thread_frames(ident: int | None) -> Frames:
 
 
 def coroutine_frames(coroutine: Any) -> Frames:
-    """The stack of a suspended coroutine, including the frames of everything that it is awaiting."""
+    """Return the stack of a suspended coroutine, including the frames of everything that it is awaiting."""
     return _strip_outer_frames([*_walk_await_chain(coroutine)][-MAX_FRAMES:])
 
 
@@ -83,7 +83,7 @@ def _strip_outer_frames(frames: Frames) -> Frames:
 
 
 def _collect_frames(frame: FrameType) -> Frames:
-    """The frames of a stack, outermost first."""
+    """Return the frames of a stack, outermost first."""
     frames: Frames = []
     current: FrameType | None = frame
     while current is not None and len(frames) < MAX_FRAMES:

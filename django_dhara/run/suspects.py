@@ -1,4 +1,4 @@
-"""Runs suspects in a child process: tasks that were running when a worker died, one of which may have killed it.
+"""Runs suspects in a child process. A suspect is a task that was running when a worker died, and may be the cause.
 
 In a child, a function that kills its process fails only its own run. The child runs both synchronous functions and
 coroutines. It is started for the first suspect, and exits after it has been idle for a while.
@@ -16,11 +16,12 @@ from django_dhara.run.executors import DoneCallback, FailCallback, start_thread
 from django_dhara.run.process_executor import ProcessExecutor
 from django_dhara.telemetry import log_lines
 
-#: A child exits after it has had no suspect to run for this many seconds.
+#: The child process exits after it has been idle for this many seconds.
 IDLE_SECONDS = 60.0
 #: The worker gives up on a child that is not ready after this many seconds.
 MAX_WAIT_SECONDS = 20.0
-#: After a child has failed to start, suspects run alongside other functions for this many seconds.
+#: If a child process fails to start, suspects (tasks that may have crashed a worker) run alongside other functions for
+#: this many seconds.
 FALLBACK_SECONDS = 60.0
 
 
@@ -40,18 +41,18 @@ class SuspectProcess:
         self._done, self._wake_loop, self._fail, self._max_tasks = done, ring, fail, max_tasks
         #: The executor that owns the child, or None if there is no child.
         self.ground: ProcessExecutor | None = None
-        #: When this slot was last used by a suspect.
+        #: When this slot last ran a task.
         self._last_used = 0.0
         self._fallback_until = 0.0
         self._failure_reason = ""
 
     @property
     def children(self) -> list[int]:
-        """The id of the child process, if there is one."""
+        """The id of the child process, as a list that is empty if there is no child."""
         return [] if self.ground is None else self.ground.children
 
     def open(self) -> bool:
-        """Start a child if there is none. Returns False if the suspect has to run alongside other functions instead."""
+        """Start a child process if there is none. Return False if the task must run alongside other functions."""
         self._last_used = monotonic()
         if self.ground is None and self._last_used >= self._fallback_until:
             try:
@@ -102,7 +103,7 @@ class SuspectProcess:
         self._end_child()
 
     def _end_child(self) -> None:
-        """Stop the child process from another thread, because that may take a moment."""
+        """Stop the child process. This is done on another thread, because it may take a moment."""
         executor, self.ground = self.ground, None
         if executor is not None:
             start_thread("dhara-suspects", executor.close, self._fail)

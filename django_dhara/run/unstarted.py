@@ -22,7 +22,7 @@ _LAZY: dict[type, tuple[str, str]] = {
 
 
 def refuse(run: Run, value: Any) -> None:
-    """Raise Discard if the function has returned its own generator or coroutine. A retry would not help."""
+    """Raise Discard if calling the function only created a generator or coroutine. A retry would not help."""
     if type(value) not in _LAZY or run.task is None:
         return
     attribute, reason = _LAZY[type(value)]

@@ -12,7 +12,7 @@ from django_dhara.compat import InvalidTask, TaskResult
 When = Literal["succeeded", "dead", "ended"]
 WHEN = ("succeeded", "dead", "ended")
 
-#: A task links directly to at most this many upstreams. Larger numbers are grouped into a `TaskSet`.
+#: A task can depend directly on at most this many tasks. More than that are grouped into a `TaskSet`.
 MAX_DIRECT = 10
 
 
@@ -26,7 +26,7 @@ class TaskSet:
 
 @dataclass(frozen=True, slots=True)
 class After:
-    """The upstreams of a task: the ids of individual tasks, and sets of tasks."""
+    """The tasks that a task depends on (its upstreams), as individual ids and as sets of tasks."""
 
     tasks: tuple[str, ...] = ()
     sets: tuple[TaskSet, ...] = ()
@@ -43,7 +43,7 @@ LINKED_LATER = After(sets=(TaskSet(()),))
 
 
 class EmptyStage(list[Any]):
-    """The result of `enqueue_many([], after=...)`. A task that waits for it waits for that `after` instead."""
+    """The result of `enqueue_many([], after=...)`. Tasks that depend on it wait for the tasks in `after` instead."""
 
     def __init__(self, upstreams: After) -> None:
         super().__init__()

@@ -10,7 +10,8 @@ from weakref import WeakKeyDictionary
 from django_dhara.compat import DjangoTask
 from django_dhara.errors import ArgumentsError
 
-#: The maximum size of `_CachedSignature.forms`. It would grow without limit for a function with `**kwargs`.
+#: The maximum size of `_CachedSignature.forms`, which could otherwise grow without limit for a function with
+#: `**kwargs`.
 MAX_FORMS = 100
 
 
@@ -29,7 +30,7 @@ def bind_arguments(task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str,
     """Check that the function can be called with these arguments.
 
     Raises:
-        ArgumentsError: names the function, its signature and the parameter.
+        ArgumentsError: the arguments do not match. The message names the function, its signature and the parameter.
     """
     cached = _signature_cache.get(task.func)
     if cached is None:
@@ -57,7 +58,7 @@ def _has_options(kwargs: Mapping[str, Any], function: Signature) -> bool:
 
 
 def _without_context(full: Signature) -> Signature:
-    """The signature without the `context` parameter, which the worker supplies."""
+    """Return the signature without the `context` parameter, which the worker supplies."""
     return full.replace(parameters=[*full.parameters.values()][1:])
 
 

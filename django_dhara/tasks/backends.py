@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def database_aliases() -> list[str]:
-    """The aliases in DATABASES of all DharaBackends in TASKS, without duplicates, in the order of TASKS."""
+    """Return the database aliases that the DharaBackends in TASKS use, in order and without duplicates."""
     found = dict.fromkeys(alias for alias in _configured_databases() if alias in connections)
     return list(found) or [DEFAULT_DB_ALIAS]
 
@@ -31,12 +31,12 @@ def _configured_databases() -> Iterator[str]:
             if issubclass(import_string(parameters["BACKEND"]), backend_class()):
                 yield conf.read_options(alias, parameters.get("OPTIONS", {})).database
         except (ImportError, ImproperlyConfigured, KeyError, TypeError):
-            # The system checks report mistakes in the settings. The other backends stay usable.
+            # Skip a misconfigured backend, so that the others stay usable. The system checks report it.
             continue
 
 
 def backend_of(task: DjangoTask) -> Any:
-    """The backend of a task.
+    """Return the backend of a task.
 
     Raises:
         ImproperlyConfigured: the backend is not a DharaBackend.
@@ -55,14 +55,14 @@ def wake_at_commit(database: str, alias: str, queue: str) -> None:
 
 
 def dhara_backends() -> Iterator[DharaBackend]:
-    """All DharaBackends in TASKS."""
+    """Return all DharaBackends in TASKS."""
     for backend in task_backends.all():
         if isinstance(backend, backend_class()):
             yield backend
 
 
 def get_dhara_backend(alias: str) -> DharaBackend:
-    """The backend with this alias in TASKS.
+    """Return the backend with this alias in TASKS.
 
     Raises:
         TypeError: it is not a DharaBackend.

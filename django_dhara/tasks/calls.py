@@ -43,13 +43,15 @@ def enqueue_many(calls: Iterable[Call], *, after: Any = None, when: When | None 
         return []
     aliases = {call.task.backend for call in calls}
     if len(aliases) > 1:
-        raise ValueError(f"enqueue_many needs all calls to use one backend, but got {', '.join(sorted(aliases))}.")
+        raise ValueError(
+            f"enqueue_many() requires all calls to use the same backend, but got {', '.join(sorted(aliases))}."
+        )
     backend: DharaBackend = backend_of(calls[0].task)
     return backend.enqueue_many(calls)
 
 
 def validate_calls(calls: Iterable[Call], place: str) -> list[Call]:
-    """Return the calls as a list. Raises TypeError for any other item. `place` names the caller in the message."""
+    """Return the calls as a list, or raise TypeError if an item is not a Call. `place` is the caller's name."""
     value: object = calls
     items: list[Any] = list(value) if isinstance(value, Iterable) else [value]
     for call in items:
@@ -74,7 +76,7 @@ def to_task_id(task: object) -> UUID:
     if isinstance(task_id, UUID):
         return task_id
     if not isinstance(task_id, str):
-        raise TypeError(f"pass the task's id, or the result of enqueue(), not {type(task_id).__name__}.")
+        raise TypeError(f"expected a task id or the result of enqueue(), not {type(task_id).__name__}.")
     try:
         return UUID(task_id)
     except ValueError:

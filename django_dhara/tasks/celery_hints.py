@@ -10,7 +10,7 @@ from typing import Never, ParamSpec, TypeVar
 P = ParamSpec("P")
 R = TypeVar("R")
 
-#: The built-in tasks of the Celery layer. Their arguments contain the arguments of other tasks.
+#: The built-in tasks of the Celery compatibility layer. Their arguments contain the arguments of other tasks.
 BUILT_IN_TASKS = ("celery.errback", "celery.map", "celery.starmap")
 
 _CONTEXT = "Use @task(takes_context=True): the function's first parameter, context, has {}."
@@ -18,39 +18,39 @@ _CONTEXT = "Use @task(takes_context=True): the function's first parameter, conte
 #: Hints for Celery's attributes, keyed by the name of our class and then by the attribute.
 _ATTRIBUTES = {
     "Task": {
-        "apply_async": "Use enqueue(...) with the arguments, and using(...) before it for options: "
+        "apply_async": "Pass the arguments to enqueue(...) and any options to using(...), for example: "
         "using(run_after=timedelta(seconds=10)).enqueue(1).",
         **dict.fromkeys(("apply", "run"), "Use call(...) to run the function immediately, in this process."),
         **dict.fromkeys(
             ("s", "si", "signature", "subtask"),
-            "Use bind(...), for enqueue_many(), chain() and batch().",
+            "Use bind(...) to create calls for enqueue_many(), chain() and batch().",
         ),
         **dict.fromkeys(("map", "starmap", "chunks"), "Use enqueue_many(), with bind(...) for each call."),
         "AsyncResult": "Use get_result(id).",
         "retry": "Raise django_dhara.Retry(after=seconds) in the function.",
         "request": _CONTEXT.format("attempt and task_result"),
         "update_state": _CONTEXT.format("progress(...)"),
-        "max_retries": "Use max_attempts, which counts the first run too.",
+        "max_retries": "Use max_attempts, which includes the first run.",
     },
     "TaskResult": {
         "get": "Use wait(timeout=...).",
-        "ready": "Use is_finished, after refresh().",
-        **dict.fromkeys(("successful", "failed"), "Use state, after refresh()."),
-        "result": "Use return_value, after refresh().",
-        "info": "Use progress, after refresh().",
-        "traceback": "Use errors, which has one for each failed run.",
+        "ready": "Use is_finished after calling refresh().",
+        **dict.fromkeys(("successful", "failed"), "Use state after calling refresh()."),
+        "result": "Use return_value after calling refresh().",
+        "info": "Use progress after calling refresh().",
+        "traceback": "Use errors, which has an entry for each failed run.",
         "task_id": "Use id.",
         "revoke": "Use django_dhara.cancel(result).",
     },
     "Context": {
-        "request": "Use attempt, and task_result, which has the id.",
+        "request": "Use context.attempt for the attempt number and context.task_result.id for the task id.",
         "retry": "Raise django_dhara.Retry(after=seconds).",
         "update_state": "Use progress(...).",
     },
 }
 
-_FOR_ONE_CALL = "Pass it to using(), for one call."
-_RUN_AFTER = "Use using(run_after=...), with a timedelta or an aware datetime."
+_FOR_ONE_CALL = "Pass it to using() when you enqueue the task."
+_RUN_AFTER = "Call using(run_after=...) with a timedelta or an aware datetime."
 _LEAVE_OUT = "Leave it out: {}."
 _BACKOFF = "Use backoff, with a policy from django_dhara.retry."
 
@@ -63,19 +63,21 @@ _OPTIONS = {
     **dict.fromkeys(("link", "link_error"), "Enqueue the next task with using(after=result, when=...)."),
     "bind": "Use takes_context=True: the function's first parameter must then be called context.",
     "queue": "Use queue_name.",
-    "max_retries": "Use max_attempts, which counts the first run too: max_retries=3 is max_attempts=4.",
+    "max_retries": "Use max_attempts, which includes the first run: max_retries=3 is max_attempts=4.",
     "retry_kwargs": "Use max_attempts and backoff.",
     "autoretry_for": _LEAVE_OUT.format(
         "every exception is retried except Discard and those for which backoff returns None"
     ),
-    "acks_late": _LEAVE_OUT.format("a task whose worker dies runs again"),
-    "name": "Pass it to the @task of django_dhara.",
-    "task_id": _LEAVE_OUT.format("the result has the id. To enqueue only once, use idempotency_key"),
+    "acks_late": _LEAVE_OUT.format("a task is run again automatically if its worker dies"),
+    "name": "Pass it to django_dhara's @task decorator.",
+    "task_id": _LEAVE_OUT.format(
+        "the id is generated and is available as result.id. To enqueue only once, use idempotency_key"
+    ),
     "serializer": _LEAVE_OUT.format("arguments are JSON"),
     **dict.fromkeys(("ignore_result", "track_started"), _LEAVE_OUT.format("results and states are always stored")),
-    "headers": "Use using(metadata=...).",
+    "headers": "Call using(metadata=...) instead.",
     "rate_limit": "Use @task(limits=Rate(10, seconds=60)), which applies across all workers.",
-    "base": "Move the code of the class into a function or a decorator.",
+    "base": "Move the base class's code into a function or a decorator.",
 }
 
 
@@ -85,23 +87,23 @@ def missing_attribute(thing: object, name: str) -> Never:
     Raises:
         AttributeError: always. For one of Celery's names, the message says what to use instead.
     """
-    kind = type(thing).__name__
-    hint = _ATTRIBUTES.get(kind, {}).get(name)
-    message = f"{kind!r} object has no attribute {name!r}"
+    class_name = type(thing).__name__
+    hint = _ATTRIBUTES.get(class_name, {}).get(name)
+    message = f"{class_name!r} object has no attribute {name!r}"
     if hint is not None:
         raise AttributeError(f"{message}. {hint}")
     raise AttributeError(message, name=name, obj=thing)
 
 
 def refuse_options(place: str, given: Iterable[str], known: Container[str]) -> None:
-    """Refuse Celery's options, and say what to use instead.
+    """Reject Celery's options with an error that explains what to use instead.
 
     Args:
         place: the name of the function that received the options, for the error message.
         known: the valid options.
 
     Raises:
-        TypeError: one of `given` is an option of Celery's that is not in `known`.
+        TypeError: `given` contains a Celery option that is not in `known`.
     """
     for name in given:
         if name in _OPTIONS and name not in known:

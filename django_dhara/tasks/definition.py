@@ -43,7 +43,7 @@ class Task(DjangoTask):
     """A function that can be enqueued. Create it with `@task`; `using()` returns a copy with other options.
 
     It has the fields of Django's Task (func, priority, backend, queue_name, run_after, takes_context) and those below.
-    None means the value in the backend's OPTIONS.
+    An option that is None falls back to the backend's OPTIONS.
     """
 
     #: Number of failed runs after which the task is DEAD. If it is 1, `max_lost` also defaults to 1.
@@ -62,7 +62,8 @@ class Task(DjangoTask):
     metadata: Mapping[str, Any] | None = field(default=None, compare=False)
     #: If this function already has a task with this key, even a finished one, `enqueue()` returns that task instead.
     idempotency_key: str | None = field(default=None, compare=False)
-    #: The time from the enqueue to the earliest start, if `run_after` was relative. It uses the database's clock.
+    #: The time from the enqueue to the earliest start, if `run_after` was relative. It is measured by the database's
+    #: clock.
     delay: timedelta | None = field(default=None, compare=False)
     #: Recurring schedules, from `cron()` or `every()`. If there are several, each needs a name.
     schedule: Sequence[Recurrence] = field(default=(), compare=False)
@@ -83,10 +84,10 @@ class Task(DjangoTask):
     # True once `ROUTES` has been applied. Copies inherit it, so that routing does not override `using()`.
     _is_routed: bool = field(default=False, compare=False, repr=False)
 
-    if not TYPE_CHECKING:  # type checkers must report unknown names
+    if not TYPE_CHECKING:  # hidden from type checkers, so that they still report unknown attributes
 
         def __new__(cls, **options: Any) -> Self:
-            """Refuse Celery's options here, because Django 6.1's own `@task` passes on any option."""
+            """Reject Celery's options here, because Django 6.1's own `@task` forwards any option to this class."""
             celery_hints.refuse_options("@task", options, cls.__dataclass_fields__)
             return object.__new__(cls)
 
@@ -273,7 +274,7 @@ def task(
     """Turn a module-level function into a task. It works with any supported Django version and tasks backend.
 
     Args:
-        priority: -100 to 100; larger runs sooner.
+        priority: -100 to 100; tasks with a higher priority run first.
         backend: an alias in TASKS.
         takes_context: pass a `Context` as the function's first parameter, which must be called `context`.
         name: the name to store in rows instead of the dotted path, so that the function can be moved or renamed.
@@ -320,10 +321,10 @@ def task(
 
 
 def _clean_schedules(task: Task) -> tuple[Recurrence, ...]:
-    """Return the task's validated schedules. Their arguments must fit the function, and several need distinct names."""
+    """Return the task's schedules, after checking their arguments and that multiple schedules have distinct names."""
     from django_dhara.schedules.options import to_recurrence  # needed to parse a plain cron string
 
-    option: Any = task.schedule  # Django's own `@task` takes any value
+    option: Any = task.schedule  # Django's own `@task` passes the value on unchecked
     is_list = isinstance(option, Iterable) and not isinstance(option, str | bytes | Mapping)
     try:
         schedules = tuple(map(to_recurrence, option if is_list else [option]))
@@ -335,7 +336,7 @@ def _clean_schedules(task: Task) -> tuple[Recurrence, ...]:
     names = [each.name for each in schedules]
     if len(schedules) > 1 and ("" in names or len({*names}) < len(names)):
         raise InvalidTask(
-            f"{task.module_path} has several schedules: give each a different name, with cron(..., name=...)."
+            f"{task.module_path} has several schedules: give each one a different name with cron(..., name=...)."
         )
     return schedules
 

@@ -47,7 +47,7 @@ class Delay(timedelta):
 
     def __call__(self, *args: Any, **kwargs: Any) -> Never:
         raise TypeError(
-            "delay is the time until the run and cannot be called. Use enqueue(...) with the same arguments, and "
+            "delay is an attribute, not a method. Call enqueue(...) with the same arguments instead, or "
             "using(run_after=timedelta(seconds=10)).enqueue(...) to run it later."
         )
 
@@ -77,7 +77,7 @@ def time_or_delay(value: object, option: str) -> datetime | timedelta:
     if converted is None:
         is_timestamp = SMALLEST_TIMESTAMP <= to_seconds(value) < math.inf
         hint = " For a Unix timestamp, use datetime.fromtimestamp(value, UTC)." if is_timestamp else ""
-        raise InvalidTask(f"{option} must be a datetime or a timedelta, or seconds from now, not {value!r}.{hint}")
+        raise InvalidTask(f"{option} must be a datetime, a timedelta or a number of seconds, not {value!r}.{hint}")
     return converted
 
 
@@ -101,7 +101,7 @@ def _convert_backoff(value: object, option: str) -> object:
 
 
 def _convert_key(value: object, option: str) -> object:
-    """Accept a UUID or an integer as text, because primary keys make natural idempotency keys."""
+    """Convert a UUID or an integer to text, because primary keys are often used as idempotency keys."""
     return str(value) if isinstance(value, UUID) or _is_integer(value) else value
 
 
@@ -120,7 +120,7 @@ def check_options(task: Task) -> None:
     _check_attempts_and_timeouts(task)
     _check_names(task)
     if task.atomic and iscoroutinefunction(task.func):
-        raise InvalidTask("atomic=True needs a plain function: Django's transactions do not work in `async def`.")
+        raise InvalidTask("atomic=True requires a synchronous function, since Django has no async transactions.")
     if task.metadata is not None and not isinstance(task.metadata, Mapping):
         raise InvalidTask(f"metadata must be a mapping, not {type(task.metadata).__name__}.")
     if task.idempotency_key is not None:
@@ -153,19 +153,19 @@ def _check_after_and_expires(task: Task) -> None:
     if task.when is not None and task.when not in WHEN:
         raise InvalidTask(f"when must be 'succeeded', 'dead' or 'ended', not {task.when!r}.")
     if task.after is not None and not hasattr(task.get_backend(), "enqueue_many"):
-        raise InvalidTask(f"after needs a backend of django_dhara, but TASKS[{task.backend!r}] is not one.")
+        raise InvalidTask(f"after=... requires a django_dhara backend, but TASKS[{task.backend!r}] is not one.")
     value: object = task.expires
     is_time = isinstance(value, datetime) and 1900 <= value.year <= datetime.now(UTC).year + 100
     if not (value is None or is_time or (isinstance(value, timedelta) and timedelta(0) < value <= MAX_DELAY)):
-        raise InvalidTask(f"expires must be a positive timedelta or a datetime within a hundred years, not {value!r}.")
+        raise InvalidTask(f"expires must be a positive timedelta or a datetime within 100 years, not {value!r}.")
     if isinstance(value, datetime) and settings.USE_TZ and value.utcoffset() is None:
         raise InvalidTask(f"expires must be an aware datetime, not {value!r}.")
     if isinstance(value, timedelta) and task.delay and value <= task.delay:
-        raise InvalidTask(f"expires ({value}) counts from the enqueue: make it longer than run_after ({task.delay}).")
+        raise InvalidTask(f"expires ({value}) must exceed run_after ({task.delay}); both count from the enqueue.")
 
 
 def _check_priority(priority: object) -> None:
-    """Reject values that Django's own range check cannot compare."""
+    """Check the priority first, because Django's own range check fails on values that are not numbers."""
     if not isinstance(priority, (int, float)) or priority != priority:  # noqa: PLR0124 - true only for NaN
         raise InvalidTask(f"priority must be a whole number between -100 and 100, not {priority!r}.")
 
@@ -175,7 +175,7 @@ def _check_unique(task: Task) -> None:
         raise InvalidTask(f"unique must be created with Unique(...), not {task.unique!r}.")
     if task.idempotency_key is not None:
         raise InvalidTask(
-            "use idempotency_key or unique, not both: an idempotency key still applies after the task has ended."
+            "idempotency_key and unique cannot be combined, since the key still applies after the task has ended."
         )
     try:
         task.unique.check(task.func)
@@ -196,7 +196,7 @@ def _check_run_after(task: Task) -> None:
     if task.run_after is not None and not isinstance(task.run_after, datetime):
         raise InvalidTask(f"run_after must be a datetime or a timedelta, not {task.run_after!r}.")
     if task.run_after is not None and not 1900 <= task.run_after.year <= datetime.now(UTC).year + 100:
-        raise InvalidTask(f"run_after must be within the next hundred years, not {task.run_after!r}.")
+        raise InvalidTask(f"run_after must be within the next 100 years, not {task.run_after!r}.")
     if not isinstance(task.delay, NoDelay | None) and not task.get_backend().supports_defer:
         raise InvalidTask("Backend does not support run_after.")
 

@@ -19,14 +19,15 @@ if TYPE_CHECKING:
     from django_dhara.tasks.definition import Task
 
 _tasks: dict[str, DjangoTask] = {}
-#: The paths of known tasks: `async def` functions and plain functions.
+#: The paths of the registered tasks, split into `async def` functions and synchronous functions.
 async_paths: set[str] = set()
 plain_paths: set[str] = set()
-#: The followers of each (function, final state): the tasks that `@on` enqueues at that point; see `topics.on`.
+#: Maps each (function, final state) to the tasks that `@on` enqueues when the function reaches that state; see
+#: `topics.on`.
 followers: dict[tuple[str, str], dict[str, Task]] = {}
 #: The tasks that have limits, by path.
 limited: dict[str, Task] = {}
-#: The current name for each alias.
+#: Maps each alias to the task's current name.
 _aliases: dict[str, str] = {}
 #: Callbacks that register tasks after their modules have been imported. They run repeatedly, and must be idempotent.
 loaders: list[Callable[[], None]] = []
@@ -54,12 +55,12 @@ def register(task: Task) -> None:
 
 
 def path_of(task: DjangoTask) -> str:
-    """The dotted path of the task's function, even if the task has a custom name."""
+    """Return the dotted path of the task's function, even if the task has a custom name."""
     return f"{task.func.__module__}.{task.func.__qualname__}"
 
 
 def names_of(task: DjangoTask) -> list[str]:
-    """All names that rows of this task may have."""
+    """Return all names under which this task may be stored in the database."""
     return [task.module_path, *getattr(task, "aliases", ())]
 
 
@@ -72,41 +73,41 @@ def _check_names_are_free(task: Task) -> None:
 
 def _remember(path: str, task: DjangoTask) -> None:
     _tasks[path] = task
-    kind, other = (async_paths, plain_paths) if iscoroutinefunction(task.func) else (plain_paths, async_paths)
-    kind.update([path, *names_of(task)])
+    matching, other = (async_paths, plain_paths) if iscoroutinefunction(task.func) else (plain_paths, async_paths)
+    matching.update([path, *names_of(task)])
     other.difference_update([path, *names_of(task)])
 
 
 def paths() -> Iterator[str]:
-    """The paths of all tasks in this project, sorted."""
+    """Return the sorted paths of all tasks in this project."""
     discover()
     yield from sorted(_tasks)
 
 
 def known(path: str) -> DjangoTask | None:
-    """The task at `path` if its module is already imported, else None. It imports nothing."""
+    """Return the task at `path` if its module is already imported, or None otherwise. Nothing is imported."""
     task = _tasks.get(path) or _tasks.get(_aliases.get(path, ""))
-    return task and _as_bound(task)
+    return task and _get_module_level_task(task)
 
 
-def _as_bound(task: DjangoTask) -> DjangoTask:
-    """The task that the function's name is bound to in its module.
+def _get_module_level_task(task: DjangoTask) -> DjangoTask:
+    """Return the task that the function's name currently refers to in its module.
 
-    After `report = report.using(priority=5)`, that is the copy.
+    After `report = report.using(priority=5)`, this is the copy that `using()` returned.
     """
     found = getattr(sys.modules.get(task.func.__module__), task.func.__qualname__, None)
     return found if isinstance(found, DjangoTask) and found.func is task.func else task  # type: ignore[misc]
 
 
 def queues(backend: str) -> set[str]:
-    """The default queues of this backend's tasks.
+    """Return the default queues of this backend's tasks.
 
     If a module cannot be imported, its queues are missing and no error is raised: an operator must be able to pause a
     queue while the code is broken.
     """
     with suppress(Exception):
         discover()
-    return {task.queue_name for task in map(_as_bound, list(_tasks.values())) if task.backend == backend}
+    return {task.queue_name for task in map(_get_module_level_task, list(_tasks.values())) if task.backend == backend}
 
 
 def loaded() -> set[tuple[str, str, str]]:
@@ -115,17 +116,17 @@ def loaded() -> set[tuple[str, str, str]]:
 
 
 def with_schedules(backend: str) -> list[Any]:
-    """The tasks of this backend that have schedules. It imports nothing."""
+    """Return this backend's tasks that have schedules, without importing anything."""
     return [task for task in list(_tasks.values()) if task.backend == backend and getattr(task, "schedule", None)]
 
 
 def imported(backend: str) -> list[str]:
-    """The paths of this backend's tasks whose module is already imported."""
+    """Return the paths of this backend's tasks whose modules are already imported."""
     return [path for path, task in list(_tasks.items()) if task.backend == backend]
 
 
 def aliases(backend: str) -> list[str]:
-    """The aliases of this backend's tasks whose module is already imported."""
+    """Return the aliases of this backend's tasks whose modules are already imported."""
     return [alias for alias, path in list(_aliases.items()) if path in _tasks and _tasks[path].backend == backend]
 
 
@@ -162,7 +163,7 @@ def discover_all() -> None:
 
 
 def resolve(path: str) -> DjangoTask:
-    """The task at `path`, such as "shop.tasks.send_receipt".
+    """Return the task at `path`, such as "shop.tasks.send_receipt".
 
     Raises:
         UnknownFunction: the module or the name does not exist in this release, or is not a task.

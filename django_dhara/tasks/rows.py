@@ -95,7 +95,7 @@ class RowBuilder:
             key, attempts, timeout = task.idempotency_key, task.max_attempts, task.timeout
             delay = task.delay.total_seconds() if task.delay else None
             self._has_conditions = bool(key or task.unique or task.after or task.when or task.limits or task.expires)
-        #: The fields of `Row` from `function` to `delay_seconds`.
+        #: The values of the `Row` fields `function` through `delay_seconds`, which are the same for every call.
         self._fields = task.module_path, key, None, metadata, attempts or options.max_attempts, timeout, delay
 
     def build(self, encoded: payload.Encoded, input_ids: tuple[str, ...] = (), *, line: str | None = None) -> Row:
@@ -151,7 +151,7 @@ def _add_unique_key(row: Row, unique: Unique) -> None:
 def _add_upstreams(row: Row, input_ids: tuple[str, ...]) -> None:
     row.after, row.inputs, when = getattr(row.task, "after", None), input_ids, getattr(row.task, "when", None)
     if row.after is None and not input_ids:
-        raise InvalidTask(f"{row.function}: when={when!r} needs tasks to wait for: add after=...")
+        raise InvalidTask(f"{row.function}: when={when!r} requires after=... to specify the tasks to wait for.")
     if input_ids or row.after != After() or when == "dead":
         row.awaits = when or "succeeded"
 
@@ -160,17 +160,17 @@ def _compute_line(task: Task, row: Row) -> str:
     try:
         line = task.limits[0].line_of(task, row.encoded.args, row.encoded.kwargs)
     except Exception as error:
-        error.add_note(f"This exception was raised by the per=... of a limit on {row.function}. Nothing was enqueued.")
+        error.add_note(f"Raised while evaluating per=... for a limit on {row.function}. Nothing was enqueued.")
         raise
     if row.inputs and f'"{MARK}"' in line:
         raise InvalidTask(
-            f"{row.function}: the key of a limit cannot be the result of another task, which is not known yet."
+            f"{row.function}: a limit key cannot use another task's result, because that is not available yet."
         )
     return line
 
 
 def one_time_options(task: DjangoTask) -> list[str]:
-    """The names of the task's options that make sense only for a single call, not for a schedule or a follower."""
+    """Return the names of the task's options that apply only to a single call, not to a schedule or an `@on` task."""
     names = [name for name in ("idempotency_key", "run_after", "after", "when") if getattr(task, name, None)]
     return [*names, "expires"] if isinstance(getattr(task, "expires", None), datetime) else names
 

@@ -52,7 +52,9 @@ def test_arguments_above_the_limit_are_refused_with_their_size_and_without_a_cop
     tracemalloc.start()
     try:
         for argument in (text, [text], {"deep": [{"in": text}]}):
-            with pytest.raises(PayloadTooLarge, match=rf"{megabytes},000,0\d\d bytes of JSON, the limit is 1,000,000"):
+            with pytest.raises(
+                PayloadTooLarge, match=rf"{megabytes},000,0\d\d bytes of JSON exceeds the limit of 1,000,000"
+            ):
                 measure.enqueue(argument)
             [_, peak] = tracemalloc.get_traced_memory()
             tracemalloc.reset_peak()

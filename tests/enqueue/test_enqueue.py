@@ -561,14 +561,14 @@ def test_a_key_is_free_again_once_its_task_is_pruned(db):
 
 def test_a_task_pruned_during_the_key_lookup_is_created_again(db, monkeypatch):
     first = keyed("k").enqueue(1)
-    look = enqueue_module._read_taken
+    look = enqueue_module._read_existing_tasks
 
     def too_late(connection, rows):
         Task.objects.all().delete()
-        monkeypatch.setattr(enqueue_module, "_read_taken", look)
+        monkeypatch.setattr(enqueue_module, "_read_existing_tasks", look)
         look(connection, rows)
 
-    monkeypatch.setattr(enqueue_module, "_read_taken", too_late)
+    monkeypatch.setattr(enqueue_module, "_read_existing_tasks", too_late)
     again = keyed("k").enqueue(1)
     assert (again.id == first.id, again.duplicate, len(tasks())) == (False, False, 1)
 
@@ -818,7 +818,7 @@ def test_a_conflict_between_two_calls_of_one_bulk_enqueues_neither(db):
 
 def test_positional_and_keyword_arguments_conflict_and_the_error_explains_why(db):
     keyed("k").enqueue(1)
-    with pytest.raises(IdempotencyConflict, match="positional and keyword arguments count as different") as caught:
+    with pytest.raises(IdempotencyConflict, match="positional and keyword arguments are not equal") as caught:
         keyed("k").enqueue(a=1)
     assert caught.value.position is None
 
@@ -871,7 +871,7 @@ def test_a_bulk_enqueue_restarts_if_its_key_is_pruned_and_reused_meanwhile(calle
     monkeypatch.setattr(enqueue_module, "MAX_DEADLOCKS", 0)
     keyed("a").enqueue(1)
     first, second, pruner = callers(3)
-    read, others = enqueue_module._read_taken, []
+    read, others = enqueue_module._read_existing_tasks, []
 
     def pruned_before(*arguments):
         if not others:
@@ -885,7 +885,7 @@ def test_a_bulk_enqueue_restarts_if_its_key_is_pruned_and_reused_meanwhile(calle
         with transaction.atomic() if in_atomic else nullcontext():
             return list(enqueue_many(keyed("b").bind(1), keyed("a").bind(1)))
 
-    monkeypatch.setattr(enqueue_module, "_read_taken", pruned_before)
+    monkeypatch.setattr(enqueue_module, "_read_existing_tasks", pruned_before)
     b, a = first.start(bulk).result(30)
     assert [result.id for result in others[0].result(30)] == [a.id, b.id]
     assert Task.objects.count() == 2

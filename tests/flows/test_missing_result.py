@@ -14,7 +14,7 @@ from tests.support.rows import WORKER, an_ending
 
 pytestmark = [pytest.mark.fast, pytest.mark.django_db]
 
-CAUSES = {"decimal": r"result\.total.*Decimal", "large": "the limit is"}
+CAUSES = {"decimal": r"result\.total.*Decimal", "large": "exceeds the limit of"}
 
 
 @pytest.fixture(params=["django_dhara.backend.DharaBackend", "ManualBackend", "InlineBackend"])

@@ -246,7 +246,7 @@ def test_no_queue_is_changed_if_one_name_is_invalid(scene, command):
         (["dhara_worker", "--metrics-host", "no.such.host.invalid", "--metrics-port", "0"], 1, "cannot listen"),
         (["dhara_worker", "--metrics-port", "65536"], 2, "must be a port"),
         (["dhara_worker", "--heartbeat-file", "."], 1, "not a heartbeat file"),
-        (["dhara_worker", "--queues", "a" * 100_000], 2, "must have 1 to 255 characters"),
+        (["dhara_worker", "--queues", "a" * 100_000], 2, "must be 1 to 255 characters long"),
         (["dhara_reaper", "--backend", "\udcff"], 1, "--backend"),
         (["dhara_reaper", "--once=perhaps"], 2, "--once"),
         (["dhara_top", "--range", "for ever"], 2, "--range"),

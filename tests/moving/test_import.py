@@ -90,7 +90,7 @@ def test_a_row_moves_once_even_if_its_task_was_pruned(theirs):
         ({"queue_name": "a,b"}, "must not contain a comma"),
         ({"task_name": "os.getcwd"}, "No task is called os.getcwd"),
         ({"task_name": "two\nlines"}, "No task is called two\\nlines."),
-        ({"scheduled_at": "3000-01-01"}, "within the next hundred years"),
+        ({"scheduled_at": "3000-01-01"}, "within the next 100 years"),
         ({"lock": "7"}, "limits=Limit(1"),
         ({"attempts": None}, "It cannot be read"),
     ],

@@ -43,7 +43,7 @@ def test_an_unknown_task_raises_does_not_exist(db, verb):
 
 @pytest.mark.parametrize("verb", ["cancel", "revive", "run_now"])
 def test_an_argument_of_the_wrong_type_is_refused(verb):
-    with pytest.raises(TypeError, match=r"pass the task's id, or the result of enqueue\(\), not int"):
+    with pytest.raises(TypeError, match=r"expected a task id or the result of enqueue\(\), not int"):
         getattr(django_dhara, verb)(5)
 
 

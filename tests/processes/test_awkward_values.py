@@ -64,7 +64,7 @@ def test_an_oversized_result_is_stored_as_null_without_a_retry(crew, database): 
     worker = crew.start(DHARA_MAX_RESULT_BYTES=400)
     until(lambda: database.states(task) == ["COMPLETED"])
     assert result_of(database, task) == "null"
-    worker.says("was stored as null: result", "the limit is 400")
+    worker.says("was stored as null: result", "exceeds the limit of 400")
     assert database.task(task)["lease"] == 1
 
 
@@ -117,20 +117,20 @@ def test_a_worker_and_the_inline_backend_pass_the_same_arguments(crew, database,
 
 
 UNREADABLE = {
-    "a number of 5,001 digits": ("('[1' || repeat('0', 5000) || ']')", "not an object but a list|digits"),
+    "a number of 5,001 digits": ("('[1' || repeat('0', 5000) || ']')", "must be a JSON object, not a list|digits"),
     "such a number as an argument": (
         """('{"args": [1' || repeat('0', 5000) || '], "kwargs": {}}')""",
         "digits",
     ),
     "3,000 levels": ("""('{"args": ' || repeat('[', 3000) || repeat(']', 3000) || ', "kwargs": {}}')""", "nested"),
-    "a text": ("'\"text\"'", "not an object but a string"),
-    "a list": ("'[1]'", "not an object but a list"),
-    "null": ("'null'", "not an object but null"),
-    "no arguments": ("'{}'", "args is not a list but null or missing"),
-    "arguments as text": ("""'{"args": "x", "kwargs": {}}'""", "args is not a list but a string"),
-    "arguments as object": ("""'{"args": {}, "kwargs": {}}'""", "args is not a list but an object"),
-    "no named arguments": ("""'{"args": [], "kwargs": null}'""", "kwargs is not an object but null"),
-    "named arguments as list": ("""'{"args": [], "kwargs": []}'""", "kwargs is not an object but a list"),
+    "a text": ("'\"text\"'", "must be a JSON object, not a string"),
+    "a list": ("'[1]'", "must be a JSON object, not a list"),
+    "null": ("'null'", "must be a JSON object, not null"),
+    "no arguments": ("'{}'", "args must be a list, not null or missing"),
+    "arguments as text": ("""'{"args": "x", "kwargs": {}}'""", "args must be a list, not a string"),
+    "arguments as object": ("""'{"args": {}, "kwargs": {}}'""", "args must be a list, not an object"),
+    "no named arguments": ("""'{"args": [], "kwargs": null}'""", "kwargs must be an object, not null"),
+    "named arguments as list": ("""'{"args": [], "kwargs": []}'""", "kwargs must be an object, not a list"),
 }
 
 

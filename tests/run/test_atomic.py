@@ -187,5 +187,5 @@ def test_async_functions_are_refused():
         Note.objects.all()
 
     coroutine.__qualname__ = "coroutine"
-    with pytest.raises(InvalidTask, match="atomic=True needs a plain function"):
+    with pytest.raises(InvalidTask, match="atomic=True requires a synchronous function"):
         task(atomic=True)(coroutine)

@@ -60,14 +60,14 @@ def enqueue(execute, task):
 
 def look_then_insert(monkeypatch):
     """Plant a race that many queues have: look a key up first, and insert it if it is not there."""
-    look, insert = enqueue_module._read_taken, enqueue_module._insert_fresh
+    look, insert = enqueue_module._read_existing_tasks, enqueue_module._insert_new_rows
 
-    def _insert_fresh(connection, backend, rows, now):
+    def _insert_new_rows(connection, backend, rows, now):
         look(connection, rows)
         if free := [row for row in rows if row.result is None]:
             insert(connection, backend, free, now)
 
-    monkeypatch.setattr(enqueue_module, "_insert_fresh", _insert_fresh)
+    monkeypatch.setattr(enqueue_module, "_insert_new_rows", _insert_new_rows)
     for name in ("_INSERT_ONE", "_INSERT_KEYED"):
         bold = re.sub(r"ON CONFLICT .* DO NOTHING", "", getattr(insert_module, name))
         monkeypatch.setattr(insert_module, name, bold)

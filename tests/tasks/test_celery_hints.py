@@ -22,7 +22,7 @@ pytestmark = pytest.mark.fast
 
 @pytest.mark.parametrize("one", [add, add.using(run_after=timedelta(minutes=5))], ids=["at once", "later"])
 def test_calling_delay_raises_an_error_that_suggests_enqueue(one):
-    with pytest.raises(TypeError, match=r"Use enqueue\(\.\.\.\)"):
+    with pytest.raises(TypeError, match=r"Call enqueue\(\.\.\.\)"):
         one.delay(1, 2)
 
 
@@ -67,7 +67,7 @@ def test_celery_options_raise_an_error_that_names_the_equivalent():
             decorator(max_retries=3)(add.func)
         with pytest.raises(TypeError, match="unexpected keyword argument 'max_retry'"):
             decorator(max_retry=3)(add.func)
-    with pytest.raises(TypeError, match=r"using\(\) has no option 'countdown'\. Use using\(run_after"):
+    with pytest.raises(TypeError, match=r"using\(\) has no option 'countdown'\. Call using\(run_after"):
         add.using(countdown=10)
 
 

@@ -206,7 +206,7 @@ def local_function():
 @pytest.mark.parametrize(
     ("function", "message"),
     [
-        (lambda: None, "<lambda> cannot be found by a worker: define it as a named function"),
+        (lambda: None, "<lambda> cannot be imported by a worker. Define it as a named function"),
         (local_function(), "Task function must be defined at a module level"),
         (len, "Task function must be defined at a module level"),
     ],
@@ -221,7 +221,7 @@ def test_a_function_that_no_worker_can_find_is_refused_at_decoration(function, m
 def test_a_function_of_main_is_refused():
     namespace = {"__name__": "__main__"}
     exec("def f(): pass", namespace)
-    with pytest.raises(InvalidTask, match=r"__main__\.f cannot be found by a worker"):
+    with pytest.raises(InvalidTask, match=r"__main__\.f cannot be imported by a worker"):
         task(namespace["f"])
 
 
@@ -235,14 +235,14 @@ def test_a_function_of_main_is_refused():
         ({"run_after": datetime(2026, 1, 1)}, "run_after must be an aware datetime."),
         (
             {"run_after": "tomorrow"},
-            "run_after must be a datetime or a timedelta, or seconds from now, not 'tomorrow'.",
+            "run_after must be a datetime, a timedelta or a number of seconds, not 'tomorrow'.",
         ),
         ({"run_after": timedelta(seconds=-1)}, "run_after must be between 0 and 36500 days"),
-        ({"run_after": datetime(9999, 1, 1, tzinfo=UTC)}, "run_after must be within the next hundred years"),
-        ({"queue_name": "x" * 256}, "queue_name must have 1 to 255 characters, not 256"),
+        ({"run_after": datetime(9999, 1, 1, tzinfo=UTC)}, "run_after must be within the next 100 years"),
+        ({"queue_name": "x" * 256}, "queue_name must be 1 to 255 characters long, not 256"),
         ({"queue_name": "a\0b"}, "queue_name has a control character"),
         ({"queue_name": "a,b"}, "queue_name 'a,b' must not contain a comma, or start or end with a space"),
-        ({"idempotency_key": ""}, "idempotency_key must have 1 to 255 characters, not 0"),
+        ({"idempotency_key": ""}, "idempotency_key must be 1 to 255 characters long, not 0"),
         ({"max_attempts": 0}, "max_attempts must be a whole number between 1 and 10000, not 0."),
         ({"max_attempts": True}, "max_attempts must be a whole number between 1 and 10000, not True."),
         ({"timeout": 0}, "timeout must be a positive number of seconds or a timedelta, not 0."),
@@ -299,7 +299,7 @@ def test_the_first_parameter_of_a_function_with_context_is_called_context():
 
 @pytest.mark.fast
 def test_an_atomic_coroutine_is_refused():
-    with pytest.raises(InvalidTask, match="atomic=True needs a plain function"):
+    with pytest.raises(InvalidTask, match="atomic=True requires a synchronous function"):
         task(atomic=True)(aadd.func)
 
 

@@ -154,7 +154,7 @@ def test_a_renamed_function_has_one_schedule():
     [
         ({"name": add.module_path}, "both have the name"),
         ({"aliases": [add.module_path]}, "both have the name"),
-        ({"name": ""}, "name must have 1 to 255"),
+        ({"name": ""}, "name must be 1 to 255"),
         ({"aliases": [5]}, "each of aliases must be a str"),
         ({"max_lost": 0}, "max_lost must be"),
         ({"soft_timeout": "5"}, "soft_timeout must be"),

@@ -281,7 +281,7 @@ def test_a_key_is_free_again_when_its_transaction_is_rolled_back(db):
         (lambda: Unique(replace=True, max_wait=-1), "max_wait"),
         (lambda: task(unique=Unique("product"))(reindex.func), "product_id"),
         (lambda: task(unique="product_id")(reindex.func), "Unique"),
-        (lambda: reindex.using(idempotency_key="k"), "not both"),
+        (lambda: reindex.using(idempotency_key="k"), "cannot be combined"),
     ],
 )
 def test_invalid_unique_arguments_raise_helpful_errors(make, words):

@@ -169,7 +169,7 @@ def _select_then_insert():
     for name in ("_INSERT_ONE", "_INSERT_KEYED"):
         assert conflict in getattr(statements, name), name
         setattr(statements, name, getattr(statements, name).replace(conflict, ""))
-    insert = general._insert_fresh
+    insert = general._insert_new_rows
 
     @wraps(insert)
     def looks_first(connection, backend, rows, now):
@@ -180,7 +180,7 @@ def _select_then_insert():
         if free := [row for row in rows if row.key not in taken]:
             insert(connection, backend, free, now)
 
-    general._insert_fresh = looks_first
+    general._insert_new_rows = looks_first
 
 
 def _parts_are_not_awaited():
