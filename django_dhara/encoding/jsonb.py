@@ -227,7 +227,7 @@ def _non_ascii_str(value: str, walk: Walk) -> Any:
     if match is None:
         return value
     character = "a NUL character" if match[0] == "\0" else f"a lone surrogate ({match[0]!a})"
-    reason = f"PostgreSQL cannot store {character} (found at index {match.start()}); remove it or use base64"
+    reason = f"found {character} at index {match.start()}, which PostgreSQL cannot store; remove it or use base64"
     return walk.mended(storable(value), reason)
 
 
@@ -271,7 +271,7 @@ def _bytes(value: bytes, walk: Walk, depth: int) -> Any:
     try:
         text = bytes.decode(value, "utf-8")
     except UnicodeDecodeError:
-        reason = "the bytes are not valid UTF-8; use value.hex() or base64"
+        reason = "the bytes are not UTF-8; use value.hex() or base64"
         text = walk.mended(bytes.decode(value, "utf-8", "backslashreplace"), reason)
     return _str(text, walk, depth)
 

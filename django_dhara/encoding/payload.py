@@ -117,7 +117,7 @@ def decode(text: str) -> tuple[list[Any], dict[str, Any]]:
     except RecursionError:
         raise PayloadError(f"the arguments are nested more than {MAX_DEPTH} levels deep") from None
     except (TypeError, ValueError) as error:
-        raise PayloadError(f"the arguments cannot be decoded: {error}") from error
+        raise PayloadError(f"the arguments cannot be read: {error}") from error
     args, kwargs = _parts(row)
     # Counting brackets is much faster than measuring the depth, and almost every text has fewer than the limit.
     if len(text) > MAX_DEPTH and text.count("[") + text.count("{") > MAX_DEPTH and _depth(args, kwargs) > MAX_DEPTH:
