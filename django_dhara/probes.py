@@ -1,8 +1,10 @@
-"""Probes for the web process: `path("dhara/", include("django_dhara.probes"))` adds `livez` and `readyz`.
+"""Health probes for the web process: `path("dhara/", include("django_dhara.probes"))` adds `livez` and `readyz`.
 
-`livez` succeeds whenever the process responds. It checks nothing else, and needs no authorization. `readyz` checks that
-the database responds and is migrated. With `?worker` (any worker), `?worker=NAME` or `?queue=NAME` it also checks that
-a worker's control loop is running. It needs authorization (see `access/gate.py`), and checks at most once a second.
+`livez` succeeds whenever the process responds. It checks nothing else, and does not require authorization.
+
+`readyz` checks that the database is reachable and migrated. With `?worker` (any worker), `?worker=NAME` or
+`?queue=NAME`, it also checks that a worker's control loop is running. It requires authorization (see `access/gate.py`),
+and its result is cached for one second.
 """
 
 from __future__ import annotations
@@ -44,9 +46,9 @@ class ProbeCache:
         self._results: dict[WorkerFilter | None, tuple[float, list[CheckResult]]] = {}
 
     def get(self, wanted: WorkerFilter | None, look: Callable[[], list[CheckResult]]) -> list[CheckResult]:
-        """Return the cached results for the filter `wanted`, or call `look` to run the checks again."""
+        """Return the cached results for a worker filter (`wanted`). If they are stale, call `look` to refresh them."""
         if not self._lock.acquire(timeout=STATEMENT_SECONDS):
-            return [CheckResult("probe", False, "an earlier probe is still waiting for the database")]
+            return [CheckResult("probe", False, "a previous probe is still waiting for the database to respond")]
         try:
             checked_at, results = self._results.get(wanted, (float("-inf"), []))
             if self._clock() - checked_at > CACHE_SECONDS:
@@ -111,11 +113,11 @@ def _get_name_parameter(request: HttpRequest, parameter: str) -> str:
 
 def _time_limited_execute(alias: str) -> sql.Execute:
     """Return a function that runs statements on the request's connection, with a time limit for each."""
-    run = sql.on(alias)
+    execute_without_timeout = sql.on(alias)
 
     def execute(statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:
         with sql.time_limit(alias, STATEMENT_SECONDS):
-            return run(statement, parameters)
+            return execute_without_timeout(statement, parameters)
 
     return execute
 

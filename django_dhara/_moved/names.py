@@ -33,7 +33,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "admin.backlog": {
         "Backlog": "QueueData",
         "MOST": "MAX_QUEUES",
-        "NOTHING": "NONE_HELD",
+        "NOTHING": "NO_ACTIVE_TASKS",
         "RECENT": "RECENT_POINTS",
         "configured": "configured_queues",
         "database_of": "database_for_backend",
@@ -133,6 +133,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "arguments": "redacted_arguments",
         "by_name": "extract_kwargs",
         "find": "locate_topic",
+        "missing": "count_missing_events",
         "started": "load_started_tasks",
         "subscriptions": "load_subscriptions",
         "tasks": "subscriber_task_ids",
@@ -214,7 +215,7 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "admin.queue_pages.queue_data": {
         "MOST": "MAX_QUEUES",
-        "NOTHING": "NONE_HELD",
+        "NOTHING": "NO_ACTIVE_TASKS",
         "RECENT": "RECENT_POINTS",
         "configured": "configured_queues",
         "database_of": "database_for_backend",
@@ -259,6 +260,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "complete": "attach_details",
         "functions": "schedulable_functions",
         "in_trouble": "needs_attention_filter",
+        "key": "make_key",
         "past": "slot_outcomes",
         "place_of": "parse_key",
         "resolved": "resolve_task",

@@ -1,4 +1,6 @@
-"""Prometheus metrics. A worker serves them on its own port, and the site with `include("django_dhara.metrics.urls")`.
+"""Prometheus metrics.
+
+Each worker serves its metrics on its own port. The site serves them through `include("django_dhara.metrics.urls")`.
 
 families.py   the counters of a process
 queue.py      metrics of queues, workers and tables, read from the database; only the site serves them
@@ -6,7 +8,7 @@ server.py     the HTTP server of a worker
 urls.py       the site's `/metrics` view
 shared.py     counters shared by the processes of a site
 
-It needs prometheus-client: `pip install prometheus-client`.
+This package requires prometheus-client: `pip install prometheus-client`.
 """
 
 from __future__ import annotations
@@ -16,4 +18,6 @@ try:
 except ImportError as error:
     from django.core.exceptions import ImproperlyConfigured
 
-    raise ImproperlyConfigured("Metrics need prometheus-client: run `pip install prometheus-client`.") from error
+    raise ImproperlyConfigured(
+        "Metrics require the prometheus-client package. Install it with `pip install prometheus-client`."
+    ) from error

@@ -1,4 +1,4 @@
-"""Exposes the counters of a process as Prometheus metric families. They count from the start of the process.
+"""Exposes a process's counters as Prometheus metric families. The counters start at zero when the process starts.
 
 The values are stored in `telemetry.counters` and in the worker's `stats.Recorder`.
 
@@ -24,16 +24,16 @@ from django_dhara.worker.summary import WorkerState
 _FUNCTION_LABELS = ("backend", "queue", "function")
 #: The histograms use every fourth bucket of Dhara's own statistics, from 1 ms to 19 hours. Each upper bound is four
 #: times the previous one.
-_BOUNDS = tuple(range(0, 54, 4))
+_BUCKET_INDEXES = tuple(range(0, 54, 4))
 
-#: The name of each metric, its help text, and the name of its count in `Recorder`.
+#: Each entry holds a metric's name, its help text, and the name of the corresponding counter in `Recorder`.
 _RUN_COUNTERS = (
-    ("dhara_tasks_completed", "Runs that succeeded; each completed its task.", "completed"),
+    ("dhara_tasks_completed", "Tasks that completed successfully.", "completed"),
     ("dhara_runs_failed", "Runs that raised an exception or exceeded their timeout.", "failed"),
     ("dhara_tasks_dead", "Tasks that became DEAD.", "dead"),
     (
         "dhara_tasks_canceled",
-        "Tasks that were canceled while they ran, that expired, or that waited for a canceled task.",
+        "Tasks that were canceled while running, expired, or depended on a canceled task.",
         "canceled",
     ),
     ("dhara_runs_snoozed", "Runs that raised Snooze.", "snoozed"),
@@ -52,9 +52,9 @@ class ProcessFamilies(Collector):
     """Collects the metrics that every process has: the tasks it enqueued and the events it published."""
 
     def collect(self) -> Iterator[Metric]:
-        text = "Tasks that this process enqueued and committed."
+        text = "Tasks enqueued by this process, counted when the transaction commits."
         yield counts_to_metric("dhara_tasks_enqueued", text, counters.ENQUEUED, zeros=enqueueable_functions())
-        text = "Events that this process published, and whether their topic has subscribers."
+        text = "Events published by this process, labeled by whether the topic has subscribers."
         yield counts_to_metric("dhara_events_published", text, counters.PUBLISHED)
 
     def describe(self) -> Iterable[Metric]:
@@ -73,24 +73,26 @@ class WorkerFamilies(Collector):
 
     def collect(self) -> Iterator[Metric]:
         state, worker_filter = self._worker.get_state(), self._worker.wanted
-        functions = {each for each in enqueueable_functions() if each[0] == worker_filter.backend}
-        queues = {each[:2] for each in functions} | {(worker_filter.backend, queue) for queue in worker_filter.queues}
+        functions = {labels for labels in enqueueable_functions() if labels[0] == worker_filter.backend}
+        queues = {labels[:2] for labels in functions} | {
+            (worker_filter.backend, queue) for queue in worker_filter.queues
+        }
         yield from _run_metrics(state.totals, functions)
-        text = "Tasks of lost workers that the reaper in this process rescued."
+        text = "Tasks that this process recovered from lost workers."
         yield counts_to_metric("dhara_tasks_rescued", text, counters.RESCUED, zeros=queues)
-        text = "Runs that lost their lease, because the task was claimed again or changed."
+        text = "Runs that lost their lease because the task was reclaimed or modified."
         yield counts_to_metric("dhara_leases_lost", text, counters.LEASES_LOST, zeros=queues)
         yield from self._process_metrics(state)
         yield histogram_to_metric("dhara_claim_tasks", "Tasks per claim.", counters.CLAIM_TASKS)
         yield histogram_to_metric("dhara_claim_seconds", "Duration of a claim.", counters.CLAIM_SECONDS)
         yield histogram_to_metric("dhara_settle_runs", "Run outcomes stored per statement.", counters.SETTLE_RUNS)
         yield histogram_to_metric(
-            "dhara_settle_seconds", "Duration of a statement that stores the outcomes of runs.", counters.SETTLE_SECONDS
+            "dhara_settle_seconds", "Duration of the SQL statements that save run outcomes.", counters.SETTLE_SECONDS
         )
-        text = "SQL statements of the worker that failed."
+        text = "Failed SQL statements in this worker."
         yield counts_to_metric("dhara_database_errors", text, counters.DATABASE_ERRORS, zeros=_DATABASE_ERROR_LABELS)
         yield counts_to_metric(
-            "dhara_database_connects", "Database sessions that the worker opened.", counters.CONNECTS
+            "dhara_database_connects", "Database connections opened by this worker.", counters.CONNECTS
         )
 
     def _process_metrics(self, state: WorkerState) -> Iterator[Metric]:
@@ -103,44 +105,52 @@ class WorkerFamilies(Collector):
         }
         yield gauge("dhara_worker_info", "Identity of this worker.", tuple(info), {tuple(info.values()): 1})
         slots = {("plain",): options.slots, ("async",): options.async_concurrency}
-        yield gauge("dhara_worker_slots", "Functions that can run at the same time.", ("kind",), slots)
+        yield gauge(
+            "dhara_worker_slots", "The maximum number of tasks that this worker can run concurrently.", ("kind",), slots
+        )
         load = state.load
         inflight = {("running",): load.running, ("waiting",): load.waiting, ("ended",): load.ended}
-        text = "Tasks in this worker: running, waiting for a slot, or ended with their outcome not yet stored."
+        text = "Tasks in this worker, by state: running, waiting for a slot, or ended but not yet saved."
         yield gauge("dhara_worker_inflight", text, ("state",), inflight)
-        text = "Timed-out functions on threads that cannot be stopped."
+        text = "Threads that are still running a timed-out task and cannot be stopped."
         yield gauge("dhara_worker_abandoned_threads", text, (), {(): load.abandoned})
         text = "Signals and log records that are waiting to be delivered."
         yield gauge("dhara_worker_waiting_signals", text, (), {(): load.receivers})
-        yield gauge("dhara_worker_draining", "1 while the worker drains.", (), {(): state.is_draining})
+        yield gauge("dhara_worker_draining", "1 if the worker is draining, otherwise 0.", (), {(): state.is_draining})
         text = "Seconds since the last iteration of the control loop."
         yield gauge("dhara_worker_silent_seconds", text, (), {(): state.silent_seconds})
         yield gauge(
-            "dhara_database_up", "1 while the worker is connected to the database.", (), {(): state.has_database}
+            "dhara_database_up",
+            "1 if the worker is connected to the database, otherwise 0.",
+            (),
+            {(): state.has_database},
         )
 
 
 def enqueueable_functions() -> set[tuple[str, str, str]]:
     """Return (backend, default queue, path) for each function that this process can enqueue on a Dhara backend."""
     aliases = {backend.alias for backend in health.get_valid_backends()}
-    return {each for each in registry.loaded() if each[0] in aliases}
+    return {labels for labels in registry.loaded() if labels[0] in aliases}
 
 
 def _run_metrics(
     totals: Mapping[tuple[str, str, str], stats.Counts], functions: Iterable[tuple[str, str, str]]
 ) -> Iterator[Metric]:
-    expected = with_zeros(totals, functions, stats.Counts())
+    padded_totals = with_zeros(totals, functions, stats.Counts())
     for name, text, count_name in _RUN_COUNTERS:
         yield counter(
-            name, text, _FUNCTION_LABELS, {pair: counts.counts.get(count_name, 0) for pair, counts in expected.items()}
+            name,
+            text,
+            _FUNCTION_LABELS,
+            {labels: counts.counts.get(count_name, 0) for labels, counts in padded_totals.items()},
         )
     text = "Time from when a task was due until it was claimed."
     yield _duration_histogram(
-        "dhara_task_wait_seconds", text, totals, lambda each: (each.wait_histogram, each.wait_seconds)
+        "dhara_task_wait_seconds", text, totals, lambda counts: (counts.wait_histogram, counts.wait_seconds)
     )
     text = "Duration of runs."
     yield _duration_histogram(
-        "dhara_task_run_seconds", text, totals, lambda each: (each.run_histogram, each.run_seconds)
+        "dhara_task_run_seconds", text, totals, lambda counts: (counts.run_histogram, counts.run_seconds)
     )
 
 
@@ -151,18 +161,18 @@ def _duration_histogram(
     get_histogram: Callable[[stats.Counts], tuple[Mapping[int, int], float]],
 ) -> Metric:
     family = HistogramMetricFamily(name, text, labels=_FUNCTION_LABELS)
-    for pair, counts in totals.items():
+    for labels, counts in totals.items():
         histogram, seconds = get_histogram(counts)
-        family.add_metric(pair, buckets=_cumulative_buckets(histogram), sum_value=seconds)
+        family.add_metric(labels, buckets=_cumulative_buckets(histogram), sum_value=seconds)
     return family
 
 
 def _cumulative_buckets(histogram: Mapping[int, int]) -> list[tuple[str, float]]:
     """Convert a histogram to the (upper bound, cumulative count) pairs that Prometheus expects."""
     buckets: list[tuple[str, float]] = []
-    for bound in _BOUNDS:
-        number = sum(count for bucket, count in histogram.items() if bucket <= bound)
-        buckets.append((_format_bound(stats.upper_bound(bound)), number))
+    for bound in _BUCKET_INDEXES:
+        cumulative_count = sum(count for bucket, count in histogram.items() if bucket <= bound)
+        buckets.append((_format_bound(stats.upper_bound(bound)), cumulative_count))
     return [*buckets, ("+Inf", sum(histogram.values()))]
 
 

@@ -16,18 +16,24 @@ _LIMIT_LABELS = ("backend", "limit")
 #: The help text and the label names of each gauge.
 GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
     "dhara_limit_number": ("The current value of the limit, for keys that have no override.", _LIMIT_LABELS),
-    "dhara_limit_tasks": ("Running and held tasks under a limit, across all its keys.", (*_LIMIT_LABELS, "status")),
-    "dhara_limit_paused": ("1 while the whole limit is paused.", _LIMIT_LABELS),
-    "dhara_limit_keys": ("Keys that are paused, are throttled, or have an override.", (*_LIMIT_LABELS, "status")),
-    "dhara_function_paused": ("1 while the function is paused.", ("backend", "function")),
+    "dhara_limit_tasks": (
+        "Running and held tasks that are subject to the limit, summed over all its keys.",
+        (*_LIMIT_LABELS, "status"),
+    ),
+    "dhara_limit_paused": ("1 if the whole limit is paused, otherwise 0.", _LIMIT_LABELS),
+    "dhara_limit_keys": (
+        "The number of limit keys that are paused, throttled or overridden.",
+        (*_LIMIT_LABELS, "status"),
+    ),
+    "dhara_function_paused": ("1 if the function is paused, otherwise 0.", ("backend", "function")),
     "dhara_line_oldest_seconds": (
-        "How long the oldest task that is held by a limit has been due. Paused tasks are excluded.",
+        "Time since the oldest task held by a limit became due. Paused tasks are excluded.",
         ("backend", "function"),
     ),
-    "dhara_tasks_behind_dead": ("Held tasks that wait directly for a dead task.", ("backend",)),
+    "dhara_tasks_behind_dead": ("Held tasks that depend directly on a dead task.", ("backend",)),
 }
 
-#: The name of a gauge, its label values except for the backend, and its value.
+#: A (gauge name, label values, value) tuple. The label values do not include the backend.
 Sample = tuple[str, tuple[str, ...], float]
 
 
@@ -37,16 +43,16 @@ def iter_samples(held: HeldSummary, now: datetime) -> Iterator[Sample]:
     If there are more than METRICS_MAX_SERIES limits or functions, only those with the worst backlog are reported.
     """
     max_series = counters.max_series
-    for limit in sorted(held.survey.limits, key=lambda each: -each.whole.waiting.number)[:max_series]:
+    for limit in sorted(held.survey.limits, key=lambda state: -state.whole.waiting.number)[:max_series]:
         yield from _limit_samples(limit)
-    for paused in sorted(held.survey.paused_functions, key=lambda each: -each.waiting.number)[:max_series]:
+    for paused in sorted(held.survey.paused_functions, key=lambda pause: -pause.waiting.number)[:max_series]:
         yield "dhara_function_paused", (paused.function,), 1
     oldest: dict[str, datetime] = {}
-    for since, function in sorted((each.depth.since or now, each.lane.function) for each in held.due):
+    for since, function in sorted((backlog.depth.since or now, backlog.lane.function) for backlog in held.due):
         oldest.setdefault(function, since)
     for function, since in list(oldest.items())[:max_series]:
         yield "dhara_line_oldest_seconds", (function,), max((now - since).total_seconds(), 0)
-    yield "dhara_tasks_behind_dead", (), sum(each.depth.number for each in held.behind_dead)
+    yield "dhara_tasks_behind_dead", (), sum(backlog.depth.number for backlog in held.behind_dead)
 
 
 def _limit_samples(limit: LimitState) -> Iterator[Sample]:

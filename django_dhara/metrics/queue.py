@@ -1,8 +1,8 @@
-"""Metrics of queues, workers and tables, read from the database. Every web process reports the same values, so use the
-maximum and not the sum: `max without (instance) (dhara_queue_tasks)`.
+"""Metrics for queues, workers and tables, read from the database. Every web process reports the same values, so
+aggregate them with max rather than sum: `max without (instance) (dhara_queue_tasks)`.
 
-A collection runs a few statements with a time limit of two seconds each. A process collects at most once every five
-seconds, and on one thread at a time. Metrics whose query times out are omitted, and `dhara_look_failed` reports this.
+Collecting the metrics runs a few queries, each with a two-second timeout. A process collects them at most once every
+five seconds, on one thread at a time. If a query times out, its metrics are omitted and `dhara_look_failed` is 1.
 
 Server-side timeouts do not help if the server does not respond at all. So each collection first connects to all
 databases in parallel, with a client-side timeout, and then skips those that did not respond.
@@ -33,7 +33,7 @@ from django_dhara.stats import schedules
 from django_dhara.stats.held_problems import read_held_summaries
 from django_dhara.telemetry import counters, log_lines
 
-#: How long collected values are reused.
+#: How long collected metrics are cached.
 CACHE_SECONDS = 5.0
 #: The time limit for each SQL statement.
 STATEMENT_SECONDS = 2.0
@@ -70,7 +70,7 @@ class QueueFamilies(Collector):
 
 
 class Scrape:
-    """One collection of the database metrics. If one group of metrics fails, the others are still reported."""
+    """Collects the database metrics once. If one group of metrics fails, the others are still reported."""
 
     def __init__(self, backends: list[DharaBackend]) -> None:
         self._backends = backends
@@ -115,17 +115,17 @@ class Scrape:
     def _collect_queues(self, backend: DharaBackend) -> None:
         now = timezone.now()
         for waiting in stats.waiting(backend.settings.database, backend.alias):
-            pair = backend.alias, waiting.queue
+            labels = backend.alias, waiting.queue
             tasks = self._values["dhara_queue_tasks"]
             if len(tasks) >= len(_STATUSES) * counters.max_series:
-                pair = backend.alias, counters.OTHER
+                labels = backend.alias, counters.OTHER
             for status in _STATUSES:
-                tasks[*pair, status] = tasks.get((*pair, status), 0) + getattr(waiting, status)
+                tasks[*labels, status] = tasks.get((*labels, status), 0) + getattr(waiting, status)
             age = (now - waiting.ready_since).total_seconds() if waiting.ready_since else 0.0
             ages = self._values["dhara_queue_oldest_ready_seconds"]
-            ages[pair] = max(ages.get(pair, 0.0), age)
+            ages[labels] = max(ages.get(labels, 0.0), age)
             paused = self._values["dhara_queue_paused"]
-            paused[pair] = max(paused.get(pair, 0), waiting.paused_at is not None)
+            paused[labels] = max(paused.get(labels, 0), waiting.paused_at is not None)
 
     def _collect_workers(self, backend: DharaBackend) -> None:
         workers = stats.workers(backend.settings.database, backend.alias)
@@ -164,8 +164,8 @@ def find_unreachable_databases(aliases: list[str]) -> dict[str, Exception]:
     """Return the exception for each database that does not respond within `PROBE_TIMEOUT_SECONDS`, by alias."""
     if not aliases:
         return {}
-    with ThreadPoolExecutor(len(aliases), "dhara-metrics") as threads:
-        return {alias: error for alias, error in zip(aliases, threads.map(_probe, aliases), strict=True) if error}
+    with ThreadPoolExecutor(len(aliases), "dhara-metrics") as executor:
+        return {alias: error for alias, error in zip(aliases, executor.map(_probe, aliases), strict=True) if error}
 
 
 def _probe(alias: str) -> Disconnected | None:
@@ -188,15 +188,15 @@ def _probe(alias: str) -> Disconnected | None:
 #: The help text and the label names of each gauge that is read from the database.
 _GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
     "dhara_tasks": (
-        f"Tasks by status, counted up to {stats.COUNT_LIMIT}. Suspects are tasks that were running when a worker died.",
+        f"Tasks by status, capped at {stats.COUNT_LIMIT}. Suspects are tasks that were running when a worker died.",
         ("backend", "status"),
     ),
     "dhara_queue_tasks": (
-        f"Waiting tasks of a queue, counted up to {stats.DEPTH_LIMIT} per priority; scheduled includes retries.",
+        f"Waiting tasks per queue, capped at {stats.DEPTH_LIMIT} per priority. The scheduled count includes retries.",
         ("backend", "queue", "status"),
     ),
     "dhara_queue_oldest_ready_seconds": ("How long the oldest ready task has been waiting.", ("backend", "queue")),
-    "dhara_queue_paused": ("1 while the queue is paused.", ("backend", "queue")),
+    "dhara_queue_paused": ("1 if the queue is paused, otherwise 0.", ("backend", "queue")),
     "dhara_workers": (
         "Workers by status. A worker is late if its last heartbeat is older than its lease.",
         ("backend", "status"),
@@ -206,10 +206,10 @@ _GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
         ("backend", "status"),
     ),
     "dhara_schedules": (
-        "Schedules by status. A schedule is late if no worker has enqueued a run that is due.",
+        "Schedules by status. A schedule is late if a run is due but no worker has enqueued it.",
         ("backend", "status"),
     ),
-    "dhara_schedule_late_seconds": ("How far the most overdue schedule is behind.", ("backend",)),
+    "dhara_schedule_late_seconds": ("How late the most overdue schedule is, in seconds.", ("backend",)),
     "dhara_schedule_skipped_slots": (
         "The highest number of consecutive runs that a schedule has skipped.",
         ("backend",),
@@ -225,14 +225,15 @@ _GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
     ),
     "dhara_vacuum_age_seconds": ("Time since the task table was last vacuumed.", ("database",)),
     "dhara_oldest_snapshot_seconds": (
-        "Age of the oldest transaction in this database; vacuum cannot remove rows that it may still see.",
+        "Age of the oldest transaction in this database. Vacuum cannot remove rows still visible to it.",
         ("database",),
     ),
 }
 
-#: The index is looked up by name, so its size is not reported if it was partitioned or renamed. Unknown values are
-#: omitted rather than reported as 0. Row counts are unknown if the server does not track them. The oldest snapshot is
-#: unknown if some sessions are hidden from this user, but it is still reported if a visible session is already old.
+#: Unknown values are omitted rather than reported as 0. The index is looked up by name, so its size is unknown if it
+#: was partitioned or renamed. Row counts are unknown if `track_counts` is off. The age of the oldest transaction is
+#: unknown if some sessions are hidden from this database user, but it is still reported if a visible transaction is
+#: already older than `HELD_SECONDS`.
 _TABLE_METRICS_SQL = f"""/* dhara:metrics_tables */
 SELECT 'dhara_table_rows', kind, n FROM pg_stat_user_tables
 CROSS JOIN LATERAL (VALUES ('live', n_live_tup), ('dead', n_dead_tup)) AS tuple(kind, n)

@@ -2,7 +2,7 @@
 
 It runs on its own threads, and only reads the state of the worker's control loop.
 
-It needs no authorization, so by default it listens only on the local interface.
+It does not require authorization, so by default it listens only on the local interface.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from prometheus_client.exposition import choose_encoder
 from django_dhara.metrics.families import ProcessFamilies, WorkerFamilies
 from django_dhara.worker import Worker
 
-#: The control loop is considered hung after this long without an iteration. Its statements have shorter time limits.
+#: The control loop is considered hung if it has not completed an iteration for this long. The SQL statements that it
+#: runs time out sooner than this.
 HUNG_SECONDS = 30.0
 #: Time limit for a client to send its request.
 REQUEST_SECONDS = 10.0
@@ -43,7 +44,7 @@ class Server(ThreadingHTTPServer):
         port: 0 for any free port.
 
     Raises:
-        OSError: it cannot listen on this address and port.
+        OSError: the server cannot listen on this address and port.
     """
 
     daemon_threads = True

@@ -1,4 +1,4 @@
-"""Shared counters for the processes of a site. Without them, each scrape would see the counters of only one process.
+"""Counters that are shared by all of a site's processes. Without them, a scrape would report only one process.
 
 If `PROMETHEUS_MULTIPROC_DIR` is set, prometheus-client keeps counters in files that all processes read. Enqueued tasks
 and published events are then also counted in those files, from the start of the process.
@@ -18,9 +18,9 @@ from django_dhara.metrics import families
 from django_dhara.telemetry import counters
 
 ENQUEUED_METRIC = "dhara_tasks_enqueued"
-_ENQUEUED_HELP = "Tasks that the processes of this site enqueued and committed."
+_ENQUEUED_HELP = "Tasks enqueued by all of this site's processes, counted when the transaction commits."
 _EVENTS_METRIC = "dhara_events_published"
-_EVENTS_HELP = "Events that the processes of this site published, and whether their topic has subscribers."
+_EVENTS_HELP = "Events published by all of this site's processes, labeled by whether the topic has subscribers."
 
 
 def is_enabled() -> bool:
@@ -44,12 +44,14 @@ class SharedFamilies(Collector):
     """Collects the enqueue and event counts of all web processes from the shared files, ignoring other counters."""
 
     def collect(self) -> Iterator[Metric]:
-        files = {family.name: family for family in MultiProcessCollector(None).collect()}  # type: ignore[no-untyped-call]
-        counted = _read_samples(files.get(ENQUEUED_METRIC), counters.ENQUEUED.labels)
-        zeros = families.with_zeros(counted, families.enqueueable_functions(), 0)
-        yield families.counter(ENQUEUED_METRIC, _ENQUEUED_HELP, counters.ENQUEUED.labels, zeros)
+        families_by_name = {family.name: family for family in MultiProcessCollector(None).collect()}  # type: ignore[no-untyped-call]
+        enqueued = _read_samples(families_by_name.get(ENQUEUED_METRIC), counters.ENQUEUED.labels)
+        padded_counts = families.with_zeros(enqueued, families.enqueueable_functions(), 0)
+        yield families.counter(ENQUEUED_METRIC, _ENQUEUED_HELP, counters.ENQUEUED.labels, padded_counts)
         labels = counters.PUBLISHED.labels
-        yield families.counter(_EVENTS_METRIC, _EVENTS_HELP, labels, _read_samples(files.get(_EVENTS_METRIC), labels))
+        yield families.counter(
+            _EVENTS_METRIC, _EVENTS_HELP, labels, _read_samples(families_by_name.get(_EVENTS_METRIC), labels)
+        )
 
 
 def _read_samples(family: Metric | None, labels: Sequence[str]) -> dict[tuple[str, ...], float]:

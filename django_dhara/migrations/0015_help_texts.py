@@ -21,12 +21,12 @@ class Migration(migrations.Migration):
                 migrations.AlterField(
                     model_name='appliedmigration',
                     name='digest',
-                    field=models.CharField(db_default='', help_text="A hash of the migration's syntax tree. Empty if its file has never been found."),
+                    field=models.CharField(db_default='', help_text="A hash of the migration's syntax tree. Empty if the migration file was never found."),
                 ),
                 migrations.AlterField(
                     model_name='appliedmigration',
                     name='file_may_go',
-                    field=models.BooleanField(db_default=False, help_text='Whether the file may be deleted, because it was squashed or a user accepted its removal.'),
+                    field=models.BooleanField(db_default=False, help_text='Whether the migration file may be deleted, because it was squashed or its removal was accepted.'),
                 ),
                 migrations.AlterField(
                     model_name='attempt',
@@ -66,7 +66,7 @@ class Migration(migrations.Migration):
                 migrations.AlterField(
                     model_name='bulkchange',
                     name='stopped_at',
-                    field=models.DateTimeField(help_text='When a user stopped the change before it had finished.', null=True),
+                    field=models.DateTimeField(help_text='When a user stopped the change, if it was stopped before finishing.', null=True),
                 ),
                 migrations.AlterField(
                     model_name='bulkchange',
@@ -81,7 +81,7 @@ class Migration(migrations.Migration):
                 migrations.AlterField(
                     model_name='event',
                     name='backend',
-                    field=models.CharField(help_text='The alias of the backend in TASKS that stores the event.'),
+                    field=models.CharField(help_text='The alias (in TASKS) of the backend that stores the event.'),
                 ),
                 migrations.AlterField(
                     model_name='event',
@@ -116,7 +116,7 @@ class Migration(migrations.Migration):
                 migrations.AlterField(
                     model_name='limit',
                     name='since',
-                    field=models.DateTimeField(db_default=django.db.models.functions.datetime.Now(), help_text='The time since which workers have continuously declared this rule.'),
+                    field=models.DateTimeField(db_default=django.db.models.functions.datetime.Now(), help_text='When workers began declaring this rule without interruption.'),
                 ),
                 migrations.AlterField(
                     model_name='limit',
@@ -131,27 +131,27 @@ class Migration(migrations.Migration):
                 migrations.AlterField(
                     model_name='limitkey',
                     name='stamp',
-                    field=models.UUIDField(help_text='A version for optimistic locking, replaced on every change. See `limits/claim.py`.'),
+                    field=models.UUIDField(help_text='A version id for optimistic locking. It changes on every update.'),
                 ),
                 migrations.AlterField(
                     model_name='limitkey',
                     name='tokens',
-                    field=models.FloatField(help_text="The tokens in a rate limit's bucket at `counted_at`. Null means that the bucket is full.", null=True),
+                    field=models.FloatField(help_text="The number of tokens in the rate limit's bucket at `counted_at`, or null if it is full.", null=True),
                 ),
                 migrations.AlterField(
                     model_name='link',
                     name='argument',
-                    field=models.UUIDField(help_text="The id that refers to the upstream in the owner's arguments.", null=True),
+                    field=models.UUIDField(help_text="The id that stands in for the upstream task in the owner task's arguments.", null=True),
                 ),
                 migrations.AlterField(
                     model_name='link',
                     name='is_set',
-                    field=models.BooleanField(db_default=False, help_text='Whether the upstream is a set of tasks.'),
+                    field=models.BooleanField(db_default=False, help_text='Whether `upstream_id` refers to a set of tasks.'),
                 ),
                 migrations.AlterField(
                     model_name='link',
                     name='kind',
-                    field=models.CharField(choices=[('AFTER', 'The owner starts after the upstream'), ('PART', 'Tasks that wait for the owner also wait for the upstream'), ('WATCH', 'A process waits for the result of the upstream')]),
+                    field=models.CharField(choices=[('AFTER', 'The owner task starts after the upstream task'), ('PART', 'Tasks that wait for the owner task also wait for the upstream task'), ('WATCH', "A process is waiting for the upstream task's result")]),
                 ),
                 migrations.AlterField(
                     model_name='override',
@@ -161,12 +161,12 @@ class Migration(migrations.Migration):
                 migrations.AlterField(
                     model_name='override',
                     name='number',
-                    field=models.IntegerField(help_text='Replaces the value of the limit that is declared in code.', null=True),
+                    field=models.IntegerField(help_text="Overrides the limit's value as declared in code.", null=True),
                 ),
                 migrations.AlterField(
                     model_name='override',
                     name='paused_until',
-                    field=models.DateTimeField(help_text='When the pause ends. If null, it lasts until it is ended manually.', null=True),
+                    field=models.DateTimeField(help_text='When the pause ends. If null, the pause lasts until someone resumes manually.', null=True),
                 ),
                 migrations.AlterField(
                     model_name='override',
@@ -181,12 +181,12 @@ class Migration(migrations.Migration):
                 migrations.AlterField(
                     model_name='reapercontact',
                     name='grace_until',
-                    field=models.DateTimeField(help_text='No tasks are rescued before this time, so that workers can renew their leases.'),
+                    field=models.DateTimeField(help_text='No tasks are rescued before this time, which gives workers time to renew their leases.'),
                 ),
                 migrations.AlterField(
                     model_name='schedule',
                     name='backend',
-                    field=models.CharField(help_text='The alias of the backend in TASKS whose workers run the schedule.'),
+                    field=models.CharField(help_text='The alias (in TASKS) of the backend that runs the schedule.'),
                 ),
                 migrations.AlterField(
                     model_name='schedule',
@@ -231,7 +231,7 @@ class Migration(migrations.Migration):
                 migrations.AlterField(
                     model_name='schedule',
                     name='source',
-                    field=models.CharField(choices=[('CODE', 'Code'), ('PROGRAM', 'Program'), ('ADMIN', 'Admin')], help_text='Where the schedule was created, which determines where it can be changed.'),
+                    field=models.CharField(choices=[('CODE', 'Code'), ('PROGRAM', 'Program'), ('ADMIN', 'Admin')], help_text='Where the schedule was defined. This determines where it can be edited.'),
                 ),
                 migrations.AlterField(
                     model_name='schedule',
@@ -241,7 +241,7 @@ class Migration(migrations.Migration):
                 migrations.AlterField(
                     model_name='slot',
                     name='at',
-                    field=models.DateTimeField(db_default=django.db.models.functions.datetime.Now(), help_text='When a worker processed the slot.'),
+                    field=models.DateTimeField(db_default=django.db.models.functions.datetime.Now(), help_text='When a worker processed this scheduled run.'),
                 ),
                 migrations.AlterField(
                     model_name='slot',
@@ -251,7 +251,7 @@ class Migration(migrations.Migration):
                 migrations.AlterField(
                     model_name='sweep',
                     name='place',
-                    field=models.JSONField(help_text='Where the scan continues, or null to start from the beginning.', null=True),
+                    field=models.JSONField(help_text='The position at which the scan resumes, or null to start from the beginning.', null=True),
                 ),
                 migrations.AlterField(
                     model_name='task',
@@ -261,17 +261,17 @@ class Migration(migrations.Migration):
                 migrations.AlterField(
                     model_name='task',
                     name='awaits',
-                    field=models.CharField(help_text='The `when` condition of a task that is waiting for other tasks. Cleared once it is met.', null=True),
+                    field=models.CharField(help_text='For a task that waits for other tasks, its `when` condition. Cleared once the condition is met.', null=True),
                 ),
                 migrations.AlterField(
                     model_name='task',
                     name='backend',
-                    field=models.CharField(help_text='The alias of the backend in TASKS that enqueued the task.'),
+                    field=models.CharField(help_text='The alias (in TASKS) of the backend that enqueued the task.'),
                 ),
                 migrations.AlterField(
                     model_name='task',
                     name='checkpoint',
-                    field=models.JSONField(help_text='State that the task has saved for its later attempts.', null=True),
+                    field=models.JSONField(help_text='State that the task saved for use in later attempts.', null=True),
                 ),
                 migrations.AlterField(
                     model_name='task',
@@ -301,7 +301,7 @@ class Migration(migrations.Migration):
                 migrations.AlterField(
                     model_name='task',
                     name='idempotency_key',
-                    field=models.CharField(help_text='A key that no other stored task of the same function can have.', null=True),
+                    field=models.CharField(help_text='A key that is unique among the stored tasks of the same function.', null=True),
                 ),
                 migrations.AlterField(
                     model_name='task',
@@ -311,7 +311,7 @@ class Migration(migrations.Migration):
                 migrations.AlterField(
                     model_name='task',
                     name='lease',
-                    field=models.BigIntegerField(db_default=0, help_text='The number of the latest run. It is a fencing token: writes from earlier runs are rejected.'),
+                    field=models.BigIntegerField(db_default=0, help_text="The latest run's number. It acts as a fencing token: writes from earlier runs are rejected."),
                 ),
                 migrations.AlterField(
                     model_name='task',
@@ -356,7 +356,7 @@ class Migration(migrations.Migration):
                 migrations.AlterField(
                     model_name='task',
                     name='snoozed',
-                    field=models.IntegerField(db_default=0, help_text='The number of times the task postponed itself.'),
+                    field=models.IntegerField(db_default=0, help_text='The number of times the task postponed itself by raising Snooze.'),
                 ),
                 migrations.AlterField(
                     model_name='task',
@@ -411,12 +411,12 @@ class Migration(migrations.Migration):
                 migrations.AlterField(
                     model_name='uniquekey',
                     name='patience',
-                    field=models.FloatField(help_text='How many seconds the task may be overdue before a new task can take over the key.'),
+                    field=models.FloatField(help_text='How long the task may be overdue, in seconds, before a new task can take over its key.'),
                 ),
                 migrations.AlterField(
                     model_name='uniquestart',
                     name='enqueued_at',
-                    field=models.DateTimeField(help_text='When the task was enqueued. It is copied here because the task may be pruned.'),
+                    field=models.DateTimeField(help_text="When the task was enqueued. This is a copy, because the task's row may be pruned."),
                 ),
             ],
         ),

@@ -15,8 +15,8 @@ MIN_PRIORITY, MAX_PRIORITY = -100, 100
 #: The range of timestamps that Python's `datetime` can represent. Without this bound, a row with
 #: `run_at = '-infinity'` would fail to load, and would be claimed again and again along with the rest of its batch.
 READABLE = datetime(2, 1, 1, tzinfo=UTC), datetime(9999, 1, 1, tzinfo=UTC)
-#: The upper bounds for counters and lease numbers. A value at the maximum of its column type could not be incremented,
-#: so every claim that included the row would fail.
+#: The upper bounds for counters and lease numbers. They leave headroom, because incrementing a value that is already at
+#: its column type's maximum would overflow and fail the whole claim.
 MAX_COUNT, MAX_LEASE = 10**9, 10**18
 
 

@@ -16,7 +16,7 @@ class Event(models.Model):
     id = models.UUIDField(
         primary_key=True, default=uuid.uuid4, editable=False, help_text="A version 7 (time-ordered) UUID."
     )
-    backend = models.CharField(help_text="The alias of the backend in TASKS that stores the event.")
+    backend = models.CharField(help_text="The alias (in TASKS) of the backend that stores the event.")
     topic = models.CharField()
     payload = models.JSONField(null=True, help_text="The event's arguments, or null if they are not stored.")
     published_at = models.DateTimeField(db_default=Now())

@@ -14,12 +14,15 @@ class Link(models.Model):
     """
 
     class Kind(models.TextChoices):
-        AFTER = "AFTER", "The owner starts after the upstream"
-        PART = "PART", "Tasks that wait for the owner also wait for the upstream"
-        WATCH = "WATCH", "A process waits for the result of the upstream"
+        AFTER = "AFTER", "The owner task starts after the upstream task"
+        PART = "PART", "Tasks that wait for the owner task also wait for the upstream task"
+        WATCH = "WATCH", "A process is waiting for the upstream task's result"
 
     class Status(models.IntegerChoices):
-        """The outcome of the upstream and its PART links. Only COMPLETED is final; other values may be stale."""
+        """The combined outcome of the upstream task and the tasks that are linked to it with `Kind.PART`.
+
+        Only COMPLETED is final. The other values may be out of date.
+        """
 
         OPEN = 0
         DEAD = 1
@@ -31,14 +34,16 @@ class Link(models.Model):
     upstream_id = models.UUIDField()
     owner_id = models.UUIDField()
     kind = models.CharField(choices=Kind.choices)
-    is_set = models.BooleanField(db_default=False, help_text="Whether the upstream is a set of tasks.")
-    argument = models.UUIDField(null=True, help_text="The id that refers to the upstream in the owner's arguments.")
+    is_set = models.BooleanField(db_default=False, help_text="Whether `upstream_id` refers to a set of tasks.")
+    argument = models.UUIDField(
+        null=True, help_text="The id that stands in for the upstream task in the owner task's arguments."
+    )
     status = models.SmallIntegerField(choices=Status.choices, db_default=0)
 
     class Meta:
         db_table = "dhara_link"
         default_permissions = ()
-        # To use this index for all links of an owner, a query has to list every status.
+        # This index starts with `status`, so a query for all of an owner's links must list every status to use it.
         indexes = (models.Index(name="dhara_link_owner", fields=("status", "owner_id", "upstream_id")),)
 
     def __str__(self) -> str:
@@ -49,7 +54,9 @@ class Sweep(models.Model):
     """Stores the progress of the periodic scan of `Link` rows, and when it is next due. The table has one row."""
 
     id = models.SmallIntegerField(primary_key=True)
-    place = models.JSONField(null=True, help_text="Where the scan continues, or null to start from the beginning.")
+    place = models.JSONField(
+        null=True, help_text="The position at which the scan resumes, or null to start from the beginning."
+    )
     due_at = models.DateTimeField()
 
     class Meta:

@@ -17,7 +17,10 @@ PAUSED = "paused_at IS NOT NULL AND coalesce(paused_until > statement_timestamp(
 
 
 class Limit(models.Model):
-    """A concurrency or rate limit, as declared by one version of the code. `limits/rules.py` picks the one to apply."""
+    """A concurrency or rate limit, as declared by one version of the code.
+
+    If several versions declare the same limit, `limits/rules.py` decides which one applies.
+    """
 
     id = models.BigAutoField(primary_key=True)
     backend = models.CharField()
@@ -26,7 +29,7 @@ class Limit(models.Model):
     functions = models.JSONField(default=list, help_text="The dotted paths of the functions that use this limit.")
     workers = models.JSONField(default=list, help_text="The ids of the workers whose code declares this rule.")
     since = models.DateTimeField(
-        db_default=Now(), help_text="The time since which workers have continuously declared this rule."
+        db_default=Now(), help_text="When workers began declaring this rule without interruption."
     )
     kept_until = models.DateTimeField()
 
@@ -48,7 +51,7 @@ class OverrideQuerySet(models.QuerySet["Override"]):
 
 
 class Override(models.Model):
-    """An operator's override. It changes or pauses a limit or one of its keys, or it pauses a function."""
+    """A manual override that changes or pauses a limit or one of its keys, or pauses a function."""
 
     id = models.BigAutoField(primary_key=True)
     backend = models.CharField()
@@ -57,10 +60,10 @@ class Override(models.Model):
     value = models.CharField(
         db_default="", help_text="The key to override. If empty, the override applies to the whole limit."
     )
-    number = models.IntegerField(null=True, help_text="Replaces the value of the limit that is declared in code.")
+    number = models.IntegerField(null=True, help_text="Overrides the limit's value as declared in code.")
     paused_at = models.DateTimeField(null=True)
     paused_until = models.DateTimeField(
-        null=True, help_text="When the pause ends. If null, it lasts until it is ended manually."
+        null=True, help_text="When the pause ends. If null, the pause lasts until someone resumes manually."
     )
     reason = models.CharField(db_default="", help_text="The reason for the pause.")
 
@@ -87,11 +90,9 @@ class LimitKey(models.Model):
         help_text="The name of the limit and the value of its `per` option, if any. See `limits/keys.py`."
     )
     backend = models.CharField()
-    stamp = models.UUIDField(
-        help_text="A version for optimistic locking, replaced on every change. See `limits/claim.py`."
-    )
+    stamp = models.UUIDField(help_text="A version id for optimistic locking. It changes on every update.")
     tokens = models.FloatField(
-        null=True, help_text="The tokens in a rate limit's bucket at `counted_at`. Null means that the bucket is full."
+        null=True, help_text="The number of tokens in the rate limit's bucket at `counted_at`, or null if it is full."
     )
     counted_at = models.DateTimeField(db_default=Now())
     throttled_until = models.DateTimeField(null=True)

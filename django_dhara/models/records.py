@@ -11,7 +11,10 @@ from django_dhara.models.bounds import readable
 
 
 class BulkChange(models.Model):
-    """A change that is applied in batches to all tasks matching a search. Stores its progress and who started it."""
+    """A change that is applied in batches to all tasks that match a search.
+
+    The row records the progress of the change and who started it.
+    """
 
     id = models.UUIDField(primary_key=True, default=uuid.uuid4)
     verb = models.CharField()
@@ -27,7 +30,9 @@ class BulkChange(models.Model):
     counts = models.JSONField(default=dict, help_text="The number of tasks for each outcome.")
     created_at = models.DateTimeField(db_default=Now())
     changed_at = models.DateTimeField(db_default=Now())
-    stopped_at = models.DateTimeField(null=True, help_text="When a user stopped the change before it had finished.")
+    stopped_at = models.DateTimeField(
+        null=True, help_text="When a user stopped the change, if it was stopped before finishing."
+    )
     finished_at = models.DateTimeField(null=True)
 
     class Meta:
@@ -73,11 +78,11 @@ class AppliedMigration(models.Model):
     app = models.CharField()
     name = models.CharField()
     digest = models.CharField(
-        db_default="", help_text="A hash of the migration's syntax tree. Empty if its file has never been found."
+        db_default="", help_text="A hash of the migration's syntax tree. Empty if the migration file was never found."
     )
     file_may_go = models.BooleanField(
         db_default=False,
-        help_text="Whether the file may be deleted, because it was squashed or a user accepted its removal.",
+        help_text="Whether the migration file may be deleted, because it was squashed or its removal was accepted.",
     )
     recorded_at = models.DateTimeField(db_default=Now())
     accepted_at = models.DateTimeField(null=True, help_text="When a user last accepted a change to the migration.")

@@ -28,12 +28,13 @@ class Schedule(models.Model):
         ADMIN = "ADMIN", _("Admin")
 
     id = models.BigAutoField(primary_key=True)
-    backend = models.CharField(help_text="The alias of the backend in TASKS whose workers run the schedule.")
+    backend = models.CharField(help_text="The alias (in TASKS) of the backend that runs the schedule.")
     name = models.CharField()
     source = models.CharField(
-        choices=Source.choices, help_text="Where the schedule was created, which determines where it can be changed."
+        choices=Source.choices, help_text="Where the schedule was defined. This determines where it can be edited."
     )
-    #: This is a separate column because the previous release could not display an additional `source` value.
+    #: This is a separate column rather than a new `Source` value, because the previous release could not display that
+    #: value.
     by_api = models.BooleanField(
         null=True, help_text="Whether a PROGRAM schedule was created through the HTTP API. Null if unknown."
     )
@@ -104,7 +105,7 @@ class Schedule(models.Model):
 
 
 class Slot(models.Model):
-    """Records what happened at one of a schedule's due times (a slot)."""
+    """Records what happened at one scheduled run time (a slot)."""
 
     class Outcome(models.TextChoices):
         STARTED = "STARTED", _("Enqueued")
@@ -117,7 +118,7 @@ class Slot(models.Model):
     slot = models.DateTimeField()
     outcome = models.CharField(choices=Outcome.choices)
     task_id = models.UUIDField(null=True)
-    at = models.DateTimeField(db_default=Now(), help_text="When a worker processed the slot.")
+    at = models.DateTimeField(db_default=Now(), help_text="When a worker processed this scheduled run.")
 
     class Meta:
         db_table = "dhara_slot"

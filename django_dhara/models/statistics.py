@@ -8,7 +8,7 @@ from django_dhara.models.bounds import readable
 
 
 class Aggregate(models.Model):
-    """Statistics about the runs of one function in one queue that finished during a period of time."""
+    """Statistics about the runs that finished in one time period, for one function in one queue."""
 
     id = models.BigAutoField(primary_key=True)
     backend = models.CharField()

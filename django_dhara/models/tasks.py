@@ -21,15 +21,14 @@ if TYPE_CHECKING:
     from collections.abc import Collection
     from uuid import UUID
 
-#: The SQL conditions of `pending().trusted()` and `pending().suspects()`, for use in raw SQL.
-#: Each condition has its own partial index.
+#: The raw SQL equivalents of `pending().trusted()` and `pending().suspects()`. Each has its own partial index.
 WAITING, SUSPECTED = "state = 'PENDING' AND lost = 0", "state = 'PENDING' AND lost > 0"
-#: The SQL conditions of `awaiting()`, `in_line()` and `limited()`. `FIRST_KEY` extracts a task's first limit key, using
-#: the same expression as the index `dhara_task_limited`.
+#: The raw SQL equivalents of `awaiting()`, `in_line()` and `limited()`. `FIRST_KEY` extracts a task's first limit key,
+#: using the same expression as the index `dhara_task_limited`.
 AWAITING, IN_LINE = "state = 'HELD' AND awaits IS NOT NULL", "state = 'HELD' AND awaits IS NULL"
 LIMITED, FIRST_KEY = "line IS NOT NULL AND awaits IS NULL AND finished_at IS NULL", "left(line, strpos(line, E'\\n'))"
 
-#: The columns that do not exist in the task table until the later migrations have been applied.
+#: Columns that were added by later migrations, and so may not exist yet during an upgrade.
 NEW_COLUMNS = ("line", "awaits", "expires_at", "reason")
 
 
@@ -68,7 +67,7 @@ class TaskQuerySet(models.QuerySet["Task"]):
         return self.filter(lost__gt=0)
 
     def trusted(self) -> TaskQuerySet:
-        """Return the tasks that have never been running on a worker that died."""
+        """Return the tasks that were never interrupted by the death of a worker. See also `suspects()`."""
         return self.filter(lost=0)
 
     def running(self) -> TaskQuerySet:
@@ -114,7 +113,7 @@ class Task(models.Model):
         editable=False,
         help_text="A version 7 (time-ordered) UUID, generated when the task is enqueued.",
     )
-    backend = models.CharField(help_text="The alias of the backend in TASKS that enqueued the task.")
+    backend = models.CharField(help_text="The alias (in TASKS) of the backend that enqueued the task.")
     function = models.CharField(help_text="The dotted path of the function.")
     queue = models.CharField()
     priority = models.SmallIntegerField(
@@ -125,7 +124,7 @@ class Task(models.Model):
         null=True, help_text="A hash of the normalized payload, for tasks with an idempotency key."
     )
     idempotency_key = models.CharField(
-        null=True, help_text="A key that no other stored task of the same function can have."
+        null=True, help_text="A key that is unique among the stored tasks of the same function."
     )
     max_attempts = models.IntegerField(db_default=5)
     timeout = models.FloatField(
@@ -141,10 +140,12 @@ class Task(models.Model):
     failures = models.IntegerField(db_default=0, help_text="The number of runs that failed or timed out.")
     lost = models.IntegerField(db_default=0, help_text="The number of runs whose lease expired.")
     interrupted = models.IntegerField(db_default=0, help_text="The number of runs interrupted by a worker shutdown.")
-    snoozed = models.IntegerField(db_default=0, help_text="The number of times the task postponed itself.")
+    snoozed = models.IntegerField(
+        db_default=0, help_text="The number of times the task postponed itself by raising Snooze."
+    )
     lease = models.BigIntegerField(
         db_default=0,
-        help_text="The number of the latest run. It is a fencing token: writes from earlier runs are rejected.",
+        help_text="The latest run's number. It acts as a fencing token: writes from earlier runs are rejected.",
     )
     state = models.CharField(choices=State.choices, db_default=State.PENDING)
     lease_until = models.DateTimeField(null=True)
@@ -153,7 +154,7 @@ class Task(models.Model):
 
     result = models.JSONField(null=True)
     progress = models.JSONField(null=True)
-    checkpoint = models.JSONField(null=True, help_text="State that the task has saved for its later attempts.")
+    checkpoint = models.JSONField(null=True, help_text="State that the task saved for use in later attempts.")
     error_class = models.CharField(null=True, help_text="The dotted path of the most recent exception's class.")
     error_fingerprint = models.CharField(
         null=True, help_text="A hash that groups errors with the same class and code location."
@@ -167,7 +168,8 @@ class Task(models.Model):
         null=True, help_text="The task's limit keys, each followed by a newline. See `limits/keys.py`."
     )
     awaits = models.CharField(
-        null=True, help_text="The `when` condition of a task that is waiting for other tasks. Cleared once it is met."
+        null=True,
+        help_text="For a task that waits for other tasks, its `when` condition. Cleared once the condition is met.",
     )
     expires_at = models.DateTimeField(null=True, help_text="The task is canceled if it has not started by this time.")
     reason = models.CharField(
@@ -186,8 +188,8 @@ class Task(models.Model):
             ("snooze_task", "Can put pending tasks off"),
         )
         constraints = (
-            # The `awaits` condition stops code from the first release, which ignores that column, from setting a task
-            # to PENDING while it still has to wait for other tasks.
+            # The first release ignores the `awaits` column. This constraint prevents its code from setting a task to
+            # PENDING while the task is still waiting for other tasks.
             models.CheckConstraint(
                 name="dhara_task_state",
                 condition=Q(state__in=(State.PENDING, State.RUNNING, State.COMPLETED, State.DEAD), awaits__isnull=True)

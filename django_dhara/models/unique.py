@@ -15,7 +15,7 @@ class UniqueKey(models.Model):
     )
     task_id = models.UUIDField()
     patience = models.FloatField(
-        help_text="How many seconds the task may be overdue before a new task can take over the key."
+        help_text="How long the task may be overdue, in seconds, before a new task can take over its key."
     )
     expires_at = models.DateTimeField()
 
@@ -34,7 +34,7 @@ class UniqueStart(models.Model):
     key = models.BinaryField(primary_key=True)
     task_id = models.UUIDField()
     enqueued_at = models.DateTimeField(
-        help_text="When the task was enqueued. It is copied here because the task may be pruned."
+        help_text="When the task was enqueued. This is a copy, because the task's row may be pruned."
     )
     kept_until = models.DateTimeField()
 

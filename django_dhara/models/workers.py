@@ -45,13 +45,13 @@ class Worker(models.Model):
 class ReaperContact(models.Model):
     """Records when a backend's reaper, which rescues tasks with expired leases, last reached the database.
 
-    A long gap means that the database was unavailable.
+    A long gap since `seen_at` indicates that the database was unavailable.
     """
 
     backend = models.CharField(primary_key=True)
     seen_at = models.DateTimeField()
     grace_until = models.DateTimeField(
-        help_text="No tasks are rescued before this time, so that workers can renew their leases."
+        help_text="No tasks are rescued before this time, which gives workers time to renew their leases."
     )
 
     class Meta:
@@ -83,7 +83,7 @@ class Queue(models.Model):
 
 
 class Command(models.Model):
-    """A command for a worker. Workers read their commands with each claim, at least once per poll."""
+    """A command sent to a worker. Workers check for commands whenever they claim tasks, at least once per poll."""
 
     class Verb(models.TextChoices):
         CANCEL = "CANCEL", "Stop running a canceled task"

@@ -20,7 +20,7 @@ MAX_NAMED_QUEUES, MAX_NAME_LENGTH = 5, 60
 
 @register.inclusion_tag("admin/dhara/paused.html")
 def paused_queues(request: HttpRequest, asked: Search) -> dict[str, Any]:
-    """Show links to the paused queues whose tasks could match the current search, `asked`."""
+    """Show links to the paused queues whose tasks could match the current search (the `asked` argument)."""
     # These imports are local because Django loads all template tag libraries, even in projects without the admin.
     from django_dhara.admin import audit, databases
     from django_dhara.admin.queue_pages.queue_data import make_key

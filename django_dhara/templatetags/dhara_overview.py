@@ -1,4 +1,4 @@
-"""The overview as a template tag, for the admin's app index page."""
+"""Template tags that render the overview on the app's index page in the admin."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ register = template.Library()
 
 
 #: The order in which the models are listed in the page's navigation.
-_ORDER = ("Task", "DeadLetter", "Schedule", "Event", "Queue", "Limit", "Worker", "BulkChange", "Token")
+_MODEL_ORDER = ("Task", "DeadLetter", "Schedule", "Event", "Queue", "Limit", "Worker", "BulkChange", "Token")
 
 
 @register.filter
 def in_order(models: Any) -> list[Any]:
-    """Sort the app's models in the same order in every language. Omit the overview, which is the current page."""
-    positions = {name: index for index, name in enumerate(_ORDER)}
-    listed = (model for model in models if model["object_name"] != "Overview")
-    return sorted(listed, key=lambda model: positions.get(model["object_name"], len(positions)))
+    """Sort the app's models in a fixed, language-independent order. Omit the overview, which is the current page."""
+    positions = {name: index for index, name in enumerate(_MODEL_ORDER)}
+    other_models = (model for model in models if model["object_name"] != "Overview")
+    return sorted(other_models, key=lambda model: positions.get(model["object_name"], len(positions)))
 
 
 @register.simple_tag(takes_context=True)
 def in_its_database(context: Any) -> str:
-    """Return the query string that preserves the selected database in a link, or "" if there is only one."""
+    """Return a query string that keeps the selected database in a link, or "" if there is only one database."""
     # This import is local because Django loads all template tag libraries, even in projects without the admin.
     from django_dhara.admin import databases
 

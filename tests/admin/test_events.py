@@ -177,7 +177,7 @@ def test_replay_works_with_atomic_requests(late, client, monkeypatch):
 def test_too_many_events_are_refused(late, client, monkeypatch):
     monkeypatch.setattr(event_admin, "MAX_REPLAYED", 1)
     told = messages(client.post(page_of("order.placed", "replay"), {**late, "confirmed": "yes"}, follow=True))
-    assert told[0].startswith("Nothing was sent, because there are more than 1 events.")
+    assert told[0].startswith("No events were sent, because there are more than 1 to send.")
     assert not Task.objects.exists()
 
 
@@ -185,12 +185,12 @@ def test_slow_event_reads_show_a_message(late, client, monkeypatch):
     def slow(*args):
         raise databases.TooSlow
 
-    for name in ("missing", "topic_rows", "events"):
+    for name in ("count_missing_events", "topic_rows", "events"):
         monkeypatch.setattr(event_data, name, slow)
     answers = [client.post(page_of("order.placed", "replay"), late), client.get(page_of("order.placed"))]
     assert [answer.status_code for answer in answers] == [302, 302]
     body = shown(client.get(LIST))
-    assert body.count("The events of order.placed took too long to load.") == 2
+    assert body.count("The events for topic order.placed took too long to load.") == 2
     assert "The events took too long to load." in body
 
 
@@ -201,7 +201,7 @@ def test_replay_times_out_on_an_open_transaction(late, client, other_session, mo
         publish("nobody.listens")
         told = messages(client.post(page_of("order.placed", "replay"), {**late, "confirmed": "yes"}, follow=True))
         cursor.execute("ROLLBACK")
-    assert told[0].startswith("Nothing was sent, because a transaction has been open")
+    assert told[0].startswith("No events were sent, because a transaction that has been open")
     assert not Task.objects.exists()
 
 

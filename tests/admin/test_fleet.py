@@ -115,7 +115,7 @@ def test_a_queue_whose_tasks_wait_for_long_is_behind(client):
 def test_suspects_are_counted_next_to_ready_tasks(client):
     a_task(queue="mail", lost=2)
     assert "mail ! Not served 0 +1" in shown(client.get(LIST))
-    assert "1 of its tasks was running when a worker died" in shown(client.get(queue_page("mail")))
+    assert "1 task in this queue was running when its worker died" in shown(client.get(queue_page("mail")))
 
 
 def test_a_capped_count_is_marked_with_a_plus(client, monkeypatch):
@@ -291,7 +291,7 @@ def test_every_page_shows_the_time_and_user_of_a_pause(client):
     task = a_task(queue="mail", run_at=ago(5))
     client.post(queue_page("mail", verb="pause"))
     for address in (LIST, queue_page("mail"), "/admin/dhara/task/", page_of(task)):
-        assert re.search(rf"paused for \d+ s by {client.user.username}[:.]", shown(client.get(address))), address
+        assert re.search(rf"paused for \d+ s by {client.user.username}[,:.]", shown(client.get(address))), address
     assert re.search(rf"1 task is waiting\. for \d+ s by {client.user.username}", shown(client.get("/admin/dhara/")))
     Task.objects.all().delete()
     overview = shown(client.get("/admin/dhara/"))
@@ -339,10 +339,10 @@ def test_the_worker_list_shows_slots_memory_and_runs(client):
 @pytest.mark.parametrize(
     ("columns", "status", "says"),
     [
-        ({"heartbeat_at": ago(31)}, None, "longer than its lease of 30 s. It has died"),
-        ({"draining_at": ago(3)}, None, "This worker is draining: it claims"),
-        ({"heartbeat_at": ago(301)}, "lost", "This worker is lost: it has sent no heartbeat for 5 min"),
-        ({"heartbeat_at": ago(301)}, "lost_lately", "This worker is lost: it has sent no heartbeat for 5 min"),
+        ({"heartbeat_at": ago(31)}, None, "longer than its lease of 30 s. Either it has died"),
+        ({"draining_at": ago(3)}, None, "This worker is draining. It has stopped claiming"),
+        ({"heartbeat_at": ago(301)}, "lost", "This worker is lost: it has not sent a heartbeat for 5 min"),
+        ({"heartbeat_at": ago(301)}, "lost_lately", "This worker is lost: it has not sent a heartbeat for 5 min"),
         ({"stopped_at": ago(301), "heartbeat_at": ago(310)}, "stopped", "This worker shut down normally 5 min ago"),
     ],
 )

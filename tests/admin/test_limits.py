@@ -81,7 +81,7 @@ def test_a_limit_is_paused_with_a_reason_and_an_end(client):
     assert (row.paused_until - row.paused_at, row.reason, taken()) == (timedelta(hours=2), "new fonts", [])
     assert "new fonts" in page.context["limit"]["note"]
     assert (
-        "Updated the reason and end time" in press(client, page_of("pdf", "pause"), until="2090-01-01 08:00+01:00")[0]
+        "reason and end time were updated" in press(client, page_of("pdf", "pause"), until="2090-01-01 08:00+01:00")[0]
     )
     assert Override.objects.get().paused_until == datetime(2090, 1, 1, 7, tzinfo=UTC)
     client.get(page_of("pdf", "resume"), follow=True)
@@ -114,7 +114,7 @@ def test_bad_input_is_explained_and_changes_nothing(client):
             (page_of("api", "pause"), {"until": end}, f"{end} is not valid")
             for end in ("0s", "2001-01-01", "999999999w")
         ),
-        (page_of("ledger", "reset"), {"override": Override.objects.get(name="api").pk}, "no longer has an override"),
+        (page_of("ledger", "reset"), {"override": Override.objects.get(name="api").pk}, "no longer overridden"),
         (page_of("pfd", "pause"), {}, "Limit default:pfd does not exist"),
         (f"{LIST}pause/", {"function": "default:os.system"}, "Select a valid choice"),
     ):

@@ -68,7 +68,7 @@ def test_a_schedule_row_shows_its_timing_and_its_next_and_last_runs(client):
         ({"function": "tests.app.tasks.gone"}, State.COMPLETED, "! Function unknown"),
         ({}, State.DEAD, "! Last task dead"),
         ({"skipped": 2}, State.COMPLETED, "✓ Active"),
-        ({"skipped": 3}, State.COMPLETED, "! 3 slots skipped"),
+        ({"skipped": 3}, State.COMPLETED, "! 3 runs skipped"),
         ({"paused_at": Now(), "due_at": ago(70)}, State.DEAD, "‖ Paused"),
         ({"next_slot": None, "due_at": None}, State.COMPLETED, "■ Ended"),
     ],
@@ -205,7 +205,7 @@ def test_buttons_pause_resume_run_and_delete(client):
     assert schedules.get("report").paused_at
     told = messages(client.post(page_of(schedule, "resume"), follow=True))
     assert told == ["Schedule report was resumed. It will run at its next scheduled time."]
-    assert messages(client.post(page_of(schedule, "run"), follow=True)) == ["Schedule report has started a task."]
+    assert messages(client.post(page_of(schedule, "run"), follow=True)) == ["Schedule report started a task."]
     assert Task.objects.get().function == add.module_path
     Schedule.objects.update(source="ADMIN")
     assert "Delete 1 schedule?" in shown(client.post(page_of(schedule, "remove")))
@@ -355,7 +355,7 @@ def test_two_people_who_edit_at_once_do_not_overwrite_each_other(client):
     for cron_line, status in ("0 4 * * *", 302), ("0 5 * * *", 200):
         response = client.post(page_of(made, "edit"), a_form(cron=cron_line, revision=made.revision))
         assert response.status_code == status
-    assert "Someone else has changed this schedule" in shown(response)
+    assert "Someone else changed this schedule" in shown(response)
     assert schedules.get("mine").cron == "0 4 * * *"
 
 

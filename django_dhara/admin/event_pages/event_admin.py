@@ -35,7 +35,7 @@ from django_dhara.humanize import format_capped_count, format_number, truncate_n
 from django_dhara.models import Event
 from django_dhara.tasks import registry
 
-#: The number of events per page, and how many characters of their arguments are shown collapsed and expanded.
+#: The number of events per page, and the maximum length of an event's arguments in the collapsed and expanded views.
 EVENTS_PER_PAGE, COLLAPSED_LENGTH, EXPANDED_LENGTH = 50, 80, 5000
 #: The maximum number of events in one replay, and how long a replay waits for open transactions to end. Both limits
 #: keep the HTTP request short.
@@ -178,7 +178,7 @@ class EventAdmin(ReadOnlyAdmin):
 
     @needs_tables
     def replay_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
-        """Replay stored events that a subscriber has not received, after the user has confirmed their number."""
+        """Ask for confirmation, then send a subscriber the stored events that it has not received yet."""
         key = unquote(object_id)
         page_url = self._topic_url(key)
         if request.method != "POST":
@@ -194,7 +194,7 @@ class EventAdmin(ReadOnlyAdmin):
         path, since = form.cleaned_data["subscriber"], form.since
         try:
             with databases.time_limit(location[0], TIMEOUT_SECONDS):
-                count = event_data.missing(*location, path, since, MAX_REPLAYED)
+                count = event_data.count_missing_events(*location, path, since, MAX_REPLAYED)
         except databases.TooSlow:
             self.message_user(request, _timeout_message(location[2]), messages.ERROR)
             return HttpResponseRedirect(page_url)
@@ -229,8 +229,8 @@ class EventAdmin(ReadOnlyAdmin):
             )
         except TimeoutError:
             return messages.ERROR, _(
-                "Nothing was sent, because a transaction has been open for several seconds and may have published "
-                "more events. Try again when it has ended."
+                "No events were sent, because a transaction that has been open for several seconds may have "
+                "published more. Try again after that transaction ends."
             )
         except (TypeError, ValueError, InvalidTask) as error:
             # An event's arguments do not match the subscriber's signature, or cannot be stored.
@@ -243,15 +243,15 @@ class EventAdmin(ReadOnlyAdmin):
 
 
 def _timeout_message(topic: str) -> str:
-    return _("The events of %s took too long to load.") % visible(topic)
+    return _("The events for topic %s took too long to load.") % visible(topic)
 
 
 def _refusal_message(count: int) -> tuple[int, str]:
     if not count:
         return messages.WARNING, _("This subscriber has already received all of these events.")
     message = _(
-        "Nothing was sent, because there are more than %s events. Choose a shorter time range, or call "
-        "replay() in a shell."
+        "No events were sent, because there are more than %s to send. Choose a shorter time range, or "
+        "call replay() in a shell."
     )
     return messages.ERROR, message % format_number(MAX_REPLAYED)
 

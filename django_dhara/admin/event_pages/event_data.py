@@ -22,7 +22,7 @@ from django_dhara.events import topics
 from django_dhara.models import Event, Task
 from django_dhara.tasks.backends import database_aliases
 
-#: The maximum number of topics to list, and the point at which counting a topic's events in the last 24 hours stops.
+#: The maximum number of topics to list, and the cap on each topic's event count for the last 24 hours.
 MAX_TOPICS, MAX_COUNTED = 1000, 10_000
 #: The maximum number of tasks to show for an event, and the maximum number of characters to load from its arguments.
 MAX_TASKS_SHOWN, MAX_ARGUMENTS_LENGTH = 20, 100_000
@@ -49,7 +49,7 @@ class Subscriptions(NamedTuple):
 
     #: Maps each topic's name to the import paths of its subscribers.
     of: dict[str, list[str]]
-    #: The error, if the subscribers could not be found because a module failed to import.
+    #: The error message if a module failed to import while subscribers were being discovered.
     problem: str = ""
 
 
@@ -89,9 +89,11 @@ def topic_rows(alias: str, known: Subscriptions) -> list[TopicRow]:
         TopicRow(backend=backend, name=name, last_at=last_at, day=day, subscribers=known.of.get(name, ()))
         for backend, name, last_at, day in sql.on(alias)(_TOPICS, {})
     ]
-    # A subscription does not record its topic's backend, but that is nearly always the default one.
-    without_events = known.of.keys() - {row.name for row in rows} if "default" in configured_queues(alias) else set()
-    rows += [TopicRow(backend="default", name=name, subscribers=known.of[name]) for name in without_events]
+    # Subscriptions do not record a backend, so assume that a topic without events uses the default backend.
+    topics_without_events = (
+        known.of.keys() - {row.name for row in rows} if "default" in configured_queues(alias) else set()
+    )
+    rows += [TopicRow(backend="default", name=name, subscribers=known.of[name]) for name in topics_without_events]
     return sorted(rows, key=lambda row: (row.name, row.backend))
 
 
@@ -124,9 +126,10 @@ def subscriber_task_ids(event: Event) -> list[tuple[str, UUID]]:
 
 
 def redacted_arguments(event: Any, subscribers: Iterable[str]) -> redaction.DisplayedArguments:
-    """Return the arguments of a stored event, redacted once for each of its subscribers.
+    """Return the arguments of a stored event, with the redaction rules of all its subscribers applied.
 
-    Redaction rules depend on the function. Without a subscriber, the arguments are hidden if redaction is enabled.
+    Redaction rules are defined per function. If redaction is enabled and the event has no subscribers, the arguments
+    are hidden entirely.
     """
     arguments = redaction.DisplayedArguments(event.text or "")
     if not redaction.is_redacting():
@@ -149,8 +152,8 @@ def extract_kwargs(text: str) -> str:
         return text
 
 
-def missing(alias: str, backend: str, topic: str, subscriber: str, since: timedelta, most: int) -> int:
-    """Count the stored events that a subscriber has not received. Counting stops at `most` + 1."""
-    stored = Event.objects.using(alias).filter(backend=backend, topic=topic, payload__isnull=False)
+def count_missing_events(alias: str, backend: str, topic: str, subscriber: str, since: timedelta, most: int) -> int:
+    """Count the stored events that a subscriber has not received. The count is capped at one more than `most`."""
+    stored_events = Event.objects.using(alias).filter(backend=backend, topic=topic, payload__isnull=False)
     start = databases.now(alias) - since
-    return stored.filter(published_at__gte=start).exclude(tasks__has_key=subscriber)[: most + 1].count()
+    return stored_events.filter(published_at__gte=start).exclude(tasks__has_key=subscriber)[: most + 1].count()

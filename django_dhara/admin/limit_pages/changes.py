@@ -1,4 +1,4 @@
-"""The forms to change, reset, pause and resume limits, and their log entries."""
+"""The forms for changing, resetting, pausing and resuming limits, and the admin log entries that they write."""
 
 from __future__ import annotations
 
@@ -49,13 +49,14 @@ class ChangeForm(forms.Form):
     """
 
     permission = "dhara.pause_limit"
-    #: The title and button label of the form's page. A form without a title has no page, and is just a button.
+    #: The title and submit button label of the form's page. A form with no title is rendered as a single button instead
+    #: of on a page of its own.
     title: Any = ""
     button: Any = ""
 
     function = forms.ChoiceField(label=gettext_lazy("Function"))
     key = forms.CharField(label=gettext_lazy("Key"), required=False)
-    #: Identifies a key by the id of its override, because the key's value may be hidden.
+    #: The id of the key's `Override` row. It identifies the key when the key's value is redacted.
     override = forms.IntegerField(required=False, widget=forms.HiddenInput)
 
     def __init__(
@@ -68,11 +69,13 @@ class ChangeForm(forms.Form):
             ("", "---------"),
             *((id_, subject.name) for id_, subject in self._functions.items()),
         ]
-        fields["key"].help_text = _("A value of %s. Leave it empty for the whole limit.") % visible(per)
+        fields["key"].help_text = _(
+            "The value of %s to apply this to. Leave empty to apply it to the whole limit."
+        ) % visible(per)
         if not per:
             fields["key"].widget = forms.HiddenInput()
-        for unused in ("function",) if limit else ("key", "override"):
-            del fields[unused]
+        for unused_field in ("function",) if limit else ("key", "override"):
+            del fields[unused_field]
 
     def clean(self) -> None:
         if self.errors:
@@ -91,7 +94,7 @@ class ChangeForm(forms.Form):
             backend=limit.backend, name=limit.name, is_function=False
         )
         if (row := limit_overrides.filter(pk=id_).first()) is None:
-            raise forms.ValidationError(_("This key no longer has an override or a pause."))
+            raise forms.ValidationError(_("This key is no longer overridden or paused."))
         return row.value
 
     def save(self, user: Any) -> tuple[int, str]:
@@ -118,7 +121,9 @@ class NumberForm(ChangeForm):
         label=gettext_lazy("New limit"),
         min_value=1,
         max_value=MAX_NUMBER,
-        help_text=gettext_lazy("Overrides the value in the code until you reset it, even after a deployment."),
+        help_text=gettext_lazy(
+            "Overrides the value set in code. The override persists across deployments until you reset it."
+        ),
         error_messages={"min_value": gettext_lazy("The minimum is 1. To stop tasks from starting, pause the limit.")},
     )
 
@@ -151,7 +156,10 @@ class PauseForm(ChangeForm):
     until = forms.CharField(
         label=gettext_lazy("End"),
         required=False,
-        help_text=gettext_lazy("For example 30m, 2h, 1d or 2030-01-31 08:00. Leave empty to resume manually."),
+        help_text=gettext_lazy(
+            "A duration such as 30m, 2h or 1d, or a time such as 2030-01-31 08:00. Leave empty to pause until "
+            "you resume manually."
+        ),
     )
 
     def clean_reason(self) -> str:
@@ -175,7 +183,7 @@ class PauseForm(ChangeForm):
         log_message = f"Paused{f' until {exact_time(end)}' if end else ''}{f' ({reason})' if reason else ''}."
         if overrides.pause(self.subject, reason, until):
             return Outcome(_("Paused %s. Running tasks continue.") % name, log_message)
-        return Outcome(_("Updated the reason and end time of the pause for %s.") % name, log_message)
+        return Outcome(_("%s was already paused. The reason and end time were updated.") % name, log_message)
 
 
 class ResumeForm(ChangeForm):
@@ -203,11 +211,14 @@ def _log_change(user: Any, subject: Subject, message: str) -> None:
 
 
 def history_entries(key: str, now: datetime) -> Iterator[tuple[str, str, str]]:
-    """Yield the time, user and message of each log entry. Redaction also covers keys logged before it was enabled."""
+    """Yield the time, user and message of each log entry.
+
+    If redaction is enabled, limit keys are hidden even in entries that were written before it was enabled.
+    """
     for when, user, message in history.log_rows(Limit, key, now):
         yield when, user, _redact_key(message)
 
 
 def _redact_key(message: str) -> str:
-    before, has_key, _value = message.partition(_KEY_SEPARATOR)
-    return f"{before}{_KEY_SEPARATOR}hidden" if has_key and redaction.is_redacting() else message
+    prefix, has_key, _value = message.partition(_KEY_SEPARATOR)
+    return f"{prefix}{_KEY_SEPARATOR}hidden" if has_key and redaction.is_redacting() else message

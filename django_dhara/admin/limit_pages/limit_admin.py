@@ -35,13 +35,17 @@ from django_dhara.stats import limits
 from django_dhara.stats.limits import LimitsSummary, LimitWithKeys, PausedFunction, TaskUnderLimit
 from django_dhara.tasks import registry
 
-#: The number of keys per page, and the maximum length of the lists of running and held tasks.
+#: The number of keys per page, and the maximum number of running tasks and of held tasks to list.
 KEYS_PER_PAGE, MAX_TASKS_SHOWN = 25, 20
 
 
 @admin.register(Limit)
 class LimitAdmin(ReadOnlyAdmin):
-    """The admin for limits. URLs identify a limit by name, because it has one row per version of its rule, or none."""
+    """The admin for limits.
+
+    URLs identify a limit by name rather than by primary key, because a limit can have several rows (one for each
+    version of its rule) or none at all.
+    """
 
     names = (gettext_lazy("limit"), gettext_lazy("limits"))
     list_filter = ()
@@ -61,7 +65,7 @@ class LimitAdmin(ReadOnlyAdmin):
         ]
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: Any = None) -> None:
-        """Return None, because these pages show limits by name rather than individual rows."""
+        """Return None, because these pages look up limits by name and never load a single `Limit` row."""
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         """Show the list of limits and paused functions. POST requests are refused."""
@@ -283,13 +287,13 @@ def _backends_for_database(alias: str) -> list[str]:
 def _pausable_functions(alias: str) -> Iterator[Subject]:
     """Yield every function that is imported in this process, uses a limit, or has been paused."""
     for backend in _backends_for_database(alias):
-        limited = [
+        limited_functions = [
             function
             for limit in limits.declared_limits(sql.on(alias), backend).values()
             for function in limit.functions
         ]
         paused = Override.objects.using(alias).filter(backend=backend, is_function=True).values_list("name", flat=True)
-        for function in sorted({*registry.imported(backend), *limited, *paused}):
+        for function in sorted({*registry.imported(backend), *limited_functions, *paused}):
             yield Subject(alias, backend, function, is_function=True)
 
 
@@ -299,7 +303,11 @@ def _url_with_database(url: str, alias: str, **filters: str) -> str:
 
 
 def _requested_key(request: HttpRequest) -> str:
-    """Return the `key` query parameter. It is ignored if redaction is on, since a match would reveal an argument."""
+    """Return the `key` query parameter.
+
+    The parameter is ignored if redaction is enabled, because users could otherwise discover a redacted argument by
+    guessing keys.
+    """
     key = request.GET.get("key", "").strip()
     return format_key_value(key) if key and not redaction.is_redacting() else ""
 

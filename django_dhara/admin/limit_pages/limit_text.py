@@ -20,9 +20,9 @@ def format_amount(rule: Rule, number: int | None) -> str:
     """Format a limit as text, such as "5 at once", "10 per second" or "100 per 5 min"."""
     if number is None:
         return _("unlimited")
-    per_unit = {1: _("%s per second"), 60: _("%s per minute"), 3600: _("%s per hour"), 86_400: _("%s per day")}
-    if rule.seconds in per_unit:
-        return per_unit[int(rule.seconds)] % format_number(number)
+    labels_by_period = {1: _("%s per second"), 60: _("%s per minute"), 3600: _("%s per hour"), 86_400: _("%s per day")}
+    if rule.seconds in labels_by_period:
+        return labels_by_period[int(rule.seconds)] % format_number(number)
     if rule.seconds:
         return _("%(number)s per %(time)s") % {"number": format_number(number), "time": _format_period(rule.seconds)}
     return _("%s at once") % format_number(number)
@@ -30,10 +30,10 @@ def format_amount(rule: Rule, number: int | None) -> str:
 
 def _format_period(seconds: float) -> str:
     """Format a period without rounding. `format_duration()` alone would show 90 seconds as one minute."""
-    is_round = seconds % 3600 == 0 or (seconds % 60 == 0 and seconds < 86_400)
+    is_whole_unit = seconds % 3600 == 0 or (seconds % 60 == 0 and seconds < 86_400)
     return (
         format_duration(seconds)
-        if is_round
+        if is_whole_unit
         else _("%s s") % format_number(int(seconds) if seconds == int(seconds) else seconds)
     )
 
@@ -87,7 +87,8 @@ def key_context(key: KeyState, now: datetime) -> dict[str, Any]:
         else ""
     )
     return {
-        # The row's HTML id must be stable, so that an automatic refresh does not reuse its buttons for another key.
+        # The row needs a stable HTML id. Otherwise, an automatic refresh could reuse the row for another key just as
+        # the user clicks one of its buttons.
         "id": quote(redact_key_value(key.value) or str(change.id or "")),
         "name": format_key_value(key.value),
         "value": redact_key_value(key.value),

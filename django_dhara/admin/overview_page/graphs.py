@@ -1,4 +1,4 @@
-"""The charts of the overview."""
+"""The charts on the overview page."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _throughput_chart(history: History) -> Chart:
     axis_max = charts.round_up_axis(max(bar.lower + bar.upper for bar in values))
     total, last = history.total, history.points[-2:][0].tally
     summary = _(
-        "Runs per minute: %(last)s in the last interval, %(most)s at the peak. %(failed)s failed in %(range)s."
+        "Runs per minute: %(last)s in the last interval, with a peak of %(most)s. %(failed)s failed in %(range)s."
     ) % {
         "last": format_rate((last.completed + last.failed) / minutes),
         "most": format_rate(max(bar.lower + bar.upper for bar in values)),
@@ -68,7 +68,7 @@ def _runs_tooltip(point: Point, history: History) -> str:
 
 
 def _latency_chart(history: History) -> Chart:
-    return _percentile_chart("latency", _("Queue latency"), _("from due time to claim"), history, Tally.latency)
+    return _percentile_chart("latency", _("Queue latency"), _("time from due until claimed"), history, Tally.latency)
 
 
 def _run_time_chart(history: History) -> Chart:
@@ -85,7 +85,7 @@ def _percentile_chart(key: str, title: str, note: str, history: History, get_per
         percentile: next((latest for latest in reversed(values) if latest is not None), None)
         for percentile, values in lines.items()
     }
-    summary = _("%(title)s in the last interval: median %(p50)s, 95 percent within %(p95)s, 99 percent within %(p99)s.")
+    summary = _("%(title)s in the last interval: median %(p50)s, 95th percentile %(p95)s, 99th percentile %(p99)s.")
     steps = zip(history.points, *lines.values(), strict=True)
     return Chart(
         name=key,

@@ -1,4 +1,4 @@
-"""The overview: problems that need attention, followed by figures, charts and tables for a time range."""
+"""The overview page. It lists problems that need attention, then key figures, charts and tables for a time range."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def _attention_items(overview: Overview, links: Links) -> Iterator[_AttentionIte
     authors = audit.find_authors(Queue, [(queue, since) for queue, since in paused.items() if since]) if paused else {}
     for item in overview.attention:
         author = authors.get(make_key(item.backend, item.queue), "") if item.kind == "paused" else ""
-        yield _AttentionItem.of(item, overview.now, links, author)
+        yield _AttentionItem.from_item(item, overview.now, links, author)
 
 
 class _AttentionItem(NamedTuple):
@@ -109,17 +109,17 @@ class _AttentionItem(NamedTuple):
     badge: SafeString
     sentence: SafeString
     since: SafeString | str
-    address: str
-    page: str
+    url: str
+    link_text: str
 
     @classmethod
-    def of(cls, item: AttentionItem, now: datetime, links: Links, author: str) -> _AttentionItem:
+    def from_item(cls, item: AttentionItem, now: datetime, links: Links, author: str) -> _AttentionItem:
         color, icon, label = {
             "harm": ("dead", "!", _("Critical")),
             "warning": ("pending", "▲", _("Warning")),
             "notice": ("canceled", "i", _("Note")),
         }[item.level]
-        # Omit the duration for a queue that is behind, because its sentence already includes the waiting time.
+        # The message for a queue that is behind already includes the waiting time, so do not add "for ..." to it.
         start = item.since if item.kind != "behind" else None
         since = format_html(_("for {}"), audit.format_pause(start, now, author)) if start else ""
         return cls(
@@ -130,8 +130,10 @@ class _AttentionItem(NamedTuple):
 def sentence_to_html(sentence: str) -> SafeString:
     """Convert a sentence to HTML, formatting each name that is enclosed in `NAME_BEGINS` and `NAME_ENDS`."""
     first, *parts = sentence.split(NAME_BEGINS)
-    rest = ((format_name(name), after) for name, _between, after in (part.partition(NAME_ENDS) for part in parts))
-    return format_html("{}{}", first, format_html_join("", "{}{}", rest))
+    names_and_text = (
+        (format_name(name), after) for name, _between, after in (part.partition(NAME_ENDS) for part in parts)
+    )
+    return format_html("{}{}", first, format_html_join("", "{}{}", names_and_text))
 
 
 # ------------------------------------------------------------------------------------------------------------ figures
@@ -179,14 +181,19 @@ def _build_cards(overview: Overview, links: Links, *, may_see_workers: bool) -> 
 
 def _ready_card(overview: Overview, number: str, links: Links) -> Card:
     since = overview.ready_since
-    waited = (overview.now - since).total_seconds() if since else 0.0
-    detail = _("oldest %s") % format_duration(max(round(waited), 0)) if since else _idle_ready_detail(overview)
-    return Card(_("Ready"), number, detail, links.ready(), "harm" if waited >= 60 else "")
+    wait_seconds = (overview.now - since).total_seconds() if since else 0.0
+    detail = _("oldest %s") % format_duration(max(round(wait_seconds), 0)) if since else _idle_ready_detail(overview)
+    return Card(_("Ready"), number, detail, links.ready(), "harm" if wait_seconds >= 60 else "")
 
 
 def _held_card(counts: stats.StatusCounts, links: Links) -> Iterator[Card]:
-    kinds = ((_("%s waiting for other tasks"), counts.awaiting), (_("%s held by a limit or pause"), counts.in_line))
-    if detail := ", ".join(text % format_capped_count(count, COUNT_LIMIT) for text, count in kinds if count):
+    labels_and_counts = (
+        (_("%s waiting for other tasks"), counts.awaiting),
+        (_("%s held by a limit or pause"), counts.in_line),
+    )
+    if detail := ", ".join(
+        text % format_capped_count(count, COUNT_LIMIT) for text, count in labels_and_counts if count
+    ):
         number = format_capped_count(min(counts.awaiting + counts.in_line, COUNT_LIMIT), COUNT_LIMIT)
         yield Card(_("Held"), number, detail, links.tasks(state=State.HELD))
 

@@ -1,4 +1,4 @@
-"""The tables of the overview: statistics by queue, by function and by worker."""
+"""The tables on the overview page: statistics by queue, by function and by worker."""
 
 from __future__ import annotations
 
@@ -46,9 +46,11 @@ def build_tables(overview: Overview, links: Links, *, may_see_workers: bool) -> 
 
 def _make_table(key: str, title: str, headers: Sequence[str], rows: list[list[Cell]]) -> Table:
     css_classes = [cell.kind for cell in rows[0]] if rows else [""] * len(headers)
-    omitted = len(rows) - MAX_ROWS
+    omitted_count = len(rows) - MAX_ROWS
     text = (
-        ngettext("%s more row is not shown.", "%s more rows are not shown.", omitted) % omitted if omitted > 0 else ""
+        ngettext("%s more row is not shown.", "%s more rows are not shown.", omitted_count) % omitted_count
+        if omitted_count > 0
+        else ""
     )
     return Table(key, title, [Cell(*pair) for pair in zip(headers, css_classes, strict=True)], rows[:MAX_ROWS], text)
 
@@ -150,7 +152,7 @@ def _format_failures(tally: Tally, url: str) -> SafeString | str:
     return format_html('<a class="{}" href="{}">{}</a>', css_class, url, text)
 
 
-_STATUS = {
+_STATUS_BADGES = {
     "alive": ("completed", "✓", gettext_lazy("Alive")),
     "draining": ("pending", "▾", gettext_lazy("Draining")),
     "late": ("dead", "!", gettext_lazy("Late")),
@@ -163,7 +165,7 @@ def _worker_table(overview: Overview, workers: Sequence[WorkerInfo], links: Link
     rows = []
     for worker in sorted(workers, key=lambda info: (info.lives, info.host, info.pid)):
         tally = history.workers.get(worker.id, Tally()) if history else Tally()
-        color, icon, label = _STATUS[worker.status]
+        color, icon, label = _STATUS_BADGES[worker.status]
         rows.append(
             [
                 Cell(worker_name(worker, links.worker(worker.id)), "dhara-first"),
@@ -174,7 +176,7 @@ def _worker_table(overview: Overview, workers: Sequence[WorkerInfo], links: Link
                 Cell(age_html(worker.heartbeat_at, overview.now), "dhara-figure"),
             ]
         )
-    exceeds_hour = history is not None and history.range.seconds > 3600
-    runs_header = _("Runs, last hour") if exceeds_hour else _("Runs")
+    range_exceeds_hour = history is not None and history.range.seconds > 3600
+    runs_header = _("Runs, last hour") if range_exceeds_hour else _("Runs")
     headers = (_("Worker"), _("Status"), _("Busy slots"), runs_header, _("Failed"), _("Heartbeat"))
     return _make_table("workers", _("By worker"), headers, rows)

@@ -1,4 +1,4 @@
-"""Charts of the last hour and admin log entries, for the queue and worker pages."""
+"""Parts shared by the queue and worker pages: charts for the last hour, and admin log entries."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from django_dhara.stats import RANGES, History, Point, Tally
 
 def hourly_sparkline(points: Sequence[Point]) -> SafeString:
     """Draw the runs of the last hour as a sparkline for a table row."""
-    label = _("Runs per minute in the last hour. Failed runs are shown below the line.")
+    label = _("Runs per minute over the last hour. Failed runs are shown below the axis.")
     values = [(point.tally.runs - point.tally.failed, point.tally.failed) for point in points]
     return sparkline.draw_sparkline(values, label)
 

@@ -37,7 +37,7 @@ from django_dhara.stats import RANGES, Tally
 #: The maximum number of functions and workers on a queue's page.
 MAX_FUNCTIONS, MAX_WORKERS = 50, 50
 
-#: Query parameters for the task list, used in the links on the task counts.
+#: The query parameters that filter the task list when a user clicks a task count.
 _READY, _SCHEDULED = {"is": "ready"}, {"is": "scheduled"}
 
 
@@ -72,8 +72,8 @@ class QueueAdmin(ReadOnlyAdmin):
         queues = queue_data.load_queues(alias)
         context = {
             "title": _("Queues"),
-            # The template only borrows the layout of Django's change list. Without `actions_on_top`, Django would
-            # add an inline style.
+            # The template extends Django's change list template, but only for its layout. `actions_on_top` is set
+            # because Django would otherwise add an inline style.
             "cl": {"opts": self.opts},
             "actions_on_top": True,
             "backlog": queues,
@@ -137,7 +137,10 @@ class QueueAdmin(ReadOnlyAdmin):
         return HttpResponseRedirect(self._detail_url(queues, row))
 
     def _find_queue(self, request: HttpRequest, key: str) -> tuple[QueueData, QueueRow | None]:
-        """Find a queue by key in its backend's database, or in the selected database if the backend is not in TASKS."""
+        """Find a queue by its key.
+
+        The queue is looked up in its backend's database, or in the selected database if the backend is not in TASKS.
+        """
         parsed = queue_data.parse_key(key)
         alias = (queue_data.database_for_backend(parsed[0]) if parsed else None) or databases.selected_alias(request)
         queues = queue_data.load_queues(alias)
@@ -179,7 +182,7 @@ class QueueAdmin(ReadOnlyAdmin):
         return self._with_database(queues, row, self._reverse("change", quote(row.key)))
 
     def _with_database(self, queues: QueueData, row: QueueRow, url: str) -> str:
-        """Add the database alias to a URL if the backend is not in TASKS, since it cannot be derived from the key."""
+        """Add the database alias to the URL if the queue's backend is not in TASKS and so cannot supply it."""
         if queue_data.database_for_backend(row.backend):
             return url
         return f"{url}?{urlencode({databases.PARAMETER: queues.database})}"
@@ -230,7 +233,10 @@ class FormattedQueue:
 
     @property
     def id(self) -> str:
-        """A stable HTML id, so that an automatic refresh does not put another queue in the row as the user clicks."""
+        """The HTML id of the queue's table row.
+
+        The id is stable, so that an automatic refresh cannot swap in another queue just as the user clicks a button.
+        """
         return f"dhara-{url_quote(self.row.key)}"
 
     @property
@@ -252,26 +258,26 @@ class FormattedQueue:
         return colored_label("completed", "✓", _("Open"))
 
     @property
-    def trouble(self) -> str:
+    def row_css_class(self) -> str:
         """The CSS class that highlights the row if the queue has no worker or is behind."""
         return "dhara-troubled" if self.row.is_unserved or self.row.is_behind(self.now) else ""
 
     @property
-    def pause(self) -> SafeString | str:
+    def pause_summary(self) -> SafeString | str:
         """How long the queue has been paused, and by whom."""
         return audit.format_pause(self.row.paused_at, self.now, self.row.paused_by) if self.row.paused_at else ""
 
     @property
-    def standing(self) -> Iterator[SafeString | str]:
+    def status_sentences(self) -> Iterator[SafeString | str]:
         """Sentences that describe the queue's status."""
         row = self.row
         if row.paused_at:
             yield format_html(
                 _(
-                    "This queue has been paused for {}: workers claim no tasks from it. Running tasks continue, and "
-                    "tasks can still be enqueued."
+                    "This queue has been paused for {}, so workers are not claiming its tasks. Tasks that are already "
+                    "running continue, and new tasks can still be enqueued."
                 ),
-                self.pause,
+                self.pause_summary,
             )
         if row.is_behind(self.now):
             yield format_html(_("This queue is behind: its oldest ready task has been waiting for {}."), self.oldest)
@@ -284,15 +290,15 @@ class FormattedQueue:
             yield _("No live worker serves this queue.")
         if row.held.suspects:
             message = ngettext(
-                "%s of its tasks was running when a worker died. It is retried separately.",
-                "%s of its tasks were running when a worker died. They are retried separately.",
+                "%s task in this queue was running when its worker died. It will be retried in isolation.",
+                "%s tasks in this queue were running when their worker died. They will be retried in isolation.",
                 row.held.suspects,
             )
             yield message % format_number(row.held.suspects)
 
     @property
-    def servers(self) -> list[tuple[SafeString, str]]:
-        """The name and busy slots of each worker that serves the queue."""
+    def workers(self) -> list[tuple[SafeString, str]]:
+        """The name and slot usage of each worker that serves the queue."""
         return [
             (
                 worker_name(worker, links.admin_url(self._site, "worker_change", worker.id)),
@@ -302,7 +308,7 @@ class FormattedQueue:
         ]
 
     @property
-    def may_see(self) -> bool:
+    def may_view_tasks(self) -> bool:
         """Whether the user has permission to view tasks."""
         return bool(self._tasks_url)
 
@@ -311,7 +317,7 @@ class FormattedQueue:
         text, suspects = self._count_link(self.row.ready, is_capped=self._is_capped, **_READY), self.row.held.suspects
         if not suspects:
             return text
-        title = _("Tasks that were running when a worker died. They are retried separately.")
+        title = _("These tasks were running when their worker died. They will be retried in isolation.")
         return format_html('{} <small title="{}">+{}</small>', text, title, format_number(suspects))
 
     @property
@@ -359,15 +365,23 @@ class FormattedQueue:
 
     @cached_property
     def recent(self) -> PeriodStats:
-        return PeriodStats(*self.row.past(RECENT_POINTS))
+        return PeriodStats(*self.row.recent_totals(RECENT_POINTS))
 
     @cached_property
     def hour(self) -> PeriodStats:
-        return PeriodStats(*self.row.past())
+        return PeriodStats(*self.row.recent_totals())
 
     @property
-    def spark(self) -> SafeString:
+    def sparkline(self) -> SafeString:
         return history.hourly_sparkline(self.row.points)
+
+    # Old names, kept for backward compatibility.
+    trouble = row_css_class
+    pause = pause_summary
+    standing = status_sentences
+    servers = workers
+    may_see = may_view_tasks
+    spark = sparkline
 
 
 def _nonbreaking_duration(seconds: float | None) -> str:

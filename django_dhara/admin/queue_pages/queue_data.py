@@ -28,9 +28,10 @@ T = TypeVar("T")
 
 #: A (backend alias, queue name) pair.
 Name = tuple[str, str]
-#: The maximum number of queues to load and display. Paused queues are loaded first, and idle ones are dropped first.
+#: The maximum number of queues to load and display. If there are more, paused queues take priority and idle queues are
+#: left out first.
 MAX_QUEUES = 1000
-NONE_HELD = ActiveCounts(0, 0)
+NO_ACTIVE_TASKS = ActiveCounts(0, 0)
 #: The number of one-minute data points that cover the last five minutes, including the current, incomplete minute.
 RECENT_POINTS = 6
 
@@ -41,7 +42,10 @@ def make_key(backend: str, queue: str) -> str:
 
 
 def parse_key(key: str) -> Name | None:
-    """Split a key into backend and queue. Return None if it is malformed or has a NUL, which PostgreSQL rejects."""
+    """Split a key into backend and queue.
+
+    Return None if the key is malformed or contains a NUL character, which PostgreSQL rejects.
+    """
     backend, colon, queue = key.partition(":")
     backend = unquote(backend)
     return (backend, queue) if colon and backend and queue and "\0" not in backend + queue else None
@@ -49,20 +53,20 @@ def parse_key(key: str) -> Name | None:
 
 @dataclass(slots=True, kw_only=True)
 class QueueRow:
-    """The data about one queue. Fields keep their defaults if the query for them timed out."""
+    """The data for one queue. If a query times out, the fields that it would have filled keep their defaults."""
 
     backend: str
     queue: str
     #: Whether the queue is listed in its backend's QUEUES.
     is_configured: bool = False
     waiting: QueueBacklog | None = None
-    held: ActiveCounts = NONE_HELD
+    held: ActiveCounts = NO_ACTIVE_TASKS
     paused_at: datetime | None = None
     #: The user who paused the queue, if it was paused in the admin.
     paused_by: str = ""
     #: The live workers that serve the queue.
     servers: Sequence[WorkerInfo] = ()
-    #: The statistics of each minute of the last hour.
+    #: Per-minute statistics for the last hour.
     points: Sequence[Point] = ()
 
     @property
@@ -83,27 +87,30 @@ class QueueRow:
 
     @property
     def is_unserved(self) -> bool:
-        """Whether tasks are ready or held by a limit while no live worker serves the queue."""
-        is_limited = self.waiting and self.waiting.in_line
-        return bool(self.ready or self.held.suspects or is_limited) and not self.servers and not self.paused_at
+        """Whether the queue has tasks that are ready or held by a limit, but no live worker to run them."""
+        has_limited_tasks = self.waiting and self.waiting.in_line
+        return bool(self.ready or self.held.suspects or has_limited_tasks) and not self.servers and not self.paused_at
 
     def is_behind(self, now: datetime) -> bool:
         """Whether a ready task has been waiting for too long even though workers serve the queue."""
         since = self.ready_since if self.servers and not self.paused_at else None
         return since is not None and (now - since).total_seconds() >= BEHIND_SECONDS
 
-    def past(self, steps: int = 0) -> tuple[Tally, float]:
-        """Return the total of the last `steps` points (all by default), and their duration in seconds."""
+    def recent_totals(self, steps: int = 0) -> tuple[Tally, float]:
+        """Return the combined statistics of the last `steps` data points (default: all), and the seconds they cover."""
         total = Tally()
         points = self.points[-steps:]
         for point in points:
             total.add(point.tally)
         return total, sum(point.seconds for point in points)
 
+    # Old names, kept for backward compatibility.
+    past = recent_totals
+
 
 @dataclass(slots=True)
 class QueueData:
-    """The queues of a database."""
+    """All the queues in one database."""
 
     database: str
     now: datetime
@@ -152,15 +159,15 @@ def load_queues(database: str) -> QueueData:
     """Load all queues that are in TASKS, have unfinished tasks, were ever paused, or were served in the last day."""
     [[now]] = sql.on(database)("/* dhara:now */ SELECT statement_timestamp()", {})
     data = QueueData(database, now)
-    configured, ever_paused = configured_queues(database), _load_pause_times(database)
+    configured, pause_times = configured_queues(database), _load_pause_times(database)
     waiting: dict[Name, QueueBacklog] = _read_or_default(data, "waiting", partial(_load_waiting, database), {})
     active: dict[Name, ActiveCounts] = _read_or_default(
         data, "running", partial(_read_with_timeout, database, fleet.count_active_tasks), {}
     )
-    served: set[Name] = _read_or_default(
+    recently_served: set[Name] = _read_or_default(
         data, "day", partial(_read_with_timeout, database, fleet.recently_served_queues), set()
     )
-    names = {*waiting, *active, *ever_paused, *served, *_backend_queue_pairs(configured)}
+    names = {*waiting, *active, *pause_times, *recently_served, *_backend_queue_pairs(configured)}
     series: dict[str, Mapping[str, Sequence[Point]]] = {}
     for backend in {*configured, *(backend for backend, _ in names)}:
         series[backend] = _read_or_default(
@@ -168,17 +175,17 @@ def load_queues(database: str) -> QueueData:
         )
         names |= {(backend, queue) for queue in series[backend]}
     workers: list[WorkerInfo] = _read_or_default(data, "workers", partial(stats.workers, database, None), [])
-    authors = audit.find_authors(Queue, [(make_key(*name), at) for name, at in ever_paused.items() if at])
-    idle = names - waiting.keys() - active.keys() - {name for name, at in ever_paused.items() if at}
-    for backend, queue in sorted(sorted(names, key=lambda name: (name in idle, name))[:MAX_QUEUES]):
+    authors = audit.find_authors(Queue, [(make_key(*name), at) for name, at in pause_times.items() if at])
+    idle_queues = names - waiting.keys() - active.keys() - {name for name, at in pause_times.items() if at}
+    for backend, queue in sorted(sorted(names, key=lambda name: (name in idle_queues, name))[:MAX_QUEUES]):
         data.rows.append(
             QueueRow(
                 backend=backend,
                 queue=queue,
                 is_configured=queue in configured.get(backend, ()),
                 waiting=waiting.get((backend, queue)),
-                held=active.get((backend, queue), NONE_HELD),
-                paused_at=ever_paused.get((backend, queue)),
+                held=active.get((backend, queue), NO_ACTIVE_TASKS),
+                paused_at=pause_times.get((backend, queue)),
                 paused_by=authors.get(make_key(backend, queue), ""),
                 servers=[worker for worker in workers if worker.serves(backend, queue)],
                 points=series[backend].get(queue, ()),
@@ -191,9 +198,9 @@ def _backend_queue_pairs(configured: Mapping[str, Iterable[str]]) -> set[Name]:
     return {(backend, queue) for backend, queues in configured.items() for queue in queues}
 
 
-def _read_or_default(data: QueueData, name: str, read: Callable[[], T], default: T) -> T:
+def _read_or_default(data: QueueData, name: str, load: Callable[[], T], default: T) -> T:
     try:
-        return read()
+        return load()
     except stats.TooSlow:
         data.slow.append(name)
         return default
@@ -203,12 +210,12 @@ def _load_waiting(database: str) -> dict[Name, QueueBacklog]:
     return {(backlog.backend, backlog.queue): backlog for backlog in stats.waiting(database, None)}
 
 
-def _read_with_timeout(database: str, read: Callable[[str], T]) -> T:
+def _read_with_timeout(database: str, load: Callable[[str], T]) -> T:
     with sql.time_limit(database, stats.LIMIT_SECONDS):
-        return read(database)
+        return load(database)
 
 
 def _load_pause_times(database: str) -> dict[Name, datetime | None]:
-    """Map each queue that was ever paused to the start of its current pause, or to None."""
+    """Map each queue that has ever been paused to the start of its current pause, or to None if it is not paused."""
     rows = Queue.objects.using(database).order_by(F("paused_at").desc(nulls_last=True), "backend", "name")
     return {(row.backend, row.name): row.paused_at for row in rows[:MAX_QUEUES]}

@@ -25,9 +25,9 @@ class ScheduleAction:
 
     Args:
         run: applies the action to one schedule, and returns whether anything changed.
-        applies: whether the action makes sense for a schedule.
+        applies: returns whether the action is available for a schedule.
         logged: the message for the admin log.
-        told: the success messages shown to the user, as a pair for one schedule and for several.
+        told: the success messages for the user, as a (singular, plural) pair.
         question: the title of the confirmation page, or None to skip the confirmation.
         look: the CSS classes of the action's button.
     """
@@ -75,10 +75,11 @@ ACTIONS = {
         run=_run_now,
         applies=lambda row: not row.is_unknown,
         logged="Run by hand.",
-        told=(gettext_lazy("Schedule %s has started a task."), ngettext_lazy("%s task started.", "%s tasks started.")),
+        told=(gettext_lazy("Schedule %s started a task."), ngettext_lazy("%s task started.", "%s tasks started.")),
         question=ngettext_lazy("Run %s schedule now?", "Run %s schedules now?"),
         warning=gettext_lazy(
-            "Each schedule starts a task now, even if it is paused. Its regular run times do not change."
+            "Each schedule will enqueue a task immediately, even if the schedule is paused. Its regular run "
+            "times are not affected."
         ),
         look="default",
     ),
@@ -117,9 +118,9 @@ ACTIONS = {
         ),
         question=ngettext_lazy("Delete %s schedule?", "Delete %s schedules?"),
         warning=gettext_lazy(
-            "Deleted schedules start no more tasks, and their history is deleted. Existing tasks are kept. A "
-            "schedule that was declared in code or created by a program is deleted only if its function no "
-            "longer exists."
+            "Deleting a schedule stops it from starting new tasks and deletes its history. Existing tasks are "
+            "kept. A schedule that was declared in code or created programmatically can only be deleted if "
+            "its function no longer exists."
         ),
         look="dhara-second dhara-grave",
     ),

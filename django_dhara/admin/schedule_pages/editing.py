@@ -26,7 +26,7 @@ from django_dhara.schedules.define import define
 
 
 class Conflict(Exception):
-    """Someone else has changed the schedule, or taken its name. Nothing was saved.
+    """Raised when a schedule cannot be saved, because someone else has changed it or its name is already in use.
 
     Args:
         field: the form field that the message belongs to, or None for the whole form.
@@ -46,7 +46,11 @@ class EditingAdmin(ReadOnlyAdmin):
         return request.user.has_perm("dhara.add_schedule") and self.has_view_permission(request)
 
     def may_edit(self, request: HttpRequest, row: Any) -> bool:
-        """Only schedules added in the admin can be edited. Code or a program would overwrite changes to the others."""
+        """Whether the user may edit this schedule.
+
+        Only schedules that were added in the admin are editable. Changes to any other schedule would be overwritten by
+        the code that defines it.
+        """
         has_permission = request.user.has_perm("dhara.change_schedule") and self.has_view_permission(request)
         return has_permission and row.source == Schedule.Source.ADMIN
 
@@ -76,13 +80,15 @@ class EditingAdmin(ReadOnlyAdmin):
                 form.add_error(conflict.field, conflict.message)
             else:
                 self.message_user(request, _("Schedule %s was saved.") % visible(saved.name), messages.SUCCESS)
-                return HttpResponseRedirect(self.address(schedule_data.key(form.backend.settings.database, saved.pk)))
+                return HttpResponseRedirect(
+                    self.schedule_url(schedule_data.make_key(form.backend.settings.database, saved.pk))
+                )
         return self._render_form(request, form, row, title)
 
     def _render_form(self, request: HttpRequest, form: ScheduleForm, row: Any, title: str) -> HttpResponse:
         recurrence = form.when or (schedule_text.stored_recurrence(row) if row and not form.is_bound else None)
         alias = row.database if row else databases.selected_alias(request)
-        page_url = self.address(row.key) if row else ""
+        page_url = self.schedule_url(row.key) if row else ""
         errors = [error for field in ("cron", "time_zone", "interval") for error in form[field].errors]
         return self.render_schedule_page(
             request,
@@ -100,17 +106,18 @@ class EditingAdmin(ReadOnlyAdmin):
     def render_schedule_page(self, request: HttpRequest, template: str, **context: Any) -> HttpResponse:
         return self.render_page(request, f"admin/dhara/schedule/{template}.html", context)
 
-    # Released under this name.
-    answer = render_schedule_page
-
     # The subclass `ScheduleAdmin` implements the following methods.
 
     def find(self, request: HttpRequest, object_id: str) -> Any:
         raise NotImplementedError
 
-    def address(self, key: str, verb: str = "change") -> str:
+    def schedule_url(self, key: str, verb: str = "change") -> str:
         """Return the URL of the view named by `verb` for the schedule with this key."""
         raise NotImplementedError
+
+    # Old names, kept for backward compatibility.
+    answer = render_schedule_page
+    address = schedule_url
 
 
 def missing_schedule_message(key: object) -> str:
@@ -125,7 +132,7 @@ def save(user: Any, form: ScheduleForm) -> Schedule:
     """
     backend, definition = form.backend, form.definition
     if definition is None:
-        raise ValueError("the form is not valid")
+        raise ValueError("cannot save a schedule from an invalid form")
     database = backend.settings.database
     with transaction.atomic(using=database):
         if form.row:
@@ -140,7 +147,7 @@ def save(user: Any, form: ScheduleForm) -> Schedule:
         if form.row is None and saved.revision > 1:
             raise Conflict("name", _duplicate_name_message())  # someone else created it after the check above
         log_message = f"Changed: {', '.join(form.changed_data) or 'nothing'}." if form.row else "Added."
-        key = schedule_data.key(database, saved.pk)
+        key = schedule_data.make_key(database, saved.pk)
         audit.log_change(user, Schedule, key, saved.name, log_message, databases.now(database))
     return saved
 
@@ -150,15 +157,16 @@ def _duplicate_name_message() -> str:
 
 
 def _rename(form: ScheduleForm, database: str) -> None:
-    """Lock the row and give it the name from the form, because `define()` finds schedules by name.
+    """Lock the schedule's row and update its name, because `define()` looks up schedules by name.
 
-    The row keeps its next slot, so renaming does not start a task.
+    The schedule's next run time is preserved, so renaming does not trigger a run.
     """
     rows = Schedule.objects.using(database).filter(pk=form.row.pk, revision=form.cleaned_data["revision"])
     row = rows.select_for_update(no_key=True).first()
     if row is None:
         message = _(
-            "Someone else has changed this schedule since you opened it. Nothing was saved. Please open it again."
+            "Someone else changed this schedule while you were editing it, so your changes were not saved. "
+            "Please reopen the schedule and try again."
         )
         raise Conflict(None, message)
     name = form.cleaned_data["name"]

@@ -31,7 +31,7 @@ from django_dhara.schedules.define import decode_task_options
 
 #: The maximum displayed length of the arguments, in characters.
 MAX_ARGUMENTS_LENGTH = 20_000
-_OUTCOMES = {Slot.Outcome.STARTED: ("completed", "✓"), Slot.Outcome.BY_HAND: ("running", "▸")}
+_OUTCOME_BADGES = {Slot.Outcome.STARTED: ("completed", "✓"), Slot.Outcome.BY_HAND: ("running", "▸")}
 
 
 def task_badge(site: str | None, task: Any) -> SafeString | str:
@@ -65,7 +65,7 @@ def describe_status(row: Any) -> Iterator[SafeString | str]:
     """Yield sentences that describe the schedule's status."""
     if row.paused_at:
         yield format_html(
-            _("This schedule was paused {}. It starts no tasks until it is resumed."),
+            _("This schedule was paused {}. It will not start any tasks until it is resumed."),
             relative_time_html(row.paused_at, row.now),
         )
     elif row.next_slot is None:
@@ -87,8 +87,8 @@ def detail_rows(row: Any, site: str | None) -> Iterator[tuple[str, Any]]:
     for label, when in (_("Start"), row.starts_at), (_("End"), row.ends_at):
         if when:
             yield label, relative_time_html(when, row.now)
-    yield _("If the previous task has not finished"), _("run anyway") if row.may_overlap else _("skip the slot")
-    yield _("Missed slots to catch up on"), row.makes_up
+    yield _("If the previous task has not finished"), _("run anyway") if row.may_overlap else _("skip this run")
+    yield _("Missed runs to catch up on"), row.makes_up
     if row.jitter_seconds:
         yield _("Jitter"), _("up to %s") % span(row.jitter_seconds)
     for option, value in decode_task_options(row.options).items():
@@ -126,8 +126,8 @@ def _format_last_run(row: Any, site: str | None) -> SafeString | str:
 
 
 def _format_slot(row: Any, outcome: schedule_data.SlotOutcome, site: str | None) -> dict[str, Any]:
-    """Format a slot for the template."""
-    kind, icon = _OUTCOMES.get(Slot.Outcome(outcome.row.outcome), ("canceled", "–"))
+    """Format one of the schedule's past runs (a slot) for the template."""
+    kind, icon = _OUTCOME_BADGES.get(Slot.Outcome(outcome.row.outcome), ("canceled", "–"))
     return {
         "when": relative_time_html(outcome.row.slot, row.now),
         "exact": exact_time(outcome.row.slot),

@@ -75,9 +75,9 @@ class ScheduleChangeList(BoundedChangeList):
         super().get_results(request)
         self.result_list = list(self.result_list)
         schedule_data.attach_details(databases.selected_alias(request), self.result_list)
-        may_see = request.user.has_perm("dhara.view_task")
+        may_view_tasks = request.user.has_perm("dhara.view_task")
         for row in self.result_list:
-            row.may_see = may_see
+            row.may_view_tasks = may_view_tasks
 
 
 @admin.register(Schedule)
@@ -96,7 +96,7 @@ class ScheduleAdmin(EditingAdmin):
         css: ClassVar = {"all": ("dhara/admin.css", "dhara/overview.css", "dhara/fleet.css", "dhara/schedules.css")}
         js = (Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True))
 
-    # The list
+    # The list page
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         rows: QuerySet[Any] = super().get_queryset(request).annotate(now=Now())
@@ -107,7 +107,7 @@ class ScheduleAdmin(EditingAdmin):
 
     @needs_tables
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """Return 403 if the user has no permission for any action. By default, Django shows "No action selected"."""
+        """Reject a POST with 403 if the user may not run any action, instead of showing "No action selected"."""
         if request.method == "POST" and not any(self.may(request, action) for action in ACTIONS.values()):
             raise PermissionDenied
         return super().changelist_view(request, {"now": timezone.now(), **(extra_context or {})})
@@ -115,7 +115,7 @@ class ScheduleAdmin(EditingAdmin):
     @admin.display(description=gettext_lazy("schedule"))
     def name_(self, row: Any) -> SafeString:
         """Show the schedule's name, its function if that differs from the name, and its status."""
-        link = links.link_or_text(self.address(row.key), format_name(row.name, NAME_LENGTH))
+        link = links.link_or_text(self.schedule_url(row.key), format_name(row.name, NAME_LENGTH))
         function = format_name(row.function) if row.function != row.name else ""
         status = format_html_join(" ", "{}", ((badge,) for badge in badges(row)))
         return format_html('{} <span class="dhara-quiet">{}</span> {}', link, function, status)
@@ -136,7 +136,7 @@ class ScheduleAdmin(EditingAdmin):
     def last_(self, row: Any) -> SafeString | str:
         if row.last_task is None:
             return relative_time_html(row.last_slot, row.now)
-        badge = task_badge(self.admin_site.name if row.may_see else None, row.last_task)
+        badge = task_badge(self.admin_site.name if row.may_view_tasks else None, row.last_task)
         return format_html("{} {}", badge, relative_time_html(row.last_task.enqueued_at, row.now))
 
     # Actions
@@ -202,31 +202,37 @@ class ScheduleAdmin(EditingAdmin):
     # The detail page
 
     def get_urls(self) -> list[Any]:
-        edit = self.admin_site.admin_view(self.edit_view)
-        button = self.admin_site.admin_view(self.button_view)
+        edit_view = self.admin_site.admin_view(self.edit_view)
+        button_view = self.admin_site.admin_view(self.button_view)
         return [
-            path("<path:object_id>/edit/", edit, name="dhara_schedule_edit"),
-            *(path(f"<path:object_id>/{verb}/", button, {"verb": verb}, f"dhara_schedule_{verb}") for verb in ACTIONS),
+            path("<path:object_id>/edit/", edit_view, name="dhara_schedule_edit"),
+            *(
+                path(f"<path:object_id>/{verb}/", button_view, {"verb": verb}, f"dhara_schedule_{verb}")
+                for verb in ACTIONS
+            ),
             *super().get_urls(),
         ]
 
     def find(self, request: HttpRequest, object_id: str) -> Any:
         return schedule_data.find(unquote(object_id), databases.selected_alias(request))
 
-    def address(self, key: str, verb: str = "change") -> str:
+    def schedule_url(self, key: str, verb: str = "change") -> str:
         return links.admin_url(self.admin_site.name, f"schedule_{verb}", quote(key))
+
+    # Old names, kept for backward compatibility.
+    address = schedule_url
 
     @needs_tables
     def button_view(self, request: HttpRequest, object_id: str, verb: str) -> HttpResponse:
         """Handle a button on the detail page. It requires a POST; `admin_view` checks the CSRF token."""
         if request.method != "POST":
-            return self.handle_non_post(request, self.address(unquote(object_id)))
+            return self.handle_non_post(request, self.schedule_url(unquote(object_id)))
         if not self.may(request, ACTIONS[verb]):
             raise PermissionDenied
         row = self.find(request, object_id)
         if row is None:
             return self.redirect_with_warning(request, missing_schedule_message(unquote(object_id)))
-        back_url = self.address(row.key)
+        back_url = self.schedule_url(row.key)
         if verb == "remove" and "confirmed" not in request.POST:
             return self._render_confirmation(
                 request, ACTIONS[verb], [row], back=back_url, trail=self.breadcrumbs((visible(row.name), back_url))
@@ -236,7 +242,7 @@ class ScheduleAdmin(EditingAdmin):
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
         """Redirect to the schedule's page, which already shows its history."""
-        return HttpResponseRedirect(self.address(unquote(object_id)))
+        return HttpResponseRedirect(self.schedule_url(unquote(object_id)))
 
     @needs_tables
     def changeform_view(
@@ -253,10 +259,10 @@ class ScheduleAdmin(EditingAdmin):
         context = {
             **page_context(row, slots, site),
             "buttons": [
-                (action.label, self.address(row.key, key), action.look)
+                (action.label, self.schedule_url(row.key, key), action.look)
                 for key, action in ACTIONS.items()
                 if action.applies(row) and self.may(request, action)
             ],
-            "edit": self.address(row.key, "edit") if self.may_edit(request, row) else "",
+            "edit": self.schedule_url(row.key, "edit") if self.may_edit(request, row) else "",
         }
         return self.render_schedule_page(request, "page", **context, **(extra_context or {}))

@@ -29,7 +29,7 @@ from django_dhara.tasks.backends import database_aliases, get_dhara_backend
 MAX_FUNCTIONS = 1000
 
 
-def key(alias: str, id_: int) -> str:
+def make_key(alias: str, id_: int) -> str:
     """Return the key that identifies a schedule in URLs and in the log. Ids are unique only within a database."""
     return f"{id_}@{alias}" if len(database_aliases()) > 1 else str(id_)
 
@@ -55,11 +55,11 @@ def find(key: str, default: str) -> Any:
 
 
 def attach_details(alias: str, rows: Sequence[Any]) -> None:
-    """Add each schedule's last task, and whether its function exists, as attributes."""
+    """Set extra attributes on each schedule, such as its most recent task and whether its function exists."""
     tasks = fetch_tasks_by_id(alias, [row.last_task_id for row in rows])
     missing = _missing_functions({row.function for row in rows})
     for row in rows:
-        row.database, row.key = alias, key(alias, row.pk)
+        row.database, row.key = alias, make_key(alias, row.pk)
         row.last_task = tasks.get(row.last_task_id)
         row.last_state = row.last_task.state if row.last_task else ""
         row.is_unknown = row.function in missing
@@ -85,10 +85,13 @@ def resolve_task(path: str) -> Any:
 def needs_attention_filter(alias: str) -> Q:
     """Return a filter for the schedules that `schedule_text.problems()` reports."""
     functions = Schedule.objects.using(alias).order_by().values_list("function", flat=True).distinct()[:MAX_FUNCTIONS]
-    dead = Exists(Task.objects.filter(pk=OuterRef("last_task_id"), state=State.DEAD))
+    last_task_is_dead = Exists(Task.objects.filter(pk=OuterRef("last_task_id"), state=State.DEAD))
     is_late = Q(LessThan(RawSQL(DUE_SINCE, (), output_field=DateTimeField()), Now() - LATE_AFTER))  # noqa: S611 - a constant
     return Q(paused_at=None) & (
-        Q(dead) | is_late | Q(skipped__gte=SKIPPED_SLOTS_THRESHOLD) | Q(function__in=_missing_functions(functions))
+        Q(last_task_is_dead)
+        | is_late
+        | Q(skipped__gte=SKIPPED_SLOTS_THRESHOLD)
+        | Q(function__in=_missing_functions(functions))
     )
 
 
@@ -98,7 +101,7 @@ def arguments(row: Any) -> redaction.DisplayedArguments:
 
 
 class SlotOutcome(NamedTuple):
-    """A past slot of a schedule, with the task that it started and how late that task was enqueued."""
+    """A past run of a schedule (a slot), the task that it started, and how late that task was enqueued."""
 
     row: Slot
     task: Task | None
@@ -106,12 +109,12 @@ class SlotOutcome(NamedTuple):
 
 
 def history(schedule: Any) -> Any:
-    """Return all slots of a schedule, newest first."""
+    """Return the schedule's past runs (`Slot` rows), newest first."""
     return Slot.objects.using(schedule.database).filter(schedule_id=schedule.pk).order_by("-slot")
 
 
 def slot_outcomes(schedule: Any, slots: Iterable[Slot]) -> list[SlotOutcome]:
-    """Return each slot with its task and how late a worker enqueued it. Jitter does not count as lateness."""
+    """Return the task of each past run, and how late it was enqueued. Jitter does not count as lateness."""
     rows = list(slots)
     tasks = fetch_tasks_by_id(schedule.database, [row.task_id for row in rows])
     return [SlotOutcome(row, tasks.get(row.task_id), _lateness(schedule, row)) for row in rows]
@@ -134,7 +137,7 @@ def find_backend(alias: str) -> DharaBackend | None:
 
 
 def schedulable_functions(only: str = "") -> list[str]:
-    """Return the dotted paths of the functions that can be scheduled. `only` limits them to one backend alias."""
+    """Return the dotted paths of all schedulable functions. If `only` is a backend alias, filter by that backend."""
     with suppress(Exception):  # if a module fails to import, list the functions that were found
         registry.discover()
     tasks = {path: registry.known(path) for path in registry.paths()}

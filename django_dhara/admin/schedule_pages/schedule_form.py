@@ -1,4 +1,7 @@
-"""The schedule form. It shows the validation errors of `cron()`, `every()`, `bind()` and `schedules.set()`."""
+"""The form for adding and editing schedules.
+
+Validation is delegated to `cron()`, `every()`, `bind()` and `schedules.set()`, and the form displays their errors.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ UNITS = {
     "seconds": gettext_lazy("seconds"),
 }
 _SECONDS = {"days": 86_400, "hours": 3600, "minutes": 60, "seconds": 1}
-#: An expression that is always valid, used to validate the other options one at a time.
+#: A cron expression that is known to be valid. It is a placeholder for validating the other options one at a time.
 _VALID_CRON = "0 0 * * *"
 
 
@@ -127,7 +130,7 @@ class ScheduleForm(forms.Form):
             attrs={"class": "vTextField", "list": "dhara-zones", "autocomplete": "off", "spellcheck": "false"}
         ),
         help_text=gettext_lazy(
-            "For the cron expression, such as Europe/Berlin. Leave empty to use the project's time zone."
+            "The time zone for the cron expression, such as Europe/Berlin. Leave empty to use the project's time zone."
         ),
     )
     interval = IntervalField(label=gettext_lazy("Or every"), required=False)
@@ -135,7 +138,7 @@ class ScheduleForm(forms.Form):
         label=gettext_lazy("Start"),
         required=False,
         widget=AdminSplitDateTime,
-        help_text=gettext_lazy("The schedule does not run before this time. Intervals are counted from it."),
+        help_text=gettext_lazy("The schedule does not run before this time. Intervals are measured from this time."),
     )
     end = forms.SplitDateTimeField(
         label=gettext_lazy("End"),
@@ -145,22 +148,24 @@ class ScheduleForm(forms.Form):
     )
     overlap = forms.ChoiceField(
         label=gettext_lazy("If the previous task has not finished"),
-        choices=(("skip", gettext_lazy("skip the slot")), ("allow", gettext_lazy("run anyway"))),
+        choices=(("skip", gettext_lazy("skip this run")), ("allow", gettext_lazy("run anyway"))),
     )
     missed = forms.IntegerField(
-        label=gettext_lazy("Missed slots to catch up on"),
+        label=gettext_lazy("Missed runs to catch up on"),
         initial=1,
         min_value=0,
         max_value=MISSED["all"],
         help_text=gettext_lazy(
-            "How many of the most recent missed slots to run after workers were down. With 0, a slot runs "
-            "only if it is at most a minute late."
+            "The number of most recent missed runs to catch up on after workers have been down. If 0, a run "
+            "is skipped when it is more than a minute late."
         ),
     )
     jitter = forms.FloatField(
         label=gettext_lazy("Jitter in seconds"),
         initial=0,
-        help_text=gettext_lazy("Random delay of up to this many seconds, so that schedules do not all start at once."),
+        help_text=gettext_lazy(
+            "Adds a random delay of up to this many seconds, so that schedules do not all start at once."
+        ),
     )
     queue = forms.CharField(
         label=gettext_lazy("Queue"), required=False, help_text=gettext_lazy("Leave empty to use the task's default.")
@@ -226,9 +231,9 @@ class ScheduleForm(forms.Form):
             return
         args, kwargs = self._get_arguments()
         with self._report_errors_on("args" if args or not kwargs else "kwargs"):
-            limit = self.backend.settings.max_payload_bytes
+            max_bytes = self.backend.settings.max_payload_bytes
             self.definition = build_definition(
-                self.cleaned_data["name"], "ADMIN", self.when, Call(task, tuple(args), kwargs), max_bytes=limit
+                self.cleaned_data["name"], "ADMIN", self.when, Call(task, tuple(args), kwargs), max_bytes=max_bytes
             )
 
     def _build_recurrence(self) -> None:
@@ -253,15 +258,15 @@ class ScheduleForm(forms.Form):
             options |= {"tz": data["time_zone"]} if expression else {"seconds": seconds}
             self.when = cron(expression, **options) if expression else every(**options)
 
-    def _keeps_function(self) -> bool:
-        """Whether the schedule already has the chosen function, perhaps under an earlier name."""
+    def _is_same_function(self) -> bool:
+        """Whether the chosen function is the one that the schedule already uses, even if it has since been renamed."""
         task = schedule_data.resolve_task(self.cleaned_data["function"])
         return bool(self.row and task) and self.row.function in registry.names_of(task)
 
     def _build_task(self) -> Any:
         """Return the chosen task with the form's queue and priority. Options that are not in the form are kept."""
         task = schedule_data.resolve_task(self.cleaned_data["function"])
-        if self._keeps_function():
+        if self._is_same_function():
             with self._report_errors_on("function"):
                 task = task.using(**{**decode_task_options(self.row.options), "queue_name": None, "priority": None})
         for field, option in (("queue", "queue_name"), ("priority", "priority")):
@@ -276,7 +281,7 @@ class ScheduleForm(forms.Form):
     def _get_arguments(self) -> tuple[list[Any], dict[str, Any]]:
         args, kwargs = self.cleaned_data["args"], self.cleaned_data["kwargs"]
         # Do not pass hidden arguments to a different function, whose redaction rules might reveal them.
-        if self.hides_arguments and not (args or kwargs) and self._keeps_function():
+        if self.hides_arguments and not (args or kwargs) and self._is_same_function():
             return self.row.payload["args"], self.row.payload["kwargs"]
         return args, kwargs
 

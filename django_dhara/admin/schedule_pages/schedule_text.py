@@ -1,4 +1,4 @@
-"""Describes a schedule's times and problems in words."""
+"""Human-readable descriptions of when a schedule runs and of any problems with it."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from django_dhara.schedules.define import load_recurrence
 from django_dhara.schedules.options import Recurrence, get_time_zone
 from django_dhara.states import State
 
-#: The number of runs in a preview.
+#: The number of upcoming runs to show in the preview.
 PREVIEW_RUNS = 5
-#: How overdue a schedule must be to count as late, and how many consecutive skipped slots count as a problem.
+#: How overdue a schedule must be to count as late, and how many consecutive skipped runs count as a problem.
 LATE_AFTER, SKIPPED_SLOTS_THRESHOLD = timedelta(minutes=1), 3
 _UNITS = (("%s d", 86_400), ("%s h", 3600), ("%s min", 60), ("%s s", 1))
 
@@ -57,7 +57,7 @@ def describe_interval(seconds: float) -> str:
 
 
 def describe_cron(line: str) -> str:
-    """Describe a common cron expression in words. Return "" for others, which are easier to read as they are."""
+    """Describe a common cron expression in words. Return "" if the expression is too complex to describe simply."""
     match line.split():
         case ["*", "*", "*", "*", "*"]:
             return describe_interval(60)
@@ -133,7 +133,7 @@ class Problem(NamedTuple):
 
 
 def failed_to_start(row: Any) -> bool:
-    """Whether a worker failed to start the next slot. If so, `due_at` is the time of the next attempt."""
+    """Whether a worker tried and failed to enqueue the next run. If so, `due_at` is the time of the next attempt."""
     if row.due_at is None or row.next_slot is None:
         return False
     return bool((to_utc(row.due_at) - to_utc(row.next_slot)).total_seconds() > row.jitter_seconds + 0.5)
@@ -147,7 +147,7 @@ def _delay_problems(row: Any) -> Iterator[Problem]:
     elif row.due_at and row.due_at < row.now - LATE_AFTER:
         yield Problem(
             _("Late"),
-            _("The schedule is overdue. No live worker serves its backend, or none can import its function."),
+            _("This schedule is overdue. Either its backend has no live worker, or no worker can import its function."),
         )
 
 
@@ -158,17 +158,20 @@ def problems(row: Any) -> Iterator[Problem]:
     if row.is_unknown:
         yield Problem(
             _("Function unknown"),
-            _("The function does not exist in this site's code. Workers that can import it still run the schedule."),
+            _(
+                "This schedule's function was not found in this site's code. Workers that can import it will "
+                "still run the schedule."
+            ),
         )
     yield from _delay_problems(row)
     if row.last_state == State.DEAD:
         yield Problem(
             _("Last task dead"),
-            _("The last task has used up its attempts. The schedule remains active."),
+            _("The most recent task has used up all its attempts. The schedule is still active."),
         )
     if row.skipped >= SKIPPED_SLOTS_THRESHOLD:
-        message = ngettext("%s slot skipped", "%s slots skipped", row.skipped) % row.skipped
-        yield Problem(message, _("Slots are being skipped because the previous task has not finished."))
+        message = ngettext("%s run skipped", "%s runs skipped", row.skipped) % row.skipped
+        yield Problem(message, _("Runs are being skipped because the previous task has not finished."))
 
 
 def badges(row: Any) -> list[SafeString]:

@@ -51,24 +51,27 @@ def describe_status(worker: Any) -> Iterator[SafeString | str]:
             yield format_html(_("This worker is alive. Its last heartbeat was {} ago."), heartbeat_age)
         case Status.DRAINING:
             yield _(
-                "This worker is draining: it claims no more tasks, lets running tasks finish within the drain "
-                "timeout, and then exits."
+                "This worker is draining. It has stopped claiming tasks, and will exit when its running tasks "
+                "finish or the drain timeout expires."
             )
         case Status.LATE:
             yield format_html(
                 _(
-                    "This worker has sent no heartbeat for {}, longer than its lease of {} s. It has died, or cannot "
-                    "reach the database."
+                    "This worker has not sent a heartbeat for {}, which is longer than its lease of {} s. Either it "
+                    "has died or it cannot reach the database."
                 ),
                 heartbeat_age,
                 f"{worker.lease_seconds:g}",
             )
             yield _("Other workers will take over its tasks when their leases expire. You do not need to do anything.")
         case Status.LOST:
-            message = _("This worker is lost: it has sent no heartbeat for {}. It was killed, or its machine is down.")
+            message = _(
+                "This worker is lost: it has not sent a heartbeat for {}. Either it was killed or its machine is down."
+            )
             yield format_html(message, heartbeat_age)
             yield _(
-                "Other workers have taken over its tasks. It is removed from the list a day after its last heartbeat."
+                "Other workers have taken over its tasks. This worker will be removed from the list one day after "
+                "its last heartbeat."
             )
         case Status.STOPPED:
             yield format_html(
@@ -80,8 +83,8 @@ def format_uptime(worker: Any) -> SafeString:
     """Format a worker's version and uptime. If it is no longer alive, the uptime ends at its last heartbeat."""
     if worker.status in (Status.ALIVE, Status.DRAINING):
         return format_html(_("{}, up {}"), visible(worker.version), age_html(worker.started_at, worker.now))
-    last = worker.stopped_at or worker.heartbeat_at
-    return format_html(_("{}, was up {}"), visible(worker.version), age_html(worker.started_at, last))
+    ended_at = worker.stopped_at or worker.heartbeat_at
+    return format_html(_("{}, was up {}"), visible(worker.version), age_html(worker.started_at, ended_at))
 
 
 def detail_rows(worker: Any) -> Iterator[tuple[str, Any]]:
@@ -90,7 +93,7 @@ def detail_rows(worker: Any) -> Iterator[tuple[str, Any]]:
     yield _("Process"), host_and_pid(worker)
     yield _("Queues"), format_queues(worker)
     yield _("Busy slots"), format_slots(worker)
-    yield _("Runs in 5 min"), format_run_counts(worker.settled)
+    yield _("Runs in 5 min"), format_run_counts(worker.recent_totals)
     yield _("Memory"), format_memory(worker)
     yield _("Started"), relative_time_html(worker.started_at, worker.now)
     yield _("Heartbeat"), relative_time_html(worker.heartbeat_at, worker.now)
@@ -117,13 +120,13 @@ def _format_names(names: Any) -> SafeString:
 
 
 def format_slots(worker: Any) -> SafeString | str:
-    """Format busy and total slots. Coroutines and tasks claimed in advance can exceed the total."""
-    number = worker.running[0].number if worker.running else 0
-    text = f"{min(number, worker.concurrency)}/{worker.concurrency}"
-    if number <= worker.concurrency:
+    """Format slot usage as "busy/total". Async and prefetched tasks beyond the total are shown as "+N"."""
+    task_count = worker.running[0].number if worker.running else 0
+    text = f"{min(task_count, worker.concurrency)}/{worker.concurrency}"
+    if task_count <= worker.concurrency:
         return text
-    title = _("Coroutines and tasks claimed in advance, which do not occupy a slot")
-    extra = f"+{grouped(number - worker.concurrency)}"
+    title = _("Async tasks and prefetched tasks, which do not occupy a slot")
+    extra = f"+{grouped(task_count - worker.concurrency)}"
     return format_html('{} <span class="dhara-quiet" title="{}">{}</span>', text, title, extra)
 
 

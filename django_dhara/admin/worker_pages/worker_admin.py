@@ -48,14 +48,17 @@ from django_dhara.stats import LOST_SECONDS, Tally
 
 
 class StatusFilter(Filter):
-    """Filters workers by status. Lost and stopped workers are hidden by default, since every restart leaves one."""
+    """Filters workers by status.
+
+    Lost and stopped workers are hidden by default, because every restart adds another one to the list.
+    """
 
     title = gettext_lazy("status")
     parameter_name = "status"
     _CHOICES: ClassVar = {
         None: Q(status__in=PRESENT),
         "late": Q(status=Status.LATE),
-        # This matches the number of lost workers shown on the overview page.
+        # This filter selects the same workers that the overview page counts as lost.
         "lost_lately": Q(status=Status.LOST, heartbeat_at__gt=Now() - timedelta(seconds=LOST_SECONDS)),
         "lost": Q(status=Status.LOST),
         "stopped": Q(status=Status.STOPPED),
@@ -72,9 +75,9 @@ class StatusFilter(Filter):
         ]
 
     def choices(self, changelist: Any) -> Any:
-        present, *others = super().choices(changelist)
-        yield {**present, "display": _("Current")}
-        yield from others
+        default_choice, *other_choices = super().choices(changelist)
+        yield {**default_choice, "display": _("Current")}
+        yield from other_choices
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         if self.value() not in self._CHOICES:
@@ -94,7 +97,7 @@ class WorkerChangeList(BoundedChangeList):
         for worker in self.result_list:
             worker.database = alias
             worker.running = running.get(worker.pk, [])
-            worker.settled = totals.get(str(worker.pk)) or Tally()
+            worker.recent_totals = totals.get(str(worker.pk)) or Tally()
 
 
 @admin.register(Worker)
@@ -122,7 +125,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         css: ClassVar = {"all": ("dhara/overview.css", "dhara/fleet.css")}
         js = (Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True))
 
-    # The list
+    # The list page
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         return fleet.with_status(super().get_queryset(request))
@@ -184,13 +187,13 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("5 min"))
     def settled_(self, worker: Any) -> SafeString | str:
-        return format_run_counts(worker.settled)
+        return format_run_counts(worker.recent_totals)
 
     @admin.display(description=gettext_lazy("memory"))
     def memory_(self, worker: Any) -> str:
         return format_memory(worker)
 
-    # Drain
+    # Draining workers
 
     def has_drain_permission(self, request: HttpRequest) -> bool:
         return self.may(request, Command.Verb.DRAIN)
@@ -212,7 +215,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         return None
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """Return 403 if the user may not drain workers. By default, Django would show "No action selected"."""
+        """Reject a POST with 403 if the user may not drain workers, instead of showing "No action selected"."""
         if request.method == "POST" and not self.has_drain_permission(request):
             raise PermissionDenied
         return super().changelist_view(request, {"now": timezone.now(), **(extra_context or {})})
@@ -226,9 +229,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         count = len(workers)
         context = {
             "title": ngettext("Drain %s worker?", "Drain %s workers?", count) % grouped(count),
-            "workers": [
-                (badge(selected.status), worker_name(selected), format_queues(selected)) for selected in workers
-            ],
+            "workers": [(badge(worker.status), worker_name(worker), format_queues(worker)) for worker in workers],
             "ids": [worker.pk for worker in workers],
             "action": request.get_full_path(),
             "back": request.get_full_path(),
@@ -290,18 +291,18 @@ class WorkerAdmin(ReadOnlyAdmin):
     def _page_context(self, request: HttpRequest, worker: Any) -> dict[str, Any]:
         alias, is_present = worker.database, worker.status in PRESENT
         worker.running = worker_data.running_tasks(alias, [worker.pk], MAX_TASKS_ON_PAGE).get(worker.pk, [])
-        worker.settled = worker_data.recent_totals(alias).get(str(worker.pk)) or Tally()
+        worker.recent_totals = worker_data.recent_totals(alias).get(str(worker.pk)) or Tally()
         commands, pending_verbs = worker_data.recent_commands(alias, worker.pk), set()
         for command in commands:
             if command.answered_at is None:
                 pending_verbs.add(command.verb)
         may_view_stacks = self.may(request, Command.Verb.STACKS)
         stack_replies = (
-            [sent for sent in commands if sent.verb == Command.Verb.STACKS and sent.answered_at]
+            [command for command in commands if command.verb == Command.Verb.STACKS and command.answered_at]
             if may_view_stacks
             else []
         )
-        applicable = {
+        available_commands = {
             Command.Verb.DRAIN: worker.status in (Status.ALIVE, Status.LATE),
             Command.Verb.STACKS: is_present,
         }
@@ -315,7 +316,7 @@ class WorkerAdmin(ReadOnlyAdmin):
             "status_sentences": describe_status(worker),
             "buttons": [
                 (LABELS[verb], self._reverse(verb.lower(), worker.pk), verb in pending_verbs)
-                for verb, applies in applicable.items()
+                for verb, applies in available_commands.items()
                 if applies and self.may(request, verb)
             ],
             "facts": [*detail_rows(worker)],
@@ -346,17 +347,17 @@ def _missing_worker_message(id_: object) -> str:
     return _("Worker %s does not exist. Workers are removed a day after their last heartbeat.") % visible(id_)
 
 
-def _command_result_message(verb: Command.Verb, sent: int, skipped: int) -> str:
+def _command_result_message(verb: Command.Verb, sent_count: int, skipped_count: int) -> str:
     if verb == Command.Verb.STACKS:
-        if sent:
+        if sent_count:
             return _("The request was sent. The stack traces will appear below.")
         return _("A request is already pending, or the worker is no longer running.")
-    message = ngettext("%s worker asked to drain", "%s workers asked to drain", sent) % grouped(sent)
-    if not skipped:
+    message = ngettext("%s worker asked to drain", "%s workers asked to drain", sent_count) % grouped(sent_count)
+    if not skipped_count:
         return f"{message}."
     skipped_message = ngettext(
-        "%s is already draining or no longer running", "%s are already draining or no longer running", skipped
-    ) % grouped(skipped)
+        "%s is already draining or no longer running", "%s are already draining or no longer running", skipped_count
+    ) % grouped(skipped_count)
     return f"{message}, {skipped_message}."
 
 

@@ -19,7 +19,7 @@ from django_dhara.stats import RANGES, Point, Tally
 
 #: The maximum number of running tasks shown for a worker, in the list and on its page.
 MAX_TASKS_IN_LIST, MAX_TASKS_ON_PAGE = 5, 50
-#: How many of the newest rows in the command table are searched for a worker's commands, and how many are shown.
+#: The number of recent rows in the command table to search for a worker's commands, and the number of commands to show.
 MAX_COMMANDS_SEARCHED, MAX_COMMANDS_SHOWN = 10_000, 10
 #: The maximum number of threads to show, and the maximum length of a stack trace. Truncation keeps the innermost calls.
 MAX_THREADS, MAX_STACK_LENGTH = 300, 6000
@@ -59,11 +59,11 @@ def last_hour_series(alias: str, worker: UUID) -> Sequence[Point]:
 def recent_commands(alias: str, worker: UUID) -> Sequence[Command]:
     """Return the latest commands sent to this worker, newest first. Commands about a single task are excluded."""
     commands = Command.objects.using(alias)
-    oldest = (
+    cutoff_id = (
         commands.order_by("-pk").values_list("pk", flat=True)[MAX_COMMANDS_SEARCHED : MAX_COMMANDS_SEARCHED + 1].first()
     )
     worker_verbs = (Command.Verb.DRAIN, Command.Verb.STACKS)
-    matching = commands.filter(worker_id=worker, verb__in=worker_verbs, argument__isnull=True, pk__gt=oldest or 0)
+    matching = commands.filter(worker_id=worker, verb__in=worker_verbs, argument__isnull=True, pk__gt=cutoff_id or 0)
     return list(matching.defer("answer").order_by("-pk")[:MAX_COMMANDS_SHOWN])
 
 
@@ -79,13 +79,17 @@ class Stack(NamedTuple):
         return visible(", ".join(self.threads[:3]) + (" …" if len(self.threads) > 3 else ""))
 
     @property
-    def where(self) -> str:
+    def location(self) -> str:
         """The innermost frame in the project's own code, or the innermost frame overall if there is none."""
         return tracebacks.error_location(self.text, "")
 
     @property
-    def shown(self) -> str:
+    def display_text(self) -> str:
         return visible_lines(self.text)
+
+    # Old names, kept for backward compatibility.
+    where = location
+    shown = display_text
 
 
 # A worker's response (the `answer` column) can be megabytes long, so only the part that is displayed is fetched.
@@ -97,7 +101,7 @@ CROSS JOIN LATERAL jsonb_each_text(answer) AS stack(thread, text) ORDER BY threa
 
 
 def stacks(alias: str, command: Command) -> list[Stack]:
-    """Return the stacks from the response to a STACKS command. Those most likely to show a problem come first.
+    """Return the stack traces from a worker's response to a STACKS command, most relevant first.
 
     Stacks in the project's code come first, since they may show a hanging task. Longer stacks come next, since idle
     threads have short ones. The main thread is last, because it only runs the worker's control loop.
