@@ -95,7 +95,7 @@ def test_a_line_and_tz_must_agree_on_the_time_zone():
         ("@every 5m", "use every(minutes=5)."),
         ("@every 1h30m", "use every(hours=1, minutes=30)."),
         ("@every 500ms", "use every(minutes=5)."),
-        ("@reboot", "enqueue the task from the script"),
+        ("@reboot", "Enqueue the task from your startup"),
         ("H/15 * * * *", "Write a number in place of H, and use jitter"),
         ("0 H(0-7) * * *", "Write a number in place of H, and use jitter"),
         ("0 3 * * mon #2", "6 fields"),
@@ -141,8 +141,8 @@ def test_a_long_line_is_refused_but_a_stored_one_still_loads():
         ("0 9 1-7 * 1", "is 1-7, and also whenever the day of week is 1", "write '0 9 * * 1#1'"),
         ("0 9 15-21 * fri", "is 15-21, and also", "write '0 9 * * fri#3'"),
         ("0 9 13 * 5", "is 13, and also", "check that condition in your function"),
-        ("* */12 * * *", "every minute of the hours", "write '0 */12 * * *'"),
-        ("* 3 * * *", "every minute of the hours", "write '0 3 * * *'"),
+        ("* */12 * * *", "every minute during the selected hours", "write '0 */12 * * *'"),
+        ("* 3 * * *", "every minute during the selected hours", "write '0 3 * * *'"),
     ],
 )
 def test_warns_about_what_a_misleading_line_means(line, meaning, remedy):

@@ -151,7 +151,7 @@ def test_an_invalid_interval_is_refused(given, shown):
 
 def test_contradictory_options_are_refused():
     for missed in ("all", 2):
-        with pytest.raises(ScheduleError, match="use overlap='allow', or missed='latest'"):
+        with pytest.raises(ScheduleError, match="use overlap='allow' or missed='latest'"):
             cron(DAILY, missed=missed, overlap="skip")
         assert cron(DAILY, missed=missed).overlaps
     assert not cron(DAILY, missed=1, overlap="skip").overlaps

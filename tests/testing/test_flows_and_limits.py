@@ -169,7 +169,7 @@ def test_the_limits_of_a_call_are_asserted():
     for limit, key in [(API, 8), (Limit(5), 7), (Limit(6), None), ("pdf", None)]:
         with pytest.raises(AssertionError, match=r"Its limits are: Limit\(5.*Rate\(10.* with the key '7'"):
             assert_limited(fetch.bind(7), limit, key=key)
-    with pytest.raises(AssertionError, match=r"under a limit\. Its limits are: none"):
+    with pytest.raises(AssertionError, match=r"subject to a limit\. Its limits are: none"):
         assert_limited(echo.bind())
     with pytest.raises(TypeError, match="bind"):
         assert_limited(fetch)
