@@ -176,7 +176,7 @@ def test_a_flow_is_not_deleted_while_a_task_that_waits_for_it_is_being_enqueued(
         shipped = echo.using(after=members).enqueue()
         deletion = operator.start(Flow(members[0]).delete)
         wait(deletion, operator, watcher)
-    with pytest.raises(ValueError, match="of this flow"):
+    with pytest.raises(ValueError, match=r"Cannot delete (this|a) flow"):
         deletion.result()
     assert (run_all(), states(shipped, members[0])) == ([], ["HELD", "DEAD"])
 
