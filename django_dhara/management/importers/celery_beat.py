@@ -118,7 +118,7 @@ def _translate_call(name: str, args: Any, kwargs: Any, raw_options: Mapping[str,
         queue = options.get("queue")
         return replace(translation, task=translation.task.using(queue_name="default" if queue == "celery" else queue))
     encoded, expires = _arguments.encode(task, args, kwargs), options.get("expire_seconds") or options.get("expires")
-    metadata = _sending.beat_metadata(options, _arguments.build_order_note(task, *encoded), lasts=expires)
+    metadata = _sending.beat_metadata(options, _arguments.build_order_note(task, *encoded), lifetime=expires)
     configured_task = translation.task.using(**_options.call_options(task, args, kwargs, options), metadata=metadata)
     return Translation(configured_task, *encoded, translation.notes)
 
