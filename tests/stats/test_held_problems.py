@@ -142,7 +142,7 @@ def test_invalid_pause_arguments_are_refused():
         "": "Specify one of",
         "default --limit pdf": "Specify one of",
         "default --until 1h": "when pausing a queue",
-        "default --key 7": "needs --limit",
+        "default --key 7": "requires --limit",
         "--limit pfd": "Known limits: .*pdf",
         "--limit pdf --key 7": "has no keys",
         "--limit pdf --until yesterday": "not 'yesterday'",
