@@ -4,6 +4,7 @@ DharaError
 ├── PayloadError (ValueError)          arguments or a result that cannot be stored as JSON
 │   ├── PayloadTypeError (TypeError)   ... because of a value's type
 │   ├── PayloadTooLarge                ... because of its size
+│   ├── InstanceMissing                a model instance in the arguments or the result has been deleted
 │   └── ResultMissing                  accessing a return value that could not be stored
 ├── ArgumentsError (TypeError)         arguments that do not match the function's signature
 ├── IdempotencyConflict                the same idempotency key with other arguments
@@ -39,6 +40,7 @@ __all__ = [
     "DharaError",
     "Discard",
     "IdempotencyConflict",
+    "InstanceMissing",
     "IsolationError",
     "LeaseLost",
     "NotCommitted",
@@ -75,6 +77,10 @@ class PayloadTypeError(PayloadError, TypeError):
 
 class PayloadTooLarge(PayloadError):
     """The arguments exceed `MAX_PAYLOAD_BYTES`, or the result exceeds `MAX_RESULT_BYTES`."""
+
+
+class InstanceMissing(PayloadError):
+    """A model instance in a task's arguments or result no longer exists. If it is an argument, the task is DEAD."""
 
 
 class ResultMissing(PayloadError):

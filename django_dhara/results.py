@@ -19,7 +19,7 @@ from django_dhara.compat import TaskResult as DjangoTaskResult
 from django_dhara.database import sql
 from django_dhara.database.schema import optional_column
 from django_dhara.durations import to_seconds
-from django_dhara.encoding import payload
+from django_dhara.encoding import calls, payload, rare_options
 from django_dhara.errors import IsolationError, ResultMissing, TaskFailed, UnknownFunction
 from django_dhara.humanize import strip_isolates
 from django_dhara.states import State
@@ -93,10 +93,12 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
         Raises:
             ValueError: (as in Django) the task has not succeeded.
             ResultMissing: the task has succeeded, but the value could not be stored. This is a ValueError, too.
+            InstanceMissing: the value contains a model instance that no longer exists.
         """
         if self.state == State.COMPLETED and self.reason:
             raise ResultMissing(f"Task {self.id} of {self.task.module_path} has completed. {self.reason}")
-        return super(TaskResult, self).return_value  # bare super() fails in a dataclass with slots
+        value = super(TaskResult, self).return_value  # bare super() fails in a dataclass with slots
+        return value.restore(self.task) if isinstance(value, calls.TypedResult) else value
 
     @property
     def attempts(self) -> int:
@@ -226,6 +228,7 @@ def new_task_result(
     task: DjangoTask, id_: str, now: datetime, encoded: payload.Encoded, backend: str, state: State = State.PENDING
 ) -> TaskResult:
     """Build the result of a task that has just been inserted, and is not committed yet."""
+    args, kwargs = encoded.received
     return TaskResult(
         status=TaskResultStatus.READY,
         task=task,
@@ -235,8 +238,8 @@ def new_task_result(
         started_at=None,
         last_attempted_at=None,
         finished_at=None,
-        args=encoded.args,
-        kwargs=encoded.kwargs,
+        args=args,
+        kwargs=kwargs,
         backend=backend,
         errors=[],
         worker_ids=[],
@@ -251,6 +254,7 @@ def result_from_row(
     kwargs: dict[str, Any],
     *,
     imports: bool = True,
+    types: payload.Types | None = None,
 ) -> TaskResult:
     """Build the result of a task from its row.
 
@@ -258,6 +262,7 @@ def result_from_row(
         attempts: its failed and lost runs, oldest first.
         imports: whether the function's module may be imported. If not, `missing_task` stands in for a function that
             this process has not loaded yet.
+        types: the type notes of `args` and `kwargs`.
     """
     attempts = list(attempts)
     errors = [TaskError(exception_class_path=a.error_class, traceback=a.traceback) for a in attempts]
@@ -267,8 +272,10 @@ def result_from_row(
         worker_ids.append(str(row.worker_id))
     if row.state == State.CANCELED:
         append_canceled_error(errors)
+    task = task_from_row(row, imports=imports)
+    args, kwargs = calls.restore_call_if_possible(task, args, kwargs, types)
     return build_result(
-        task_from_row(row, imports=imports),
+        task,
         id=str(row.id),
         state=State(row.state) if row.state in STATUS else State.HELD,  # a later version may have more states
         reason=getattr(row, "reason_if_present", None),
@@ -281,7 +288,7 @@ def result_from_row(
         backend=row.backend,
         errors=errors,
         worker_ids=worker_ids,
-        return_value=row.result,
+        return_value=calls.stored_result(row.result, rare_options.result_type(row.metadata)),
         progress=row.progress,
         counted=row.failures + row.lost + has_current,
     )
@@ -382,4 +389,5 @@ def read_results(rows: models.TaskQuerySet, *, imports: bool = True) -> Iterator
         found = list(annotated.annotate(reason_if_present=sql.text(optional_column("dhara_task", "reason"))))
     for row in found:
         runs = [Attempt(**run) for run in row.history]
-        yield row, result_from_row(row, runs, *payload.decode(row.text), imports=imports)
+        call = payload.read(row.text)
+        yield row, result_from_row(row, runs, call.args, call.kwargs, imports=imports, types=call.types)

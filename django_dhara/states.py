@@ -109,6 +109,8 @@ class Completed:
 
     result: str
     warning: str | None = None
+    #: The type note of the result as JSON text, if the result contains values that JSON does not have.
+    type_note: str | None = None
     verb = "complete"
 
     @property

@@ -54,7 +54,8 @@ IS_NEEDED = f"""(EXISTS (
 ) OR EXISTS (
     SELECT FROM dhara_task AS child
     WHERE child.parent_id = dhara_task.id
-      AND CASE WHEN child.state <> 'COMPLETED' AND pg_column_size(child.payload) < 500 THEN child.payload ? 'ended' END
+      AND CASE WHEN child.state <> 'COMPLETED' AND pg_column_size(child.payload) < 500
+               THEN child.payload ? 'ended' AND NOT child.payload ? 'types' END
     OFFSET 0))"""
 #: The links that are deleted with a task: those that it owns and, if it has succeeded, those that make it a member of a
 #: set or a part of another task.

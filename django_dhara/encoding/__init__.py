@@ -1,0 +1,11 @@
+"""Converts arguments, results and errors to what PostgreSQL stores, and back.
+
+calls.py         the entry point for the arguments and the result of a call
+payload.py       JSON arguments and results, errors, and names
+jsonb.py         which JSON values PostgreSQL refuses or changes
+typed.py         turns UUIDs, dataclasses and the like into plain JSON and a type note
+restore.py       rebuilds those values
+annotations.py   finds the classes that a function's annotations mention
+rare_options.py  the task options that are stored in the metadata
+ids.py           new ids
+"""

@@ -34,9 +34,13 @@ __all__ = [
     "MAX_DEPTH",
     "MAX_DIGITS",
     "UNSTORABLE_CHARACTERS",
+    "Refused",
     "Walk",
+    "class_name",
     "compact",
     "fitting",
+    "key_path",
+    "normalise_leaf",
     "normalised",
     "scalar",
     "storable",
@@ -90,7 +94,7 @@ def normalised(value: object, root: str, walk: "Walk") -> Any:
     """
     try:
         return _any(value, walk, 1)
-    except _Refused as refused:
+    except Refused as refused:
         raise refused.under(root) from refused.__cause__
     except Exception as error:  # for example, another thread changed a list, or the stack is nearly full
         raise PayloadError(f"{root}: could not be read: {type(error).__name__}") from error
@@ -122,24 +126,24 @@ class Walk:
     def charge(self, size: int) -> None:
         self.left -= size
         if self.left < 0:
-            raise _Refused(_too_large(f"at least {self.max_bytes - self.left:,}", self.max_bytes), PayloadTooLarge)
+            raise Refused(_too_large(f"at least {self.max_bytes - self.left:,}", self.max_bytes), PayloadTooLarge)
 
     def enter(self, depth: int, size: int) -> None:
         if depth > MAX_DEPTH:
-            raise _Refused(f"the value is nested more than {MAX_DEPTH} levels deep or contains itself; flatten it")
+            raise Refused(f"the value is nested more than {MAX_DEPTH} levels deep or contains itself; flatten it")
         self.charge(size)
 
     def converts(self, what: str) -> None:
         if self.strict:
-            raise _Refused(f"{what}; strict mode does not allow values that change when stored")
+            raise Refused(f"{what}; strict mode does not allow values that change when stored")
 
     def mended(self, instead: Any, reason: str) -> Any:
         if self.mend:
             return instead
-        raise _Refused(reason)
+        raise Refused(reason)
 
 
-class _Refused(Exception):
+class Refused(Exception):
     """The value cannot be stored. As the exception propagates, each enclosing container adds its part of the path."""
 
     def __init__(self, reason: str, error: type[PayloadError] = PayloadError) -> None:
@@ -155,6 +159,11 @@ class _Refused(Exception):
         return self.error(f"{root}{''.join(pieces)}: {self.reason}")
 
 
+def normalise_leaf(value: Any, walk: Walk, depth: int) -> Any:
+    """Like `normalised`, for a part of a larger value. It raises `Refused`, to which the caller adds the path."""
+    return _any(value, walk, depth)
+
+
 def _any(value: Any, walk: Walk, depth: int) -> Any:
     return _RULES.get(type(value), _other)(value, walk, depth)
 
@@ -165,7 +174,7 @@ def _list(value: Sequence[Any], walk: Walk, depth: int) -> list[Any]:
     try:
         for item in value:
             plain.append(_RULES.get(type(item), _other)(item, walk, depth + 1))
-    except _Refused as refused:
+    except Refused as refused:
         refused.pieces.append(f"[{len(plain)}]")
         raise
     return plain
@@ -183,22 +192,22 @@ def _dict(value: Mapping[Any, Any], walk: Walk, depth: int) -> dict[str, Any]:
             else:
                 name = _key(key, walk, depth)
             plain[name] = _RULES.get(type(item), _other)(item, walk, depth + 1)
-    except _Refused as refused:
-        refused.pieces.append(_key_piece(key))
+    except Refused as refused:
+        refused.pieces.append(key_path(key))
         raise
     if len(plain) != len(value):
-        raise _Refused(_describe_collision(value, walk, depth))
+        raise Refused(_describe_collision(value, walk, depth))
     return plain
 
 
 def _key(key: Any, walk: Walk, depth: int) -> str:
     cls = type(key)
     if issubclass(cls, Sequence | Mapping) and not issubclass(cls, str | bytes):
-        raise _Refused(f"{_type_name(cls)} cannot be a JSON key; use a list of pairs instead", PayloadTypeError)
+        raise Refused(f"{class_name(cls)} cannot be a JSON key; use a list of pairs instead", PayloadTypeError)
     # Use a separate size budget, because 1e300 has 301 digits as a value, but stays the text "1e+300" as a key.
     plain = _any(key, Walk(sys.maxsize, strict=walk.strict, mend=walk.mend), depth)
     if type(plain) is not str:
-        walk.converts(f"a key of type {_type_name(cls)} comes back as a str")
+        walk.converts(f"a key of type {class_name(cls)} comes back as a str")
         plain = compact(None if plain is None else key)
     walk.charge(len(plain))
     return plain
@@ -242,7 +251,7 @@ def _big_int(value: int, walk: Walk) -> int:
             if digits <= MAX_DIGITS:
                 walk.charge(digits - 1)
                 return value
-    raise _Refused(f"Python cannot parse an int of more than {MAX_DIGITS:,} digits; use a str or hex() instead")
+    raise Refused(f"Python cannot parse an int of more than {MAX_DIGITS:,} digits; use a str or hex() instead")
 
 
 def _float(value: float, walk: Walk, depth: int) -> Any:
@@ -292,16 +301,16 @@ def _other(value: Any, walk: Walk, depth: int) -> Any:
     if not issubclass(cls, Enum):
         for base, plain, rule in _BY_BASE:
             if issubclass(cls, base):
-                walk.converts(f"{_type_name(cls)} comes back as a plain JSON type")
+                walk.converts(f"{class_name(cls)} comes back as a plain JSON type")
                 return rule(_read(plain, value, walk), walk, depth)
-    raise _Refused(f"{_type_name(cls)} is not a JSON type; {_remedy(cls)}", PayloadTypeError)
+    raise Refused(f"{class_name(cls)} is not a JSON type; {_remedy(cls)}", PayloadTypeError)
 
 
 def _read(plain: Callable[[Any, int], Any], value: Any, walk: Walk) -> Any:
     try:
         return plain(value, max(walk.left, 0) + 1)
     except Exception as error:
-        raise _Refused(f"{_type_name(type(value))} could not be read: {type(error).__name__}") from error
+        raise Refused(f"{class_name(type(value))} could not be read: {type(error).__name__}") from error
 
 
 _Rule = Callable[[Any, Walk, int], Any]
@@ -358,7 +367,8 @@ def _remedy(cls: type) -> str:
     return next(_REMEDIES[name] for name in names if name in _REMEDIES)
 
 
-def _type_name(cls: type) -> str:
+def class_name(cls: type) -> str:
+    """Return the name of a class, as error messages show it."""
     return cls.__qualname__ if cls.__module__ == "builtins" else f"{cls.__module__}.{cls.__qualname__}"
 
 
@@ -366,10 +376,11 @@ def _key_repr(key: object) -> str:
     try:
         return repr(key[:40] if type(key) is str else key)[:60]
     except Exception:  # noqa: BLE001 - the key's own __repr__ may raise anything
-        return f"<{_type_name(type(key))}>"
+        return f"<{class_name(type(key))}>"
 
 
-def _key_piece(key: object) -> str:
+def key_path(key: object) -> str:
+    """Return the part that a key adds to the path in an error message, such as `.lines` or `['first name']`."""
     return f".{key}" if type(key) is str and len(key) <= 40 and key.isidentifier() else f"[{_key_repr(key)}]"
 
 

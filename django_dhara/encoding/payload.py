@@ -13,7 +13,7 @@ from json import JSONDecoder, JSONEncoder
 from textwrap import indent
 from traceback import extract_tb, walk_tb
 from types import TracebackType
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 from unicodedata import category
 
 import django_dhara
@@ -25,6 +25,7 @@ from django_dhara.states import STORED_AS_NULL, Error
 __all__ = [
     "MAX_DEPTH",
     "Encoded",
+    "Types",
     "canonical_hash",
     "check_text",
     "clean_text",
@@ -35,7 +36,9 @@ __all__ = [
     "encode_result",
     "encode_value",
     "plain",
+    "read",
     "storable_result",
+    "types_of",
 ]
 
 #: Limits for `describe_exception`: how many exceptions it shows (including causes and group members), and how many
@@ -59,13 +62,33 @@ _LIBRARIES = (os.path.dirname(os.__file__) + os.sep, "<frozen ", os.path.dirname
 _class_name = type.__dict__["__name__"].__get__
 
 
+#: The value of the key "ended" in a payload that has type notes. `calls.py` explains why it is there.
+NEEDS_NEWER_WORKER = "This task has typed arguments, which need a newer django_dhara."
+
+
+class Types(NamedTuple):
+    """The type notes of a call's arguments; see `typed.py`."""
+
+    args: list[Any]
+    kwargs: dict[str, Any]
+
+
 @dataclass(slots=True)
 class Encoded:
-    """The arguments as the function will receive them, and the JSON text that is stored."""
+    """The arguments as plain JSON values, and the text that is stored."""
 
     args: list[Any]
     kwargs: dict[str, Any]
     text: str
+    #: None if all arguments are JSON values.
+    types: Types | None = None
+    #: The arguments with their original types, if there are type notes and the call was encoded in this process.
+    values: tuple[list[Any], dict[str, Any]] | None = None
+
+    @property
+    def received(self) -> tuple[list[Any], dict[str, Any]]:
+        """The arguments as the function will receive them."""
+        return self.values or (self.args, self.kwargs)
 
 
 def encode(args: Sequence[Any], kwargs: Mapping[str, Any], *, max_bytes: int, strict: bool = False) -> Encoded:
@@ -127,7 +150,23 @@ def decode(text: str) -> tuple[list[Any], dict[str, Any]]:
 
 def followed(text: str) -> str | None:
     """Return the id of the task whose end triggered this one through `@on(task)`, or None for any other task."""
-    return _DECODER.decode(text).get("ended") if '"ended"' in text else None
+    ended = _DECODER.decode(text).get("ended") if '"ended"' in text else None
+    return None if ended == NEEDS_NEWER_WORKER else ended
+
+
+def types_of(text: str) -> Types | None:
+    """Return the type notes of a payload that `decode` accepts, or None if it has none.
+
+    Raises:
+        PayloadError: the notes have another structure.
+    """
+    row = _DECODER.decode(text) if NEEDS_NEWER_WORKER in text else {}
+    return Types(*_parts(row.get("types"))) if row.get("ended") == NEEDS_NEWER_WORKER else None
+
+
+def read(text: str) -> Encoded:
+    """Decode a stored payload together with its type notes. Raises PayloadError, as `decode` does."""
+    return Encoded(*decode(text), text, types_of(text))
 
 
 def canonical_hash(encoded: Encoded) -> bytes:
@@ -200,7 +239,12 @@ def storable_result(value: object, *, max_bytes: int) -> tuple[str, str | None]:
         plain = normalised(value, "result", Walk(max_bytes, mend=True))
         return fitting(compact(plain), "result", max_bytes), _one_line(f"changed to be storable: {first}")
     except BaseException as error:  # noqa: BLE001 - this may also run user code
-        return "null", _one_line(STORED_AS_NULL + _message(error))
+        return "null", not_stored_warning(error)
+
+
+def not_stored_warning(error: BaseException) -> str:
+    """Return the warning for a return value that `error` has prevented from being stored."""
+    return _one_line(STORED_AS_NULL + _message(error))
 
 
 def clean_text(text: str, *, max_bytes: int) -> str:

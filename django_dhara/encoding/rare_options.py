@@ -13,6 +13,8 @@ NAMES = ("max_lost", "soft_timeout")
 REPLACE_KEY = "replace_key"
 #: Set if `run_now()` was called for a task that was already due or running. Its next snooze or retry is due at once.
 RUN_NOW = "run_now"
+#: The type note of a COMPLETED task's result, if it has one; see `typed.py`.
+RESULT_TYPE = "result_type"
 
 
 def added(metadata: str | None, task: object) -> str | None:
@@ -57,6 +59,22 @@ def replace_key(metadata: str | None) -> bytes | None:
         return bytes.fromhex(json.loads(metadata)[OPTIONS_KEY][REPLACE_KEY])
     except (LookupError, RecursionError, TypeError, ValueError):
         return None
+
+
+def result_type(metadata: Any) -> Any:
+    """Return the type note of the result from a row's metadata (already parsed), or None."""
+    options = metadata.get(OPTIONS_KEY) if isinstance(metadata, dict) else None
+    return options.get(RESULT_TYPE) if isinstance(options, dict) else None
+
+
+def with_option_sql(metadata: str, name: str, value: str) -> str:
+    """SQL: `metadata` with an option set to the jsonb `value`. Anything that is not a JSON object is replaced."""
+
+    def as_object(json_: str) -> str:
+        return f"CASE jsonb_typeof({json_}) WHEN 'object' THEN {json_} ELSE '{{}}' END"
+
+    options = f"""{as_object(f"{metadata} -> '{OPTIONS_KEY}'")} || jsonb_build_object('{name}', {value})"""
+    return f"{as_object(metadata)} || jsonb_build_object('{OPTIONS_KEY}', {options})"
 
 
 def is_last_loss(row: str) -> str:

@@ -17,7 +17,7 @@ from django.db import OperationalError, connections
 from django_dhara.compat import DjangoTask, task_enqueued
 from django_dhara.database import notify, sql
 from django_dhara.database.isolation import explain_isolation_errors
-from django_dhara.encoding import payload
+from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.ids import new_id_as_text
 from django_dhara.enqueue.general import on_commit, warn_if_other_transaction
 from django_dhara.errors import PayloadError
@@ -49,7 +49,7 @@ def enqueue_plain(
     backend.validate_task(task)
     bind_arguments(task, args, kwargs)
     try:
-        encoded = payload.encode(args, kwargs, max_bytes=options.max_payload_bytes, strict=options.strict_json)
+        encoded = encode_call(task, args, kwargs, max_bytes=options.max_payload_bytes, strict=options.strict_json)
     except PayloadError:  # the arguments may include results of other tasks, which `general.py` handles
         return None
     id_, function, connection = new_id_as_text(), task.module_path, connections[options.database]

@@ -30,6 +30,7 @@ from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.database import sql
 from django_dhara.durations import parse_duration, to_seconds, to_timedelta
 from django_dhara.encoding import payload
+from django_dhara.encoding.calls import encode_call, restore_call
 from django_dhara.encoding.ids import new_id
 from django_dhara.encoding.payload import check_text
 from django_dhara.signals import current_task
@@ -189,7 +190,9 @@ def write_event(
     backend = get_dhara_backend(alias)
     database = backend.settings.database
     stores_payload = keep or not receivers  # otherwise only the tasks store the arguments
-    text = payload.encode((), arguments, max_bytes=backend.settings.max_payload_bytes).text if stores_payload else None
+    text = (
+        encode_call(None, (), arguments, max_bytes=backend.settings.max_payload_bytes).text if stores_payload else None
+    )
     with transaction.atomic(using=database):
         results = [result for calls in _calls_by_backend(receivers, arguments) for result in enqueue_many(calls)]
         tasks = {result.task.module_path: result.id for result in results}
@@ -279,8 +282,13 @@ def _replay_batch(missing: QuerySet[Event], subscriber: Task) -> int:
     with transaction.atomic(using=missing.db):
         # A concurrent replay waits for this lock, and then sees that the subscriber already has the event.
         events = list(missing.select_for_update(no_key=True).order_by("published_at", "id")[:BATCH])
-        results = enqueue_many(subscriber.bind(**event.payload["kwargs"]) for event in events)
+        results = enqueue_many(subscriber.bind(**_restore_arguments(event, subscriber)) for event in events)
         for event, result in zip(events, results, strict=True):
             event.tasks[subscriber.module_path] = result.id
             event.save(update_fields=["tasks"])
     return len(events)
+
+
+def _restore_arguments(event: Event, subscriber: Task) -> dict[str, Any]:
+    stored = payload.read(json.dumps(event.payload))
+    return restore_call(subscriber, [], stored.kwargs, stored.types)[1]

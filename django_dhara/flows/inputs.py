@@ -8,10 +8,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
-from django_dhara.compat import TaskResult
-from django_dhara.encoding import payload
+from django_dhara.compat import DjangoTask, TaskResult
+from django_dhara.encoding import calls, payload
 from django_dhara.encoding.jsonb import MAX_DEPTH
-from django_dhara.errors import Discard, PayloadTypeError, ResultMissing
+from django_dhara.errors import Discard, InstanceMissing, PayloadTypeError, ResultMissing
 from django_dhara.results import read_results
 from django_dhara.tasks.after import MARK
 
@@ -28,21 +28,23 @@ def encode(call: Call, options: Options) -> tuple[payload.Encoded, tuple[str, ..
     """
     max_bytes, strict = options.max_payload_bytes, options.strict_json
     try:
-        return payload.encode(call.args, call.kwargs, max_bytes=max_bytes, strict=strict), ()
+        return calls.encode_call(call.task, call.args, call.kwargs, max_bytes=max_bytes, strict=strict), ()
     except PayloadTypeError:  # look for task results only if encoding fails, so ordinary calls stay fast
-        ids: dict[str, None] = {}
+        ids: dict[str, DjangoTask] = {}
         args, kwargs = _marked([call.args, call.kwargs], ids, {}, MAX_DEPTH + 1)
         if not ids:
             raise
-    encoded = payload.encode(args, kwargs, max_bytes=max_bytes, strict=strict)
+    encoded = calls.encode_call(call.task, args, kwargs, max_bytes=max_bytes, strict=strict)
+    if encoded.types is None and any(map(calls.returns_typed_value, ids.values())):
+        encoded = calls.with_types(encoded, payload.Types([], {}), max_bytes)  # an old worker would pass plain values
     form = "values" if getattr(call.task, "when", None) in (None, "succeeded") else "results"
     return replace(encoded, text=f'{encoded.text[:-1]},"inputs":"{form}"}}'), tuple(ids)
 
 
-def _marked(value: Any, ids: dict[str, None], seen: dict[int, Any], depth: int) -> Any:
+def _marked(value: Any, ids: dict[str, DjangoTask], seen: dict[int, Any], depth: int) -> Any:
     """Copy `value`, replacing results with placeholders. `seen` caches the copies, so each container is read once."""
     if isinstance(value, TaskResult):  # type: ignore[misc]  # a plain class at run time
-        ids[value.id] = None
+        ids[value.id] = value.task
         return {MARK: value.id}
     if not depth or not (isinstance(value, (dict, list, tuple)) or hasattr(type(value), "upstreams")):
         return value
@@ -74,7 +76,7 @@ def filled(arguments: Sequence[Any], results: Mapping[str, Any], form: str) -> A
         raise Discard(f"The result of task {deleted_id} is an argument of this task, but that task was deleted.")
     try:
         return _filled(list(arguments), results, lambda result: result.return_value if form == "values" else result)
-    except ResultMissing as error:
+    except (InstanceMissing, ResultMissing) as error:
         raise Discard(f"An argument of this task is unavailable. {error}") from error
 
 

@@ -13,6 +13,7 @@ from uuid import UUID
 
 from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute, array
+from django_dhara.encoding import rare_options
 from django_dhara.errors import LeaseLost
 from django_dhara.lifecycle.followers import FOLLOWERS_PLACEHOLDER, with_followers
 from django_dhara.lifecycle.held import WAITING_STATE
@@ -85,6 +86,12 @@ _WITH_NEW_COLUMNS = """state = CASE WHEN held.next <> 'PENDING' THEN held.next
         line = CASE held.verb WHEN 'hold' THEN coalesce(nullif(held.message, ''), task.line, '') ELSE task.line END,
         reason = CASE WHEN held.verb IN ('call off', 'complete') THEN held.message END"""
 
+#: The task's new metadata. For a completed run, `fingerprint` carries the type note of the result, if it has one.
+_METADATA = f"""CASE WHEN held.is_woken THEN {WITHOUT_FLAG}
+    WHEN held.verb = 'complete' AND held.fingerprint IS NOT NULL
+    THEN {rare_options.with_option_sql("task.metadata", rare_options.RESULT_TYPE, "held.fingerprint::jsonb")}
+    ELSE task.metadata END"""
+
 #: 'RUNNING' is passed as a column of `ending` to hide the constant from the planner. Otherwise the planner would use
 #: the index of running tasks and, if it expected few of them, would scan that index once for each row of `ending`.
 #:
@@ -120,7 +127,7 @@ settled AS (
         lease_until = NULL,
         worker_id = CASE WHEN held.next <> 'PENDING' THEN task.worker_id END,
         finished_at = CASE WHEN held.next <> 'PENDING' THEN held.ended_at END,
-        metadata = {metadata_after_run_sql(f"CASE WHEN held.is_woken THEN {WITHOUT_FLAG} ELSE task.metadata END")},
+        metadata = {metadata_after_run_sql(_METADATA)},
         run_at = CASE WHEN held.next = 'PENDING' AND held.is_woken THEN statement_timestamp()
                       WHEN held.next = 'PENDING' AND held.delay IS NOT NULL
                       THEN statement_timestamp() + make_interval(secs => held.delay) ELSE task.run_at END,
@@ -200,10 +207,14 @@ def settle(execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_int
 
 
 def _statement_for_successes(endings: Sequence[Ending]) -> tuple[str, dict[str, Any]] | None:
-    """Return the fast statement and its parameters, or None unless all runs have succeeded without a warning."""
+    """Return the fast statement and its parameters, or None unless all runs have returned plain JSON."""
     now = monotonic()
     ids, leases, outcomes, durations, ends = zip(*endings, strict=True)
-    if {*map(type, outcomes)} != {Completed} or None in durations or any(each.warning for each in outcomes):
+    if (
+        {*map(type, outcomes)} != {Completed}
+        or None in durations
+        or any(each.warning or each.type_note for each in outcomes)
+    ):
         return None
     return _COMPLETE, {
         "id": array(ids),
@@ -244,7 +255,18 @@ def _ending_to_row(ending: Ending, now: float) -> tuple[Any, ...]:
     outcome, ago = ending.outcome, 0.0 if ending.ended is None else now - ending.ended
     if isinstance(outcome, Completed):  # fast path for the most common outcome
         times = None if ending.seconds is None else f"{ending.seconds:f}", f"{ago:f}"  # faster than `repr()`
-        return ending.id, ending.lease, "complete", *times, None, outcome.result, None, outcome.reason, None, None
+        return (
+            ending.id,
+            ending.lease,
+            "complete",
+            *times,
+            None,
+            outcome.result,
+            None,
+            outcome.reason,
+            None,
+            outcome.type_note,
+        )
     error: Error | None = None
     delay: float | None = None
     match outcome:

@@ -14,6 +14,12 @@ from hashlib import blake2b
 from inspect import signature
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from django.db.models import Model
+
+from django_dhara.encoding.calls import restore_call
+from django_dhara.encoding.payload import Types
+from django_dhara.encoding.typed import to_plain
+
 if TYPE_CHECKING:
     from django_dhara.limits.options import AnyLimit
     from django_dhara.tasks import Task
@@ -48,6 +54,8 @@ def split_line(line: str) -> list[str]:
 def format_key_value(given: object) -> str:
     """Convert a `per` value to the string used in a key. 7 and "7" produce the same string, and the conversion is
     idempotent."""
+    if isinstance(given, Model):
+        given = to_plain(given)  # use the primary key, because the text of an instance can change or be ambiguous
     text = json.dumps(given, sort_keys=True, default=str) if isinstance(given, (list, tuple, dict)) else str(given)
     if not text or not text.isprintable() or text != text.strip():
         text = json.dumps(text)
@@ -57,13 +65,18 @@ def format_key_value(given: object) -> str:
     return f"{data[: MAX_VALUE_BYTES - 20].decode(errors='ignore')}~{blake2b(data, digest_size=8).hexdigest()}"
 
 
-def line_of(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], *, before: str = "") -> str:
+def line_of(
+    task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], *, before: str = "", types: Types | None = None
+) -> str:
     """Return a call's limit keys, as stored in the `line` column. This runs user code if a limit's `per` is a callable.
 
     Args:
         before: the task's current `line`. Keys of limits that are not defined in this process are kept, because other
             workers may have those limits and would add the keys again.
+        types: the type notes, if the arguments are in their stored form.
     """
+    if types and any(callable(limit.per) for limit in task.limits):
+        args, kwargs = restore_call(task, list(args), dict(kwargs), types)
     keys = {limit.name: make_limit_key(limit.name, _get_per_value(task, limit, args, kwargs)) for limit in task.limits}
     other_keys = [key for key in split_line(before) if split_key(key)[0] not in keys]
     return "".join(f"{key}\n" for key in [*keys.values(), *other_keys])
@@ -79,7 +92,7 @@ def _get_per_value(task: Task, limit: AnyLimit, args: Sequence[Any], kwargs: Map
         return format_key_value(limit.per(*args, **kwargs))
     bound = _signature(task.func).bind(*[None] * task.takes_context, *args, **kwargs)
     bound.apply_defaults()
-    return format_key_value(bound.arguments[limit.per])
+    return format_key_value(to_plain(bound.arguments[limit.per]))
 
 
 def has_all_limit_keys(line: str | None, limits: Sequence[AnyLimit]) -> bool:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from django_dhara.compat import DjangoTask
 from django_dhara.database import sql
+from django_dhara.encoding.typed import to_plain
 from django_dhara.limits import rules
 from django_dhara.limits.keys import format_key_value
 from django_dhara.limits.options import AnyLimit, check_number
@@ -105,4 +106,7 @@ def _limit_subject(limit: object, key: object, alias: str) -> Subject:
         name, rule = limit, known[limit].rule
     if key is not None and not rule.per:
         raise ValueError(f"Cannot use key={key!r}, because the limit {name!r} was defined without per=.")
+    declared = [limit, *(each for task in registry.limited.values() for each in task.limits if each.name == name)]
+    if not any(callable(getattr(each, "per", None)) for each in declared):
+        key = to_plain(key)  # the key is an argument, and arguments are compared in their stored form
     return Subject(database, alias, name, "" if key is None else format_key_value(key))

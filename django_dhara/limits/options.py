@@ -24,6 +24,7 @@ from asgiref.sync import sync_to_async
 from django_dhara.compat import DjangoTask
 from django_dhara.durations import to_seconds
 from django_dhara.encoding.payload import check_text
+from django_dhara.encoding.typed import to_plain
 from django_dhara.limits.keys import MAX_LINE_BYTES, MAX_VALUE_BYTES, format_key_value, line_of, make_limit_key
 from django_dhara.tasks.options import LimitOption, TaskLimits
 
@@ -82,6 +83,7 @@ class AnyLimit(LimitOption):
                 "was defined with per=, so a key is required" if self.per else "does not accept a key without per="
             )
             raise ValueError(f"{self!r} {problem}.")
+        value = value if callable(self.per) else to_plain(value)
         return make_limit_key(self.name, "" if value is None else format_key_value(value))
 
 

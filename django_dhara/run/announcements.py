@@ -5,7 +5,6 @@ Signals that have no receivers are skipped.
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -21,6 +20,7 @@ from django.utils import timezone
 
 from django_dhara import signals
 from django_dhara.compat import TaskError, task_enqueued, task_finished
+from django_dhara.encoding.calls import stored_result_of
 from django_dhara.errors import TaskTimeout
 from django_dhara.lifecycle import RescuedTask
 from django_dhara.models import Task
@@ -29,7 +29,7 @@ from django_dhara.run.context import build_run_result
 from django_dhara.run.execution import Run
 from django_dhara.schedules.tick import StartedTask
 from django_dhara.signals import has_active_receivers, send_signal
-from django_dhara.states import QUEUED, Completed, Discarded, Failed, Outcome, State, TimedOut
+from django_dhara.states import QUEUED, Discarded, Failed, Outcome, State, TimedOut
 
 Call = Callable[[], Any]
 
@@ -201,7 +201,7 @@ def _build_final_result(run: Run, outcome: Outcome, state: State) -> Any:
     if state is State.CANCELED:
         append_canceled_error(errors)
     finished_at = timezone.now() if state not in QUEUED else None
-    value = json.loads(outcome.result) if isinstance(outcome, Completed) else None
+    value = stored_result_of(outcome)
     return build_run_result(
         run, state, *errors, finished_at=finished_at, return_value=value, reason=getattr(outcome, "reason", None)
     )

@@ -12,6 +12,7 @@ from asgiref.sync import sync_to_async
 from django_dhara import results
 from django_dhara.compat import TaskContext, TaskError, task_backends
 from django_dhara.encoding import payload
+from django_dhara.encoding.calls import restore_call_if_possible
 from django_dhara.limits import rate_tokens
 from django_dhara.results import to_django_datetime
 from django_dhara.run import checkpoints, soft_timeout
@@ -198,6 +199,7 @@ def build_run_result(run: Run, state: State, *errors: TaskError, **fields: Any) 
     claim = run.claim
     history = json.loads(claim.history) if claim.history else []
     task = run.task or results.missing_task(claim.function)
+    args, kwargs = restore_call_if_possible(task, run.args, run.kwargs, run.types)
     return results.build_result(
         results.copy_task(task, queue_name=claim.queue, priority=claim.priority, backend=run.alias),
         id=str(claim.id),
@@ -205,8 +207,8 @@ def build_run_result(run: Run, state: State, *errors: TaskError, **fields: Any) 
         enqueued_at=to_django_datetime(claim.enqueued_at, run.options.database),
         started_at=to_django_datetime(claim.started_at, run.options.database),
         last_attempted_at=to_django_datetime(claim.attempted_at, run.options.database),
-        args=run.args,
-        kwargs=run.kwargs,
+        args=args,
+        kwargs=kwargs,
         backend=run.alias,
         errors=[TaskError(exception_class_path=c, traceback=t) for c, t, _ in history] + list(errors),
         worker_ids=[worker for _, _, worker in history] + [str(run.worker)],

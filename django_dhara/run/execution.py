@@ -26,11 +26,12 @@ from django_dhara import hooks, lifecycle
 from django_dhara.compat import DjangoTask, TaskResult, task_backends, task_started
 from django_dhara.conf import Options
 from django_dhara.database import sql
-from django_dhara.encoding import payload, rare_options
+from django_dhara.encoding import calls, payload, rare_options
 from django_dhara.errors import (
     Cancel,
     DharaError,
     Discard,
+    InstanceMissing,
     PayloadError,
     Snooze,
     TaskCanceled,
@@ -118,6 +119,8 @@ class Run:
     task: DjangoTask | None = None
     args: list[Any] = field(default_factory=list)
     kwargs: dict[str, Any] = field(default_factory=dict)
+    #: The type notes of `args` and `kwargs`, for as long as those are in their stored form. Most tasks have none.
+    types: payload.Types | None = None
     #: For `@on(task)`: the id and result of the task that triggered this one.
     follows: str | None = None
     followed: TaskResult | None = None
@@ -221,8 +224,9 @@ def decode(run: Run) -> Outcome | None:
     """Decode the arguments. If that fails, the task is discarded, since a retry cannot help."""
     try:
         run.args, run.kwargs = payload.decode(run.claim.payload)
-        run.follows = payload.followed(run.claim.payload)
         run.inputs = inputs.form_of(run.claim.payload)
+        if '"ended"' in run.claim.payload:  # followers and typed calls both have this key
+            run.follows, run.types = payload.followed(run.claim.payload), payload.types_of(run.claim.payload)
     except PayloadError as error:
         run.exception = error
         return Discarded(describe(run, error))
@@ -240,7 +244,7 @@ def admit(run: Run) -> Outcome | None:
     if claim.is_expired:
         return CalledOff(EXPIRED)
     if isinstance(task, Task) and task.limits and not keys.has_all_limit_keys(claim.line, task.limits):
-        return HandedBack(line=keys.line_of(task, run.args, run.kwargs, before=claim.line or ""))
+        return HandedBack(line=keys.line_of(task, run.args, run.kwargs, before=claim.line or "", types=run.types))
     return HandedBack(line="") if claim.is_paused else None
 
 
@@ -280,6 +284,8 @@ def _execute_with_hooks(run: Run, call: Callable[[Run], Outcome]) -> Outcome:
 
 
 def _execute_plain(run: Run) -> Outcome:
+    if run.types:
+        _restore_arguments(run)
     seconds = run.soft_timeout
     value = soft_timeout.call(seconds, begin(run)) if seconds else begin(run)()
     unstarted.refuse(run, value)
@@ -327,6 +333,8 @@ async def _aexecute(run: Run) -> Outcome:
         async with AsyncExitStack() as stack:
             for hook in map(hooks.load, run.options.hooks):
                 await stack.enter_async_context(hook.around_async_run(Context(run)))
+            if run.types:
+                await sync_to_async(_restore_arguments)(run)
             value = await (soft_timeout.acall(seconds, begin(run)()) if seconds else begin(run)())
     except BaseException as error:
         return outcome_for_exception(run, error)
@@ -351,6 +359,18 @@ def _read_results(run: Run) -> None:
         run.args, run.kwargs = inputs.filled([run.args, run.kwargs], backend.read_inputs(run.claim.id), run.inputs)
     if run.follows is not None:
         run.followed = task_backends[run.alias].get_result(run.follows)
+
+
+def _restore_arguments(run: Run) -> None:
+    """Give the arguments their original types, and load model instances.
+
+    This happens inside the hooks and the transaction of an atomic task, since a hook may choose the tenant's schema.
+    """
+    try:
+        run.args, run.kwargs = calls.restore_call(run.task, run.args, run.kwargs, run.types, load=True)
+    except InstanceMissing as error:
+        raise Discard(f"An argument of this task is unavailable. {error}") from None
+    run.types = None
 
 
 def begin(run: Run) -> Callable[[], Any]:
@@ -404,11 +424,11 @@ def complete(run: Run, value: Any) -> Outcome:
         return _COMPLETED_WITH_NONE
     if type(value) is CoroutineType:  # isinstance() would evaluate a lazy object
         value.close()
-    text, warning = payload.storable_result(value, max_bytes=run.options.max_result_bytes)
-    if warning:
+    outcome = calls.encode_return_value(run.task, value, max_bytes=run.options.max_result_bytes)
+    if warning := outcome.warning:
         log_fields = {"task_id": run.claim.id, "function": run.claim.function}
         log_lines.RESULT_CHANGED.log_throttled((run.claim.function, warning), change=warning, **log_fields)
-    return Completed(text, warning)
+    return outcome
 
 
 def outcome_for_exception(run: Run, error: BaseException) -> Outcome:

@@ -15,6 +15,7 @@ from django_dhara.compat import DjangoTask, InvalidTask
 from django_dhara.database.sql import Execute, array
 from django_dhara.database.times import to_utc
 from django_dhara.encoding import payload, rare_options
+from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.payload import OPTIONS_KEY, check_text
 from django_dhara.errors import DharaError, PayloadError, ScheduleError
 from django_dhara.schedules import owners, renames
@@ -71,7 +72,7 @@ def build_definition(
         name,
         source,
         call.task.module_path,
-        payload.encode(call.args, call.kwargs, max_bytes=max_bytes).text,
+        encode_call(call.task, call.args, call.kwargs, max_bytes=max_bytes).text,
         json.dumps(_overridden_options(call.task), sort_keys=True),
         recurrence.line,
         None if interval is None else interval.total_seconds(),

@@ -320,7 +320,7 @@ def build_slot_row(
     Raises:
         InvalidTask, TypeError, ValueError: the stored options or arguments are invalid.
     """
-    encoded = payload.Encoded(*payload.decode(schedule.payload), schedule.payload)
+    encoded = payload.read(schedule.payload)
     builder = RowBuilder(_get_scheduled_task(schedule), options, has_caller=False, own_metadata=as_metadata(slot))
     return builder.build(encoded, line=line)
 

@@ -13,7 +13,7 @@ from django.utils.module_loading import import_string
 
 from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.durations import to_seconds
-from django_dhara.encoding import payload
+from django_dhara.encoding.calls import encode_call
 from django_dhara.errors import ScheduleError
 from django_dhara.retry import Backoff
 from django_dhara.tasks import celery_hints, registry
@@ -332,7 +332,7 @@ def _clean_schedules(task: Task) -> tuple[Recurrence, ...]:
         raise InvalidTask(f"{task.module_path}: {error}") from None
     for each in schedules:
         bind_arguments(task, tuple(each.args), each.kwargs)
-        payload.encode(each.args, each.kwargs, max_bytes=MAX_SCHEDULED_BYTES)
+        encode_call(task, each.args, each.kwargs, max_bytes=MAX_SCHEDULED_BYTES)
     names = [each.name for each in schedules]
     if len(schedules) > 1 and ("" in names or len({*names}) < len(names)):
         raise InvalidTask(

@@ -142,8 +142,10 @@ def _add_conditions(row: Row, task: Task, input_ids: tuple[str, ...]) -> None:
 
 
 def _add_unique_key(row: Row, unique: Unique) -> None:
-    args = (None, *row.encoded.args) if row.task.takes_context else row.encoded.args
-    row.unique, row.twin_key = unique, unique.key(row.function, row.task.func, args, row.encoded.kwargs)
+    encoded, context = row.encoded, [None] * row.task.takes_context
+    types = encoded.types and payload.Types(context + encoded.types.args, encoded.types.kwargs)
+    row.unique = unique
+    row.twin_key = unique.key(row.function, row.task.func, context + encoded.args, encoded.kwargs, types=types)
     if unique.replace:
         row.metadata = rare_options.with_options(row.metadata, {rare_options.REPLACE_KEY: row.twin_key.hex()})
 
@@ -157,8 +159,9 @@ def _add_upstreams(row: Row, input_ids: tuple[str, ...]) -> None:
 
 
 def _compute_line(task: Task, row: Row) -> str:
+    encoded = row.encoded
     try:
-        line = task.limits[0].line_of(task, row.encoded.args, row.encoded.kwargs)
+        line = task.limits[0].line_of(task, *encoded.received, types=None if encoded.values else encoded.types)
     except Exception as error:
         error.add_note(f"Raised while evaluating per=... for a limit on {row.function}. Nothing was enqueued.")
         raise

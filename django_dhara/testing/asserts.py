@@ -126,7 +126,7 @@ def _matches(result: TaskResult, args: tuple[Any, ...], kwargs: dict[str, Any], 
     if not args and not kwargs:
         return True
     encoded = inputs.encode(Call(result.task, args, kwargs), Options(max_payload_bytes=50_000_000))[0]
-    expected = _bind_arguments(result.task, encoded.args, encoded.kwargs)
+    expected = _bind_arguments(result.task, *encoded.received)
     return expected == _bind_arguments(result.task, result.args, result.kwargs)
 
 

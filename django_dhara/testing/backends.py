@@ -27,7 +27,7 @@ from django.utils.translation import gettext as _
 
 from django_dhara.backend import QueueBackend
 from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backends, task_enqueued
-from django_dhara.encoding import payload
+from django_dhara.encoding.calls import encode_call
 from django_dhara.enqueue.general import as_duplicate, explain_bulk_conflict
 from django_dhara.enqueue.rows import build_row
 from django_dhara.errors import IdempotencyConflict, LeaseLost, WaitTimeout
@@ -113,7 +113,7 @@ class MemoryBackend(QueueBackend):
         calls = [receiver.bind(**arguments) for receiver in receivers]
         for call in calls:
             build_row(backend_of(call.task), call)
-        encoded = payload.encode((), arguments, max_bytes=self.settings.max_payload_bytes)
+        encoded = encode_call(None, (), arguments, max_bytes=self.settings.max_payload_bytes)
         self.events.append((topic, encoded.kwargs))
         return [backend_of(call.task).enqueue_many([call])[0] for call in calls]
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
-from django_dhara.encoding import payload
+from django_dhara.encoding.calls import encode_call
 from django_dhara.events.topics import Topic
 from django_dhara.models import Event, Task
 from django_dhara.testing.asserts import MAX_SHOWN, format_times
@@ -14,7 +14,10 @@ from django_dhara.testing.backends import MemoryBackend
 
 
 def published(topic: str | Topic, /) -> list[dict[str, Any]]:
-    """Return the arguments of every event of this topic that is visible to the test, oldest first."""
+    """Return the arguments of every event of this topic that is visible to the test, oldest first.
+
+    The arguments are in their stored form, in which a UUID is text and a model instance is its primary key.
+    """
     return [arguments for name, arguments in _all_events(topic) if name == _topic_name(topic)]
 
 
@@ -60,7 +63,7 @@ def _topic_name(topic: str | Topic) -> str:
 
 
 def _count_published(topic: str | Topic, arguments: dict[str, Any]) -> int:
-    expected = payload.encode((), arguments, max_bytes=50_000_000).kwargs
+    expected = encode_call(None, (), arguments, max_bytes=50_000_000).kwargs
     return sum(not arguments or actual == expected for actual in published(topic))
 
 

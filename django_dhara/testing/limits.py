@@ -8,6 +8,7 @@ from datetime import timedelta
 from typing import Any
 from unittest import mock
 
+from django_dhara.encoding.typed import to_plain
 from django_dhara.enqueue.rows import build_row
 from django_dhara.limits import rate_tokens
 from django_dhara.limits.keys import format_key_value, split_key, split_line
@@ -77,7 +78,7 @@ def assert_throttles(
 
 def _matches(limit_key: str, limit: AnyLimit | str | None, key: object) -> bool:
     name, value = split_key(limit_key)
-    if key is not None and value != format_key_value(key):
+    if key is not None and value not in (format_key_value(key), format_key_value(to_plain(key))):
         return False
     if not isinstance(limit, AnyLimit):
         return limit in (None, name)

@@ -14,6 +14,8 @@ from django.utils import timezone
 
 from django_dhara import results
 from django_dhara.compat import DjangoTask, TaskError, TaskResultDoesNotExist, task_backends
+from django_dhara.encoding.calls import restore_call_if_possible, stored_result_of
+from django_dhara.encoding.payload import types_of
 from django_dhara.limits.keys import split_line
 from django_dhara.run import execution
 from django_dhara.signals import current_task
@@ -81,7 +83,7 @@ class Entry:
     def result(self) -> TaskResult:
         """A TaskResult that reflects the task's current state."""
         claim, has_current_attempt = self.claim, self.state in (State.RUNNING, State.COMPLETED)
-        value = json.loads(self.outcome.result) if isinstance(self.outcome, Completed) else None
+        args, kwargs = restore_call_if_possible(self.task, self.args, self.kwargs, types_of(claim.payload))
         errors = [TaskError(exception_class_path=path, traceback=trace) for path, trace, _ in self.history]
         if self.state is State.CANCELED:
             results.append_canceled_error(errors)
@@ -93,13 +95,13 @@ class Entry:
             started_at=claim.started_at,
             last_attempted_at=claim.attempted_at,
             finished_at=self.finished_at,
-            args=self.args,
-            kwargs=self.kwargs,
+            args=args,
+            kwargs=kwargs,
             backend=self.backend,
             errors=errors,
             reason=self.reason,
             worker_ids=[worker for *_, worker in self.history] + [str(self.worker)] * has_current_attempt,
-            return_value=value,
+            return_value=stored_result_of(self.outcome),
             progress=json.loads(self.progress) if self.progress else None,
             counted=claim.failures + has_current_attempt,
         )

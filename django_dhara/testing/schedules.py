@@ -14,7 +14,7 @@ from django.utils import timezone
 from django_dhara.compat import DjangoTask
 from django_dhara.database.times import to_utc
 from django_dhara.durations import parse_duration
-from django_dhara.encoding import payload
+from django_dhara.encoding.calls import encode_call
 from django_dhara.errors import ScheduleError
 from django_dhara.results import TaskResult
 from django_dhara.schedules.options import Recurrence
@@ -110,7 +110,7 @@ def assert_scheduled(
     ]
     if when is not None:
         args, kwargs = args or tuple(when.args), kwargs or dict(when.kwargs)
-    encoded = payload.encode(args, kwargs, max_bytes=50_000_000)
+    encoded = encode_call(None, args, kwargs, max_bytes=50_000_000)
     arguments = {"args": encoded.args, "kwargs": encoded.kwargs} if args or kwargs else None
     if not any(_schedule_matches(each, when, arguments) for each in matches):
         expected = (
@@ -128,7 +128,7 @@ def assert_scheduled(
 
 def _schedule_matches(schedule: FireableSchedule, when: Recurrence | None, arguments: dict[str, Any] | None) -> bool:
     has_times = when is None or _normalize_recurrence(schedule.recurrence) == _normalize_recurrence(when)
-    return has_times and arguments in (None, schedule.arguments)
+    return has_times and (arguments is None or arguments.items() <= schedule.arguments.items())
 
 
 def _function_path(schedule: DjangoTask | str) -> str:

@@ -9,7 +9,7 @@ from inspect import Parameter, signature
 from typing import Any, Literal
 
 from django_dhara.durations import to_seconds
-from django_dhara.encoding import payload
+from django_dhara.encoding import payload, typed
 from django_dhara.tasks.options import UniqueOption
 
 #: The size limit for the arguments in a key. They may be as large as a task's whole payload.
@@ -68,18 +68,31 @@ class Unique(UniqueOption):
             if name not in names:
                 raise ValueError(f"unique={name!r} is not an argument of {function.__qualname__}({', '.join(names)}).")
 
-    def key(self, path: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+    def key(
+        self,
+        path: str,
+        function: Callable[..., Any],
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        *,
+        types: payload.Types | None = None,
+    ) -> bytes:
         """Return the key of a call. Calls that count as equal have the same key.
 
         Args:
             path: the function's dotted path.
             args: the positional arguments, including a placeholder for the context if the function takes one.
+            types: the type notes of `args` and `kwargs`. Calls are compared as they are stored, so a UUID equals its
+                text. But instances of different classes differ, such as an order and an invoice with the same number.
         """
         if not self.arguments:
             return blake2b(path.encode(), digest_size=16).digest()
         bound = signature(function).bind(*args, **kwargs)
         bound.apply_defaults()
-        encoded = payload.encode([bound.arguments[name] for name in self.arguments], {}, max_bytes=MAX_BYTES)
+        values = [typed.to_plain(bound.arguments[name]) for name in self.arguments]  # a default may be of any type
+        notes = signature(function).bind_partial(*types.args, **types.kwargs).arguments if types else {}
+        classes = {name: found for name in self.arguments if (found := typed.ambiguous_classes(notes.get(name)))}
+        encoded = payload.encode(values, classes, max_bytes=MAX_BYTES)
         return blake2b(path.encode() + b"\0" + payload.canonical_hash(encoded), digest_size=16).digest()
 
 

@@ -140,7 +140,8 @@ class Scheduler:
 
 def _compute_limit_keys(limit_keys: dict[DueSchedule, str | None], task: Task, schedule: DueSchedule) -> None:
     try:
-        limit_keys[schedule] = line_of(task, *payload.decode(schedule.payload))
+        call = payload.read(schedule.payload)
+        limit_keys[schedule] = line_of(task, call.args, call.kwargs, types=call.types)
     except BaseException:  # noqa: BLE001 - the run calls `per` again, and records the error on the task
         limit_keys[schedule] = ""
 

@@ -1,3 +1,5 @@
+from uuid import uuid4
+
 from django.db import models
 
 
@@ -13,3 +15,22 @@ class Effect(models.Model):
     task = models.CharField(max_length=100, db_index=True)
     worker = models.CharField(max_length=100, blank=True)
     at = models.DateTimeField(auto_now_add=True)
+
+
+class Parcel(models.Model):
+    """A business row with a UUID as its primary key."""
+
+    class Size(models.TextChoices):
+        SMALL = "S"
+        LARGE = "L"
+
+    id = models.UUIDField(primary_key=True, default=uuid4)
+    owner = models.CharField(max_length=100, blank=True)
+
+
+class Seat(models.Model):
+    """A business row with a composite primary key."""
+
+    pk = models.CompositePrimaryKey("day", "number")
+    day = models.DateField()
+    number = models.IntegerField()

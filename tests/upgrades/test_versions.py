@@ -1,10 +1,15 @@
 """This version and the previous one work together on the tables of either, as they must during a deploy."""
 
 import signal
+from uuid import uuid4
 
 import pytest
 
+from django_dhara.encoding import payload
+from django_dhara.encoding.calls import encode_call
+from django_dhara.models import Task as Row
 from django_dhara.worker import registration
+from tests.app.typed import echo, untyped
 from tests.support.processes import until
 from tests.upgrades import versions
 from tests.upgrades.versions import NAMES
@@ -98,3 +103,26 @@ def test_a_rolling_deploy_and_rollback_lose_no_tasks(both, crews, database, make
     back = previous.enqueue("six")
     assert {state for state, _ in ends(database, back["COMPLETED"])} == {"COMPLETED"}
     assert old.stop(30) == 0
+
+
+def test_the_previous_version_does_not_run_a_task_with_typed_arguments(crews, database, make_tables):
+    """Its run fails before the function is called, and the retry succeeds on a new worker."""
+    make_tables("present")
+    name = uuid4()
+    id_ = database.add("count", max_attempts=100, run_at="2100-01-01")
+    stored = encode_call(None, [name], {}, max_bytes=1000).text
+    database.rows("UPDATE dhara_task SET payload = %s, run_at = now() WHERE id = %s", stored, id_)
+    old = crews["previous"].start(DHARA_BACKOFF_BASE_SECONDS=0.1)
+    [[message], *_] = until(lambda: database.rows("SELECT message FROM dhara_attempt"))
+    assert (old.stop(), database.effects(), message) == (0, 0, payload.NEEDS_NEWER_WORKER)
+    crews["present"].start()
+    until(lambda: database.states(id_) == ["COMPLETED"])
+    assert database.effects(str(name)) == 1
+
+
+def test_a_task_that_receives_a_typed_result_is_protected_in_the_same_way(db):
+    is_protected = [
+        payload.NEEDS_NEWER_WORKER in str(Row.objects.get(id=untyped.enqueue(upstream.enqueue(1)).id).payload)
+        for upstream in (echo, untyped)
+    ]
+    assert is_protected == [True, False]

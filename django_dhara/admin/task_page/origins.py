@@ -17,7 +17,7 @@ from django_dhara.admin.migrated import has_tables
 from django_dhara.admin.queue_pages.queue_data import make_key as topic_key
 from django_dhara.admin.schedule_pages.schedule_data import key as schedule_key
 from django_dhara.admin.text import exact_time, format_name
-from django_dhara.encoding.payload import SLOT_KEY
+from django_dhara.encoding.payload import NEEDS_NEWER_WORKER, SLOT_KEY
 from django_dhara.models import Event, Schedule
 from django_dhara.schedules.slots import parse_slot
 
@@ -41,7 +41,8 @@ def find_origin(alias: str, task: Any, site: str) -> Origin | None:
     """Return the schedule or event that created a task, if it can be found with a cheap query."""
     if task.slot:
         return _schedule_origin(alias, task, site)
-    return None if task.ended or task.pk.version != 7 else _event_origin(alias, task, site)
+    is_follower = task.ended not in (None, NEEDS_NEWER_WORKER)
+    return None if is_follower or task.pk.version != 7 else _event_origin(alias, task, site)
 
 
 def _schedule_origin(alias: str, task: Any, site: str) -> Origin | None:

@@ -16,6 +16,7 @@ from sentry_sdk.types import Event, Hint
 from django_dhara import signals
 from django_dhara.conf import project
 from django_dhara.contrib.sentry import arguments
+from django_dhara.encoding.typed import to_plain
 from django_dhara.telemetry import log_lines
 
 #: The `dispatch_uid` of the receivers, so that each is connected only once.
@@ -105,5 +106,5 @@ def _build_context(result: Any, log_fields: Any, *, include_arguments: bool) -> 
         "traceback": result.errors[-1].traceback if result.errors else "",
     }
     if include_arguments:
-        context |= {"args": result.args, "kwargs": result.kwargs}
+        context |= {"args": to_plain(result.args), "kwargs": to_plain(result.kwargs)}
     return context

@@ -1,0 +1,177 @@
+"""Finds the classes that a function's annotations mention.
+
+A row refers to an enum, a dataclass or a model only by its name. The name is looked up among these classes and is never
+imported, so a row cannot make a worker create an object that the function does not ask for.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from enum import Enum
+from functools import cached_property, lru_cache
+from inspect import Parameter, get_annotations, signature, unwrap
+from typing import Any, TypeVar, get_args, get_origin, get_type_hints, is_typeddict
+
+from django.apps import apps
+
+
+class UnresolvedAnnotation(TypeError):
+    """An annotation cannot be evaluated, usually because it uses a name that is only imported for type checking."""
+
+
+class Annotation:
+    """The annotation of a parameter, a return value or a field. It is evaluated on first use.
+
+    Args:
+        label: how error messages refer to the annotated parameter or field.
+        source: the annotation as it is written, which may be a string.
+        namespace: the globals of the module that contains it.
+        outer: for a field, the annotation that mentions the field's class. It supplies the classes for a type variable.
+    """
+
+    def __init__(
+        self, label: str, source: object = Any, namespace: dict[str, Any] | None = None, outer: Annotation | None = None
+    ) -> None:
+        self.label, self._source, self._namespace, self._outer = label, source, namespace or {}, outer
+        self._fields: dict[tuple[type, str], Annotation] = {}
+
+    @cached_property
+    def value(self) -> Any:
+        """The evaluated annotation. Raises UnresolvedAnnotation if it cannot be evaluated."""
+        return evaluate(self._source, self._namespace, self.label)
+
+    @cached_property
+    def classes(self) -> tuple[type, ...]:
+        """The classes that the annotation mentions at any depth, such as `Order` in `dict[str, list[Order | None]]`."""
+        parts = [*_iter_parts(self.value, self._namespace, self.label, [])]
+        is_generic = self._outer is not None and any(isinstance(part, TypeVar) for part in parts)
+        inherited = self._outer.classes if self._outer and is_generic else ()
+        return tuple(dict.fromkeys([*(part for part in parts if isinstance(part, type)), *inherited]))
+
+    def of_field(self, cls: type, name: str) -> Annotation:
+        """Return the annotation of a field of `cls`, which is one of this annotation's classes."""
+        if (cls, name) not in self._fields:
+            label = f"the field {cls.__qualname__}.{name}"
+            owner = next((base for base in cls.__mro__ if name in get_annotations(base)), cls)
+            source = get_annotations(owner).get(name, Any)
+            if field := getattr(cls, "__pydantic_fields__", {}).get(name):
+                source = field.annotation
+            self._fields[cls, name] = Annotation(label, source, _namespace_of(owner), self)
+        return self._fields[cls, name]
+
+
+class _AnyClass(Annotation):
+    def of_field(self, cls: type, name: str) -> Annotation:
+        return self
+
+
+#: Allows every class. It is for values that do not belong to one function, such as the arguments of an event.
+ANY_CLASS: Annotation = _AnyClass("any value")
+
+
+class FunctionAnnotations:
+    """The annotations of a function, by the position or the name of an argument."""
+
+    def __init__(self, function: Callable[..., Any], takes_context: bool) -> None:
+        namespace = getattr(unwrap(function), "__globals__", {})
+        found = signature(function)
+        self.result = Annotation("the function's return value", _or_any(found.return_annotation), namespace)
+        self._positional: list[Annotation] = []
+        self._by_name: dict[str, Annotation] = {}
+        self._other_positional = self._other_keywords = Annotation("the parameter")
+        for parameter in [*found.parameters.values()][takes_context:]:
+            annotation = Annotation(f"the parameter {parameter.name!r}", _or_any(parameter.annotation), namespace)
+            if parameter.kind is Parameter.VAR_POSITIONAL:
+                self._other_positional = annotation
+            if parameter.kind is Parameter.VAR_KEYWORD:
+                self._other_keywords = annotation
+            if parameter.kind in (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD):
+                self._positional.append(annotation)
+            if parameter.kind in (Parameter.KEYWORD_ONLY, Parameter.POSITIONAL_OR_KEYWORD):
+                self._by_name[parameter.name] = annotation
+
+    def __getitem__(self, argument: int | str) -> Annotation:
+        if isinstance(argument, str):
+            return self._by_name.get(argument, self._other_keywords)
+        return self._positional[argument] if argument < len(self._positional) else self._other_positional
+
+
+def annotations_of(task: Any) -> FunctionAnnotations:
+    """Return the annotations of a task's function. They are cached."""
+    return _cached_annotations(task.func, bool(task.takes_context))
+
+
+_cached_annotations = lru_cache(maxsize=10_000)(FunctionAnnotations)
+
+
+def _or_any(annotation: object) -> object:
+    return Any if annotation is Parameter.empty else annotation
+
+
+def _namespace_of(cls: type) -> dict[str, Any]:
+    """The names that the annotations in a class body can use, including its nested classes and type parameters."""
+    nested = {name: value for name, value in vars(cls).items() if isinstance(value, type)}
+    parameters = {each.__name__: each for each in getattr(cls, "__type_params__", ())}
+    return {cls.__name__: cls, **getattr(sys.modules.get(cls.__module__), "__dict__", {}), **nested, **parameters}
+
+
+def evaluate(source: object, namespace: dict[str, Any], label: str) -> Any:
+    """Evaluate the strings in an annotation.
+
+    Projects often import models only under `TYPE_CHECKING`, to avoid a circular import. So an undefined name is looked
+    up among the installed models.
+
+    Raises:
+        UnresolvedAnnotation: the message refers to the annotation by `label`.
+    """
+    holder = type("Holder", (), {"__annotations__": {"value": source}})
+    models: dict[str, type] = {}
+    while True:
+        try:
+            return get_type_hints(holder, namespace, models)["value"]
+        except NameError as error:
+            found = [model for model in _installed_models() if model.__name__ == error.name]
+            if len(found) != 1 or error.name in models:
+                raise UnresolvedAnnotation(
+                    f"the annotation of {label} uses {error.name!r}, which is not defined at run time; import it at "
+                    "the top of the module, outside of `if TYPE_CHECKING`"
+                ) from error
+            models[found[0].__name__] = found[0]
+        except Exception as error:
+            raise UnresolvedAnnotation(f"the annotation of {label} cannot be evaluated: {error}") from error
+
+
+def _installed_models() -> list[type]:
+    return [*apps.get_models()] if apps.models_ready else []
+
+
+def is_named_tuple(cls: object) -> bool:
+    return isinstance(cls, type) and issubclass(cls, tuple) and hasattr(cls, "_fields")
+
+
+def _iter_parts(annotation: Any, namespace: dict[str, Any], label: str, seen: list[object]) -> Iterator[object]:
+    """Yield an annotation and everything inside it. `seen` ends the recursion in aliases that refer to themselves."""
+    if any(annotation is each for each in seen):
+        return
+    seen.append(annotation)
+    origin = get_origin(annotation)
+    if origin is None:
+        yield type(annotation) if isinstance(annotation, Enum) else annotation  # `Literal` contains members
+    inner = [*get_args(annotation), origin] if origin else [*_iter_definition(annotation, namespace, label)]
+    for each in inner:
+        yield from _iter_parts(each, namespace, label, seen)
+
+
+def _iter_definition(annotation: Any, namespace: dict[str, Any], label: str) -> Iterator[object]:
+    """Yield the annotations that an alias, a NewType, a type variable or a TypedDict stands for."""
+    if type(annotation).__name__ == "TypeAliasType":
+        yield evaluate(annotation.__value__, namespace, label)
+    elif isinstance(annotation, TypeVar):
+        for bound in filter(None, [annotation.__bound__, *annotation.__constraints__]):
+            yield evaluate(bound, namespace, label)
+    elif is_typeddict(annotation) or type(annotation).__name__ == "_TypedDictMeta":  # also that of typing_extensions
+        for source in get_annotations(annotation).values():
+            yield evaluate(source, _namespace_of(annotation), label)
+    elif hasattr(annotation, "__supertype__"):
+        yield annotation.__supertype__

@@ -1,0 +1,143 @@
+"""Encodes and restores the arguments and the result of a call, including values that JSON does not have.
+
+A call that has only JSON values is stored by `payload.encode()` alone. Any other call gets two more keys:
+
+    {"args": ["0193…"], "kwargs": {}, "types": {"args": ["uuid"], "kwargs": {}}, "ended": "…"}
+
+`types` has the notes that `typed.py` describes. `ended` protects the task from workers of the previous release, which
+would ignore `types` and pass text instead of a UUID. They take it for the id of a task that they have to load first, so
+the run fails before the function is called, with `payload.NEEDS_NEWER_WORKER` as the message, and is retried.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any
+
+from django_dhara.encoding import payload, typed
+from django_dhara.encoding.annotations import ANY_CLASS, Annotation, UnresolvedAnnotation, annotations_of
+from django_dhara.encoding.jsonb import Walk, compact, fitting, key_path
+from django_dhara.encoding.payload import Encoded, Types
+from django_dhara.encoding.restore import restore
+from django_dhara.errors import PayloadError
+from django_dhara.states import STORED_AS_NULL, Completed
+
+
+def encode_call(
+    task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], *, max_bytes: int, strict: bool = False
+) -> Encoded:
+    """Encode the arguments of a call; see `payload.encode()` for the other parameters and the errors.
+
+    Args:
+        task: the task whose annotations name the classes that the arguments may contain. None allows every class.
+    """
+    try:
+        return payload.encode(args, kwargs, max_bytes=max_bytes, strict=strict)
+    except PayloadError as error:
+        first_error = error
+    walk, annotations = Walk(max_bytes, strict=strict), task and annotations_of(task)
+
+    def convert(argument: int | str, value: Any) -> typed.Converted | None:
+        root = f"args[{argument}]" if isinstance(argument, int) else f"kwargs{key_path(argument)}"
+        return typed.convert(value, annotations[argument] if annotations else ANY_CLASS, root, walk)
+
+    given: dict[Any, Any] = {**dict(enumerate(args)), **kwargs}
+    converted = {argument: pair for argument, value in given.items() if (pair := convert(argument, value))}
+    if not converted:
+        raise first_error
+    plain = given | {argument: value for argument, (value, _) in converted.items()}
+    encoded = payload.encode(*_split(plain, len(args)), max_bytes=max_bytes, strict=strict)
+    notes = {argument: note for argument, (_, note) in converted.items() if note}
+    if not notes:  # only choices that are passed as their values
+        return encoded
+    received = {**dict(enumerate(encoded.args)), **encoded.kwargs} | {argument: given[argument] for argument in notes}
+    types = _split(dict.fromkeys(range(len(args))) | notes, len(args))
+    return with_types(replace(encoded, values=_split(received, len(args))), Types(*types), max_bytes)
+
+
+def _split(arguments: dict[Any, Any], count: int) -> tuple[list[Any], dict[str, Any]]:
+    """Split a dictionary whose keys are positions and names into args and kwargs."""
+    named = {name: value for name, value in arguments.items() if not isinstance(name, int)}
+    return [arguments[position] for position in range(count)], named
+
+
+def with_types(encoded: Encoded, types: Types, max_bytes: int) -> Encoded:
+    """Add the type notes to an encoded call, which also keeps workers of the previous release from running it."""
+    added = compact({"types": types._asdict(), "ended": payload.NEEDS_NEWER_WORKER})
+    return replace(encoded, types=types, text=fitting(f"{encoded.text[:-1]},{added[1:]}", "the arguments", max_bytes))
+
+
+def restore_call(
+    task: Any, args: list[Any], kwargs: dict[str, Any], types: Types | None, *, load: bool = False
+) -> tuple[list[Any], dict[str, Any]]:
+    """Return the arguments of a call with their original types; see `restore.restore()` for `load` and the errors."""
+    if types is None:
+        return args, kwargs
+    annotations, notes = annotations_of(task), {**dict(enumerate(types.args)), **types.kwargs}
+    stored: dict[Any, Any] = {**dict(enumerate(args)), **kwargs}
+    values = {key: restore(value, notes.get(key), annotations[key], load=load) for key, value in stored.items()}
+    return _split(values, len(args))
+
+
+def restore_call_if_possible(
+    task: Any, args: list[Any], kwargs: dict[str, Any], types: Types | None
+) -> tuple[list[Any], dict[str, Any]]:
+    """Like `restore_call()`, but return the plain arguments if they do not fit the function's annotations.
+
+    A task has to stay readable after its function has changed or gone. Its run reports the error.
+    """
+    with suppress(PayloadError):
+        return restore_call(task, args, kwargs, types)
+    return args, kwargs
+
+
+def encode_return_value(task: Any, value: object, *, max_bytes: int) -> Completed:
+    """Return the outcome of a function that returned `value`. Like `payload.storable_result()`, this never raises."""
+    text, warning = payload.storable_result(value, max_bytes=max_bytes)
+    if not (task and warning and warning.startswith(STORED_AS_NULL)):
+        return Completed(text, warning)
+    try:
+        converted = typed.convert(value, annotations_of(task).result, "result", Walk(max_bytes))
+        if converted is None:
+            return Completed(text, warning)
+        plain, note = converted
+        note_text = note and payload.encode_value(note, "result", max_bytes=max_bytes)
+    except BaseException as error:  # noqa: BLE001 - reading the value may run user code
+        return Completed("null", payload.not_stored_warning(error))
+    outcome = Completed(*payload.storable_result(plain, max_bytes=max_bytes))
+    return outcome if outcome.reason else replace(outcome, type_note=note_text)
+
+
+@dataclass(frozen=True, slots=True)
+class TypedResult:
+    """A stored return value that has a type note. It is restored when it is read."""
+
+    plain: Any
+    note: typed.Note
+
+    def restore(self, task: Any) -> Any:
+        """Return the value, with freshly loaded model instances; see `restore.restore()` for the errors."""
+        return restore(self.plain, self.note, annotations_of(task).result, load=True)
+
+
+def stored_result(plain: Any, note: typed.Note) -> Any:
+    """Combine a stored return value with its type note, if it has one."""
+    return TypedResult(plain, note) if note else plain
+
+
+def stored_result_of(outcome: object) -> Any:
+    """Like `stored_result()`, for the outcome of a run. Returns None unless the run has succeeded."""
+    if not isinstance(outcome, Completed):
+        return None
+    return stored_result(json.loads(outcome.result), json.loads(outcome.type_note or "null"))
+
+
+def returns_typed_value(task: Any) -> bool:
+    """Whether the function's return annotation mentions a type that JSON does not have."""
+    annotation: Annotation = annotations_of(task).result
+    with suppress(UnresolvedAnnotation):
+        return any(map(typed.needs_note, annotation.classes))
+    return False

@@ -1,0 +1,221 @@
+"""Rebuilds values from their plain JSON form and their type note. `typed.py` describes the notes."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import fields
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from itertools import repeat
+from typing import Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+from django.apps import apps
+from django.db import DatabaseError, InterfaceError, router
+from django.db.models import Model
+from django.utils.dateparse import parse_duration
+
+from django_dhara.encoding.annotations import Annotation
+from django_dhara.encoding.typed import ONE_OF_SEVERAL, Note, field_adapter, kind_of
+from django_dhara.errors import InstanceMissing, PayloadError, SoftTimeout, TaskTimeout
+
+#: How many model instances one query loads.
+BATCH = 1000
+
+
+def restore(plain: Any, note: Note, annotation: Annotation, *, load: bool) -> Any:
+    """Rebuild a value.
+
+    Args:
+        load: whether to load model instances from the database. If not, they have only their primary key, and their
+            other fields are deferred.
+
+    Raises:
+        InstanceMissing: a model instance no longer exists.
+        PayloadError: the value does not fit the annotation, because the code has changed since it was stored.
+    """
+    try:
+        return _Restorer(load).restore(plain, note, annotation)
+    except (InstanceMissing, DatabaseError, InterfaceError, SoftTimeout, TaskTimeout):
+        raise
+    except Exception as error:  # the constructors of the classes are user code, and any program may write rows
+        cause = error if isinstance(error, PayloadError) else f"{type(error).__name__}: {error}"
+        raise PayloadError(f"The stored value does not fit {annotation.label}. {cause}") from error
+
+
+class _Restorer:
+    def __init__(self, load: bool) -> None:
+        self._load = load
+
+    def restore(self, plain: Any, note: Note, annotation: Annotation) -> Any:
+        if note is None:
+            return plain
+        kind, *details = [note] if isinstance(note, str) else note
+        if kind in _SCALARS:
+            return _SCALARS[kind](plain, *details)
+        if kind in _COLLECTIONS:
+            return _COLLECTIONS[kind](self._restore_items(plain, details, annotation))
+        method = getattr(self, f"_restore_{kind}", None) if kind in _OTHER_KINDS else None
+        if method is None:
+            raise PayloadError(f"The type {kind!r} is unknown. It may need a newer version of django_dhara.")
+        return method(plain, annotation, *details)
+
+    def _restore_items(self, items: list[Any], notes: list[Note], annotation: Annotation) -> list[Any]:
+        if len(notes) == 1 and isinstance(notes[0], list) and notes[0][0] == "model":
+            return self._restore_models(items, annotation, *notes[0][1:])
+        pairs = zip(items, repeat(notes[0], len(items)) if len(notes) == 1 else notes, strict=True)
+        return [self.restore(item, note, annotation) for item, note in pairs]
+
+    def _restore_dict(self, plain: dict[str, Any], annotation: Annotation, values: Any, keys: Any) -> dict[Any, Any]:
+        def restore_entry(stored: Any, notes: Any, key: str) -> Any:
+            return self.restore(stored, notes.get(key) if isinstance(notes, dict) else notes, annotation)
+
+        return {restore_entry(key, keys, key): restore_entry(item, values, key) for key, item in plain.items()}
+
+    def _restore_json(self, text: str, annotation: Annotation, note: Note) -> Any:
+        return self.restore(json.loads(text), note, annotation)
+
+    def _restore_enum(self, plain: Any, annotation: Annotation, name: str, note: Note) -> Any:
+        value = self.restore(plain, note, annotation)
+        if isinstance(value, (str, int)) and not _classes_of_kind("enum", annotation):
+            return value  # the function takes the plain value, and would have received that from `enqueue()` too
+        return _find_class("enum", name, annotation)(value)
+
+    def _restore_dataclass(self, plain: dict[str, Any], annotation: Annotation, name: str, notes: Any) -> Any:
+        cls = _find_class("dataclass", name, annotation)
+        values = self._restore_fields(cls, [field.name for field in fields(cls)], plain, notes, annotation)
+        instance = cls(
+            **{field.name: values[field.name] for field in fields(cls) if field.init and field.name in values}
+        )
+        for field, value in values.items():  # `__post_init__` has already changed these values once, before the enqueue
+            object.__setattr__(instance, field, value)
+        return instance
+
+    def _restore_namedtuple(self, plain: dict[str, Any], annotation: Annotation, name: str, notes: Any) -> Any:
+        cls = _find_class("namedtuple", name, annotation)
+        return cls(**self._restore_fields(cls, cls._fields, plain, notes, annotation))
+
+    def _restore_pydantic(
+        self, plain: dict[str, Any], annotation: Annotation, name: str, notes: Any, unset: list[str]
+    ) -> Any:
+        """Rebuild the model without running its validators, which have already run once before the enqueue."""
+        cls = _find_class("pydantic", name, annotation)
+        for field, info in cls.model_fields.items():
+            if info.is_required() and field not in plain:
+                raise PayloadError(f"{cls.__qualname__}.{field} is missing. Give new fields a default.")
+        names = list(plain) if cls.model_config.get("extra") == "allow" else list(cls.model_fields)
+        values = self._restore_fields(cls, names, plain, notes, annotation)
+        return cls.model_construct(_fields_set=values.keys() - unset, **values)
+
+    def _restore_fields(
+        self, cls: type, names: Sequence[str], plain: dict[str, Any], notes: dict[str, Note], annotation: Annotation
+    ) -> dict[str, Any]:
+        """Restore the stored fields that the class still has."""
+        return {
+            name: field_adapter(cls, name).validate_json(json.dumps(plain[name]))
+            if notes.get(name) == "validate"
+            else self.restore(plain[name], notes.get(name), annotation.of_field(cls, name))
+            for name in names
+            if name in plain
+        }
+
+    def _restore_model(self, key: Any, annotation: Annotation, label: str, database: str | None) -> Model:
+        return self._restore_models([key], annotation, label, database)[0]
+
+    def _restore_models(self, keys: list[Any], annotation: Annotation, label: str, database: str | None) -> list[Model]:
+        cls = _find_model(label, annotation)
+        database = database or router.db_for_write(cls)  # a replica may not have the row yet
+        instances = [deferred_instance(cls, key, database) for key in keys]
+        return _load(cls, [instance.pk for instance in instances], database) if self._load else instances
+
+
+def deferred_instance(cls: type[Model], key: Any, database: str) -> Model:
+    """Return an instance that has only its primary key, given in its plain form. This runs no query."""
+    key_fields = cls._meta.pk_fields
+    parts = zip(key_fields, key if len(key_fields) > 1 else [key], strict=True)
+    values = {field.attname: field.to_python(part) for field, part in parts}
+    names = [field.attname for field in cls._meta.concrete_fields if field.attname in values]
+    return cls.from_db(database, names, [values[name] for name in names])
+
+
+def _load(cls: type[Model], keys: list[Any], database: str) -> list[Model]:
+    rows = cls._base_manager.using(database)  # the default manager may hide rows
+    batches = (keys[start : start + BATCH] for start in range(0, len(keys), BATCH))
+    found = {instance.pk: instance for batch in batches for instance in rows.filter(pk__in=batch)}
+    for key in keys:
+        if key not in found:
+            raise InstanceMissing(f"The {cls._meta.label} with the primary key {key} no longer exists.")
+    return [found[key] for key in keys]
+
+
+def _classes_of_kind(kind: str, annotation: Annotation) -> list[Any]:
+    return [cls for cls in annotation.classes if kind_of(cls) == kind]
+
+
+def _find_class(kind: str, name: str, annotation: Annotation) -> Any:
+    allowed = _classes_of_kind(kind, annotation)
+    found = [cls for cls in allowed if cls.__qualname__ == name.removeprefix(ONE_OF_SEVERAL)]
+    if not found and not name.startswith(ONE_OF_SEVERAL):
+        found = allowed  # the class was the only one of its kind, and has been renamed
+    if len(found) != 1:
+        raise _not_in_annotation(name)
+    return found[0]
+
+
+def _find_model(label: str, annotation: Annotation) -> type[Model]:
+    allowed: list[type[Model]] = _classes_of_kind("model", annotation)
+    with suppress(LookupError):
+        cls: type[Model] = apps.get_model(label.removeprefix(ONE_OF_SEVERAL))
+        if not issubclass(cls, tuple(allowed)):
+            raise _not_in_annotation(label)
+        return cls
+    if len(allowed) != 1 or label.startswith(ONE_OF_SEVERAL):
+        raise _not_in_annotation(label)
+    return allowed[0]  # the model has been renamed
+
+
+def _not_in_annotation(name: str) -> PayloadError:
+    return PayloadError(
+        f"It is an instance of {name.removeprefix(ONE_OF_SEVERAL)}, which the annotation does not mention. Keep a "
+        "class in the annotation until its tasks have run."
+    )
+
+
+def _parse_datetime(text: str, zone: str | None = None) -> datetime:
+    value = datetime.fromisoformat(text)
+    if zone is None:
+        return value
+    # The offset says which of two equal wall-clock times is meant when the clocks go back.
+    candidates = (value.replace(tzinfo=ZoneInfo(zone), fold=fold) for fold in (0, 1))
+    same = next((each for each in candidates if each.utcoffset() == value.utcoffset()), None)
+    return same or value.astimezone(ZoneInfo(zone))  # the zone's rules have changed: keep the instant
+
+
+def _parse_time(text: str, zone: str | None = None) -> time:
+    value = time.fromisoformat(text)
+    return value if zone is None else value.replace(tzinfo=ZoneInfo(zone))
+
+
+def _parse_timedelta(text: str) -> timedelta:
+    value = parse_duration(text)
+    if value is None:
+        raise ValueError(f"{text[:40]!r} is not a duration")
+    return value
+
+
+_SCALARS: dict[str, Callable[..., Any]] = {
+    "uuid": UUID,
+    "date": date.fromisoformat,
+    "time": _parse_time,
+    "datetime": _parse_datetime,
+    "timedelta": _parse_timedelta,
+    "decimal": Decimal,
+    "float": float,
+    "bytes": b64decode,
+}
+_COLLECTIONS: dict[str, Callable[[list[Any]], Any]] = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
+_OTHER_KINDS = ("dict", "json", "enum", "dataclass", "namedtuple", "pydantic", "model")

@@ -1,0 +1,335 @@
+"""Converts values that JSON does not have, such as UUIDs, dates and dataclasses, to plain JSON and a *type note*.
+
+The plain value is stored where any other argument is, so that it can be searched and redacted. The note is stored
+beside it, and `restore.py` uses it to rebuild the original value. A note has one of these forms:
+
+    null                                   the plain value needs no conversion
+    "uuid"                                 also "date", "time", "datetime", "timedelta", "decimal", "float", "bytes"
+    ["datetime", "Europe/Berlin"]          also "time"; the name of the time zone
+    ["list", note, note, ...]              also "tuple", "set", "frozenset"; a single note applies to all items
+    ["dict", values, keys]                 each is an object with a note for each key, or one note for all keys
+    ["json", note]                         a key that is not text, and is stored as JSON text
+    ["enum", class, note]                  the plain value is the member's value
+    ["dataclass", class, {field: note}]    also "namedtuple"
+    ["pydantic", class, {field: note}, [fields that were not set explicitly]]
+    "validate"                             a pydantic field whose value pydantic converts itself, such as a URL
+    ["model", label, database]             the plain value is the primary key; the database is usually null
+
+`class` is the name of a class in the annotation. This format is stored, so it can only be extended.
+
+msgspec and cattrs convert by annotations alone. They cannot restore a value without one, tell `date | datetime` or
+`UUID | str` apart, or keep the name of a time zone.
+"""
+
+from __future__ import annotations
+
+import json
+from base64 import b64encode
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import MISSING, fields, is_dataclass
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache
+from itertools import islice
+from math import inf
+from typing import Any, TypeAlias
+from uuid import UUID
+
+from django.db import router
+from django.db.models import Model
+from django.utils.duration import duration_iso_string
+from django.utils.functional import LazyObject
+
+from django_dhara.encoding.annotations import ANY_CLASS, Annotation, UnresolvedAnnotation, is_named_tuple
+from django_dhara.encoding.jsonb import Refused, Walk, class_name, key_path, normalise_leaf
+from django_dhara.errors import PayloadError, PayloadTypeError
+
+Note: TypeAlias = Any
+#: A plain value and its note.
+Converted: TypeAlias = tuple[Any, Note]
+
+#: Precedes a class name if the annotation allowed other classes of the same kind. A name without it also matches a
+#: class that has been renamed since.
+ONE_OF_SEVERAL = "|"
+
+
+def convert(value: object, annotation: Annotation, root: str, walk: Walk) -> Converted | None:
+    """Return the plain form of a value and its note, or None if the value contains only types that JSON has.
+
+    The plain form has not been checked against the rules of `jsonb` yet.
+
+    Args:
+        root: the name of the value, used as the start of the path in error messages.
+        walk: the size limit, and whether to refuse values that would come back changed.
+
+    Raises:
+        PayloadError: the value cannot be stored.
+    """
+    converter = _Converter(walk)
+    try:
+        converted = converter.convert(value, annotation, 1)
+    except Refused as refused:
+        raise refused.under(root) from refused.__cause__
+    except Exception as error:  # reading the attributes of an object can run user code
+        raise PayloadError(f"{root}: could not be read: {type(error).__name__}") from error
+    return converted if converter.is_typed else None
+
+
+def to_plain(value: Any) -> Any:
+    """Return the JSON form in which a value is stored, or the value itself if it cannot be stored."""
+    if type(value) in (str, int):
+        return value
+    with suppress(PayloadError):
+        if converted := convert(value, ANY_CLASS, "value", Walk(50_000_000)):
+            return converted[0]
+    return value
+
+
+def kind_of(cls: type) -> str | None:
+    """The first word of the note for instances of a class, if an annotation has to mention the class."""
+    if issubclass(cls, Enum):
+        return "enum"
+    if issubclass(cls, Model):
+        return "model"
+    if is_dataclass(cls):
+        return "dataclass"
+    if is_named_tuple(cls):
+        return "namedtuple"
+    return "pydantic" if hasattr(cls, "model_construct") and hasattr(cls, "model_fields") else None
+
+
+def needs_note(cls: type) -> bool:
+    """Whether JSON has no equivalent for instances of this class, but a note can restore them."""
+    is_builtin = issubclass(cls, (UUID, date, time, timedelta, Decimal, set, frozenset))
+    return is_builtin or kind_of(cls) not in (None, "namedtuple")
+
+
+def ambiguous_classes(note: Note) -> list[str]:
+    """The class names in a note that the plain value and the annotation alone would not determine."""
+    if isinstance(note, dict):
+        return [name for _, each in sorted(note.items()) for name in ambiguous_classes(each)]
+    if isinstance(note, list):
+        return [name for each in note for name in ambiguous_classes(each)]
+    return [note] if isinstance(note, str) and note.startswith(ONE_OF_SEVERAL) else []
+
+
+class _Converter:
+    """Converts one value. `is_typed` says afterward whether it contained anything that JSON does not have."""
+
+    def __init__(self, walk: Walk) -> None:
+        self.is_typed = False
+        self._walk = walk
+
+    def convert(self, value: Any, annotation: Annotation, depth: int) -> Converted:
+        cls = type(value)
+        if cls in (str, int, bool) or value is None:
+            return value, None
+        if cls is float:
+            return value, "float" if 1e16 <= abs(value) < inf else None  # jsonb would return an int
+        if cls is bytes:
+            self._walk.charge(len(value))
+            return b64encode(value).decode(), "bytes"
+        if issubclass(cls, LazyObject) and isinstance(value, Model):  # such as `request.user`
+            cls = value.__class__
+        self.is_typed = self.is_typed or needs_note(cls)
+        if kind := kind_of(cls):
+            method: Callable[..., Converted] = getattr(self, f"_convert_{kind}")
+            return method(value, annotation, depth)
+        return _convert_scalar(cls, value) or self._convert_container(value, annotation, depth)
+
+    def _convert_container(self, value: Any, annotation: Annotation, depth: int) -> Converted:
+        cls = type(value)
+        if issubclass(cls, (str, bytes)) or not issubclass(cls, (Mapping, Sequence, set, frozenset)):
+            return normalise_leaf(value, self._walk, depth), None
+        if cls not in (dict, list, tuple, set, frozenset):
+            self._walk.converts(f"{class_name(cls)} comes back as a plain JSON type")
+        limit = max(self._walk.left, 0) + 1
+        if issubclass(cls, Mapping):
+            return self._convert_dict(dict(islice(value.items(), limit)), annotation, depth)
+        kind = next((each.__name__ for each in (tuple, set, frozenset) if issubclass(cls, each)), "list")
+        return self._convert_items(kind, list(islice(value, limit)), annotation, depth)
+
+    def _convert_items(self, kind: str, values: list[Any], annotation: Annotation, depth: int) -> Converted:
+        self._walk.enter(depth, 2 * len(values))
+        items: list[Converted] = []
+        try:
+            for value in values:
+                items.append(self.convert(value, annotation, depth + 1))
+        except Refused as refused:
+            refused.pieces.append(f"[{len(items)}]")
+            raise
+        if kind in ("set", "frozenset"):  # equal sets must give equal rows, for `Unique` and idempotency keys
+            items.sort(key=lambda item: json.dumps(item, sort_keys=True))
+        notes = [note for _, note in items]
+        notes = notes[:1] if _are_equal(notes) else notes
+        return [plain for plain, _ in items], [kind, *notes] if kind != "list" or any(notes) else None
+
+    def _convert_dict(self, value: dict[Any, Any], annotation: Annotation, depth: int) -> Converted:
+        self._walk.enter(depth, 5 * len(value))
+        plain, notes, key_notes = {}, {}, {}
+        for key, item in value.items():
+            try:
+                name, key_note = self._convert_key(key, annotation, depth)
+                converted = self.convert(item, annotation, depth + 1)
+            except Refused as refused:
+                refused.pieces.append(key_path(key))
+                raise
+            if name in plain:
+                raise Refused(f"two keys are both stored as {name[:40]!r}; rename one of them")
+            (plain[name], notes[name]), key_notes[name] = converted, key_note
+        has_notes = any(notes.values()) or any(key_notes.values())
+        return plain, ["dict", _shortest(notes), _shortest(key_notes)] if has_notes else None
+
+    def _convert_key(self, key: Any, annotation: Annotation, depth: int) -> tuple[str, Note]:
+        plain, note = self.convert(key, annotation, depth + 1)
+        if type(plain) is str:
+            return plain, note
+        return json.dumps(plain, sort_keys=True, separators=(",", ":"), ensure_ascii=False), ["json", note]
+
+    def _convert_fields(
+        self, value: Any, names: Iterable[str], annotation: Annotation, depth: int
+    ) -> tuple[dict[str, Any], dict[str, Note]]:
+        plain, notes = {}, {}
+        for name in names:
+            try:
+                self._walk.enter(depth, 5)
+                plain[name], notes[name] = self._convert_field(value, name, annotation, depth)
+            except Refused as refused:
+                refused.pieces.append(key_path(name))
+                raise
+        return plain, {name: note for name, note in notes.items() if note}
+
+    def _convert_field(self, owner: Any, name: str, annotation: Annotation, depth: int) -> Converted:
+        cls, extra = type(owner), getattr(owner, "__pydantic_extra__", None) or {}
+        value = extra[name] if name in extra else getattr(owner, name)
+        try:
+            return self.convert(value, annotation.of_field(cls, name), depth + 1)
+        except Refused as refused:
+            if refused.error is PayloadTypeError and kind_of(cls) == "pydantic" and name in cls.model_fields:
+                with suppress(Exception):  # pydantic cannot convert it either, so the first error is the one to report
+                    plain = field_adapter(cls, name).dump_python(value, mode="json", warnings=False)
+                    if field_adapter(cls, name).validate_json(json.dumps(plain)) == value:  # a secret would be masked
+                        return plain, "validate"
+            raise
+
+    def _convert_enum(self, value: Enum, annotation: Annotation, depth: int) -> Converted:
+        name = _find_class("enum", type(value), annotation)
+        if name is None and isinstance(value, (str, int)):  # choices are equal to their values, and often used as such
+            self._walk.converts(f"{class_name(type(value))} comes back as its value unless an annotation mentions it")
+            return (str.__str__(value) if isinstance(value, str) else int(value)), None
+        if name is None:
+            raise _not_annotated(type(value), annotation, "value.value")
+        plain, note = self.convert(value.value, Annotation(f"the values of {type(value).__qualname__}"), depth + 1)
+        return plain, ["enum", name, note]
+
+    def _convert_dataclass(self, value: Any, annotation: Annotation, depth: int) -> Converted:
+        cls = type(value)
+        name = _find_class("dataclass", cls, annotation)
+        if name is None:
+            raise _not_annotated(cls, annotation, "dataclasses.asdict(value)")
+        names = [field.name for field in fields(cls)]
+        for field in cls.__dataclass_fields__.values():
+            if "INITVAR" in repr(field._field_type) and field.default is MISSING:  # noqa: SLF001 - not exposed otherwise
+                reason = f"{class_name(cls)} cannot be rebuilt without its InitVar {field.name!r}; give that a default"
+                raise Refused(reason, PayloadTypeError)
+        plain, notes = self._convert_fields(value, [each for each in names if hasattr(value, each)], annotation, depth)
+        return plain, ["dataclass", name, notes]
+
+    def _convert_namedtuple(self, value: Any, annotation: Annotation, depth: int) -> Converted:
+        name = None
+        with suppress(Refused):  # a named tuple is also a plain sequence, which needs no annotation
+            name = _find_class("namedtuple", type(value), annotation)
+        if name is None:
+            return self._convert_container(value, annotation, depth)
+        plain, notes = self._convert_fields(value, value._fields, annotation, depth)
+        return plain, ["namedtuple", name, notes]
+
+    def _convert_pydantic(self, value: Any, annotation: Annotation, depth: int) -> Converted:
+        cls = type(value)
+        name = _find_class("pydantic", cls, annotation)
+        if name is None:
+            raise _not_annotated(cls, annotation, 'value.model_dump(mode="json")')
+        plain, notes = self._convert_fields(value, [*cls.model_fields, *(value.model_extra or ())], annotation, depth)
+        return plain, ["pydantic", name, notes, sorted(plain.keys() - value.model_fields_set)]
+
+    def _convert_model(self, value: Model, annotation: Annotation, depth: int) -> Converted:
+        cls, meta = value.__class__, value._meta  # noqa: SLF001
+        allowed = [Model] if annotation is ANY_CLASS else _classes_of_kind("model", annotation)
+        if not issubclass(cls, tuple(allowed)):
+            raise _not_annotated(cls, annotation, "value.pk")
+        keys = [_plain_key(value, field) for field in meta.pk_fields]
+        if None in keys or value._state.adding:  # noqa: SLF001
+            raise Refused(f"this {meta.label} is not in the database, so the task could not load it; save it first")
+        database = router.db_for_write(cls, instance=value)
+        label = meta.label_lower if allowed == [cls] else ONE_OF_SEVERAL + meta.label_lower
+        note = ["model", label, None if database == router.db_for_write(cls) else database]
+        return (keys if len(keys) > 1 else keys[0]), note
+
+
+def _plain_key(instance: Model, field: Any) -> Any:
+    value = getattr(instance, field.attname)
+    return value if value is None or type(value) in (int, str) else field.value_to_string(instance)
+
+
+def _convert_scalar(cls: type, value: Any) -> Converted | None:
+    if issubclass(cls, (datetime, time)):
+        base: Any = datetime if issubclass(cls, datetime) else time
+        zone = getattr(value.tzinfo, "key", None) or getattr(value.tzinfo, "zone", None)  # zoneinfo, or pytz
+        return base.isoformat(value), [base.__name__, zone] if isinstance(zone, str) else base.__name__
+    for base, kind, to_text in _SCALARS:
+        if issubclass(cls, base):
+            return to_text(value), kind
+    return None
+
+
+_SCALARS: tuple[tuple[type, str, Callable[[Any], str]], ...] = (
+    (UUID, "uuid", UUID.__str__),
+    (date, "date", date.isoformat),
+    (Decimal, "decimal", Decimal.__str__),
+    (timedelta, "timedelta", duration_iso_string),
+)
+
+
+def _classes_of_kind(kind: str, annotation: Annotation) -> list[type]:
+    try:
+        return [cls for cls in annotation.classes if kind_of(cls) == kind]
+    except UnresolvedAnnotation as error:
+        raise Refused(str(error), PayloadTypeError) from error
+
+
+def _find_class(kind: str, cls: type, annotation: Annotation) -> str | None:
+    """Return the name by which a note refers to the class, or None if the annotation does not mention it."""
+    if annotation is ANY_CLASS:
+        return ONE_OF_SEVERAL + cls.__qualname__
+    allowed = _classes_of_kind(kind, annotation)
+    if cls not in allowed:
+        return None
+    if sum(each.__qualname__ == cls.__qualname__ for each in allowed) > 1:
+        reason = f"the annotation of {annotation.label} has two classes called {cls.__qualname__}; rename one of them"
+        raise Refused(reason, PayloadTypeError)
+    return cls.__qualname__ if len(allowed) == 1 else ONE_OF_SEVERAL + cls.__qualname__
+
+
+def _not_annotated(cls: type, annotation: Annotation, alternative: str) -> Refused:
+    reason = f"{class_name(cls)} is not a JSON type; annotate {annotation.label} with it, or use {alternative} instead"
+    return Refused(reason, PayloadTypeError)
+
+
+def _are_equal(notes: list[Note]) -> bool:
+    return all(note == notes[0] for note in notes)
+
+
+def _shortest(notes: dict[str, Note]) -> Any:
+    """Return one note for all keys if that is possible, or else the notes by key."""
+    values = list(notes.values())
+    return values[0] if _are_equal(values) else {key: note for key, note in notes.items() if note}
+
+
+@lru_cache(maxsize=1000)
+def field_adapter(cls: Any, name: str) -> Any:
+    """Return pydantic's converter for one field of a pydantic model."""
+    from pydantic import TypeAdapter  # an optional dependency, which is installed if there is such a model
+
+    return TypeAdapter(cls.model_fields[name].annotation)

@@ -1,0 +1,395 @@
+"""Arguments and results arrive with the types that they had when they left."""
+
+import enum
+import json
+import sys
+from collections import OrderedDict
+from dataclasses import InitVar, dataclass, field, fields, is_dataclass
+from datetime import UTC, date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from types import SimpleNamespace
+from typing import Annotated, Generic, Literal, NewType, Optional, TypedDict, TypeVar
+from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
+
+import pydantic
+import pytest
+from django.contrib.auth.base_user import AbstractBaseUser
+from django.contrib.auth.models import User
+from django.db import connection
+from django.utils.functional import SimpleLazyObject
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from django_dhara.encoding import calls, payload
+from django_dhara.errors import InstanceMissing, PayloadError, PayloadTooLarge, PayloadTypeError
+from tests.app.models import Note, Parcel, Seat
+from tests.app.typed import Access, Basket, Color, Holiday, Invoice, Level, Line, Point, Value, echo
+
+pytestmark = pytest.mark.fast
+
+ID = UUID("0193a1b2-0000-7000-8000-000000000001")
+BERLIN = ZoneInfo("Europe/Berlin")
+
+
+def taking(annotation):
+    """A stand-in for a task whose only parameter has this annotation."""
+
+    def function(value): ...
+
+    function.__annotations__ = {"value": annotation}
+    return SimpleNamespace(func=function, takes_context=False)
+
+
+def encode(value, annotation=Value, **options):
+    return calls.encode_call(taking(annotation), [value], {}, **{"max_bytes": 1_000_000, **options})
+
+
+def receive(text, annotation=Value):
+    stored = payload.read(text)
+    return calls.restore_call(taking(annotation), stored.args, stored.kwargs, stored.types, load=True)[0][0]
+
+
+def round_trip(value, annotation=Value):
+    return receive(encode(value, annotation).text, annotation)
+
+
+def exactly(value):
+    """A form of the value that is equal only for the same types, time zones and digits."""
+    if is_dataclass(value):
+        return type(value), [exactly(getattr(value, each.name)) for each in fields(value)]
+    if isinstance(value, pydantic.BaseModel):
+        return type(value), exactly(dict(value)), sorted(value.model_fields_set)
+    if isinstance(value, (list, tuple)):
+        return type(value), [*map(exactly, value)]
+    if isinstance(value, (set, frozenset, dict)):
+        return type(value), sorted(repr(exactly(each)) for each in (value.items() if type(value) is dict else value))
+    if isinstance(value, (datetime, time)):
+        return type(value), value.isoformat(), getattr(value.tzinfo, "key", None)
+    return type(value), repr(value)
+
+
+ZONES = st.sampled_from([None, UTC, BERLIN, ZoneInfo("Australia/Lord_Howe"), timezone(timedelta(hours=-3, seconds=7))])
+TEXT = st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size=4)
+LINES = st.builds(Line, st.decimals(allow_nan=False), st.frozensets(st.sampled_from(Parcel.Size)))
+SCALARS = st.one_of(
+    st.none(),
+    st.booleans(),
+    st.integers(),
+    st.floats(allow_nan=False, allow_infinity=False).map(lambda number: number + 0.0),
+    TEXT,
+    st.binary(max_size=4),
+    st.uuids(),
+    st.dates(),
+    st.times(timezones=ZONES),
+    st.datetimes(timezones=ZONES),
+    st.timedeltas(),
+    st.decimals(allow_nan=False),
+    st.sampled_from([*Color, *Level, *Holiday, *Parcel.Size, Access(0), Access.READ | Access.WRITE]),
+    st.builds(Point, st.integers(), st.sampled_from(Color)),
+    LINES,
+)
+HASHABLE = SCALARS | st.tuples(SCALARS, SCALARS) | st.frozensets(SCALARS, max_size=2)
+VALUES = st.recursive(
+    SCALARS | st.builds(Invoice, due=st.datetimes(timezones=ZONES), lines=st.lists(LINES, max_size=2)),
+    lambda inner: st.one_of(
+        st.lists(inner, max_size=3),
+        st.tuples(inner, inner),
+        st.sets(HASHABLE, max_size=3),
+        st.dictionaries(TEXT | st.uuids(), inner, max_size=3),
+        st.dictionaries(HASHABLE, inner, max_size=1),
+        st.builds(Basket, st.lists(LINES, max_size=2), inner),
+    ),
+    max_leaves=8,
+)
+
+
+def through_postgresql(text):
+    with connection.cursor() as cursor:
+        return cursor.execute("SELECT %s::jsonb::text", [text]).fetchone()[0]
+
+
+@pytest.mark.django_db
+@settings(derandomize=True, max_examples=400, deadline=None, database=None)
+@given(VALUES)
+@example(datetime(2026, 10, 25, 2, 30, tzinfo=BERLIN, fold=1))
+@example(datetime(2026, 3, 29, 2, 30, tzinfo=BERLIN))  # a time that the clocks skip
+@example([timedelta.min, timedelta.max, timedelta(microseconds=-1), Decimal("NaN"), 1e22, Color.NONE, None])
+def test_nested_values_survive_postgresql_as_arguments_and_as_results(value):
+    value = [ID, value]  # with a typed value in it, even tuples and integer keys are preserved
+    assert exactly(receive(through_postgresql(encode(value).text))) == exactly(value)
+    outcome = calls.encode_return_value(echo, value, max_bytes=1_000_000)
+    plain, note = (json.loads(through_postgresql(text)) for text in (outcome.result, outcome.type_note))
+    assert exactly(calls.stored_result(plain, note).restore(echo)) == exactly(value)
+
+
+@pytest.mark.parametrize(
+    ("value", "stored"),
+    [
+        (ID, str(ID)),
+        (date(2026, 5, 1), "2026-05-01"),
+        (datetime(2026, 5, 1, 9, tzinfo=BERLIN), "2026-05-01T09:00:00+02:00"),
+        (timedelta(days=1, seconds=5), "P1DT00H00M05S"),
+        (Decimal("1.50"), "1.50"),
+        (Color.RED, "red"),
+        (Parcel.Size.LARGE, "L"),
+        ({"b", "a"}, ["a", "b"]),
+        (Line(Decimal(2)), {"price": "2", "sizes": []}),
+    ],
+)
+def test_values_are_stored_as_plain_json(value, stored):
+    assert json.loads(encode(value).text)["args"] == [stored]
+
+
+def test_the_stored_format_does_not_change():
+    """Rows with these notes exist, so every later version has to read them."""
+    text = """{"args": [[{"price": "2", "sizes": ["L"]}, {"7": "2026-05-01T09:00:00+02:00"}, [1, "AA=="]]],
+        "kwargs": {},
+        "ended": "This task has typed arguments, which need a newer django_dhara.",
+        "types": {"kwargs": {}, "args": [["list",
+            ["dataclass", "|Line", {"price": "decimal", "sizes": ["frozenset", ["enum", "Parcel.Size", null]]}],
+            ["dict", ["datetime", "Europe/Berlin"], ["json", null]], ["tuple", null, "bytes"]]]}}"""
+    value = [Line(Decimal(2), frozenset([Parcel.Size.LARGE])), {7: datetime(2026, 5, 1, 9, tzinfo=BERLIN)}, (1, b"\0")]
+    assert exactly(receive(text)) == exactly(value)
+    assert json.loads(encode(value).text) == json.loads(text)
+
+
+@pytest.mark.parametrize("value", ["2026-05-01", (1, 2), {1: "a"}, b"text", 1e16, Point(1, 2), OrderedDict(a=1)])
+def test_json_values_are_stored_and_received_as_before_whatever_the_annotation(value):
+    before = payload.encode([value], {}, max_bytes=1000)
+    assert encode(value, date | Point | tuple[int, ...]) == before
+    beside_a_uuid = calls.encode_call(None, [value, ID], {}, max_bytes=1000)
+    assert (beside_a_uuid.received[0], beside_a_uuid.types.args) == ([*before.args, ID], [None, "uuid"])
+
+
+def test_the_note_of_a_long_list_or_dict_does_not_grow_with_it():
+    ids = [uuid4() for _ in range(1000)]
+    assert encode(ids).types.args == [["list", "uuid"]]
+    assert encode(dict.fromkeys(ids, Decimal(1))).types.args == [["dict", "decimal", "uuid"]]
+
+
+T = TypeVar("T")
+
+
+@dataclass
+class Box(Generic[T]):
+    content: T
+
+
+class Labels(TypedDict):
+    color: "Color"
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        ("Color", Color.RED),
+        (Optional["Color"], Color.RED),
+        (Annotated[Color, "note"], Color.RED),
+        (Literal[Color.RED], Color.RED),
+        (NewType("Shade", Color), Color.RED),
+        (TypeVar("C", bound=Color), Color.RED),
+        (dict[Color, list[Level]], {Color.RED: [Level.LOW]}),
+        (Labels, {"color": Color.RED}),
+        (Box[Color], Box(Color.RED)),
+    ],
+)
+def test_classes_are_found_in_every_kind_of_annotation(annotation, value):
+    assert exactly(round_trip(value, annotation)) == exactly(value)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the type statement")
+def test_classes_are_found_in_recursive_type_aliases():
+    namespace = {"Color": Color}
+    exec("type Tree = Color | list[Tree]", namespace)
+    assert round_trip([[Color.RED]], namespace["Tree"]) == [[Color.RED]]
+
+
+@pytest.mark.parametrize(
+    ("value", "message"),
+    [
+        (Color.RED, r"args\[0\]: tests.app.typed.Color is not .* annotate the parameter 'value' .* value.value"),
+        ([1, Line(Decimal(1))], r"args\[0\]\[1\]: .*Line is not a JSON type; annotate .* dataclasses.asdict"),
+        ({"a": Invoice(due=datetime(2026, 1, 1))}, r"args\[0\].a: .*Invoice .* value.model_dump"),
+        (Note(pk=1), "annotate the parameter 'value' with it, or use value.pk"),
+        ([ID, object()], r"args\[0\]\[1\]: object is not a JSON type"),
+    ],
+)
+def test_a_class_that_the_annotation_does_not_mention_is_refused_with_the_remedy(value, message):
+    with pytest.raises(PayloadTypeError, match=message):
+        encode(value, int)
+
+
+def test_choices_arrive_as_their_values_unless_the_annotation_mentions_them():
+    assert encode([Parcel.Size.SMALL, Level.LOW], list[str | int]) == payload.encode([["S", 1]], {}, max_bytes=99)
+    with pytest.raises(PayloadError, match="comes back as its value unless an annotation mentions it"):
+        encode(Level.LOW, int, strict=True)
+
+
+def test_strict_mode_accepts_whatever_comes_back_unchanged():
+    assert receive(encode((ID, {1: b"a"}), strict=True).text) == (ID, {1: b"a"})
+    with pytest.raises(PayloadError, match="tuple comes back as"):
+        encode((1, 2), strict=True)
+
+
+def test_an_annotation_that_cannot_be_evaluated_matters_only_if_a_class_is_needed():
+    assert round_trip([ID, Point(1, 2)], "Missing") == [ID, (1, 2)]
+    with pytest.raises(PayloadTypeError, match="uses 'Missing', which is not defined at run time; import it"):
+        encode(Color.RED, "Color | Missing")
+
+
+@dataclass
+class Priced:
+    cents: int
+    label: str = field(init=False)
+
+    def __post_init__(self):
+        self.cents *= 100
+        self.label = f"{self.cents} cents"
+        self.is_ready = True
+
+
+@dataclass
+class Hashed:
+    password: InitVar[str]
+
+
+def test_a_dataclass_is_initialized_but_its_fields_are_not_changed_twice():
+    received = round_trip(Priced(2), Priced)
+    assert (received.cents, received.label, received.is_ready) == (200, "200 cents", True)
+    with pytest.raises(PayloadTypeError, match="cannot be rebuilt without its InitVar 'password'"):
+        encode(Hashed("secret"), Hashed)
+
+
+class Webhook(pydantic.BaseModel, extra="allow"):
+    url: pydantic.HttpUrl
+    secret: pydantic.SecretStr | None = None
+    tries: Annotated[int, pydantic.AfterValidator(lambda number: number + 1)] = 0
+
+
+def test_pydantic_models_keep_their_special_types_extra_fields_and_validated_values():
+    sent = Webhook(url="https://example.com/a", tries=1, copy_to=ID)
+    received = round_trip(sent, Webhook)
+    assert (received, received.model_dump(exclude_unset=True)) == (sent, sent.model_dump(exclude_unset=True))
+    ids = pydantic.RootModel[list[UUID]]
+    assert round_trip(ids([ID]), ids) == ids([ID])
+    assert round_trip(Invoice(due=datetime(2026, 1, 1), paymentId=ID)).payment_id == ID
+
+
+def test_a_pydantic_secret_is_refused_rather_than_stored_as_asterisks():
+    with pytest.raises(PayloadTypeError, match=r"args\[0\].secret: pydantic.types.SecretStr is not a JSON type"):
+        encode(Webhook(url="https://example.com", secret="hunter2"), Webhook)
+
+
+@dataclass
+class Charge:
+    amount: int
+
+
+@dataclass
+class Refund:
+    amount: int
+    reason: str = "none"
+
+
+def test_the_only_class_of_an_annotation_can_be_renamed_and_gain_or_lose_fields():
+    assert receive(encode(Charge(5), Charge).text, Refund) == Refund(5)
+    assert receive(encode(Refund(5), Refund).text, Charge) == Charge(5)
+
+
+def test_one_of_several_classes_is_never_taken_for_another():
+    with pytest.raises(PayloadError, match="instance of Refund, which the annotation does not mention"):
+        receive(encode(Refund(5), Charge | Refund).text, Charge)
+    assert receive(encode(Charge(5), Charge).text, Refund | Charge) == Charge(5)
+    with pytest.raises(PayloadTypeError, match="two classes called Color"):
+        encode(Color.RED, Color | enum.Enum("Color", "RED"))
+
+
+def test_a_new_required_field_is_reported():
+    with pytest.raises(PayloadError, match=r"does not fit the parameter 'value'. Webhook.url is missing"):
+        receive(encode(Invoice(due=datetime(2026, 1, 1)), Invoice).text, Webhook)
+
+
+@pytest.mark.parametrize(
+    "note",
+    [
+        ["dataclass", "this.Zen", {}],
+        ["model", "auth.user", None],
+        ["items", "uuid"],
+        ["datetime", "../../etc/passwd"],
+        "uuid",
+        7,
+        [],
+    ],
+)
+def test_a_row_cannot_name_anything_that_the_annotation_does_not_mention(note):
+    types = {"args": [note], "kwargs": {}}
+    text = json.dumps({"args": ["2026-01-01"], "kwargs": {}, "types": types, "ended": payload.NEEDS_NEWER_WORKER})
+    with pytest.raises(PayloadError, match="does not fit the parameter 'value'"):
+        receive(text, Parcel)
+    assert "this" not in sys.modules
+
+
+def test_cycles_and_huge_values_are_refused_quickly():
+    basket = Basket([])
+    basket.parent = basket
+    with pytest.raises(PayloadError, match="nested more than 200 levels"):
+        encode(basket)
+    huge = [ID]
+    for _ in range(60):
+        huge = [huge, huge]
+    with pytest.raises(PayloadTooLarge):
+        encode(huge, max_bytes=10_000)
+    with pytest.raises(PayloadError, match=r"args\[0\].extra: a str with a NUL"):
+        encode(Basket([], "\0"))
+    with pytest.raises(PayloadError, match="two keys are both stored as"):
+        encode({ID: 1, str(ID): 2})
+
+
+@pytest.mark.django_db
+class TestModels:
+    def test_an_instance_is_stored_as_its_primary_key_and_loaded_fresh(self):
+        parcel, seat = Parcel.objects.create(owner="old"), Seat.objects.create(day=date(2026, 5, 1), number=3)
+        encoded = encode({"parcel": parcel, "seats": [seat]})
+        assert encoded.args == [{"parcel": str(parcel.pk), "seats": [["2026-05-01", 3]]}]
+        Parcel.objects.update(owner="new")
+        received = receive(encoded.text)
+        assert (received, received["parcel"].owner) == ({"parcel": parcel, "seats": [seat]}, "new")
+
+    def test_a_list_is_loaded_in_batches_and_keeps_its_order(self, django_assert_num_queries):
+        parcels = Parcel.objects.bulk_create(Parcel() for _ in range(1500))
+        with django_assert_num_queries(2):
+            assert round_trip(parcels, list[Parcel]) == parcels
+
+    def test_a_deleted_instance_is_named(self):
+        text = encode(parcel := Parcel.objects.create()).text
+        Parcel.objects.all().delete()
+        with pytest.raises(InstanceMissing, match=f"The app.Parcel with the primary key {parcel.pk} no longer exists"):
+            receive(text)
+
+    def test_an_unsaved_instance_is_refused_even_if_it_has_a_key(self):
+        with pytest.raises(PayloadError, match=r"this app\.Parcel is not in the database.*save it first"):
+            encode(Parcel())
+
+    def test_the_user_of_a_request_can_be_passed_for_an_abstract_annotation(self):
+        user = User.objects.create(username="ada")
+        assert exactly(round_trip(SimpleLazyObject(lambda: user), AbstractBaseUser)) == exactly(user)
+
+    def test_a_model_that_is_imported_only_for_type_checking_is_found_by_name(self):
+        assert "Effect" not in globals()
+        from tests.app.models import Effect
+
+        assert round_trip([effect := Effect.objects.create()], "list[Effect]") == [effect]
+
+    def test_an_instance_from_another_database_is_loaded_from_there(self):
+        parcel = Parcel.objects.create()
+        parcel._state.db = "archive"
+        stored = encode(parcel)
+        [[restored], _] = calls.restore_call(echo, stored.args, {}, stored.types)
+        assert (restored, restored._state.db) == (parcel, "archive")
+
+    def test_a_renamed_model_is_found_but_another_model_is_not_used_instead(self):
+        text = encode(note := Note.objects.create(), Note).text
+        assert receive(text.replace("app.note", "app.memo"), Note) == note
+        with pytest.raises(PayloadError, match=r"instance of app\.note, which the annotation does not mention"):
+            receive(text, User)
