@@ -8,7 +8,9 @@ from typing import Any
 
 from django_dhara.encoding.payload import OPTIONS_KEY
 
-NAMES = ("max_lost", "soft_timeout")
+#: The task's own retention in seconds, and whether its data is erased once it has COMPLETED.
+KEEP, ERASE = "keep", "erase"
+NAMES = ("max_lost", "soft_timeout", KEEP, ERASE)
 #: The unique key of a task with `Unique(replace=True)`, in hexadecimal.
 REPLACE_KEY = "replace_key"
 #: Set if `run_now()` was called for a task that was already due or running. Its next snooze or retry is due at once.
@@ -19,7 +21,7 @@ RESULT_TYPE = "result_type"
 
 def added(metadata: str | None, task: object) -> str | None:
     """Return the metadata as JSON text, with the task's rare options added if it has any."""
-    options = {name: value for name in NAMES if (value := getattr(task, name, None)) is not None}
+    options = {name: value for name in NAMES if (value := getattr(task, name, None)) is not None and value is not False}
     return with_options(metadata, options) if options else metadata
 
 

@@ -42,7 +42,7 @@ def enqueue_plain(
 ) -> TaskResult | None:
     """Enqueue a call through the fast path. Returns None, without doing anything, if the call does not qualify."""
     options = backend.settings
-    if type(task) is not Task or any(_other_options(task)) or type(task.delay) is not NoDelay:
+    if type(task) is not Task or any(_other_options(task)) or type(task.delay) is not NoDelay or task.keep is not None:
         return None
     if task.metadata is not None or options.hooks or tracing.tracer is not None:  # hooks and tracers add metadata
         return None

@@ -101,11 +101,13 @@ def _overridden_options(task: DjangoTask) -> dict[str, Any]:
     options = {name: getattr(task, name, None) for name in OPTIONS}
     if options["metadata"]:
         options["metadata"] = json.loads(payload.encode_metadata(options["metadata"], max_bytes=MAX_METADATA_BYTES))
+    options = {name: value for name, value in options.items() if value != getattr(declared_task, name, None)}
+    # These options are stored in the metadata, because workers of the previous release reject unknown options but
+    # ignore this key.
+    newer = {name: options.pop(name) for name in (rare_options.KEEP, rare_options.ERASE) if name in options}
     if isinstance(expires := getattr(task, "expires", None), timedelta):
-        # This option is stored in the metadata, because workers of the previous release reject unknown options but
-        # ignore this key.
-        options["metadata"] = {**(options["metadata"] or {}), OPTIONS_KEY: {"expires": expires.total_seconds()}}
-    return {name: value for name, value in options.items() if value != getattr(declared_task, name, None)}
+        newer["expires"] = expires.total_seconds()
+    return options | {"metadata": {**(options.get("metadata") or {}), OPTIONS_KEY: newer}} if newer else options
 
 
 def _check_repeatable(task: DjangoTask) -> None:

@@ -77,6 +77,10 @@ class Task(DjangoTask):
     when: When | None = field(default=None, compare=False)
     #: The task is CANCELED if it has not started by this time. A timedelta counts from the enqueue.
     expires: datetime | timedelta | None = field(default=None, compare=False)
+    #: Seconds for which the task is kept once it has COMPLETED. A DEAD or CANCELED task is kept at least this long.
+    keep: float | None = field(default=None, compare=False)
+    #: Erase the arguments and the result once the task has COMPLETED and no other task needs them.
+    erase: bool = field(default=False, compare=False)
     #: The `name` given to `@task`, which is stored in rows instead of the function's path.
     stored_name: str | None = field(default=None, compare=False)
     #: Earlier names or paths of the function. Tasks that were enqueued under those names still run it.
@@ -133,6 +137,8 @@ class Task(DjangoTask):
         after: Any = None,
         when: When | None = None,
         expires: datetime | timedelta | float | None = None,
+        keep: float | timedelta | None = None,
+        erase: bool | None = None,
     ) -> Task:
         """Return a copy with other options. None leaves an option unchanged.
 
@@ -149,6 +155,7 @@ class Task(DjangoTask):
                 have ended, in any state. "dead": at least one is DEAD.
             expires: the task is CANCELED if it has not started by then: an aware datetime, or seconds or a
                 timedelta from the enqueue.
+            keep, erase: see `task`.
 
         Raises:
             InvalidTask: (Django's) the backend cannot accept a value; the message names it.
@@ -167,6 +174,8 @@ class Task(DjangoTask):
             "after": None if after is None else to_after(after),
             "when": when,
             "expires": expires,
+            "keep": keep,
+            "erase": erase,
         }
         changes: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
         if soft_timeout is None and self.soft_timeout and to_seconds(timeout) < self.soft_timeout:
@@ -247,6 +256,8 @@ def task(
     schedule: Times | Sequence[Times] = (),
     unique: Unique | None = None,
     limits: AnyLimit | Sequence[AnyLimit] = (),
+    keep: float | timedelta | None = None,
+    erase: bool = False,
 ) -> Callable[[Callable[..., Any]], Task]: ...
 
 
@@ -270,6 +281,8 @@ def task(
     schedule: Times | Sequence[Times] = (),
     unique: Unique | None = None,
     limits: AnyLimit | Sequence[AnyLimit] = (),
+    keep: float | timedelta | None = None,
+    erase: bool = False,
 ) -> Task | Callable[[Callable[..., Any]], Task]:
     """Turn a module-level function into a task. It works with any supported Django version and tasks backend.
 
@@ -286,6 +299,10 @@ def task(
             cron line, seconds or a timedelta also work.
         unique: such as `Unique("product_id")`. If an equal task is already waiting, no new one is added.
         limits: `Limit(5)`, `Rate(10, seconds=1, per="account_id")`, or a list of them.
+        keep: how long to keep the task once it has COMPLETED, as seconds or a timedelta, instead of
+            RETAIN_COMPLETED_SECONDS. It may be 0. It can extend the retention of a DEAD or CANCELED task, or of a task
+            with an idempotency key, but never shortens it.
+        erase: erase the arguments and the result once the task has COMPLETED and no other task needs them.
 
     Raises:
         InvalidTask: (Django's) an option or the function is not valid.
@@ -297,6 +314,7 @@ def task(
         "timeout": timeout,
         "soft_timeout": soft_timeout,
         "schedule": schedule,
+        "keep": keep,
     }
 
     def decorate(func: Callable[..., Any]) -> Task:
@@ -312,6 +330,7 @@ def task(
             stored_name=name,
             aliases=(aliases,) if isinstance(aliases, str) else aliases,
             atomic=atomic,
+            erase=erase,
             unique=unique,
             limits=(limits,) if isinstance(limits, LimitOption) else limits,
             **converted,

@@ -100,6 +100,15 @@ def _convert_backoff(value: object, option: str) -> object:
     return retry.constant(seconds)
 
 
+def _convert_keep(value: object, option: str) -> float:
+    seconds = to_seconds(value)
+    if not 0 <= seconds <= MAX_DELAY.total_seconds():
+        raise InvalidTask(
+            f"{option} must be a number of seconds or a timedelta, between 0 and {MAX_DELAY.days} days, not {value!r}."
+        )
+    return int(seconds) if seconds.is_integer() else seconds
+
+
 def _convert_key(value: object, option: str) -> object:
     """Convert a UUID or an integer to text, because primary keys are often used as idempotency keys."""
     return str(value) if isinstance(value, UUID) or _is_integer(value) else value
@@ -110,6 +119,7 @@ _CONVERSIONS: dict[str, Callable[[object, str], object]] = {
     "soft_timeout": _convert_timeout,
     "backoff": _convert_backoff,
     "expires": time_or_delay,
+    "keep": _convert_keep,
     "idempotency_key": _convert_key,
 }
 
@@ -123,6 +133,8 @@ def check_options(task: Task) -> None:
         raise InvalidTask("atomic=True requires a synchronous function, since Django has no async transactions.")
     if task.metadata is not None and not isinstance(task.metadata, Mapping):
         raise InvalidTask(f"metadata must be a mapping, not {type(task.metadata).__name__}.")
+    if type(task.erase) is not bool:
+        raise InvalidTask(f"erase must be True or False, not {task.erase!r}.")
     if task.idempotency_key is not None:
         _check_text(task.idempotency_key, "idempotency_key")
     if task.unique is not None:

@@ -26,7 +26,7 @@ from django_dhara import Limit, Topic, Unique, cancel, chain, enqueue_many, ever
 from django_dhara.checks import declarations
 from django_dhara.conf.routes import Route
 from django_dhara.database import sql
-from django_dhara.encoding import rare_options
+from django_dhara.encoding.payload import OPTIONS_KEY
 from django_dhara.errors import Discard, ScheduleError
 from django_dhara.events import topics
 from django_dhara.hooks import Hook
@@ -84,7 +84,7 @@ def of_function(check):
 
 
 def rare(name, value):
-    return newest(lambda row: rare_options.read(json.dumps(row.metadata), name) == value)
+    return newest(lambda row: (row.metadata or {}).get(OPTIONS_KEY, {}).get(name) == value)
 
 
 def upstream():
@@ -100,6 +100,8 @@ SHARED = {
     "timeout": (30, newest(lambda row: row.timeout == 30)),
     "soft_timeout": (20, rare("soft_timeout", 20)),
     "max_lost": (3, rare("max_lost", 3)),
+    "keep": (0, rare("keep", 0)),
+    "erase": (True, rare("erase", True)),
 }
 OPTIONS = {
     **{f"@task {name}": Option(holds, task={name: value}) for name, (value, holds) in SHARED.items()},
@@ -345,7 +347,7 @@ ONE_CALL = ("idempotency_key", "unique", "run_after, a time", "expires, a time",
 OF_SCHEDULES = {f"using {name}": refused(ScheduleError) for name in (*ONE_CALL, "run_after")}
 OF_SCHEDULES |= {"HOOKS metadata": no_caller}
 OF_FOLLOWERS = {f"using {name}": warned for name in ONE_CALL} | {"@task unique": warned, "HOOKS metadata": no_caller}
-NOT_IN_THE_API = ("backend", "timeout", "soft_timeout", "max_lost", "unique", "metadata", "run_after")
+NOT_IN_THE_API = ("backend", "timeout", "soft_timeout", "max_lost", "keep", "erase", "unique", "metadata", "run_after")
 
 EXCEPTIONS = {
     "slot": OF_SCHEDULES,
