@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Sequence
 from typing import Any
@@ -17,6 +16,7 @@ from django_dhara.backend import DharaBackend
 from django_dhara.compat import InvalidTask, TaskResultDoesNotExist
 from django_dhara.database.sql import chunks
 from django_dhara.encoding import payload
+from django_dhara.encoding.calls import plain_text
 from django_dhara.enqueue.rows import build_row
 from django_dhara.errors import ArgumentsError, IdempotencyConflict, PayloadError, PayloadTooLarge
 from django_dhara.models import Task as Row
@@ -272,7 +272,7 @@ def _idempotency_error(error: IdempotencyConflict, call: Call, caller: Caller) -
         return key_conflict_error("idempotency_key")
     payloads: dict[str, Any] = {}
     if row is not None and caller.has_access(VIEW_TASKS):
-        raw_payload = json.dumps({"args": call.args, "kwargs": call.kwargs})
+        raw_payload = plain_text(call.task, call.args, call.kwargs)
         payloads["existing"] = {
             "id": str(row.id),
             "payload": serializers.redacted_payload(row.function, row.payload_text),

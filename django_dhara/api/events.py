@@ -8,14 +8,13 @@ from datetime import datetime, timedelta
 from typing import Any
 from uuid import UUID
 
-from django.db.models import TextField
-from django.db.models.functions import Cast
 from django.http import HttpRequest
 from ninja import Query
 from ninja.responses import Status
 
 from django_dhara import models, search
 from django_dhara.access import redaction
+from django_dhara.access.columns import displayed_text
 from django_dhara.api import decision, enqueue, event_schemas, filters, scope, serializers
 from django_dhara.api.access import PUBLISH, VIEW_EVENTS, get_caller
 from django_dhara.api.problems import Problem
@@ -117,7 +116,7 @@ def list_events(request: HttpRequest, query: Query[event_schemas.EventListQuery]
         published_at, id_ = _parse_cursor(query.cursor)
         rows = rows.filter(published_at__lte=published_at).exclude(published_at=published_at, id__gte=id_)
     rows = rows.defer("payload", "tasks").annotate(
-        payload_text=Cast("payload", TextField()), tasks_text=Cast("tasks", TextField())
+        payload_text=displayed_text("payload"), tasks_text=displayed_text("tasks")
     )
     with scope.time_limited_transaction(alias):
         events = list(rows.order_by("-published_at", "-id")[: query.limit + 1])

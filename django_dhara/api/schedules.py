@@ -12,16 +12,16 @@ from itertools import islice
 from typing import Any, TypeVar
 
 from django.db import transaction
-from django.db.models import CharField, Q, QuerySet, TextField
+from django.db.models import CharField, Q, QuerySet
 from django.db.models.expressions import RawSQL
 from django.db.models.fields.json import KT
-from django.db.models.functions import Cast
 from django.http import HttpRequest
 from django.utils import translation
 from ninja import Query
 
 from django_dhara import cron, every, models, search
 from django_dhara.access import reasons
+from django_dhara.access.columns import displayed_text
 from django_dhara.api import decision, enqueue, filters, schedule_schemas, scope, serializers
 from django_dhara.api.access import (
     PAUSE_SCHEDULE,
@@ -198,7 +198,7 @@ def _get_backend_and_caller(request: HttpRequest, query: BackendQuery) -> tuple[
 def _schedule_queryset(backend: DharaBackend) -> QuerySet[Any]:
     """Return the schedules of a backend. JSON columns are read as text, since Python may fail to parse them."""
     rows: QuerySet[Any] = models.Schedule.objects.using(backend.settings.database).filter(backend=backend.alias)
-    texts = {f"{name}_text": Cast(name, TextField()) for name in ("payload", "options")}
+    texts = {f"{name}_text": displayed_text(name) for name in ("payload", "options")}
     status = RawSQL(SCHEDULE_STATUS, (), output_field=CharField())  # noqa: S611 - a constant
     annotated: QuerySet[Any] = rows.defer("payload", "options").annotate(
         status=status, queue_option=KT("options__queue_name"), **texts

@@ -7,14 +7,14 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
-from django.db.models import TextField
-from django.db.models.functions import Cast
 from django.utils import translation
 
 from django_dhara import humanize, models
 from django_dhara.access import reasons, redaction
+from django_dhara.access.columns import displayed_text
 from django_dhara.api import schemas
 from django_dhara.api.access import Caller
+from django_dhara.encoding.calls import plain_text
 from django_dhara.encoding.payload import MAX_DEPTH, encode_value
 from django_dhara.results import TaskResult
 from django_dhara.states import EXPIRED, NOT_NEEDED, QUEUED, State
@@ -74,7 +74,7 @@ def _waits_for(row: models.Task, alias: str, caller: Caller | None) -> str | Non
 
 def with_text_columns(rows: models.TaskQuerySet) -> Any:
     """Prepare a queryset for `serialize_task`, by reading its large columns as text."""
-    return rows.defer(*LARGE_COLUMNS).annotate(**{f"{name}_text": Cast(name, TextField()) for name in _TEXT_COLUMNS})
+    return rows.defer(*LARGE_COLUMNS).annotate(**{f"{name}_text": displayed_text(name) for name in _TEXT_COLUMNS})
 
 
 def fetch_task_row(alias: str, id_: Any) -> Any:
@@ -122,7 +122,7 @@ def serialize_enqueued(
         enqueued_at=enqueued_at,
         run_at=task.run_after or enqueued_at,
     )
-    text = json.dumps({"args": result.args, "kwargs": result.kwargs})
+    text = plain_text(task, result.args, result.kwargs)
     return schemas.Enqueued(
         **_common_fields(row, caller),
         payload=redacted_payload(row.function, text),

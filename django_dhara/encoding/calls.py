@@ -70,6 +70,12 @@ def with_types(encoded: Encoded, types: Types, max_bytes: int) -> Encoded:
     return replace(encoded, types=types, text=fitting(f"{encoded.text[:-1]},{added[1:]}", "the arguments", max_bytes))
 
 
+def plain_text(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    """Return the stored form of a call that has been accepted, as JSON text without type notes."""
+    encoded = encode_call(task, args, kwargs, max_bytes=2**31)
+    return compact({"args": encoded.args, "kwargs": encoded.kwargs}) if encoded.types else encoded.text
+
+
 def restore_call(
     task: Any, args: list[Any], kwargs: dict[str, Any], types: Types | None, *, load: bool = False
 ) -> tuple[list[Any], dict[str, Any]]:

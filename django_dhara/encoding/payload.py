@@ -39,6 +39,7 @@ __all__ = [
     "read",
     "storable_result",
     "types_of",
+    "without_types",
 ]
 
 #: Limits for `describe_exception`: how many exceptions it shows (including causes and group members), and how many
@@ -162,6 +163,13 @@ def types_of(text: str) -> Types | None:
     """
     row = _DECODER.decode(text) if NEEDS_NEWER_WORKER in text else {}
     return Types(*_parts(row.get("types"))) if row.get("ended") == NEEDS_NEWER_WORKER else None
+
+
+def without_types(stored: Any) -> Any:
+    """Return a payload that Django has parsed, without the keys that only a typed call has."""
+    if not isinstance(stored, dict) or stored.get("ended") != NEEDS_NEWER_WORKER:
+        return stored
+    return {key: value for key, value in stored.items() if key not in ("ended", "types")}
 
 
 def read(text: str) -> Encoded:

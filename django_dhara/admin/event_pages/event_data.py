@@ -9,10 +9,10 @@ from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.db.models import TextField
-from django.db.models.functions import Cast, Left, Length
+from django.db.models.functions import Left, Length
 
 from django_dhara.access import redaction
+from django_dhara.access.columns import displayed_text
 from django_dhara.admin import databases
 from django_dhara.admin.migrated import has_tables
 from django_dhara.admin.queue_pages.queue_data import configured_queues, database_for_backend, make_key, parse_key
@@ -106,7 +106,7 @@ def locate_topic(key: str, default: str) -> tuple[str, str, str] | None:
 
 def events(alias: str, backend: str, topic: str) -> Any:
     """Return a topic's events, newest first. Each is annotated with its arguments as (possibly truncated) text."""
-    text = Cast("payload", TextField())
+    text = displayed_text("payload")
     rows = Event.objects.using(alias).filter(backend=backend, topic=topic).order_by("-published_at", "-id")
     return rows.defer("payload").annotate(text=Left(text, MAX_ARGUMENTS_LENGTH), size=Length(text))
 

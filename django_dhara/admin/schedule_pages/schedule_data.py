@@ -18,6 +18,7 @@ from django_dhara.admin.migrated import has_tables
 from django_dhara.admin.schedule_pages.schedule_text import LATE_AFTER, SKIPPED_SLOTS_THRESHOLD
 from django_dhara.backend import DharaBackend
 from django_dhara.database.times import to_utc
+from django_dhara.encoding.payload import without_types
 from django_dhara.models import Schedule, Slot, Task
 from django_dhara.schedules.define import load_recurrence
 from django_dhara.states import State
@@ -97,7 +98,7 @@ def needs_attention_filter(alias: str) -> Q:
 
 def arguments(row: Any) -> redaction.DisplayedArguments:
     """Return the schedule's arguments as redacted JSON text."""
-    return redaction.redact_arguments(row.function, json.dumps(row.payload, ensure_ascii=False))
+    return redaction.redact_arguments(row.function, json.dumps(without_types(row.payload), ensure_ascii=False))
 
 
 class SlotOutcome(NamedTuple):

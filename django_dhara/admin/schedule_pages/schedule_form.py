@@ -23,7 +23,7 @@ from django.utils.translation import gettext_lazy
 from django_dhara.admin.schedule_pages import schedule_data
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import InvalidTask
-from django_dhara.encoding.payload import check_text
+from django_dhara.encoding.payload import check_text, without_types
 from django_dhara.errors import DharaError
 from django_dhara.schedules.define import MAX_NAME_LENGTH, Definition, build_definition, decode_task_options
 from django_dhara.schedules.options import MISSED, Recurrence, cron, every, get_time_zone
@@ -301,7 +301,7 @@ def _time_zone_names() -> list[str]:
 
 def _has_hidden_arguments(row: Any) -> bool:
     arguments = schedule_data.arguments(row)
-    return arguments.is_hidden or (arguments.is_redacted and json.loads(arguments.text) != row.payload)
+    return arguments.is_hidden or (arguments.is_redacted and json.loads(arguments.text) != without_types(row.payload))
 
 
 def _initial_data(row: Any) -> dict[str, Any]:

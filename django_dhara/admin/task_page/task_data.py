@@ -10,11 +10,12 @@ from uuid import UUID
 
 from django.conf import settings
 from django.contrib.admin.models import LogEntry
-from django.db.models import Func, IntegerField, TextField
-from django.db.models.functions import Cast, Left, Length, Now, Right
+from django.db.models import Func, IntegerField
+from django.db.models.functions import Left, Length, Now, Right
 from django.utils.translation import gettext_lazy
 
 from django_dhara.access import reasons, redaction
+from django_dhara.access.columns import displayed_text
 from django_dhara.admin import audit, databases
 from django_dhara.admin.queue_pages.queue_data import make_key
 from django_dhara.admin.task_page import json_tree, origins
@@ -103,7 +104,7 @@ class TaskData:
 
 def with_documents(queryset: TaskQuerySet) -> Any:
     """Annotate tasks with the length and the truncated text of each large column."""
-    texts = {name: Cast(name, TextField()) for name in DOCUMENTS}
+    texts = {name: displayed_text(name) for name in DOCUMENTS}
     truncated_texts = {f"{name}_text": Left(text, MAX_TREE_LENGTH) for name, text in texts.items()}
     return queryset.defer(*LARGE_COLUMNS).annotate(
         **truncated_texts,
@@ -218,7 +219,7 @@ def _redacted_payload(function: str, text: str, size: int) -> Document:
 
 def load_document_text(alias: str, task: Any, name: str) -> str | None:
     """Return the full text of a JSON column, redacted if necessary, or None if it is NULL or must not be shown."""
-    row = Task.objects.using(alias).filter(pk=task.pk).values_list(Cast(name, TextField()), "function").first()
+    row = Task.objects.using(alias).filter(pk=task.pk).values_list(displayed_text(name), "function").first()
     if row is None or row[0] is None:
         return None
     if name != "payload":

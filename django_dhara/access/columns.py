@@ -1,0 +1,28 @@
+"""Reads JSON columns as text for display, without the type notes that are stored in them.
+
+Notes mean nothing to a reader, and they can contain dictionary keys that `REDACT` would hide. PostgreSQL removes them,
+so that the text may be truncated, and does not have to be parsed.
+"""
+
+from __future__ import annotations
+
+from django.db.models import Func, TextField
+from django.db.models.functions import Cast
+
+from django_dhara.encoding.payload import NEEDS_NEWER_WORKER, OPTIONS_KEY
+from django_dhara.encoding.rare_options import RESULT_TYPE
+
+_RESULT_NOTE = f"ARRAY['{OPTIONS_KEY}', '{RESULT_TYPE}']"
+_WITHOUT_NOTES = {
+    "payload": f"""CASE WHEN %(expressions)s ->> 'ended' = '{NEEDS_NEWER_WORKER}'
+        THEN %(expressions)s - 'ended' - 'types' ELSE %(expressions)s END""",
+    "metadata": f"""CASE WHEN %(expressions)s #> {_RESULT_NOTE} IS NULL THEN %(expressions)s
+        WHEN (%(expressions)s #- {_RESULT_NOTE}) -> '{OPTIONS_KEY}' <> '{{}}' THEN %(expressions)s #- {_RESULT_NOTE}
+        ELSE nullif(%(expressions)s - '{OPTIONS_KEY}', '{{}}') END""",
+}
+
+
+def displayed_text(column: str) -> Cast:
+    """Return an expression for the text of a JSON column of a task, a schedule or an event."""
+    template = _WITHOUT_NOTES.get(column)
+    return Cast(Func(column, template=template) if template else column, TextField())
