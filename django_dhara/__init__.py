@@ -12,6 +12,8 @@ if TYPE_CHECKING:
     from django_dhara.flows import Flow, batch, chain
     from django_dhara.limits import Limit, Rate
     from django_dhara.operate.tasks import cancel, pause, resume, revive, run_now
+    from django_dhara.results import TaskResult
+    from django_dhara.run.context import Context
     from django_dhara.schedules.options import cron, every
     from django_dhara.tasks import Call, Task, task
     from django_dhara.tasks.calls import enqueue_many
@@ -20,6 +22,7 @@ if TYPE_CHECKING:
 __all__ = [
     "Call",
     "Cancel",
+    "Context",
     "Discard",
     "Flow",
     "Limit",
@@ -27,6 +30,7 @@ __all__ = [
     "Retry",
     "Snooze",
     "Task",
+    "TaskResult",
     "Topic",
     "Unique",
     "batch",
@@ -58,6 +62,8 @@ _MODULES = {
     **dict.fromkeys(("cron", "every"), "schedules"),
     **dict.fromkeys(("Call", "Task", "task"), "tasks"),
     **dict.fromkeys(("Topic", "on", "publish"), "events"),
+    "Context": "run.context",
+    "TaskResult": "results",
     "Unique": "unique",
     "enqueue_many": "tasks.calls",
 }
@@ -66,10 +72,14 @@ _MODULES = {
 _moved.install()
 
 
-def __getattr__(name: str) -> Any:
+def _import_name(name: str) -> Any:
     if name in _moved.MOVED or name in _moved.REPLACED:
         return import_module(f"{__name__}.{name}")
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     value = globals()[name] = getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
     return value
+
+
+if not TYPE_CHECKING:  # hidden from type checkers, so that they still report unknown names
+    __getattr__ = _import_name

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, fields
 from datetime import datetime, timedelta
 from functools import cache
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Generic, cast
 from uuid import UUID
 
 from asgiref.sync import sync_to_async
@@ -26,6 +26,7 @@ from django_dhara.states import State
 from django_dhara.tasks import Task, celery_hints, registry
 from django_dhara.tasks.backends import backend_of
 from django_dhara.tasks.options import NoDelay
+from django_dhara.tasks.static_types import R
 from django_dhara.telemetry import tracing
 
 if TYPE_CHECKING:
@@ -61,8 +62,8 @@ _REFRESHED_FIELDS = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is frozen, too; the stubs omit it
-    """Django's TaskResult, with the exact state, the progress and the number of attempts."""
+class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stubs omit that Django's class is frozen
+    """Django's TaskResult, with the exact state, the progress and the number of attempts. `R` is the return type."""
 
     #: The exact state. Django's `status` has fewer values.
     state: State = field(default=State.PENDING, compare=False)
@@ -80,14 +81,26 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
     #: it was discarded.
     reason: str | None = field(default=None, compare=False)
 
-    if not TYPE_CHECKING:
+    if TYPE_CHECKING:  # Django defines these attributes, but has no types for them without django-stubs
+        id: str
+        enqueued_at: datetime | None
+        started_at: datetime | None
+        last_attempted_at: datetime | None
+        finished_at: datetime | None
+        args: list[Any]
+        kwargs: dict[str, Any]
+
+        @property
+        def is_finished(self) -> bool: ...
+
+    else:
         __getattr__ = celery_hints.missing_attribute
 
     def __post_init__(self) -> None:
         """Skip Django's normalization, because the arguments are already normalized."""
 
     @property
-    def return_value(self) -> Any:
+    def return_value(self) -> R:
         """The function's return value.
 
         Raises:
@@ -98,7 +111,14 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
         if self.state == State.COMPLETED and self.reason:
             raise ResultMissing(f"Task {self.id} of {self.task.module_path} has completed. {self.reason}")
         value = super(TaskResult, self).return_value  # bare super() fails in a dataclass with slots
-        return value.restore(self.task) if isinstance(value, calls.TypedResult) else value
+        return cast("R", value.restore(self.task) if isinstance(value, calls.TypedResult) else value)
+
+    def as_argument(self) -> R:
+        """Return this result unchanged, to pass it to another task, which then receives the return value.
+
+        Type checkers see the return value's type, so they can compare it with the other task's parameter.
+        """
+        return cast("R", self)
 
     @property
     def attempts(self) -> int:
@@ -119,7 +139,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
         text = backend_of(self.task).waits_for(UUID(self.id))
         return None if text is None else strip_isolates(text)
 
-    def wait(self, timeout: float | timedelta | None = None) -> Any:
+    def wait(self, timeout: float | timedelta | None = None) -> R:
         """Wait until the task and its subtasks have ended, refresh this result, and return the task's return value.
 
         It uses a separate database connection while it waits.
@@ -138,7 +158,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
             watch.wait()
         return self._return_or_raise(watch)
 
-    async def await_result(self, timeout: float | timedelta | None = None) -> Any:  # noqa: ASYNC109
+    async def await_result(self, timeout: float | timedelta | None = None) -> R:  # noqa: ASYNC109
         """Asynchronous version of `wait()`."""
         watch, has_ended = await sync_to_async(self._start_watch)(timeout)
         if not has_ended:
@@ -154,7 +174,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
         part = watch.find_incomplete_part() if self.state == State.COMPLETED else None
         return watch, part.has_failed if part else self.is_finished
 
-    def _return_or_raise(self, watch: Any) -> Any:
+    def _return_or_raise(self, watch: Any) -> R:
         self._refresh_after_wait()
         part = watch.find_incomplete_part() if self.state == State.COMPLETED else None
         if self.state == State.COMPLETED and part is None:

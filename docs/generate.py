@@ -147,6 +147,8 @@ METHODS = {"Flow": ("counts", "cancel", "revive", "delete"), "Rate": ("take", "a
 def _public() -> Iterator[tuple[str, Any]]:
     """The public names; a module is followed by its functions."""
     for name in django_dhara.__all__:
+        if name in ("Context", "TaskResult"):  # each has a section of its own
+            continue
         thing = getattr(django_dhara, name)
         yield name, thing
         if inspect.ismodule(thing):
@@ -166,6 +168,7 @@ def result_attributes() -> str:
     """Our attributes of a result, from the `#:` comments in results.py."""
     texts = reasons(results.TaskResult)
     texts |= {name: _text(getattr(results.TaskResult, name)) for name in ("flow", "waits_for")}
+    texts["as_argument()"] = _text(results.TaskResult.as_argument)
     texts["wait(timeout)`, `await await_result(timeout)"] = "see [Wait for a result](../flows.md#wait-for-a-result)."
     return "\n".join(f"- `{name}`: {text}" for name, text in texts.items()).replace("waits_for", "waits_for()")
 

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 
     from django_dhara.models import Event
     from django_dhara.results import TaskResult
+    from django_dhara.tasks.static_types import SubscriberDecorator
 
 #: The maximum length of a topic's name, in characters. There is a limit because the column is indexed.
 MAX_TOPIC_LENGTH = 255
@@ -95,7 +96,7 @@ class Topic:
 _subscribers: dict[str, dict[str, Task]] = {}
 
 
-def on(what: str | Topic | DjangoTask, when: End = "ended") -> Callable[[Callable[..., Any] | Task], Task]:
+def on(what: str | Topic | DjangoTask, when: End = "ended") -> SubscriberDecorator:
     """Subscribe a function to a topic, or to the end of another task.
 
     The decorated function becomes a task. If it is already a task, it keeps its options. It receives either the event's
@@ -107,7 +108,7 @@ def on(what: str | Topic | DjangoTask, when: End = "ended") -> Callable[[Callabl
             for all three.
     """
 
-    def decorate(function: Callable[..., Any] | Task) -> Task:
+    def decorate(function: Callable[..., Any] | Task) -> Any:
         subscriber = function if isinstance(function, Task) else task(function)
         if isinstance(what, (str, Topic)):
             _subscribers.setdefault(_resolve_topic(what).name, {})[subscriber.module_path] = subscriber

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import accumulate, pairwise
 from time import sleep
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, overload
 from uuid import UUID
 
 from django.db import transaction
@@ -23,12 +23,26 @@ from django_dhara.tasks import Call
 from django_dhara.tasks.after import LINKED_LATER, EmptyStage, When, to_after
 from django_dhara.tasks.backends import backend_class, backend_of, get_dhara_backend
 from django_dhara.tasks.calls import enqueue_many, to_task_id, validate_calls, with_upstreams
+from django_dhara.tasks.static_types import R
 
 if TYPE_CHECKING:
     from django_dhara.operate.tasks import Verb
     from django_dhara.results import TaskResult
 
 __all__ = ["Flow", "batch", "chain"]
+
+_Step = Call | Iterable[Call]
+
+
+# One signature for any number of steps, `*tuple[*tuple[_Step, ...], Call[R]]`, crashes mypy 2.5.
+@overload
+def chain(first: _Step, last: Call[R], /) -> TaskResult[R]: ...
+@overload
+def chain(first: _Step, second: _Step, last: Call[R], /) -> TaskResult[R]: ...
+@overload
+def chain(first: _Step, second: _Step, third: _Step, last: Call[R], /) -> TaskResult[R]: ...
+@overload
+def chain(*steps: _Step) -> Any: ...
 
 
 def chain(*steps: Call | Iterable[Call]) -> Any:
@@ -77,7 +91,7 @@ def _enqueue_one_by_one(stages: list[list[Call]]) -> Sequence[TaskResult]:
     return results
 
 
-def batch(calls: Iterable[Call], *, then: Call, when: When | None = None) -> TaskResult:
+def batch(calls: Iterable[Call], *, then: Call[R], when: When | None = None) -> TaskResult[R]:
     """Atomically enqueue several calls, and a final task (`then`) that starts after all of them.
 
     Args:

@@ -99,6 +99,10 @@ _Manager = models.Manager.from_queryset(TaskQuerySet)
 
 
 class TaskManager(_Manager["Task"]):
+    if TYPE_CHECKING:  # the manual uses this method, and pyright does not follow `from_queryset()`
+
+        def cancelable(self) -> TaskQuerySet: ...
+
     def get_queryset(self) -> TaskQuerySet:
         """Defer `NEW_COLUMNS`, so that queries work before those columns exist. Use `defer(None)` to load them."""
         return TaskQuerySet(self.model, using=self._db, hints=self._hints).defer(*NEW_COLUMNS)  # type: ignore[attr-defined]

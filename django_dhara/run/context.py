@@ -1,4 +1,7 @@
-"""Builds the `context` argument of a task function, and the `TaskResult` that signal receivers get for a run."""
+"""Builds the `context` argument of a task function, and the `TaskResult` that signal receivers get for a run.
+
+Task modules import `Context` for their annotations, so importing this module must not load the models.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +16,8 @@ from django_dhara import results
 from django_dhara.compat import TaskContext, TaskError, task_backends
 from django_dhara.encoding import payload
 from django_dhara.encoding.calls import restore_call_if_possible
-from django_dhara.limits import rate_tokens
 from django_dhara.results import to_django_datetime
-from django_dhara.run import checkpoints, soft_timeout
+from django_dhara.run import soft_timeout
 from django_dhara.schedules.slots import TaskSlot, parse_slot
 from django_dhara.states import State
 from django_dhara.tasks import Call, celery_hints
@@ -32,7 +34,9 @@ class Context(TaskContext):
     __slots__ = ("_run",)
     _run: Run
 
-    if not TYPE_CHECKING:
+    if TYPE_CHECKING:
+        task_result: results.TaskResult
+    else:
         __getattr__ = celery_hints.missing_attribute
 
     def __init__(self, run: Run) -> None:
@@ -109,6 +113,8 @@ class Context(TaskContext):
 
         A value that was rolled back does not count.
         """
+        from django_dhara.run import checkpoints
+
         text = checkpoints.get_current_checkpoint(self._run)
         return json.loads(text) if text else None
 
@@ -124,6 +130,8 @@ class Context(TaskContext):
             LeaseLost: this run has lost its lease, and another run may now own the task. The function should stop.
                 Committing the transaction can also raise this exception.
         """
+        from django_dhara.run import checkpoints
+
         text = payload.encode_value(value, "checkpoint", max_bytes=self._run.options.max_result_bytes)
         checkpoints.save(self._run, text)
         soft_timeout.raise_if_due()
@@ -181,6 +189,8 @@ class Context(TaskContext):
         Raises:
             ValueError: the function has no limits, or `seconds` is none of these.
         """
+        from django_dhara.limits import rate_tokens
+
         claim = self._run.claim
         keys = rate_tokens.keys_to_throttle(getattr(self._run.task, "limits", ()), claim.line or "")
         if not keys:

@@ -1,6 +1,7 @@
 """`@task`, and everything about a task before it is stored. Importing this package loads no models.
 
 definition.py    `@task`, `Task` and `Call`
+static_types.py  the types of `@task` and `@on` for mypy and pyright
 options.py       converts and checks the options of `@task` and `using()`
 arguments.py     checks the arguments of a call against the function
 after.py         the value of `using(after=..., when=...)`

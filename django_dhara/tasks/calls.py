@@ -10,13 +10,14 @@ from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.tasks.after import After, EmptyStage, When, to_after
 from django_dhara.tasks.backends import backend_of
 from django_dhara.tasks.definition import Call, Task
+from django_dhara.tasks.static_types import R
 
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
     from django_dhara.results import TaskResult
 
 
-def enqueue_many(calls: Iterable[Call], *, after: Any = None, when: When | None = None) -> Sequence[TaskResult]:
+def enqueue_many(calls: Iterable[Call[R]], *, after: Any = None, when: When | None = None) -> Sequence[TaskResult[R]]:
     """Enqueue many calls, of one or several functions, with one SQL statement per thousand calls.
 
     Either all of them are enqueued or none: they share a transaction, the caller's if one is open.

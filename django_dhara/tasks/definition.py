@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from inspect import isfunction
-from typing import TYPE_CHECKING, Any, Self, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, Self, Unpack, overload
 from uuid import UUID
 
 from django.utils.module_loading import import_string
@@ -28,10 +28,13 @@ from django_dhara.tasks.options import (
     convert_options,
     time_or_delay,
 )
+from django_dhara.tasks.static_types import P, R, TaskOptions
 
 if TYPE_CHECKING:
     from django_dhara.limits.options import AnyLimit
+    from django_dhara.results import TaskResult
     from django_dhara.schedules.options import Recurrence, Times
+    from django_dhara.tasks.static_types import ContextTaskDecorator, TaskDecorator
     from django_dhara.unique import Unique
 
 #: The maximum size, as JSON, of the arguments of a schedule that is declared in code.
@@ -39,11 +42,12 @@ MAX_SCHEDULED_BYTES = 1_000_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Task(DjangoTask):
+class Task(DjangoTask, Generic[P, R]):
     """A function that can be enqueued. Create it with `@task`; `using()` returns a copy with other options.
 
     It has the fields of Django's Task (func, priority, backend, queue_name, run_after, takes_context) and those below.
-    An option that is None falls back to the backend's OPTIONS.
+    An option that is None falls back to the backend's OPTIONS. `Task[P, R]` has the function's parameters and return
+    type.
     """
 
     #: Number of failed runs after which the task is DEAD. If it is 1, `max_lost` also defaults to 1.
@@ -88,7 +92,16 @@ class Task(DjangoTask):
     # True once `ROUTES` has been applied. Copies inherit it, so that routing does not override `using()`.
     _is_routed: bool = field(default=False, compare=False, repr=False)
 
-    if not TYPE_CHECKING:  # hidden from type checkers, so that they still report unknown attributes
+    if TYPE_CHECKING:  # Django implements these methods, but has no types for them without django-stubs
+
+        def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskResult[R]: ...
+        async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskResult[R]: ...
+        def call(self, /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+        async def acall(self, /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+        def get_result(self, result_id: str) -> TaskResult[R]: ...
+        async def aget_result(self, result_id: str) -> TaskResult[R]: ...
+
+    else:  # hidden from type checkers, so that they still report unknown attributes
 
         def __new__(cls, **options: Any) -> Self:
             """Reject Celery's options here, because Django 6.1's own `@task` forwards any option to this class."""
@@ -139,7 +152,7 @@ class Task(DjangoTask):
         expires: datetime | timedelta | float | None = None,
         keep: float | timedelta | None = None,
         erase: bool | None = None,
-    ) -> Task:
+    ) -> Self:
         """Return a copy with other options. None leaves an option unchanged.
 
         Args:
@@ -193,7 +206,7 @@ class Task(DjangoTask):
         options = {f.name: getattr(self, f.name) for f in fields(self) if f.name not in ("func", "backoff", "limits")}
         return _unpickled, (registry.path_of(self), options)
 
-    def bind(self, /, *args: Any, **kwargs: Any) -> Call:
+    def bind(self, /, *args: P.args, **kwargs: P.kwargs) -> Call[R]:
         """Combine this task with arguments for `enqueue_many`, which checks them.
 
         Args:
@@ -226,7 +239,7 @@ def _unpickled(path: str, options: dict[str, Any]) -> Task:
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class Call(Generic[R]):
     """A task together with the arguments to enqueue it with. `Task.bind()` creates it."""
 
     task: DjangoTask
@@ -235,30 +248,15 @@ class Call:
 
 
 @overload
-def task(function: Callable[..., Any], /) -> Task: ...
-
-
+def task(function: Callable[P, Coroutine[Any, Any, R]], /) -> Task[P, R]: ...
 @overload
-def task(
-    *,
-    priority: int = 0,
-    queue_name: str = "default",
-    backend: str = "default",
-    takes_context: bool = False,
-    max_attempts: int | None = None,
-    backoff: Backoff | float | timedelta | None = None,
-    timeout: float | timedelta | None = None,
-    soft_timeout: float | timedelta | None = None,
-    max_lost: int | None = None,
-    name: str | None = None,
-    aliases: Sequence[str] = (),
-    atomic: bool = False,
-    schedule: Times | Sequence[Times] = (),
-    unique: Unique | None = None,
-    limits: AnyLimit | Sequence[AnyLimit] = (),
-    keep: float | timedelta | None = None,
-    erase: bool = False,
-) -> Callable[[Callable[..., Any]], Task]: ...
+def task(function: Callable[P, R], /) -> Task[P, R]: ...
+@overload
+def task(*, takes_context: Literal[False] = False, **options: Unpack[TaskOptions]) -> TaskDecorator: ...
+@overload
+def task(*, takes_context: Literal[True], **options: Unpack[TaskOptions]) -> ContextTaskDecorator: ...
+@overload
+def task(*, takes_context: bool, **options: Unpack[TaskOptions]) -> Callable[[Callable[..., Any]], Task]: ...
 
 
 @celery_hints.reject_celery_options

@@ -20,6 +20,7 @@ class Product(models.Model):
 
 class Order(models.Model):
     product = models.ForeignKey(Product, models.PROTECT)
+    product_id: int
     quantity = models.PositiveSmallIntegerField()
     customer = models.EmailField()
     placed_at = models.DateTimeField(db_default=Now())

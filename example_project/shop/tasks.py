@@ -6,7 +6,7 @@ import time
 from django.db import transaction
 from django.db.models import F, Sum
 
-from django_dhara import Rate, Snooze, cron, on, task
+from django_dhara import Context, Rate, Snooze, cron, on, task
 from django_dhara.errors import TaskCanceled
 from django_dhara.retry import constant, exponential
 from example_project.shop.models import Order, Product, Receipt
@@ -31,7 +31,7 @@ class SupplierClosed(Exception):
 
 @on("order.placed")
 @task(queue_name=QUEUE, takes_context=True, backoff=exponential(base=0.4, cap=2))
-def send_receipt(context, order_id):
+def send_receipt(context: Context, order_id: int) -> None:
     """Mail the receipt of an order, and keep a copy.
 
     A task runs at least once: if the worker is killed after saving the copy, the task runs again. So the function must
@@ -50,7 +50,7 @@ def send_receipt(context, order_id):
 
 @on("order.placed")
 @task(queue_name=QUEUE, atomic=True)
-def restock(order_id):
+def restock(order_id: int) -> None:
     """After a large order, note that as many pieces were ordered from the supplier.
 
     Incrementing a counter is not idempotent. With `atomic=True`, the task's writes and its completion commit in one
@@ -64,7 +64,7 @@ def restock(order_id):
 
 @on("order.placed")
 @task(queue_name=QUEUE, atomic=True)
-def pack(order_id):
+def pack(order_id: int) -> str:
     """Tell the warehouse what to pack. The admin shows it as the task's result.
 
     A large order goes by carrier, which is a flow: a result as an argument makes `ship` wait for that task.
@@ -72,32 +72,32 @@ def pack(order_id):
     order = Order.objects.select_related("product").get(pk=order_id)
     if order.quantity >= LARGE:
         label = print_label.enqueue(order_id)
-        ship.enqueue(order_id, label)
+        ship.enqueue(order_id, label.as_argument())
         tell_support.using(after=label, when="dead").enqueue(order_id)
     return f"{order.quantity} x {order.product}, for {order.customer}"
 
 
 @task(queue_name=QUEUE)
-def print_label(order_id):
+def print_label(order_id: int) -> str:
     """Ask the carrier for a label, and return its tracking number."""
     CARRIER.take()
     return f"PARCEL-{order_id}"
 
 
 @task(queue_name=QUEUE)
-def ship(order_id, tracking_number):
+def ship(order_id: int, tracking_number: str) -> str:
     """Hand the parcel to the carrier."""
     return f"order {order_id} is on its way as {tracking_number}"
 
 
 @task(queue_name=QUEUE)
-def tell_support(order_id):
+def tell_support(order_id: int) -> str:
     """Report a label that could not be printed after all retries. If the label is printed, this task is canceled."""
     return f"order {order_id} has no label"
 
 
 @task(queue_name=QUEUE, takes_context=True, schedule=cron("0 2 * * *"))
-def report_sales(context):
+def report_sales(context: Context) -> dict[str, float]:
     """Add up the orders since the last report.
 
     Each report begins where the last one ended, so every order is counted once, even if a night was skipped. An order
@@ -111,7 +111,7 @@ def report_sales(context):
 
 
 @task(queue_name=QUEUE, takes_context=True, max_attempts=UNANSWERED, backoff=constant(1))
-def call_supplier(context, product):
+def call_supplier(context: Context, product: str) -> None:
     """Order by telephone. The task fails until its attempts run out, and succeeds after "Retry" in the admin.
 
     `context.lease` counts all runs of a task, whereas `context.attempt` starts over after a manual retry.
@@ -121,7 +121,7 @@ def call_supplier(context, product):
 
 
 @task(queue_name=QUEUE, takes_context=True)
-def send_newsletter(context, readers):
+def send_newsletter(context: Context, readers: int) -> None:
     """Mail `readers` people, one per second.
 
     The task reports its progress, can be canceled, and resumes from its checkpoint after its worker is stopped.
@@ -136,5 +136,5 @@ def send_newsletter(context, readers):
         context.progress({"done": number + 1, "of": readers})
 
 
-def _talk_to_mail_server():
+def _talk_to_mail_server() -> None:
     time.sleep(random.uniform(0.01, 0.04))

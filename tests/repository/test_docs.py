@@ -270,7 +270,9 @@ def test_every_option_of_a_schedule_is_on_its_page():
 
 
 def test_the_examples_of_events_run(run_page, monkeypatch, capsys):
-    monkeypatch.setattr(topics, "replay", lambda topic, subscriber, since: print("replayed", topic.name, since.days))
+    monkeypatch.setattr(
+        "django_dhara.events.replay", lambda topic, subscriber, since: print("replayed", topic.name, since.days)
+    )
     page = run_page("events.md", tasks={"charge_card": named("charge_card")})
     sys.modules["shop.orders"].place(SimpleNamespace(pk=7, save=lambda: None))
     failed = page.charge_card.enqueue(-1)
@@ -297,9 +299,9 @@ def test_the_examples_of_limits_run(run_page):
 
 
 def test_the_examples_of_flows_run(run_page):
-    names = ("charge_card", "print_label", "ship", "tell_support", "close_import", "import_row")
+    names = ("charge_card", "print_label", "ship", "track", "tell_support", "close_import", "import_row")
     page = run_page("flows.md", tasks={name: named(name) for name in names}, feed={"page": {1: [5, 6]}.get})
-    last = [page.fulfil(1), page.import_file(2, [1, -1]), page.reship(3), page.shipped, page.import_page.enqueue(1)]
+    last = [page.fulfil(1), page.import_file(2, [1, -1]), page.reship(3), page.tracked, page.import_page.enqueue(1)]
     run_all()
     assert [result.wait() for result in last] == [1, 2, 3, 7, None]
     assert [result.flow.counts()["COMPLETED"] for result in last] == [3, 2, 2, 2, 4]

@@ -14,7 +14,18 @@ ROOT = Path(__file__).resolve().parents[2]
 PACKAGE, TESTS = ROOT / "django_dhara", ROOT / "tests"
 CAPABILITIES = ("events", "flows", "limits", "schedules", "unique")
 #: Folders of tests that are not about one part of the package.
-OTHER_TESTS = {"app", "browser", "chaos", "localdb", "moving", "processes", "repository", "support", "upgrades"}
+OTHER_TESTS = {
+    "app",
+    "browser",
+    "chaos",
+    "localdb",
+    "moving",
+    "processes",
+    "repository",
+    "static_types",
+    "support",
+    "upgrades",
+}
 
 
 def packages(folder):
@@ -61,4 +72,6 @@ for name in sys.argv[1:]:
     __import__(f"django_dhara.{name}")
     assert "django_dhara.models" not in sys.modules, name
 """
-    subprocess.run([sys.executable, "-c", code, *CAPABILITIES, "backend", "tasks", "testing"], check=True, cwd=ROOT)
+    subprocess.run(
+        [sys.executable, "-c", code, *CAPABILITIES, "backend", "tasks", "testing", "run.context"], check=True, cwd=ROOT
+    )

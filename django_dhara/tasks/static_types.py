@@ -1,0 +1,88 @@
+"""The types that tell mypy and pyright which arguments a task takes, and what it returns."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Sequence
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Concatenate, Protocol, TypedDict, overload
+
+if TYPE_CHECKING:
+    # The defaults make a bare `Task` mean `Task[..., Any]`. `typing` has none before Python 3.13, but every type
+    # checker knows `typing_extensions`, even if it is not installed.
+    from typing_extensions import ParamSpec, TypeVar
+
+    from django_dhara.limits.options import AnyLimit
+    from django_dhara.retry import Backoff
+    from django_dhara.run.context import Context
+    from django_dhara.schedules.options import Times
+    from django_dhara.tasks.definition import Task
+    from django_dhara.unique import Unique
+
+    #: The parameters of a task's function, without the context.
+    P = ParamSpec("P", default=...)
+    #: The function's return type. For an `async def` function, this is the type of the awaited value.
+    R = TypeVar("R", default=Any, covariant=True)  # noqa: PLC0105  # the reference shows this name
+else:
+    from typing import ParamSpec, TypeVar
+
+    P = ParamSpec("P")
+    R = TypeVar("R", covariant=True)  # noqa: PLC0105
+
+
+class TaskOptions(TypedDict, total=False):
+    """The options of `@task`, apart from `takes_context`. A test compares them with the function's parameters."""
+
+    priority: int
+    queue_name: str
+    backend: str
+    max_attempts: int | None
+    backoff: Backoff | float | timedelta | None
+    timeout: float | timedelta | None
+    soft_timeout: float | timedelta | None
+    max_lost: int | None
+    name: str | None
+    aliases: Sequence[str]
+    atomic: bool
+    schedule: Times | Sequence[Times]
+    unique: Unique | None
+    limits: AnyLimit | Sequence[AnyLimit]
+    keep: float | timedelta | None
+    erase: bool
+
+
+if TYPE_CHECKING:
+    _TaskT = TypeVar("_TaskT", bound=Task)
+
+    class ContextTask(Task[P, R]):
+        """A task with `takes_context=True`. A worker supplies the context, but the caller of `call()` must pass it."""
+
+        def call(self, context: Context, /, *args: P.args, **kwargs: P.kwargs) -> R: ...  # type: ignore[override]
+        async def acall(self, context: Context, /, *args: P.args, **kwargs: P.kwargs) -> R: ...  # type: ignore[override]
+
+    class TaskDecorator(Protocol):
+        """The return value of `task(...)`."""
+
+        @overload
+        def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> Task[P, R]: ...
+        @overload
+        def __call__(self, function: Callable[P, R], /) -> Task[P, R]: ...
+
+    class ContextTaskDecorator(Protocol):
+        """The return value of `task(takes_context=True, ...)`."""
+
+        @overload
+        def __call__(
+            self, function: Callable[Concatenate[Context, P], Coroutine[Any, Any, R]], /
+        ) -> ContextTask[P, R]: ...
+        @overload
+        def __call__(self, function: Callable[Concatenate[Context, P], R], /) -> ContextTask[P, R]: ...
+
+    class SubscriberDecorator(Protocol):
+        """The return value of `on(...)`."""
+
+        @overload
+        def __call__(self, function: _TaskT, /) -> _TaskT: ...
+        @overload
+        def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> Task[P, R]: ...
+        @overload
+        def __call__(self, function: Callable[P, R], /) -> Task[P, R]: ...

@@ -1,0 +1,193 @@
+"""Right and wrong uses of the public API. It is only type-checked, never run.
+
+mypy and pyright must both report each line that ends with "# wrong", and no other line.
+"""
+
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any, NoReturn, assert_type
+
+import django_dhara
+from django_dhara import Call, Context, Limit, Task, TaskResult, batch, chain, cron, enqueue_many, on, task
+
+
+@task
+def label(order_id: int, *, express: bool = False) -> str:
+    return f"{order_id} {express}"
+
+
+@task(queue_name="shop", timeout=timedelta(seconds=30), backoff=60, limits=Limit(5), schedule=cron("0 3 * * *"))
+def count() -> int:
+    return 1
+
+
+@task()
+def ship(order_id: int, tracking_number: str) -> None: ...
+
+
+@task
+def merge(labels: list[str]) -> None: ...
+
+
+@task
+def report(outcome: TaskResult[str]) -> None: ...
+
+
+@task
+def load(path: str) -> Any: ...
+
+
+@task(max_attempts=1)
+def fail(reason: str) -> NoReturn:
+    raise ValueError(reason)
+
+
+@task
+async def fetch(url: str) -> bytes:
+    return url.encode()
+
+
+@task(priority=5)
+async def ping(host: str) -> float:
+    return len(host)
+
+
+@task(takes_context=True)
+def crawl(context: Context, page: int) -> int:
+    assert_type(context.attempt, int)
+    context.task_result.flow.counts()
+    context.add(crawl.bind(page + 1))
+    context.add([crawl.bind(page + 1), label.bind(page)])
+    context.throttle(None)  # wrong
+    return page
+
+
+@task(takes_context=True, max_attempts=3)
+async def poll(context: Context, url: str) -> bool:
+    return context.canceled
+
+
+@on("order.placed")
+def thank(order_id: int) -> str:
+    return str(order_id)
+
+
+@on("order.placed")
+async def notify(order_id: int) -> bool:
+    return order_id > 0
+
+
+@on("order.placed")
+@task(takes_context=True)
+def reserve(context: Context, order_id: int) -> int:
+    return order_id
+
+
+@on(label, "succeeded")
+def archive(result: TaskResult[str]) -> str:
+    return result.return_value
+
+
+def arguments() -> None:
+    label.enqueue(7, express=True)
+    label.enqueue(order_id=7)
+    label.enqueue("seven")  # wrong
+    label.enqueue()  # wrong
+    label.enqueue(7, True)  # wrong
+    label.enqueue(7, urgent=True)  # wrong
+    label.using(priority=1).using(run_after=60).enqueue("seven")  # wrong
+    label.bind("seven")  # wrong
+    label.call("seven")  # wrong
+    label(7)  # wrong
+    count.enqueue(1)  # wrong
+    load.enqueue(7)  # wrong
+    fail.enqueue(7)  # wrong
+    fetch.enqueue(7)  # wrong
+    thank.enqueue("seven")  # wrong
+    reserve.enqueue("seven")  # wrong
+
+
+def options(flag: bool) -> None:
+    task(takes_context=flag)
+    task(priority="high")  # wrong
+    task(max_retries=3)  # wrong
+    task(takes_context=True)(label_text)  # wrong
+    label.using(priority="high")  # wrong
+    label.using(countdown=3)  # wrong
+    django_dhara.shared_task()  # wrong
+
+
+def label_text(order_id: int) -> str:
+    return str(order_id)
+
+
+def results() -> None:
+    result = label.using(queue_name="shop").enqueue(7)
+    assert_type(result, TaskResult[str])
+    assert_type(result.wait(timeout=5), str)
+    assert_type(result.return_value, str)
+    assert_type(result.is_finished, bool)
+    assert_type(label.get_result(result.id), TaskResult[str])
+    assert_type(label.call(7), str)
+    assert_type(count.enqueue().wait(), int)
+    assert_type(fetch.enqueue("/").wait(), bytes)
+    assert_type(ping.call("db"), float)
+    assert_type(thank.call(7), str)
+    assert_type(notify.call(7), bool)
+    label_text(result.wait())  # wrong
+
+
+async def asynchronous(context: Context) -> None:
+    result = await fetch.aenqueue("/")
+    assert_type(await result.await_result(), bytes)
+    assert_type(await fetch.aget_result(result.id), TaskResult[bytes])
+    assert_type(await fetch.acall("/"), bytes)
+    assert_type(await label.acall(7), str)
+    assert_type(await poll.acall(context, "/"), bool)
+    await fetch.aenqueue(7)  # wrong
+    await fetch.acall(7)  # wrong
+
+
+def with_context(context: Context) -> None:
+    assert_type(crawl.enqueue(page=1), TaskResult[int])
+    assert_type(poll.enqueue("/"), TaskResult[bool])
+    assert_type(crawl.using(priority=1).call(context, 1), int)
+    assert_type(reserve.call(context, order_id=7), int)
+    crawl.enqueue(context, 1)  # wrong
+    crawl.call(1)  # wrong
+
+
+def results_as_arguments() -> None:
+    printed = label.enqueue(7)
+    ship.enqueue(7, printed.as_argument())
+    ship.enqueue(printed.as_argument(), "PARCEL-7")  # wrong
+    labels = enqueue_many(label.bind(number) for number in range(3))
+    merge.enqueue([each.as_argument() for each in labels])
+    merge.enqueue([count.enqueue().as_argument()])  # wrong
+    report.using(when="ended").enqueue(printed)
+    report.using(when="dead").enqueue(count.enqueue())  # wrong
+
+
+def flows(steps: list[Call]) -> None:
+    labels = [label.bind(7), label.bind(8)]
+    assert_type(enqueue_many(labels), Sequence[TaskResult[str]])
+    assert_type(batch(labels, then=count.bind()), TaskResult[int])
+    assert_type(chain(count.bind(), labels, label.bind(7)), TaskResult[str])
+    assert_type(chain(labels, count.bind()), TaskResult[int])
+    chain(count.bind(), labels)[0].wait()
+    enqueue_many([label.bind(7), count.bind()])
+    batch([label.bind(7), count.bind()], then=count.bind())
+    chain(*steps)
+    chain(label, count.bind())  # wrong
+    enqueue_many([label])  # wrong
+
+
+def annotations() -> tuple[list[Task], list[TaskResult], list[Call]]:
+    takes_text(load)
+    takes_text(fetch)
+    takes_text(crawl)  # wrong
+    return [label, crawl, fetch], [label.enqueue(7), count.enqueue()], [label.bind(7), Call(count)]
+
+
+def takes_text(job: Task[[str], object]) -> TaskResult[object]:
+    return job.enqueue("text")
