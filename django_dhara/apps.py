@@ -4,6 +4,7 @@ import os
 import signal
 import sys
 from importlib.util import find_spec
+from types import TracebackType
 from typing import Any
 
 from django.apps import AppConfig
@@ -19,6 +20,7 @@ class DharaConfig(AppConfig):
     def __init__(self, app_name: str, app_module: Any) -> None:
         super().__init__(app_name, app_module)
         _exit_on_sigterm()
+        _survive_broken_code()
 
     def ready(self) -> None:
         from django_dhara import checks
@@ -43,3 +45,18 @@ def _exit_on_sigterm() -> None:
     is_dhara_command = len(sys.argv) > 1 and sys.argv[1].startswith("dhara_")
     if os.getpid() == 1 and is_dhara_command and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, lambda number, frame: os._exit(128 + number))
+
+
+def _survive_broken_code() -> None:
+    """Make a reloading worker wait for a fix if loading the apps fails. Django does this only for `runserver`."""
+    if sys.argv[1:2] != ["dhara_worker"]:
+        return
+    previous_hook = sys.excepthook
+
+    def hook(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
+        from django_dhara.management import reload
+
+        reload.handle_uncaught(error)
+        previous_hook(kind, error, traceback)
+
+    sys.excepthook = hook

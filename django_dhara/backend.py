@@ -14,13 +14,14 @@ from uuid import UUID
 
 from asgiref.sync import sync_to_async
 from django.apps import apps
-from django.core.exceptions import ImproperlyConfigured
+from django.core.exceptions import ImproperlyConfigured, SynchronousOnlyOperation
 from django.db import transaction
 
 from django_dhara import conf
 from django_dhara.compat import BaseTaskBackend, DjangoTask, InvalidTask, TaskResultDoesNotExist
 from django_dhara.conf import routes
 from django_dhara.database import sql
+from django_dhara.database.blocking import blocking, explain
 from django_dhara.flows import Flow, inputs
 from django_dhara.flows.operations import count_by_state
 from django_dhara.flows.wait import Watch
@@ -128,7 +129,11 @@ class QueueBackend(BaseTaskBackend):
         self, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> TaskResult:
         """Enqueue one call; see `enqueue_many()`."""
-        return self.enqueue_many([Call(task, tuple(args), kwargs)])[0]
+        try:
+            return self.enqueue_many([Call(task, tuple(args), kwargs)])[0]
+        except SynchronousOnlyOperation as error:
+            explain(error, "enqueue()", "await aenqueue(...)")
+            raise
 
     def enqueue_many(self, calls: Iterable[Call]) -> Sequence[TaskResult]:
         """Enqueue calls and return their results in the same order."""
@@ -184,7 +189,11 @@ class DharaBackend(QueueBackend):
         """Enqueue one call. Subclasses only need to override `enqueue_many()`, which then receives every call."""
         _check_installed()
         args = tuple(args)
-        result = self._enqueue_plain(self, task, args, kwargs) if type(self) is DharaBackend else None
+        try:
+            result = self._enqueue_plain(self, task, args, kwargs) if type(self) is DharaBackend else None
+        except SynchronousOnlyOperation as error:
+            explain(error, "enqueue()", "await aenqueue(...)")
+            raise
         return result or super().enqueue(task, args, kwargs)
 
     def enqueue_many(self, calls: Iterable[Call]) -> Sequence[TaskResult]:
@@ -208,6 +217,7 @@ class DharaBackend(QueueBackend):
 
         return enqueue
 
+    @blocking("aget_result")
     def get_result(self, result_id: str) -> TaskResult:
         """Read a task from the primary database, never from a replica.
 

@@ -17,6 +17,7 @@ __all__ = [
     "TaskResultDoesNotExist",
     "TaskResultMismatch",
     "TaskResultStatus",
+    "is_callable",
     "module_level",
     "task_backends",
     "task_enqueued",
@@ -63,3 +64,8 @@ if TYPE_CHECKING:
     TaskResult: TypeAlias = _TaskResult[..., Any]
 else:
     DjangoTask, TaskContext, TaskResult = _Task, _TaskContext, _TaskResult
+
+
+def is_callable(value: object) -> bool:
+    """Like `callable()`, but false for a task, whose `__call__` only raises an error."""
+    return callable(value) and not isinstance(value, _Task)

@@ -22,14 +22,31 @@ class LineFormatter(logging.Formatter):
     """Format records as text.
 
     Control characters are escaped, and continuation lines such as a traceback are indented, so that logged data cannot
-    be mistaken for the start of a new record.
+    be mistaken for the start of a new record. Records about a run share one form, whether we or Django logged them.
     """
 
     def __init__(self, fmt: str = "%(asctime)s %(levelname)s %(name)s: %(message)s", **options: Any) -> None:
         super().__init__(fmt, **options)
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
+        record.message = self.describe(record)
         return plain(super().formatMessage(record))
+
+    def describe(self, record: logging.LogRecord) -> str:
+        """Return the text of a record, without the time and the level."""
+        fields = {
+            name.removeprefix("dhara_"): value for name, value in vars(record).items() if name.startswith("dhara_")
+        }
+        event = fields.get("event")
+        if event in _RUN_EVENTS and fields.get("outcome") in _OUTCOMES:
+            return _describe_run(fields, has_traceback=bool(record.exc_info))
+        if event == "task.canceled":
+            return f"CANCELED  {fields['function']} was canceled [{fields['task_id']}]"
+        if event == "task.started":
+            return f"RUNNING   {fields['function']} started [{fields['task_id']}]"
+        if event == "worker.check_warns" and fields.get("hint"):
+            return f"{record.message} Hint: {fields['hint']}"
+        return record.message
 
     def formatException(self, ei: Any) -> str:  # noqa: N802
         return _indent_lines(super().formatException(ei))
@@ -46,6 +63,45 @@ class LineFormatter(logging.Formatter):
             return super().format(record)
         finally:
             record.exc_text = cached_text
+
+
+_RUN_EVENTS = frozenset({"task.completed", "task.dead", "task.canceled", "task.rescued", "run.failed", "run.ended"})
+#: The words for each value of the field `outcome`.
+_OUTCOMES = {
+    "complete": "finished",
+    "fail": "failed",
+    "time out": "timed out",
+    "discard": "was discarded",
+    "snooze": "snoozed",
+    "interrupt": "was interrupted",
+    "hand back": "was handed back",
+    "cancel": "was canceled",
+    "lost": "lost its worker",
+}
+
+
+def _describe_run(fields: dict[str, Any], *, has_traceback: bool) -> str:
+    """Describe the end of a run: "PENDING   shop.tasks.ship failed after 120 ms on attempt 1: OSError ... [id]"."""
+    text = f"{fields['state']:9} {fields['function']} {_OUTCOMES[fields['outcome']]}"
+    if "duration" in fields:
+        text += f" after {_format_seconds(fields['duration'])}"
+    error = fields.get("error_class", "").rpartition(".")[2]
+    if "attempt" in fields and (error or fields["attempt"] > 1):
+        text += f" on attempt {fields['attempt']}"
+    if error:
+        text += ": " + ": ".join(filter(None, (error, fields.get("error_message"))))
+    if "then" in fields:
+        text += f"; {fields['then']}"
+    elif error and fields["event"] == "task.dead" and not has_traceback:
+        text += f" (fingerprint {fields['fingerprint']})"
+    return f"{text} [{fields['task_id']}]"
+
+
+def _format_seconds(seconds: float) -> str:
+    """Format a duration. Unlike `humanize`, this does not depend on the active language."""
+    if seconds < 0.9995:
+        return f"{seconds * 1000:.{1 if seconds < 0.01 else 0}f} ms"
+    return f"{seconds:.1f} s" if seconds < 120 else f"{seconds / 60:.1f} min"
 
 
 def _indent_lines(text: str) -> str:

@@ -11,12 +11,14 @@ from typing import TYPE_CHECKING, Any, Generic, cast
 from uuid import UUID
 
 from asgiref.sync import sync_to_async
+from django.core.exceptions import SynchronousOnlyOperation
 from django.db import OperationalError, connections
 from django.utils import timezone
 
 from django_dhara.compat import DjangoTask, TaskError, TaskResultStatus
 from django_dhara.compat import TaskResult as DjangoTaskResult
 from django_dhara.database import sql
+from django_dhara.database.blocking import blocking, explain
 from django_dhara.database.schema import optional_column
 from django_dhara.durations import to_seconds
 from django_dhara.encoding import calls, payload, rare_options
@@ -99,6 +101,10 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
     def __post_init__(self) -> None:
         """Skip Django's normalization, because the arguments are already normalized."""
 
+    def __repr__(self) -> str:
+        """Leave out the arguments and the return value, which may be large or secret."""
+        return f"<TaskResult {self.id} {self.task.module_path} {self.state}>"
+
     @property
     def return_value(self) -> R:
         """The function's return value.
@@ -111,7 +117,11 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
         if self.state == State.COMPLETED and self.reason:
             raise ResultMissing(f"Task {self.id} of {self.task.module_path} has completed. {self.reason}")
         value = super(TaskResult, self).return_value  # bare super() fails in a dataclass with slots
-        return cast("R", value.restore(self.task) if isinstance(value, calls.TypedResult) else value)
+        try:
+            return cast("R", value.restore(self.task) if isinstance(value, calls.TypedResult) else value)
+        except SynchronousOnlyOperation as error:
+            explain(error, "a return_value that contains a model instance", "await await_result()")
+            raise
 
     def as_argument(self) -> R:
         """Return this result unchanged, to pass it to another task, which then receives the return value.
@@ -134,11 +144,13 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
         flow: Flow = backend_of(self.task).flow_of(self)
         return flow
 
+    @blocking()
     def waits_for(self) -> str | None:
         """Return what the task is waiting for, such as "pdf has 5 of 5 slots in use", or None if it is not HELD."""
         text = backend_of(self.task).waits_for(UUID(self.id))
         return None if text is None else strip_isolates(text)
 
+    @blocking("await_result")
     def wait(self, timeout: float | timedelta | None = None) -> R:
         """Wait until the task and its subtasks have ended, refresh this result, and return the task's return value.
 
@@ -202,6 +214,7 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
             connection.close()
             self.refresh()
 
+    @blocking("arefresh")
     def refresh(self) -> None:
         """Read the task from the database again.
 

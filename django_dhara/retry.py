@@ -163,7 +163,7 @@ def _check_exception_class(exception_class: object) -> type[BaseException]:
 def _to_policy(value: Backoff | float | timedelta | None) -> Backoff:
     if value is None:
         return NEVER
-    if callable(value):
+    if callable(value) and not hasattr(type(value), "enqueue"):  # calling a task only raises an error
         return value
     if isinstance(value, int | float) or to_timedelta(value) is not None:
         return Constant(value)

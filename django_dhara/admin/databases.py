@@ -7,13 +7,23 @@ from __future__ import annotations
 
 from datetime import datetime
 
+from django.db import connections
 from django.http import HttpRequest
 
 from django_dhara.database import sql
 from django_dhara.database.sql import TooSlow, time_limit
 from django_dhara.tasks.backends import database_aliases
 
-__all__ = ["PARAMETER", "TooSlow", "database_aliases", "now", "query_params", "selected_alias", "time_limit"]
+__all__ = [
+    "PARAMETER",
+    "TooSlow",
+    "database_aliases",
+    "now",
+    "query_params",
+    "selected_alias",
+    "time_limit",
+    "unsupported",
+]
 
 #: The name of the query parameter that selects the database.
 PARAMETER = "database"
@@ -24,6 +34,14 @@ def selected_alias(request: HttpRequest) -> str:
     aliases = database_aliases()
     requested = request.GET.get(PARAMETER, "")
     return requested if requested in aliases else aliases[0]
+
+
+def unsupported(request: HttpRequest) -> dict[str, str] | None:
+    """Return the alias and the product name of the selected database if it is not PostgreSQL, or else None."""
+    connection = connections[selected_alias(request)]
+    return (
+        None if connection.vendor == "postgresql" else {"alias": connection.alias, "product": connection.display_name}
+    )
 
 
 def query_params(alias: str) -> dict[str, str]:

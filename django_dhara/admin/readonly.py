@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import wraps
 from typing import Any, ClassVar
 from urllib.parse import urlencode
 
 import django
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
-from django.core.exceptions import BadRequest, ValidationError
+from django.core.exceptions import BadRequest, PermissionDenied, ValidationError
 from django.db.models import Model, QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
 from django.template.response import TemplateResponse
-from django.urls import reverse
+from django.urls import URLPattern, reverse
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
@@ -45,6 +46,34 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
     class Media:
         css: ClassVar = {"all": ("dhara/admin.css",)}
+
+    @property
+    def urls(self) -> list[Any]:
+        """The URLs of all pages, including those of subclasses. Each shows a notice if the database is unsupported."""
+        patterns = self.get_urls()
+        for pattern in patterns:
+            if isinstance(pattern, URLPattern):
+                pattern.callback = self._needs_postgresql(pattern.callback)
+        return patterns
+
+    def _needs_postgresql(self, view: Callable[..., Any]) -> Callable[..., Any]:
+        notice_view = self.admin_site.admin_view(self._unsupported_view)
+
+        @wraps(view)
+        def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
+            return notice_view(request) if databases.unsupported(request) else view(request, *args, **kwargs)
+
+        return wrapper
+
+    def _unsupported_view(self, request: HttpRequest) -> HttpResponse:
+        if not self.has_view_permission(request):
+            raise PermissionDenied
+        context = {
+            "title": capfirst(self.opts.verbose_name_plural),
+            "trail": {**self.breadcrumbs(), "links": []},
+            "unsupported": databases.unsupported(request),
+        }
+        return self.render_page(request, "admin/dhara/no_tables.html", context)
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         return False

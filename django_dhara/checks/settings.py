@@ -33,6 +33,7 @@ from django.utils.module_loading import import_string
 from psycopg import IsolationLevel
 
 from django_dhara import conf, hooks
+from django_dhara.compat import is_callable
 from django_dhara.conf import project
 
 if TYPE_CHECKING:
@@ -235,7 +236,7 @@ def _check_import_path(where: str, path: str) -> Iterator[CheckMessage]:
     except ImportError as error:
         yield Error(f"{where} is {path!r}, which cannot be imported: {error}.", id="dhara.E012")
         return
-    if not callable(imported):
+    if not is_callable(imported):
         yield Error(f"{where} is {path!r}, which must be a function, not {type(imported).__name__}.", id="dhara.E012")
 
 

@@ -28,6 +28,7 @@ from django.utils.module_loading import autodiscover_modules
 
 from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.database import sql
+from django_dhara.database.blocking import blocking
 from django_dhara.durations import parse_duration, to_seconds, to_timedelta
 from django_dhara.encoding import payload
 from django_dhara.encoding.calls import encode_call, restore_call
@@ -159,6 +160,7 @@ def _import_topics() -> None:
     autodiscover_modules("topics")
 
 
+@blocking()
 def publish(topic: str | Topic, /, **arguments: Any) -> Sequence[TaskResult]:
     """Enqueue one task for each subscriber, in the caller's transaction.
 
@@ -233,6 +235,7 @@ SELECT EXISTS (
 """
 
 
+@blocking()
 def replay(
     topic: Topic, subscriber: Task, *, since: datetime | timedelta | float, patience: float | timedelta = 600.0
 ) -> int:

@@ -16,6 +16,7 @@ from django.db import transaction
 
 from django_dhara.compat import TaskResultDoesNotExist, task_backends
 from django_dhara.database import sql
+from django_dhara.database.blocking import blocking
 from django_dhara.database.link_sql import ANY_STATUS
 from django_dhara.database.locking import PAUSES, RowsLocked, lock_more, lock_tasks
 from django_dhara.states import FINAL, REVIVABLE, State
@@ -45,6 +46,7 @@ def chain(first: _Step, second: _Step, third: _Step, last: Call[R], /) -> TaskRe
 def chain(*steps: _Step) -> Any: ...
 
 
+@blocking()
 def chain(*steps: Call | Iterable[Call]) -> Any:
     """Atomically enqueue a sequence of steps. Each step starts when the previous one has succeeded.
 
@@ -91,6 +93,7 @@ def _enqueue_one_by_one(stages: list[list[Call]]) -> Sequence[TaskResult]:
     return results
 
 
+@blocking()
 def batch(calls: Iterable[Call], *, then: Call[R], when: When | None = None) -> TaskResult[R]:
     """Atomically enqueue several calls, and a final task (`then`) that starts after all of them.
 
@@ -155,11 +158,13 @@ class Flow:
     def __repr__(self) -> str:
         return f"<Flow of task {self.id}>"
 
+    @blocking()
     def counts(self) -> dict[str, int]:
         """Count the flow's tasks in each state, such as `{"COMPLETED": 7, "HELD": 1, "DEAD": 0, ...}`."""
         backend: Any = task_backends[self.backend]
         return dict.fromkeys(State.values, 0) | dict(backend.count_flow(self.id))
 
+    @blocking()
     def cancel(self) -> int:
         """Cancel all unfinished tasks, including those with `when="ended"` or `when="dead"`. Returns the count."""
         if transaction.get_autocommit(using=self._database):
@@ -180,6 +185,7 @@ class Flow:
             count += len(_change_each("cancel", ids, database=self._database))
         return count
 
+    @blocking()
     def revive(self) -> int:
         """Retry the dead and canceled tasks, and return the count.
 
@@ -197,6 +203,7 @@ class Flow:
                 wait_again(execute, revived, [id_ for id_, state in states if state not in FINAL])
         return len(revived)
 
+    @blocking()
     def delete(self) -> int:
         """Delete all of the flow's tasks. Returns the count.
 

@@ -13,6 +13,7 @@ from uuid import UUID
 
 import psycopg
 from django.db import connections
+from django.utils.asyncio import async_unsafe
 
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import notify, sql
@@ -72,6 +73,7 @@ class Watch:
         self._is_abandoned = Event()
         self._last_status = ""
 
+    @async_unsafe
     def wait(self) -> None:
         """Block until the task and its subtasks have ended. A database outage does not interrupt the wait."""
         delay = FIRST_POLL_SECONDS

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from django_dhara.compat import DjangoTask
 from django_dhara.database import sql
+from django_dhara.database.blocking import blocking
 from django_dhara.encoding.typed import to_plain
 from django_dhara.limits import rules
 from django_dhara.limits.keys import format_key_value
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from django_dhara.limits.overrides import Subject
 
 
+@blocking()
 def set(limit: AnyLimit | str, number: int, *, key: object = None, backend: str = "default") -> bool:  # noqa: A001
     """Override the maximum that the code defines for a limit or a rate. Running tasks are not affected.
 
@@ -37,6 +39,7 @@ def set(limit: AnyLimit | str, number: int, *, key: object = None, backend: str 
     return overrides.set_number(_limit_subject(limit, key, backend), check_number(number))
 
 
+@blocking()
 def reset(limit: AnyLimit | str, *, key: object = None, backend: str = "default") -> bool:
     """Undo `set()` for the same `limit` and `key`. Returns False if there was no override."""
     from django_dhara.limits import overrides
@@ -44,6 +47,7 @@ def reset(limit: AnyLimit | str, *, key: object = None, backend: str = "default"
     return overrides.reset(_limit_subject(limit, key, backend))
 
 
+@blocking()
 def pause(
     what: DjangoTask | AnyLimit | str,
     *,
@@ -71,6 +75,7 @@ def pause(
     return overrides.pause(_subject(what, key, backend), reason, until)
 
 
+@blocking()
 def resume(what: DjangoTask | AnyLimit | str, *, key: object = None, backend: str = "default") -> bool:
     """Undo `pause()` for the same `what` and `key`. Returns False if it was not paused."""
     from django_dhara.limits import overrides

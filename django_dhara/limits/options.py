@@ -21,7 +21,8 @@ from typing import Any
 
 from asgiref.sync import sync_to_async
 
-from django_dhara.compat import DjangoTask
+from django_dhara.compat import DjangoTask, is_callable
+from django_dhara.database.blocking import blocking
 from django_dhara.durations import to_seconds
 from django_dhara.encoding.payload import check_text
 from django_dhara.encoding.typed import to_plain
@@ -42,7 +43,7 @@ class AnyLimit(LimitOption):
 
     def __init__(self, number: int | None, per: Per, name: str) -> None:
         value: object = per
-        if not (value is None or isinstance(value, str) or callable(value)):
+        if not (value is None or isinstance(value, str) or is_callable(value)):
             raise ValueError(f"per must be the name of an argument, or a callable that returns the key, not {per!r}.")
         self.number, self.per = number, per
         self.name = check_text(name, "name", max_length=MAX_NAME_LENGTH) if name else ""
@@ -131,6 +132,7 @@ class Rate(AnyLimit):
             raise ValueError(f"seconds must be a number or a timedelta between 1 ms and one year, not {seconds!r}.")
         self.seconds, self.burst = period, None if burst is None else check_number(burst, "burst")
 
+    @blocking("atake")
     def take(self, key: object = None, *, timeout: float | timedelta | None = None, backend: str = "default") -> None:
         """Wait until this named rate has a token, and take it. Use this in a task that makes many API calls.
 

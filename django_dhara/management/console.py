@@ -6,10 +6,12 @@ import logging
 import os
 import sys
 from collections.abc import Iterator
+from typing import Any
 
 from django.conf import settings
 
-from django_dhara.formatters import FORMATTERS, LineFormatter
+from django_dhara.formatters import FORMATTERS, JSONFormatter, LineFormatter
+from django_dhara.telemetry import log_lines, log_receivers
 
 #: The environment variable for `--log-format`. Child processes read it, too.
 LOG_FORMAT_ENV_VAR = "DHARA_LOG_FORMAT"
@@ -19,6 +21,17 @@ class _ConsoleHandler(logging.StreamHandler):  # type: ignore[type-arg]
     """The handler that this module adds. It is a subclass so that `has_own_handler` can recognize it."""
 
 
+class _TerminalFormatter(LineFormatter):
+    """The format of every line: the time, the level and the message. Lines of other code also name their logger."""
+
+    def __init__(self) -> None:
+        super().__init__("%(asctime)s %(levelname)-7s %(message)s")
+
+    def describe(self, record: logging.LogRecord) -> str:
+        text = super().describe(record)
+        return text if hasattr(record, "dhara_event") else f"{record.name}: {text}"
+
+
 def setup_logging(format_: str | None = None) -> None:
     """Print `django_dhara` records of level INFO and above to stderr, unless the logger already has a handler.
 
@@ -26,46 +39,107 @@ def setup_logging(format_: str | None = None) -> None:
 
     Args:
         format_: "text" or "json", for every handler that prints to the terminal, including the project's. If None, the
-            environment variable is used. If that is not set either, only our own handler is formatted, as text.
+            environment variable is used. If that is not set either, the project's own formats are kept.
     """
     format_ = format_ or os.environ.get(LOG_FORMAT_ENV_VAR)
-    logger = logging.getLogger("django_dhara")
-    if not logger.hasHandlers():
-        logger.addHandler(_new_handler())
-        if settings.DEBUG:
-            for name in ("django.tasks", "django_tasks"):
-                _log_ended_tasks(logging.getLogger(name))
-        if logger.level == logging.NOTSET:
-            logger.setLevel(logging.INFO)
     if format_ in FORMATTERS:
         os.environ[LOG_FORMAT_ENV_VAR] = format_
-        for terminal_handler in _terminal_handlers():
-            terminal_handler.setFormatter(FORMATTERS[format_]())
+    if not logging.getLogger("django_dhara").hasHandlers():
+        _log_to_terminal()
+    if format_ in FORMATTERS:
+        for handler in _terminal_handlers():
+            handler.setFormatter(JSONFormatter() if is_json() else _TerminalFormatter())
+
+
+def _log_to_terminal() -> None:
+    """Print our records. With DEBUG on, there is one for each run; otherwise only for runs that fail."""
+    is_debug = settings.configured and settings.DEBUG
+    logger, handler = logging.getLogger("django_dhara"), _new_handler()
+    logger.addHandler(handler)
+    if is_debug or not is_json():
+        shown = [_log_ended_tasks(logging.getLogger(name), is_debug) for name in ("django.tasks", "django_tasks")]
+        if all(shown) and not is_json():
+            handler.addFilter(_is_not_last_failure)
+    if logger.level == logging.NOTSET:
+        logger.setLevel(logging.INFO)
+        if is_debug and not is_json():
+            _log_requeued_runs()
+    for other in _terminal_handlers():
+        if other.formatter is None:
+            other.setFormatter(_TerminalFormatter())
 
 
 def _new_handler() -> _ConsoleHandler:
     handler = _ConsoleHandler()
-    handler.setFormatter(LineFormatter("%(asctime)s %(levelname)s %(message)s"))
+    handler.setFormatter(_TerminalFormatter())
     return handler
 
 
-def _log_ended_tasks(task_logger: logging.Logger) -> None:
-    """Print one record for each task that has ended.
+def _log_ended_tasks(task_logger: logging.Logger, is_debug: bool) -> bool:
+    """Print a record for each DEAD task, and with DEBUG on, for each completed one.
 
     By default, with DEBUG on, Django prints two records per task without a timestamp, and the django-tasks backport
     prints none.
+
+    Returns:
+        Whether DEAD tasks are printed here. They are not if the project has configured this logger itself.
     """
     parent_handlers = logging.getLogger("django").handlers if task_logger.name.startswith("django.") else []
     if task_logger.handlers or any(handler.formatter for handler in parent_handlers):
-        return  # the project has chosen its own format
-    for handler in parent_handlers:
-        if getattr(handler, "stream", None) in (sys.stdout, sys.stderr):
-            handler.addFilter(lambda record: record.name != task_logger.name)
+        return False
     handler = _new_handler()
+    handler.setLevel(logging.INFO if is_debug else logging.ERROR)
     handler.addFilter(lambda record: is_json() or record.funcName != "log_task_started")
     task_logger.addHandler(handler)
-    if task_logger.level == logging.NOTSET:
+    for parent_handler in filter(_is_terminal, parent_handlers):
+        parent_handler.addFilter(lambda record: record.name != task_logger.name or record.levelno < handler.level)
+    if is_debug and task_logger.level == logging.NOTSET:
         task_logger.setLevel(logging.INFO)
+    return task_logger.isEnabledFor(logging.ERROR)
+
+
+def _is_not_last_failure(record: logging.LogRecord) -> bool:
+    """Filter out the failure that makes a task DEAD, because the next record reports it with its traceback."""
+    fields = vars(record)
+    return (fields.get("dhara_event"), fields.get("dhara_state")) != (log_lines.RUN_FAILED.name, "DEAD")
+
+
+def _log_requeued_runs() -> None:
+    """Print each failure, even a repeated one, and the runs that have no event of their own, such as snoozes."""
+    log_receivers.log_every_failure()
+    logger = log_lines.RUN_ENDED.logger
+    if logger.level == logging.NOTSET:
+        logger.setLevel(logging.DEBUG)
+        logger.addFilter(lambda record: record.levelno > logging.DEBUG or _is_requeued(vars(record)))
+
+
+def _is_requeued(fields: dict[str, Any]) -> bool:
+    return fields.get("dhara_state") in ("PENDING", "HELD") and fields.get("dhara_outcome") not in ("fail", "time out")
+
+
+def report(event: log_lines.Event, stream: Any, *, exc_info: Any = None, **fields: Any) -> None:
+    """Log an event that the user must see. If the log would not show it in the terminal, write it to `stream`."""
+    if is_json() or not has_own_handler():
+        event.log(exc_info=exc_info, **fields)
+        if is_json() or (_reaches_terminal(event) and getattr(stream, "_out", stream) in (sys.stdout, sys.stderr)):
+            return
+    record = logging.LogRecord(event.logger.name, event.level, "", 0, event.text % fields, (), exc_info)
+    record.dhara_event = event.name
+    stream.write(f"{_TerminalFormatter().format(record)}\n")
+    stream.flush()
+
+
+def _reaches_terminal(event: log_lines.Event) -> bool:
+    logger = event.logger if event.is_enabled else None
+    while logger is not None:
+        if any(_is_terminal(each) and each.level <= event.level and not each.filters for each in logger.handlers):
+            return True
+        logger = logger.parent if logger.propagate else None
+    return False
+
+
+def _is_terminal(handler: logging.Handler) -> bool:
+    return getattr(handler, "stream", None) in (sys.stdout, sys.stderr)
 
 
 def is_json() -> bool:
@@ -83,7 +157,7 @@ def _terminal_handlers() -> Iterator[logging.Handler]:
     names = list(logging.root.manager.loggerDict)
     loggers = [logging.root, *(logging.getLogger(name) for name in names)]
     for handler in {id(handler): handler for logger in loggers for handler in logger.handlers}.values():
-        if getattr(handler, "stream", None) in (sys.stdout, sys.stderr):
+        if _is_terminal(handler):
             yield handler
     if logging.lastResort is not None:
         yield logging.lastResort

@@ -18,6 +18,7 @@ from django.db import transaction
 
 from django_dhara.compat import TaskResultDoesNotExist, task_enqueued
 from django_dhara.database import sql
+from django_dhara.database.blocking import blocking
 from django_dhara.database.locking import lock_tasks
 from django_dhara.database.sql import chunks
 from django_dhara.encoding.ids import new_id
@@ -47,6 +48,7 @@ def cancel(task: TaskResult | str | UUID, *, backend: str = "default") -> Cancel
 def cancel(task: Iterable[TaskResult | str | UUID], *, backend: str = "default") -> list[CancelAnswer]: ...
 
 
+@blocking()
 def cancel(task: Any, *, backend: str = "default") -> CancelAnswer | list[CancelAnswer]:
     """Cancel one or more tasks. Tasks that wait for their success are also canceled.
 
@@ -69,6 +71,7 @@ def cancel(task: Any, *, backend: str = "default") -> CancelAnswer | list[Cancel
     return outcome
 
 
+@blocking()
 def revive(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
     """Put a DEAD or CANCELED task back into its queue, and reset its attempt count. Its history is kept.
 
@@ -84,6 +87,7 @@ def revive(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
     return bool(_change_one("revive", task, backend))
 
 
+@blocking()
 def run_now(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
     """Run a task as soon as possible if it is scheduled for later or waiting for a retry.
 
@@ -253,6 +257,7 @@ def _announce_copies(database: str, ids: Sequence[UUID]) -> None:
         transaction.on_commit(partial(announce_all, task_committed, database, ids), using=database, robust=True)
 
 
+@blocking()
 def pause(queue: str, *, backend: str = "default") -> bool:
     """Pause a queue: workers claim no more tasks from it. Running tasks continue. The pause survives restarts.
 
@@ -267,6 +272,7 @@ def pause(queue: str, *, backend: str = "default") -> bool:
     return set_paused(queue, paused=True, backend=backend, database=task_backend.settings.database) is not None
 
 
+@blocking()
 def resume(queue: str, *, backend: str = "default") -> bool:
     """Resume a paused queue, and wake the workers. This also works if the queue has been removed from QUEUES.
 

@@ -14,6 +14,7 @@ from asgiref.sync import sync_to_async
 
 from django_dhara import results
 from django_dhara.compat import TaskContext, TaskError, task_backends
+from django_dhara.database.blocking import blocking
 from django_dhara.encoding import payload
 from django_dhara.encoding.calls import restore_call_if_possible
 from django_dhara.results import to_django_datetime
@@ -118,6 +119,7 @@ class Context(TaskContext):
         text = checkpoints.get_current_checkpoint(self._run)
         return json.loads(text) if text else None
 
+    @blocking("asave_checkpoint")
     def save_checkpoint(self, value: Any) -> None:
         """Save the function's position in its work, so that the next attempt can continue from there.
 
@@ -154,6 +156,7 @@ class Context(TaskContext):
         self._run.reporter.progress(self._run, text)
         soft_timeout.raise_if_due()
 
+    @blocking("aadd")
     def add(self, calls: Call | Iterable[Call]) -> Sequence[results.TaskResult]:
         """Enqueue calls as subtasks ("parts"). Anything that waits for this task, now or later, also waits for them.
 
@@ -176,6 +179,7 @@ class Context(TaskContext):
         """Asynchronous version of `add()`."""
         return await sync_to_async(self.add)(calls)
 
+    @blocking("athrottle")
     def throttle(self, seconds: float | timedelta | str) -> None:
         """Stop tasks with the same limit key from starting for `seconds`, in all workers; for example after a 429.
 

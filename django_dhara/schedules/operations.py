@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from django.db import transaction
 
 from django_dhara.database import sql
+from django_dhara.database.blocking import blocking
 from django_dhara.errors import ScheduleError
 from django_dhara.schedules.define import build_definition, define
 from django_dhara.schedules.options import Times, cron, every, to_recurrence
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 __all__ = ["cron", "every", "get", "pause", "remove", "resume", "run_now", "set"]
 
 
+@blocking()
 def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - called as `schedules.set`
     """Create a schedule, or update the one with this name. This does not start a task.
 
@@ -57,6 +59,7 @@ def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - 
     return get(name, backend=backend.alias)
 
 
+@blocking()
 def get(name: str, *, backend: str = "default") -> models.Schedule:
     """Return the schedule with this name. Its fields include `next_slot`, `last_slot` and `paused_at`.
 
@@ -68,21 +71,25 @@ def get(name: str, *, backend: str = "default") -> models.Schedule:
     return Schedule.objects.using(get_dhara_backend(backend).settings.database).get(backend=backend, name=name)
 
 
+@blocking()
 def remove(name: str, *, backend: str = "default") -> bool:
     """Remove a schedule. Its tasks are kept. Returns False if there is no such schedule."""
     return _apply_change("remove", name, backend)
 
 
+@blocking()
 def pause(name: str, *, backend: str = "default") -> bool:
     """Pause a schedule until `resume()` is called. Returns False if it does not exist or is already paused."""
     return _apply_change("pause", name, backend)
 
 
+@blocking()
 def resume(name: str, *, backend: str = "default") -> bool:
     """Resume a schedule from its next future slot. Returns False if it does not exist or is not paused."""
     return _apply_change("resume", name, backend)
 
 
+@blocking()
 def run_now(name: str, *, backend: str = "default") -> str | None:
     """Run the schedule's task now. Its regular runs are not affected.
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django_dhara.compat import TaskResultDoesNotExist
+from django_dhara.database.blocking import blocking
 from django_dhara.tasks.after import After, EmptyStage, When, to_after
 from django_dhara.tasks.backends import backend_of
 from django_dhara.tasks.definition import Call, Task
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from django_dhara.results import TaskResult
 
 
+@blocking()
 def enqueue_many(calls: Iterable[Call[R]], *, after: Any = None, when: When | None = None) -> Sequence[TaskResult[R]]:
     """Enqueue many calls, of one or several functions, with one SQL statement per thousand calls.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable
 from functools import wraps
 from inspect import signature
-from typing import Never, ParamSpec, TypeVar
+from typing import Any, Never, ParamSpec, TypeVar
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -93,6 +93,23 @@ def missing_attribute(thing: object, name: str) -> Never:
     if hint is not None:
         raise AttributeError(f"{message}. {hint}")
     raise AttributeError(message, name=name, obj=thing)
+
+
+def refuse_call(task: Any, /, *args: object, **kwargs: object) -> Never:
+    """A `__call__` implementation that says how to run a task. In Celery, a task can be called like its function.
+
+    Raises:
+        TypeError: always.
+    """
+    name = task.func.__name__
+    raise TypeError(
+        f"{task.module_path} is a task and cannot be called directly. Use {name}.enqueue(...) to run it in a worker, "
+        f"or {name}.call(...) to run it now, in this process."
+    )
+
+
+# A mock with `autospec` accepts every call that fits the signature. No call fits this one, so the mock raises, too.
+refuse_call.__signature__ = signature(lambda task, /, *, use_enqueue_or_call: None)  # type: ignore[attr-defined]
 
 
 def refuse_options(place: str, given: Iterable[str], known: Container[str]) -> None:

@@ -101,7 +101,7 @@ class Task(DjangoTask, Generic[P, R]):
         def get_result(self, result_id: str) -> TaskResult[R]: ...
         async def aget_result(self, result_id: str) -> TaskResult[R]: ...
 
-    else:  # hidden from type checkers, so that they still report unknown attributes
+    else:  # hidden from type checkers, so that they still report unknown attributes and calls
 
         def __new__(cls, **options: Any) -> Self:
             """Reject Celery's options here, because Django 6.1's own `@task` forwards any option to this class."""
@@ -109,6 +109,8 @@ class Task(DjangoTask, Generic[P, R]):
             return object.__new__(cls)
 
         __getattr__ = celery_hints.missing_attribute
+        __call__ = celery_hints.refuse_call
+        do_not_call_in_templates = True
 
     def __post_init__(self) -> None:
         convert_options(self)
@@ -123,6 +125,9 @@ class Task(DjangoTask, Generic[P, R]):
         if self.limits and not isinstance(self.limits, TaskLimits):
             object.__setattr__(self, "limits", _clean_limits(self))
         registry.register(self)
+
+    def __repr__(self) -> str:
+        return f"<Task {self.module_path}>"
 
     @property
     def module_path(self) -> str:

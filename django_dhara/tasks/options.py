@@ -12,7 +12,7 @@ from uuid import UUID
 from django.conf import settings
 
 from django_dhara import retry
-from django_dhara.compat import InvalidTask
+from django_dhara.compat import InvalidTask, is_callable
 from django_dhara.durations import SMALLEST_TIMESTAMP, to_seconds, to_timedelta
 from django_dhara.encoding import payload
 from django_dhara.encoding.payload import check_text
@@ -89,7 +89,7 @@ def _convert_timeout(value: object, option: str) -> float:
 
 
 def _convert_backoff(value: object, option: str) -> object:
-    if callable(value):
+    if is_callable(value):
         return value
     seconds = to_seconds(value)
     if not 0 <= seconds <= retry.MAX_DELAY:

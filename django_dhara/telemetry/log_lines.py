@@ -312,6 +312,10 @@ QUEUE_UNKNOWN = _worker_event(
 CHECK_WARNS = _worker_event("worker.check_warns", WARNING, "%(reason)s (%(check)s)", "hint")
 METRICS_SERVED = _worker_event("worker.metrics", INFO, "Metrics of worker %(worker)s: http://%(host)s:%(port)d/metrics")
 WORKER_STOPPED = _worker_event("worker.stopped", INFO, "Worker %(worker)s stopped.", "exit_code")
+WORKER_RESTARTS = _worker_event("worker.restarts", INFO, "%(path)s changed, restarting.")
+WORKER_BROKEN = _worker_event(
+    "worker.broken", ERROR, "The worker cannot start. It will try again when a file changes. Press Ctrl-C to stop."
+)
 WORKER_DRAINS = _worker_event(
     "worker.drains",
     INFO,

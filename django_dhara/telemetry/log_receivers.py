@@ -49,6 +49,12 @@ def log_attempt_failed(sender: type, *, task_result: Any, error: Any, delay: flo
     log_lines.RUN_FAILED.log(**{**signals.current_log_fields.get(), **fields})
 
 
+def log_every_failure() -> None:
+    """Stop counting repeated failures instead of logging them. A developer expects a line for each run."""
+    global _failure_throttle, _dead_task_throttle
+    _failure_throttle, _dead_task_throttle = LogThrottle(0, 0), LogThrottle(0, 0)
+
+
 def _check_throttle(throttle: LogThrottle, *key: str) -> int | None:
     return throttle.due(key) if signals.summaries_enabled.is_set() else 0
 

@@ -173,6 +173,10 @@ class Worker:
         self._drain.signals += 1
         self.stop()
 
+    @property
+    def was_signaled(self) -> bool:
+        return self._drain.signals > 0
+
     def fail(self, reason: str) -> None:
         """Stop with exit code 1, so that the supervisor starts a new process."""
         if self.exit_code == 0:

@@ -145,7 +145,7 @@ def log_of(setup):
 
 
 def test_a_worker_without_logging_configuration_logs_to_stderr():
-    assert log_of("pass").count("INFO a drain\n") == 1
+    assert log_of("pass").count("INFO    django_dhara.worker: a drain\n") == 1
 
 
 @pytest.mark.parametrize("logger", ["", "django_dhara"])

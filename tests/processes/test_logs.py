@@ -36,14 +36,43 @@ def test_in_json_every_line_is_an_object(crew, database, env):
     assert lines["worker.stopped"]["exit_code"] == 0
 
 
+def messages_of(worker):
+    """Check that each line of a text log has the same format, and return the messages without their durations."""
+    lines = [line for line in worker.log.splitlines() if not line.startswith("    ")]
+    matches = [re.fullmatch(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3} [A-Z ]{7} (\S.*)", line) for line in lines]
+    assert all(matches)
+    return [re.sub(r"after [\d.]+ m?s", "after TIME", match[1]) for match in matches]
+
+
 @pytest.mark.fast
-def test_in_debug_mode_a_completed_task_logs_one_timestamped_line(crew, database):
-    worker = crew.start("--no-reload", **SILENT, DHARA_TEST_DEBUG=1)
-    done = database.add("add", 1)
-    until(lambda: str(done) in worker.log)
-    assert worker.stop() == 0
-    [line] = [line for line in worker.log.splitlines() if str(done) in line]
-    assert re.match(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3} INFO Task id=.* path=tests.app.tasks.add state=SUCC", line)
+@pytest.mark.parametrize("debug", [1, 0])
+def test_the_terminal_has_one_format_with_durations_and_states(crew, database, debug):
+    done, dead = database.add("warn_in_log"), database.add("fail", max_attempts=1)
+    worker = crew.run("dhara_worker", "--burst", **SILENT, DHARA_TEST_DEBUG=debug)
+    assert worker.ends(30) == 0
+    messages = messages_of(worker)
+    assert "shop: from a\\nfunction" in messages
+    completed = [f"COMPLETED tests.app.tasks.warn_in_log finished after TIME [{done}]"]
+    assert [each for each in messages if str(done) in each] == (completed if debug else [])
+    assert [each for each in messages if str(dead) in each] == [
+        f"DEAD      tests.app.tasks.fail failed after TIME on attempt 1: ValueError [{dead}]"
+    ]
+    assert worker.log.count("    Traceback") == 1
+    assert messages[-1].endswith(" stopped.")
+
+
+def test_in_debug_mode_each_retry_and_snooze_has_a_line(crew, database, tmp_path):
+    (tmp_path / "naps.py").write_text("from django_dhara import *\n@task\ndef later():\n    raise Snooze(60)\n")
+    snoozed = database.add("", function="naps.later")
+    failed = [database.add("fail"), database.add("fail")]
+    worker = crew.run("dhara_worker", "--burst", **SILENT, DHARA_TEST_DEBUG=1, PYTHONPATH=tmp_path)
+    assert worker.ends(30) == 0
+    messages = messages_of(worker)
+    assert f"PENDING   naps.later snoozed after TIME [{snoozed}]" in messages
+    for task in failed:
+        [first, *_] = [each for each in messages if str(task) in each]
+        assert first.startswith("PENDING   tests.app.tasks.fail failed after TIME on attempt 1: ValueError: ")
+        assert "; it will run again in " in first
 
 
 def test_child_processes_write_json_too(crew, database):

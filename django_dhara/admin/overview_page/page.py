@@ -54,6 +54,8 @@ def overview_context(request: HttpRequest) -> dict[str, Any]:
     """Return the template context. `is_shown` is false if the user may not view tasks."""
     if not request.user.has_perm("dhara.view_task"):
         return {"is_shown": False}
+    if unsupported := databases.unsupported(request):
+        return {"is_shown": False, "unsupported": unsupported}
     links, time_range = Links(request), _selected_range(request)
     context: dict[str, Any] = {
         "is_shown": True,

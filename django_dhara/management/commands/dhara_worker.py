@@ -8,7 +8,6 @@ import signal
 import sys
 from typing import Any, NoReturn
 
-from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, CommandParser
@@ -17,8 +16,7 @@ from django.db import connections
 from django_dhara.conf import Options
 from django_dhara.formatters import FORMATTERS
 from django_dhara.lifecycle import QueueSelection
-from django_dhara.management import console, flags
-from django_dhara.management.reload import Reloader
+from django_dhara.management import console, flags, reload
 from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.log_lines import Event
@@ -34,6 +32,7 @@ class Command(flags.Command):
         "signal releases them immediately. Exit code: 0 after a clean shutdown, 2 if an option cannot be parsed, 1 "
         "otherwise."
     )
+    _reloads = False
 
     def add_arguments(self, parser: CommandParser) -> None:
         flags.use_one_line_errors(parser)
@@ -99,18 +98,31 @@ class Command(flags.Command):
 
     def execute(self, *args: Any, **options: Any) -> str | None:
         console.setup_logging(options.get("log_format"))
+        self._reloads = reload.is_wanted(reload=options.get("reload"), burst=options.get("burst", False))
         return super().execute(*args, **options)
 
     def check(self, *args: Any, **kwargs: Any) -> None:
-        """Run the system checks. If the log format is JSON, log any warnings instead of letting Django print them."""
-        messages = (
-            [message for message in checks.run_checks() if not message.is_silenced()] if console.is_json() else []
-        )
-        if not messages or any(message.is_serious() for message in messages):
+        """Run the system checks. A reloading worker imports its tasks first, and waits for a fix if either fails."""
+        if not (self._reloads and self._called_from_command_line):  # type: ignore[attr-defined]
+            self._run_checks(*args, **kwargs)
+            return
+        try:
+            registry.discover_all()
+            self._run_checks(*args, **kwargs)
+        except Exception as error:  # noqa: BLE001 - importing a module can raise any exception
+            reload.wait_for_fix(error)
+
+    def _run_checks(self, *args: Any, **kwargs: Any) -> None:
+        """If the log goes to the terminal, log any warnings instead of letting Django print them in its own format."""
+        if not (console.is_json() or console.has_own_handler()):
             super().check(*args, **kwargs)
             return
+        messages = [message for message in checks.run_checks() if not message.is_silenced()]
+        if any(message.is_serious() for message in messages):
+            super().check(*args, **kwargs)
         for message in messages:
-            log_lines.CHECK_WARNS.log(check=message.id or "", reason=str(message.msg), hint=str(message.hint or ""))
+            reason = message.msg if message.obj is None or console.is_json() else f"{message.obj}: {message.msg}"
+            log_lines.CHECK_WARNS.log(check=message.id or "", reason=str(reason), hint=str(message.hint or ""))
 
     def handle(self, *args: Any, **options: Any) -> None:
         worker = self._build_worker(options)
@@ -122,25 +134,20 @@ class Command(flags.Command):
         registry.discover()
         if self._called_from_command_line:  # type: ignore[attr-defined]
             gc.freeze()  # imported objects live forever, so the garbage collector can skip them
-        reloader = Reloader(worker.stop) if _should_reload(options) else None
+        reloader = reload.Reloader(worker.stop) if self._reloads else None
         self._report(log_lines.WORKER_STARTED, introduction=_describe_worker(worker), worker=worker.registration.name)
         if options["metrics_port"] is not None:
             self._serve_metrics(worker, options["metrics_host"], options["metrics_port"])
         code = self._run(worker)
-        if reloader is not None and reloader.changed:
-            reloader.restart()
+        if reloader is not None:
+            _restart_if_changed(reloader, worker, code)
         self._report(log_lines.WORKER_STOPPED, worker=worker.registration.name, exit_code=code)
         if self._called_from_command_line:  # type: ignore[attr-defined]
             _end_process(code)
         sys.exit(code)
 
     def _report(self, event: Event, **fields: Any) -> None:
-        """Print an event, and also log it unless the log goes to the same terminal."""
-        if console.is_json() or not console.has_own_handler():
-            event.tell(**fields)
-        if not console.is_json():
-            self.stdout.write(self.style.SUCCESS(event.text % fields))
-            self.stdout.flush()
+        console.report(event, self.stdout, **fields)
 
     def _serve_metrics(self, worker: Worker, host: str, port: int) -> None:
         try:
@@ -236,8 +243,14 @@ def _end_process(code: int) -> NoReturn:
     os._exit(code)
 
 
-def _should_reload(options: dict[str, Any]) -> bool:
-    return bool(settings.DEBUG and not options["burst"]) if options["reload"] is None else bool(options["reload"])
+def _restart_if_changed(reloader: reload.Reloader, worker: Worker, code: int) -> None:
+    """Restart after a change to the code, unless a signal has asked the worker to stop in the meantime."""
+    if code and not worker.was_signaled:
+        reloader.catch_up()
+    if reloader.changed and not worker.was_signaled:
+        for signum in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(signum, signal.SIG_DFL)  # from now on, the worker's handler would swallow the signal
+        reloader.restart()
 
 
 def _describe_worker(worker: Worker) -> str:
@@ -246,8 +259,9 @@ def _describe_worker(worker: Worker) -> str:
         queues = "queues " + ", ".join(selection.queues)
     else:
         queues = "all queues" + (f" but {', '.join(selection.exclude)}" if selection.exclude else "")
+    unit = ("process", "processes") if options.processes else ("thread", "threads")
     return (
         f"Worker {worker.registration.name} serves {queues} of {selection.backend!r}: "
-        f"{options.slots} {'processes' if options.processes else 'threads'}, "
+        f"{options.slots} {unit[options.slots != 1]}, "
         f"{options.async_concurrency} coroutines, lease {options.lease_seconds:g} s. Press Ctrl-C to stop."
     )

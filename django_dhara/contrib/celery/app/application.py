@@ -16,6 +16,7 @@ from typing import Any
 
 from django.apps import apps
 
+from django_dhara.compat import is_callable
 from django_dhara.contrib.celery import _links, _loading, _locks, _lookup, _retries, _state, canvas, result
 from django_dhara.contrib.celery._unmapped import missing_attribute
 from django_dhara.contrib.celery.app.control import Control
@@ -244,7 +245,7 @@ def shared_task(function: Callable[..., Any] | None = None, /, **options: Any) -
 def _create_task(
     app: Celery, function: Any, /, *, name: str | None = None, base: Any = None, bind: bool = False, **options: Any
 ) -> BaseTask:
-    if not callable(function):
+    if not is_callable(function):
         raise TypeError(
             f"The task decorator expects a function, not {function!r}. "
             "Pass options as keyword arguments, such as name=..."

@@ -1,0 +1,45 @@
+"""Makes the error for a blocking call in async code name the call's asynchronous form.
+
+Django raises `SynchronousOnlyOperation` when a query runs on an event loop. Only its message is changed here, so calls
+that need no database, such as those of the test backends, keep working in async code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from typing import ParamSpec, TypeVar
+
+from django.core.exceptions import SynchronousOnlyOperation
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+def blocking(async_name: str | None = None) -> Callable[[Callable[P, R]], Callable[P, R]]:
+    """Decorate a public function that queries the database. If such calls are nested, the error names the outermost.
+
+    Args:
+        async_name: the name of the function's asynchronous form, if it has one.
+    """
+
+    def decorate(function: Callable[P, R]) -> Callable[P, R]:
+        name = function.__name__
+        remedy = f"await {async_name}(...)" if async_name else f"await sync_to_async({name})(...)"
+
+        @wraps(function)
+        def call(*args: P.args, **kwargs: P.kwargs) -> R:
+            try:
+                return function(*args, **kwargs)
+            except SynchronousOnlyOperation as error:
+                explain(error, f"{name}()", remedy)
+                raise
+
+        return call
+
+    return decorate
+
+
+def explain(error: SynchronousOnlyOperation, call: str, remedy: str) -> None:
+    """Replace the error's message. Hot paths call this from their own `except` clause, which costs them nothing."""
+    error.args = (f"You cannot use {call} in an async context, because it blocks. Use `{remedy}` instead.",)

@@ -1,0 +1,30 @@
+"""The script that a reloading worker replaces itself with. Its arguments are the original command line.
+
+It runs `manage.py` (or `-m django`) as Python would, and so also sees errors that occur before Django loads any app,
+such as a syntax error in the settings. It imports nothing from Django first, because `manage.py` may patch modules.
+"""
+
+import runpy
+import sys
+from pathlib import Path
+
+
+def main() -> None:
+    started_in = Path.cwd()
+    is_module = sys.argv[1] == "-m"
+    del sys.argv[: 2 if is_module else 1]
+    if not sys.flags.safe_path:
+        sys.path[0] = str(started_in if is_module else Path(sys.argv[0]).resolve().parent)
+    try:
+        if is_module:
+            runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+        else:
+            runpy.run_path(str(started_in / sys.argv[0]), run_name="__main__")
+    except Exception as error:  # noqa: BLE001 - importing a module can raise any exception
+        from django_dhara.management.reload import wait_for_fix
+
+        wait_for_fix(error)
+
+
+if __name__ == "__main__":
+    main()

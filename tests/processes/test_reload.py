@@ -1,0 +1,72 @@
+"""A reloading worker survives broken code: it shows the error and waits for the next change."""
+
+import signal
+
+import pytest
+
+from tests.support.processes import until
+
+WAITS = "The worker cannot start."
+#: Without cached bytecode, because Python misses an edit that keeps a file's size and is made within the same second.
+ENV = {"DJANGO_SETTINGS_MODULE": "watched", "DHARA_TEST_DEBUG": 1, "PYTHONDONTWRITEBYTECODE": 1}
+
+
+@pytest.fixture
+def project(tmp_path):
+    (tmp_path / "watched.py").write_text("from tests.settings import *\nimport extra\nINSTALLED_APPS += ['garden']\n")
+    (tmp_path / "garden").mkdir()
+    for name in ("extra", "garden/__init__", "garden/models", "garden/tasks"):
+        (tmp_path / f"{name}.py").touch()
+    return tmp_path
+
+
+def test_a_worker_waits_until_broken_code_is_fixed(crew, database, project):
+    (project / "garden/models.py").write_text("def (")
+    (project / "garden/tasks.py").write_text("import missing_so_far")
+    task = database.add("add", 1)
+    worker = crew.run("dhara_worker", **ENV, PYTHONPATH=project)
+    worker.says(WAITS, "SyntaxError", seconds=30)
+
+    (project / "garden/models.py").write_text("")
+    worker.says("No module named 'missing_so_far'", seconds=30)
+    assert database.states(task) == ["PENDING"]
+
+    (project / "missing_so_far.py").touch()
+    until(lambda: database.states(task) == ["COMPLETED"], 30)
+
+    def settings_are_broken():
+        if "extra.py changed" not in worker.log:  # the watcher may not have seen the file's first version yet
+            (project / "extra.py").write_text("1 / 0")
+        return "ZeroDivisionError" in worker.log
+
+    until(settings_are_broken, 30)
+    assert worker.stop() == 0
+
+
+def test_a_failed_system_check_waits_and_ctrl_c_ends_the_worker(crew, project):
+    (project / "garden/models.py").write_text(
+        "from django.db import models\nclass Bed(models.Model):\n    size = models.DecimalField(max_digits=-1)\n"
+    )
+    worker = crew.run("dhara_worker", **ENV, PYTHONPATH=project)
+    worker.says(WAITS, "garden.Bed.size", seconds=30)
+    assert "Traceback" not in worker.log
+    worker.signal(signal.SIGINT)
+    assert worker.ends() == 0
+
+
+@pytest.mark.parametrize("flag", ["--no-reload", "--burst"])
+def test_broken_models_end_a_worker_that_does_not_reload(crew, project, flag):
+    (project / "garden/models.py").write_text("def (")
+    worker = crew.run("dhara_worker", flag, **ENV, PYTHONPATH=project)
+    assert worker.ends(30) == 1
+    assert "SyntaxError" in worker.log
+
+
+@pytest.mark.slow
+def test_a_signal_during_the_drain_of_a_reload_stops_the_worker(crew, database, project):
+    worker = crew.start(**ENV, PYTHONPATH=project)
+    database.add("nap", "once", 60.0)
+    until(lambda: database.effects("once") == 1)
+    until(lambda: (project / "extra.py").touch() or "is draining" in worker.log)
+    until(lambda: worker.signal(signal.SIGTERM) or "stopped." in worker.log or "restarting" in worker.log)
+    assert "restarting" not in worker.log
