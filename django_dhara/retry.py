@@ -165,7 +165,7 @@ def _to_policy(value: Backoff | float | timedelta | None) -> Backoff:
         return NEVER
     if callable(value) and not hasattr(type(value), "enqueue"):  # calling a task only raises an error
         return value
-    if isinstance(value, int | float) or to_timedelta(value) is not None:
+    if not callable(value) and (isinstance(value, int | float) or to_timedelta(value) is not None):
         return Constant(value)
     raise TypeError(f"a backoff policy must be a callable, a number of seconds or None, not {value!r}")
 

@@ -31,6 +31,8 @@ from django_dhara.management import console
 from django_dhara.telemetry import log_lines
 
 _RERUN_SCRIPT = str(Path(__file__).with_name("rerun.py"))
+#: The environment variable that passes the time of a restart to the new process.
+_RESTARTED_AT = "_DHARA_RESTARTED_AT"
 #: How often the files are checked while the code is broken.
 POLL_SECONDS = 0.3
 
@@ -139,11 +141,7 @@ def _saved_during_startup(culprits: set[Path], times: dict[Path, float]) -> Path
     return min((path for path in culprits if restarted_at < times.get(path, 0) <= time.time()), default=None)
 
 
-#: The environment variable that passes the time of a restart to the new process.
-_RESTARTED_AT = "_DHARA_RESTARTED_AT"
-
-
-def _restart(changed: Path | None) -> None:
+def _restart(changed: Path | None) -> NoReturn:
     console.report(log_lines.WORKER_RESTARTS, sys.stdout, path=str(changed))
     sys.stderr.flush()
     os.environ[_RESTARTED_AT] = str(time.time())

@@ -7,7 +7,7 @@ import pytest
 from django.contrib import admin
 from django.db import connections
 
-NOTICE = "This page needs PostgreSQL, but the database <bdi>default</bdi> uses SQLite."
+NOTICE = "This page needs PostgreSQL, but the database “default” uses SQLite."
 
 
 @pytest.fixture(autouse=True)

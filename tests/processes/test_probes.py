@@ -98,6 +98,7 @@ def test_a_relative_heartbeat_path_is_not_affected_by_chdir(tmp_path, monkeypatc
 def test_a_reload_restarts_in_the_original_directory(tmp_path, monkeypatch):
     """The worker's command line has a relative path to manage.py."""
     monkeypatch.setattr(Reloader, "_watch", lambda self: None)
+    monkeypatch.setenv("_DHARA_RESTARTED_AT", "")  # so that the value that a restart sets is removed afterwards
     monkeypatch.setattr(os, "execv", lambda *command: places.append(Path.cwd()))
     monkeypatch.setattr(sys, "argv", [str(PROJECT / "manage.py")])
     places, start = [], Path.cwd()
