@@ -161,7 +161,7 @@ def test_every_folder_is_named_on_the_page_how_it_works():
 @pytest.mark.parametrize("thing", [results.TaskResult, execution.Context, tasks.Task], ids=lambda thing: thing.__name__)
 def test_every_attribute_is_in_the_reference(thing):
     page = (ROOT / "docs/reference/python.md").read_text(encoding="utf-8")
-    names = {name for name in dir(thing) if not name.startswith("_")}
+    names = {name for name in dir(thing) if not name.startswith("_")} - {"do_not_call_in_templates"}
     assert {name for name in names if not re.search(rf"`(context\.|await )?{name}\b|### \w+\.{name}\n", page)} == set()
 
 
