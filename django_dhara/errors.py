@@ -6,6 +6,7 @@ DharaError
 │   ├── PayloadTooLarge                ... because of its size
 │   ├── InstanceMissing                a model instance in the arguments or the result has been deleted
 │   └── ResultMissing                  accessing a return value that could not be stored
+│       └── ResultErased               ... or that was erased
 ├── ArgumentsError (TypeError)         arguments that do not match the function's signature
 ├── IdempotencyConflict                the same idempotency key with other arguments
 ├── IsolationError                     conflicting enqueues under an isolation level stricter than READ COMMITTED
@@ -48,6 +49,7 @@ __all__ = [
     "PayloadTooLarge",
     "PayloadTypeError",
     "Recorded",
+    "ResultErased",
     "ResultMissing",
     "Retry",
     "ScheduleError",
@@ -85,6 +87,10 @@ class InstanceMissing(PayloadError):
 
 class ResultMissing(PayloadError):
     """The task is COMPLETED, but its return value could not be stored. The message explains why."""
+
+
+class ResultErased(ResultMissing):
+    """The task is COMPLETED, but its return value was erased, because the task has `erase=True`."""
 
 
 class ArgumentsError(DharaError, TypeError):

@@ -22,9 +22,9 @@ from django_dhara.database.blocking import blocking, explain
 from django_dhara.database.schema import optional_column
 from django_dhara.durations import to_seconds
 from django_dhara.encoding import calls, payload, rare_options
-from django_dhara.errors import IsolationError, ResultMissing, TaskFailed, UnknownFunction
+from django_dhara.errors import IsolationError, ResultErased, ResultMissing, TaskFailed, UnknownFunction
 from django_dhara.humanize import strip_isolates
-from django_dhara.states import State
+from django_dhara.states import ERASED, State
 from django_dhara.tasks import Task, celery_hints, registry
 from django_dhara.tasks.backends import backend_of
 from django_dhara.tasks.options import NoDelay
@@ -59,6 +59,7 @@ _REFRESHED_FIELDS = (
     "progress",
     "counted",
     "reason",
+    "erased",
     "committed",
 )
 
@@ -79,9 +80,11 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
     #: The value of `attempts`. It counts failed and lost runs, plus the current or successful run.
     counted: int = field(default=0, compare=False)
     #: Why the task is CANCELED: it expired, it raised `Cancel`, or its `when` condition cannot be met. None if it was
-    #: canceled on request. A COMPLETED task has a reason if its result could not be stored, and a DEAD task has one if
-    #: it was discarded.
+    #: canceled on request. A COMPLETED task has a reason if its result could not be stored or was erased, and a DEAD
+    #: task has one if it was discarded.
     reason: str | None = field(default=None, compare=False)
+    #: True if the task has `erase=True` and its arguments and result have been erased.
+    erased: bool = field(default=False, compare=False)
 
     if TYPE_CHECKING:  # Django defines these attributes, but has no types for them without django-stubs
         id: str
@@ -112,10 +115,12 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
         Raises:
             ValueError: (as in Django) the task has not succeeded.
             ResultMissing: the task has succeeded, but the value could not be stored. This is a ValueError, too.
+            ResultErased: the value was erased. This is a ResultMissing, too. None is returned even after erasing.
             InstanceMissing: the value contains a model instance that no longer exists.
         """
         if self.state == State.COMPLETED and self.reason:
-            raise ResultMissing(f"Task {self.id} of {self.task.module_path} has completed. {self.reason}")
+            error = ResultErased if self.reason == ERASED else ResultMissing
+            raise error(f"Task {self.id} of {self.task.module_path} has completed. {self.reason}")
         value = super(TaskResult, self).return_value  # bare super() fails in a dataclass with slots
         try:
             return cast("R", value.restore(self.task) if isinstance(value, calls.TypedResult) else value)
@@ -162,7 +167,7 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
         Raises:
             WaitTimeout: the task has not ended in time.
             TaskFailed: it is DEAD or CANCELED, or one of its subtasks is.
-            ResultMissing: it has completed, but its value could not be stored.
+            ResultMissing: it has completed, but its value could not be stored or was erased.
             NotCommitted: it was enqueued in the transaction that is still open.
         """
         watch, has_ended = self._start_watch(timeout)
@@ -312,6 +317,7 @@ def result_from_row(
         id=str(row.id),
         state=State(row.state) if row.state in STATUS else State.HELD,  # a later version may have more states
         reason=getattr(row, "reason_if_present", None),
+        erased=rare_options.retention(row.metadata).erased,
         enqueued_at=row.enqueued_at,
         started_at=row.started_at,
         last_attempted_at=row.attempted_at,
@@ -357,6 +363,8 @@ def task_from_row(row: models.Task, *, imports: bool = True) -> DjangoTask:
         task = missing_task(row.function)
     if isinstance(task, Task):
         options |= {"metadata": tracing.without_carrier(row.metadata), "idempotency_key": row.idempotency_key}
+        keep, erase, _ = rare_options.retention(row.metadata)
+        options |= {"keep": keep, "erase": erase}
         options |= {"delay": NoDelay()}  # `run_after` already includes the delay
     return copy_task(task, **options)
 

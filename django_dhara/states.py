@@ -37,6 +37,8 @@ NOT_NEEDED = "None of the tasks that it waited for is dead."
 IN_CYCLE = "It is a part of a task that it waits for, directly or through others: they would wait for each other."
 #: The `reason` of a DEAD task that was deleted or pruned, but whose row is kept because another task still needs it.
 DISCARDED = "It was discarded."
+#: The `reason` of a COMPLETED task whose return value, other than None, was erased.
+ERASED = "Its result was erased, because the task has erase=True."
 #: If a result cannot be stored, the warning and the task's `reason` start with these prefixes, followed by the cause.
 STORED_AS_NULL, NOT_STORED = "stored as null: ", "Its result could not be stored: "
 

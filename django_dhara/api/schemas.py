@@ -226,7 +226,7 @@ class Summary(BaseModel):
     )
     reason: str | None = Field(
         description="Why the task was canceled, unless a user canceled it; `…` if redacted. A COMPLETED task has a "
-        "reason if its result could not be stored, and a DEAD task has one if it was discarded."
+        "reason if its result could not be stored or was erased, and a DEAD task has one if it was discarded."
     )
 
 
@@ -258,6 +258,9 @@ class Task(Summary):
     progress: Any = Field(description="The most recent progress that the task reported.")
     metadata: dict[str, Any] | None
     timeout: float | None = Field(description="The timeout in seconds. Null if the backend's default applies.")
+    keep: float | None = Field(description="The task's own retention in seconds. Null if the backend's applies.")
+    erase: bool = Field(description="True if the payload and the result are erased once the task has completed.")
+    erased: bool = Field(description="True if that has happened. The payload is then empty, and the result is null.")
     parent_id: UUID | None = Field(description="The id of the task that enqueued this task.")
     worker_id: UUID | None = Field(description="The id of the worker that last ran this task.")
     errors: list[Run] = Field(description="The most recent failed and lost runs, oldest first.")

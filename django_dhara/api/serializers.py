@@ -14,6 +14,7 @@ from django_dhara.access import reasons, redaction
 from django_dhara.access.columns import displayed_text
 from django_dhara.api import schemas
 from django_dhara.api.access import Caller
+from django_dhara.encoding import rare_options
 from django_dhara.encoding.calls import plain_text
 from django_dhara.encoding.payload import MAX_DEPTH, encode_value
 from django_dhara.results import TaskResult
@@ -87,12 +88,15 @@ def fetch_task_row(alias: str, id_: Any) -> Any:
 
 def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schemas.Task:
     """Serialize a row that `with_text_columns` has read from the database `alias`."""
+    metadata = _mapping_or_none(parse_json_column(row.metadata_text))
+    own = rare_options.retention(metadata)
     return schemas.Task(
         **_common_fields(row, caller),
-        payload=redacted_payload(row.function, row.payload_text),
+        **own._asdict(),
+        payload={"args": [], "kwargs": {}} if own.erased else redacted_payload(row.function, row.payload_text),
         result=parse_json_column(row.result_text),
         progress=parse_json_column(row.progress_text),
-        metadata=_mapping_or_none(parse_json_column(row.metadata_text)),
+        metadata=metadata,
         timeout=row.timeout,
         parent_id=row.parent_id,
         worker_id=row.worker_id,
@@ -130,6 +134,9 @@ def serialize_enqueued(
         progress=None,
         metadata=None,
         timeout=task.timeout,
+        keep=task.keep,
+        erase=task.erase,
+        erased=result.erased,
         parent_id=None,
         worker_id=None,
         errors=[],

@@ -10,6 +10,7 @@ from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_c
 from django_dhara.lifecycle.suspicion import is_cleared_sql
 from django_dhara.limits import claim_planner
 from django_dhara.models import SUSPECTED, WAITING
+from django_dhara.models.retention import KEEP_SECONDS
 from django_dhara.stats.rules import failure_level
 from django_dhara.tasks import registry
 from django_dhara.worker.maintenance import get_retention_periods
@@ -217,17 +218,17 @@ def check_unpruned_tasks(case: BackendContext) -> Iterator[Finding]:
     """Report finished tasks that should have been deleted a day ago.
 
     Tasks with an idempotency key may be kept for longer. The query does not distinguish them, so it applies the longer
-    retention period to all tasks.
+    retention period to all tasks. Tasks that have their own `keep` are left out.
     """
     for state, seconds in get_retention_periods(case.options):
         max_age = max(seconds, case.options.retain_keyed_seconds) + 86_400
         rows = case.rows(
-            """
+            f"""
             SELECT extract(epoch FROM statement_timestamp() - finished_at)::float8 AS age FROM (
-                SELECT backend, finished_at FROM dhara_task
+                SELECT backend, finished_at, metadata FROM dhara_task
                 WHERE state = %(state)s AND finished_at < statement_timestamp() - make_interval(secs => %(longest)s)
                 ORDER BY finished_at LIMIT 100000) AS oldest
-            WHERE backend = %(backend)s
+            WHERE backend = %(backend)s AND {KEEP_SECONDS} IS NULL
             ORDER BY finished_at LIMIT 1""",
             state=state.value,
             longest=max_age,

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from django_dhara.encoding.payload import OPTIONS_KEY
 
 #: The task's own retention in seconds, and whether its data is erased once it has COMPLETED.
 KEEP, ERASE = "keep", "erase"
 NAMES = ("max_lost", "soft_timeout", KEEP, ERASE)
+#: Takes the place of `ERASE` once the data is erased.
+IS_ERASED = "erased"
+ERASED_PAYLOAD = '{"args": [], "kwargs": {}}'
 #: The unique key of a task with `Unique(replace=True)`, in hexadecimal.
 REPLACE_KEY = "replace_key"
 #: Set if `run_now()` was called for a task that was already due or running. Its next snooze or retry is due at once.
@@ -65,8 +68,27 @@ def replace_key(metadata: str | None) -> bytes | None:
 
 def result_type(metadata: Any) -> Any:
     """Return the type note of the result from a row's metadata (already parsed), or None."""
+    return _get(metadata, RESULT_TYPE)
+
+
+class Retention(NamedTuple):
+    """A task's `keep` and `erase`, and whether its data has been erased."""
+
+    keep: float | None
+    erase: bool
+    erased: bool
+
+
+def retention(metadata: Any) -> Retention:
+    """Read the options from a row's metadata (already parsed). Invalid values count as missing, as in the index."""
+    keep, erased = _get(metadata, KEEP), _get(metadata, IS_ERASED) is True
+    is_valid = type(keep) in (int, float) and 0 <= keep <= 36_500 * 86_400
+    return Retention(keep if is_valid else None, erased or _get(metadata, ERASE) is True, erased)
+
+
+def _get(metadata: Any, name: str) -> Any:
     options = metadata.get(OPTIONS_KEY) if isinstance(metadata, dict) else None
-    return options.get(RESULT_TYPE) if isinstance(options, dict) else None
+    return options.get(name) if isinstance(options, dict) else None
 
 
 def with_option_sql(metadata: str, name: str, value: str) -> str:

@@ -319,9 +319,9 @@ def as_duplicate(row: Row, existing: Any, result: TaskResult) -> TaskResult:
     """Return a copy of `result` marked as a duplicate, for a `row` whose key belongs to the task `existing`.
 
     Raises:
-        IdempotencyConflict: `existing` has other arguments.
+        IdempotencyConflict: `existing` has other arguments. Arguments that were erased cannot be compared.
     """
-    if bytes(existing.payload_hash or b"") != row.hash:
+    if not result.erased and bytes(existing.payload_hash or b"") != row.hash:
         raise IdempotencyConflict(
             f"idempotency_key {row.key!r} of {row.function} belongs to task {existing.id} with different arguments: "
             f"that task has {_truncate(existing.text)}, but this call has {_truncate(row.encoded.text)}. {_ADVICE}",

@@ -14,6 +14,8 @@ Only this package, `limits/claim.py` (held -> running) and `flows/release.py` (t
     wake.py        handles `run_now()` for a task that is already due or running
     wait_again.py  makes a released task wait again when a task that it depends on is revived
     remove.py      deletes finished tasks
+    retention.py   erases and deletes the tasks that have `erase` or `keep`
+    prune_cursor.py  lets the pruner skip the tasks that have a long `keep`
     pins.py        protects the dependencies of a new task from deletion until the enqueue commits
     followers.py   enqueues the `@on` followers when any of the above ends a task
     held.py        shared definitions for HELD tasks

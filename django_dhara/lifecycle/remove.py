@@ -43,12 +43,14 @@ WITH held(id, finished_at) AS MATERIALIZED ({{locked}})
 SELECT id, (SELECT xmax::text FROM dhara_task WHERE id = held.id), date_part('epoch', finished_at)
 FROM held WHERE NOT {IS_PINNED}
 """
-_LOCK_IF_UNCHANGED = """/* dhara:remove */
+#: The start of the second statement. Its parameters come from `lock()`.
+LOCK_IF_UNCHANGED = """/* dhara:{verb} */
 WITH held AS MATERIALIZED (
     SELECT task.* FROM unnest(%(id)s::uuid[], %(locker)s::text[]) AS given(id, locker) CROSS JOIN LATERAL (
         SELECT id, state FROM dhara_task WHERE id = given.id AND xmax::text = given.locker
         FOR UPDATE SKIP LOCKED) AS task
 )"""
+_LOCK_IF_UNCHANGED = LOCK_IF_UNCHANGED.format(verb="remove")
 #: Attempts are deleted explicitly, because they have no foreign key that would cascade.
 _DELETE = """deleted AS (DELETE FROM dhara_task WHERE id = ANY (ARRAY({})) RETURNING id),
 history AS (DELETE FROM dhara_attempt WHERE task_id = ANY (ARRAY(SELECT id FROM deleted)))"""
@@ -83,13 +85,18 @@ def remove(
         locked: a query that returns `id` and `finished_at` of finished tasks, and locks their rows FOR UPDATE.
         has_links: whether the table `dhara_link` exists. The first release's schema does not have it.
     """
-    rows = execute(_LOCK.format(verb=verb, locked=locked), parameters)
-    if not rows:
+    tasks, finish_times = lock(execute, verb, locked, parameters)
+    if not finish_times:
         return RemovalResult([], [])
-    ids, lockers, finish_times = zip(*rows, strict=True)
-    rows = execute(_REMOVE if has_links else _REMOVE_WITHOUT_LINKS, {"id": array(ids), "locker": array(lockers)})
+    rows = execute(_REMOVE if has_links else _REMOVE_WITHOUT_LINKS, tasks)
     deleted, discarded = (
         [id_ for id_, is_deleted in rows if is_deleted],
         [id_ for id_, is_deleted in rows if not is_deleted],
     )
-    return RemovalResult(deleted, discarded, len(ids), max(finish_times))
+    return RemovalResult(deleted, discarded, len(finish_times), max(finish_times))
+
+
+def lock(execute: Execute, verb: str, locked: str, parameters: Mapping[str, Any]) -> tuple[dict[str, str], list[float]]:
+    """Run the first statement. Return the parameters of the second one, and the time that `locked` gave each task."""
+    rows = execute(_LOCK.format(verb=verb, locked=locked), parameters)
+    return {"id": array([row[0] for row in rows]), "locker": array([row[1] for row in rows])}, [row[2] for row in rows]

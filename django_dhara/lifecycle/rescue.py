@@ -15,8 +15,10 @@ from django_dhara.lifecycle.followers import FOLLOWERS_PLACEHOLDER, with_followe
 from django_dhara.lifecycle.held import WAITING_STATE
 from django_dhara.lifecycle.pins import IS_PINNED
 from django_dhara.lifecycle.remove import IS_REMOVABLE, RemovalResult, remove
+from django_dhara.lifecycle.retention import IS_PAST_KEEP, count_unneeded, keep_sections
 from django_dhara.lifecycle.suspicion import METADATA_AFTER_LOSS
 from django_dhara.models import Task, TaskQuerySet
+from django_dhara.models.retention import KEEP_SECONDS
 from django_dhara.states import State
 
 
@@ -268,12 +270,13 @@ def prune(
 ) -> int:
     """Delete at most `limit` tasks that ended in `state` at least `older_than` seconds ago, and return the count.
 
-    Tasks that others still need are kept. DEAD ones among them are discarded, as by `delete_all`.
+    Tasks that others still need are kept. DEAD ones among them are discarded, as by `delete_all`. A task's own `keep`
+    must have passed too. `retention.py` deletes the tasks whose `keep` is shorter.
 
     Args:
         keyed_older_than: replaces `older_than` for tasks with an idempotency key, if it is longer.
     """
-    ages = {"older_than": older_than, "keyed_older_than": keyed_older_than}
+    ages: dict[str, Any] = {"older_than": older_than, "keyed_older_than": keyed_older_than}
     return len(prune_batch(execute, alias, backend, state, **ages, limit=limit).deleted)
 
 
@@ -287,27 +290,30 @@ def prune_batch(
     keyed_older_than: float,
     limit: int,
     since: float = -inf,
+    among: list[str] | None = None,
 ) -> RemovalResult:
     """Like `prune`, but return the full result instead of a count. The oldest tasks are pruned first.
 
     Args:
         since: Unix time in seconds. Tasks that ended before it are left out.
+        among: consider only the tasks with these ids.
     """
     parameters = {**_retention_parameters(backend, older_than, keyed_older_than), "limit": limit, "since": since}
     has_links = supports_held_tasks(execute)
-    return remove(
-        execute, "prune", _lock_prunable_sql(alias, state, has_links=has_links), parameters, has_links=has_links
-    )
+    locked = _lock_prunable_sql(alias, state, has_links=has_links, by_id=among is not None)
+    return remove(execute, "prune", locked, {**parameters, "id": among}, has_links=has_links)
 
 
 def count_expired(
     execute: Execute, alias: str, backend: str, state: State, *, older_than: float, keyed_older_than: float
 ) -> int:
-    """Count the tasks that `prune` would delete without its limit."""
-    expired = _tasks_past_retention(state, f"NOT {IS_NEEDED}" if supports_held_tasks(execute) else "true")
+    """Count the tasks that pruning would delete now, including those that have `keep`."""
+    is_unneeded = f"NOT {IS_NEEDED}" if supports_held_tasks(execute) else "true"
+    expired = _tasks_past_retention(state, f"{KEEP_SECONDS} IS NULL AND {is_unneeded}")
     statement = f"SELECT count(*) FROM ({compile_queryset(expired.values_list('id'), alias)}) AS expired"
     [[count]] = execute(statement, _retention_parameters(backend, older_than, keyed_older_than))
-    return int(count)
+    sections = keep_sections(backend, state, older_than=older_than, keyed_older_than=keyed_older_than)
+    return int(count) + sum(count_unneeded(execute, section) for section in sections)
 
 
 def _retention_parameters(backend: str, older_than: float, keyed_older_than: float) -> dict[str, Any]:
@@ -315,12 +321,14 @@ def _retention_parameters(backend: str, older_than: float, keyed_older_than: flo
 
 
 @cache
-def _lock_prunable_sql(alias: str, state: State, *, has_links: bool = True) -> str:
+def _lock_prunable_sql(alias: str, state: State, *, has_links: bool = True, by_id: bool = False) -> str:
     """Return SQL that locks the tasks to prune.
 
     Tasks that are protected by `pins.py` are excluded before the limit is applied, or they could fill every batch.
     """
     expired = _tasks_past_retention(state, f"NOT {IS_PINNED} AND {IS_REMOVABLE}" if has_links else "true")
+    if by_id:  # adding 0 keeps the planner from using the index of finished tasks for the order
+        expired = expired.filter(condition("id = ANY (%(id)s::uuid[])")).order_by(text("finished_at + interval '0'"))
     rows = expired.filter(condition("finished_at >= to_timestamp(%(since)s::float8)")).values_list("id", "finished_at")
     return compile_queryset(rows.select_for_update(skip_locked=True), alias, limit="%(limit)s")
 
@@ -332,4 +340,4 @@ def _tasks_past_retention(state: State, extra_condition: str) -> TaskQuerySet:
         "(idempotency_key IS NULL OR finished_at < statement_timestamp() - make_interval(secs => %(keyed_age)s))"
     )
     ended = Task.objects.finished().filter(old, unkeyed_or_older, state=state, backend=text("%(backend)s"))
-    return ended.filter(condition(extra_condition)).order_by("finished_at")
+    return ended.filter(condition(IS_PAST_KEEP), condition(extra_condition)).order_by("finished_at")

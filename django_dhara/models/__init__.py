@@ -15,6 +15,7 @@ from django_dhara.models.events import Event
 from django_dhara.models.flows import Link, Sweep
 from django_dhara.models.limits import PAUSED, Limit, LimitKey, Override
 from django_dhara.models.records import AppliedMigration, BulkChange, Token
+from django_dhara.models.retention import PruneCursor
 from django_dhara.models.schedules import Schedule, Slot
 from django_dhara.models.statistics import Aggregate, Minute, Quarter
 from django_dhara.models.tasks import (
@@ -55,6 +56,7 @@ __all__ = [
     "Link",
     "Minute",
     "Override",
+    "PruneCursor",
     "Quarter",
     "Queue",
     "ReaperContact",

@@ -15,6 +15,7 @@ from django.db.models.functions import Left, Now, StrIndex
 from django.utils.translation import gettext_lazy as _
 
 from django_dhara.models.bounds import MAX_COUNT, MAX_LEASE, MAX_PRIORITY, MIN_PRIORITY, READABLE, all_within, readable
+from django_dhara.models.retention import HAS_OWN_RETENTION, KEPT_UNTIL, SECTION, PostgresExpression
 from django_dhara.states import FINAL, QUEUED, REVIVABLE, State
 
 if TYPE_CHECKING:
@@ -264,7 +265,7 @@ class Task(models.Model):
                 fields=("backend", "function", "error_class", "error_fingerprint", "finished_at"),
                 condition=Q(state=State.DEAD),
             ),
-            # The remaining indexes contain only tasks that use limits, flows or expiry.
+            # The remaining indexes contain only tasks that use limits, flows, expiry, `keep` or `erase`.
             models.Index(
                 name="dhara_task_lines",
                 fields=("backend", "queue", "function", "priority", "line", "run_at", "id"),
@@ -286,6 +287,15 @@ class Task(models.Model):
                 name="dhara_task_expiring",
                 fields=("backend", "expires_at"),
                 condition=Q(expires_at__isnull=False, started_at__isnull=True, finished_at__isnull=True),
+            ),
+            models.Index(
+                F("backend"),
+                F("state"),
+                PostgresExpression(SECTION),
+                PostgresExpression(KEPT_UNTIL),
+                F("finished_at"),
+                name="dhara_task_retention",
+                condition=Q(PostgresExpression(HAS_OWN_RETENTION, models.BooleanField())),
             ),
         )
 

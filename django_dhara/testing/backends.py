@@ -42,6 +42,7 @@ from django_dhara.states import FINAL, NOT_NEEDED, State
 from django_dhara.tasks import Call, registry
 from django_dhara.tasks.backends import backend_of
 from django_dhara.testing import graph
+from django_dhara.testing.erasing import erase_unneeded
 from django_dhara.testing.memory import Entry, Memory, mark_running
 from django_dhara.unique.deduplicate import copy_as_duplicate
 
@@ -125,6 +126,8 @@ class MemoryBackend(QueueBackend):
             backend = follower.get_backend()
             if isinstance(backend, MemoryBackend):
                 backend.keep([follower_row(follower, ended.id)])
+        ended.is_followed = True
+        erase_unneeded(_combined_memory().entries)
 
     def keep(self, rows: list[Row]) -> list[TaskResult]:
         """Store validated calls in order."""

@@ -52,6 +52,9 @@ class Entry:
     awaits: str | None = None
     expires_at: datetime | None = None
     reason: str | None = None
+    #: Whether the task has ended and its followers have been enqueued, and whether its data has been erased since.
+    is_followed: bool = False
+    is_erased: bool = False
     #: `after` holds the tasks that this one waits for, `inputs` the ids of those whose results it receives, and `parts`
     #: the tasks that it added with `context.add()`.
     after: list[Entry] = field(default_factory=list, repr=False)
@@ -100,6 +103,7 @@ class Entry:
             backend=self.backend,
             errors=errors,
             reason=self.reason,
+            erased=self.is_erased,
             worker_ids=[worker for *_, worker in self.history] + [str(self.worker)] * has_current_attempt,
             return_value=stored_result_of(self.outcome),
             progress=json.loads(self.progress) if self.progress else None,

@@ -20,6 +20,7 @@ from django_dhara.lifecycle import Claim, Ending, QueueSelection, Report
 from django_dhara.lifecycle.claim_one import ClaimSettings
 from django_dhara.lifecycle.expire import expire
 from django_dhara.lifecycle.held import ClaimNotes
+from django_dhara.lifecycle.retention import erase_all
 from django_dhara.limits.capacity import Capacities
 from django_dhara.limits.claim_planner import LimitClaimer
 from django_dhara.limits.keys import Lane
@@ -94,6 +95,7 @@ class DatabaseStore:
         """Expire overdue tasks and resolve finished dependencies. Returns whether any task changed."""
         decided = expire(self._execute, self._backend.alias, limit=MAX_COUNT) + sweep_all(self._execute)
         announce_decided(self._database, decided)
+        erase_all(self._execute, self._backend.alias)
         return bool(decided)
 
     def settle(self, run: Run, outcome: Outcome) -> State | None:
@@ -104,6 +106,7 @@ class DatabaseStore:
 
     def follow(self, run: Run) -> None:
         announce_decided(self._database, Advance([run.claim.id]).run(self._execute))
+        erase_all(self._execute, self._backend.alias)
 
     def execute(self, run: Run) -> Outcome:
         return execution.execute(run)

@@ -18,6 +18,7 @@ from uuid import UUID
 
 from django_dhara.database.sql import Execute, array
 from django_dhara.models import FIRST_KEY, LIMITED
+from django_dhara.models.retention import KEEP_SECONDS
 from django_dhara.tasks.rows import NewTask, Row
 
 #: If a task is enqueued constantly, some transaction may always have it locked, so that it never starts. Once it is
@@ -198,9 +199,10 @@ def extend_expiry(execute: Execute, twin: UUID, calls: Sequence[NewTask], *, wai
 MIN_REMEMBERED_SECONDS = 30 * 86_400.0
 
 _HAS_STARTS = "/* dhara:has_unique_starts */ SELECT to_regclass('dhara_unique_start') IS NOT NULL"
-_RECORD_START = """/* dhara:unique_start */
+_RECORD_START = f"""/* dhara:unique_start */
 INSERT INTO dhara_unique_start AS known (key, task_id, enqueued_at, kept_until)
-SELECT %(key)s::bytea, id, enqueued_at, statement_timestamp() + make_interval(secs => %(seconds)s)
+SELECT %(key)s::bytea, id, enqueued_at,
+       statement_timestamp() + make_interval(secs => greatest(%(seconds)s, {KEEP_SECONDS}))
 FROM dhara_task WHERE id = %(id)s
 ON CONFLICT (key) DO UPDATE
 SET task_id = excluded.task_id, enqueued_at = excluded.enqueued_at, kept_until = excluded.kept_until
@@ -216,7 +218,7 @@ def record_start(execute: Execute, key: bytes, task: UUID, *, seconds: float) ->
     its rows locked.
 
     Args:
-        seconds: the period during which an older task could still be revived.
+        seconds: the period during which an older task could still be revived. A longer `keep` extends it.
     """
     if not execute(_HAS_STARTS, {})[0][0]:  # the table does not exist in the previous release's schema
         return True

@@ -26,6 +26,7 @@
     burst.py                 when a burst is over
     drain.py                 how the worker stops
     maintenance.py           the reaper and the pruner
+    retention.py             the maintenance for tasks that have `keep` or `erase`
     scheduler.py             starts the tasks of schedules
 
 Functions run in the executors of `django_dhara.run`.

@@ -9,7 +9,6 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable
 from functools import partial
-from math import inf
 from time import monotonic
 from typing import Protocol
 
@@ -20,10 +19,10 @@ from django_dhara.conf import Options
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import ReaperCheckIn, RescuedTask
-from django_dhara.lifecycle.rescue import prune_batch
 from django_dhara.states import State
 from django_dhara.telemetry import log_lines
 from django_dhara.unique import keys as unique_keys
+from django_dhara.worker.retention import Scan, ScanPlanner
 from django_dhara.worker.waker import Waker
 
 
@@ -178,10 +177,11 @@ class Pruner:
 
     def __init__(self, alias: str, backend: str, options: Options) -> None:
         self.due_at = monotonic() + options.prune_seconds
-        self._jobs: list[Callable[[Execute], int]] = [
-            TaskPruningJob(alias, backend, options, state, seconds) for state, seconds in get_retention_periods(options)
+        self._task_jobs = [
+            TaskPruningJob(alias, backend, options, state, seconds, is_worker=True)
+            for state, seconds in get_retention_periods(options)
         ]
-        self._jobs += get_record_pruning_jobs(options)
+        self._jobs: list[Callable[[Execute], int]] = [*self._task_jobs, *get_record_pruning_jobs(options)]
         #: The jobs that this process has never completed. A burst worker may exit before any of them is due.
         self._unfinished = list(self._jobs)
         self._pause = options.prune_seconds / len(self._jobs)
@@ -201,6 +201,8 @@ class Pruner:
     def finish(self, execute: Execute) -> None:
         """Run the jobs that were never completed, in random order and one batch at a time, until time runs out."""
         deadline = monotonic() + self.FINISH_SECONDS
+        for task_job in self._task_jobs:
+            task_job.planner.grace_seconds = 0.0
         random.shuffle(self._unfinished)
         while self._unfinished:
             self._unfinished = [
@@ -215,24 +217,28 @@ class TaskPruningJob:
     those tasks are examined once per round instead of once per batch.
     """
 
-    def __init__(self, alias: str, backend: str, options: Options, state: State, seconds: float) -> None:
-        keyed_retention = options.retain_keyed_seconds
-        self._prune = partial(
-            prune_batch, alias=alias, backend=backend, state=state, older_than=seconds, keyed_older_than=keyed_retention
-        )
-        self._since = -inf
+    def __init__(
+        self, alias: str, backend: str, options: Options, state: State, seconds: float, *, is_worker: bool = False
+    ) -> None:
+        self.planner = ScanPlanner(alias, backend, options, state, seconds, is_worker=is_worker)
+        #: The scans that remain in this round.
+        self._scans: list[Scan] = []
         #: How many tasks have been deleted and discarded so far.
         self.deleted = self.discarded = 0
 
     def __call__(self, execute: Execute) -> int:
         """Prune one batch. Returns `Pruner.BATCH` if there may be more, and 0 at the end of a round."""
-        removed = self._prune(execute, limit=Pruner.BATCH, since=self._since)
+        self._scans = self._scans or self.planner.plan(execute)
+        if not self._scans:
+            return Pruner.BATCH
+        prune_next, since = self._scans[0]
+        removed = prune_next(execute, limit=Pruner.BATCH, since=since)
         self.deleted += len(removed.deleted)
         self.discarded += len(removed.discarded)
-        has_advanced = removed.deleted or removed.discarded or removed.last_ended > self._since
+        has_advanced = removed.deleted or removed.discarded or removed.last_ended > since
         has_more = removed.found >= Pruner.BATCH and has_advanced
-        self._since = removed.last_ended if has_more else -inf
-        return Pruner.BATCH if has_more else 0
+        self._scans[:1] = [(prune_next, removed.last_ended)] if has_more else []
+        return Pruner.BATCH if self._scans else 0
 
 
 def run_services(services: list[Service], options: Options, name: str) -> int:

@@ -20,6 +20,7 @@ from tests.chaos.mixed.capabilities import (
     limits,
     operations,
     pauses,
+    retention,
     schedules,
     tidiness,
     unique,
@@ -100,6 +101,24 @@ class Story:
 
 def breaks(rule):
     return lambda tell: STORIES.append(pytest.param(rule, tell, id=tell.__name__))
+
+
+@breaks(retention.nothing_is_erased_or_pruned_while_it_is_needed)
+def a_result_is_erased_before_it_is_read(s, wrong):
+    s.add("a", erase=True).add("b", after=["a"], takes=["a"], when="succeeded").run("a").release("b")
+    (s if wrong else s.run("b")).change("a", verb="erase", payload={})
+
+
+@breaks(retention.nothing_is_erased_or_pruned_while_it_is_needed)
+def a_result_is_pruned_before_it_is_read(s, wrong):
+    s.add("a", keep=0).add("b", after=["a"], takes=["a"], when="succeeded").run("a").release("b")
+    (s if wrong else s.run("b")).delete("a")
+
+
+@breaks(retention.only_completed_tasks_that_ask_for_it_are_erased)
+def a_dead_task_is_erased(s, wrong):
+    s.add("a", erase=True)
+    (s.die("a") if wrong else s.run("a")).change("a", verb="erase", payload={})
 
 
 @breaks(basics.committed_means_queued)

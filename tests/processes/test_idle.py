@@ -38,5 +38,5 @@ def test_idle_workers_use_few_queries_and_little_cpu(crew, database, calls):  # 
     after, cpu = calls(), sum(worker.cpu_seconds for worker in workers) - cpu
     claims, others = (after[kind] - before[kind] for kind in (True, False))
     assert 0.5 * WORKERS * SECONDS < claims <= WORKERS * (SECONDS / 0.9 + 2)  # allow for jitter and the window's edges
-    assert others <= WORKERS * (SECONDS * (2 / 5 + 1 / 10) + 2)  # two statements per 5 s sweep, one per 10 s heartbeat
+    assert others <= WORKERS * (SECONDS * (3 / 5 + 1 / 10) + 2)  # three statements per sweep, and one per heartbeat
     assert cpu < 5 * 0.01 * WORKERS * SECONDS

@@ -44,3 +44,23 @@ def test_a_worker_and_its_child_send_start_and_stop_signals(crew, database, tmp_
     heard = re.findall(r"heard ([a-z]+_st(?:arted|opping|opped))", worker.log)
     assert sorted(heard) == sorted(hooked.LIFE)
     assert (heard[0], heard[-1]) == ("worker_started", "worker_stopped")
+
+
+def erased_count(database):
+    return database.value("""SELECT count(*) FROM dhara_task WHERE payload = '{"args": [], "kwargs": {}}'""")
+
+
+def test_a_worker_that_does_not_prune_erases_the_task_of_a_killed_worker(crew, database):
+    first = crew.start(DHARA_SWEEP_SECONDS=60, DHARA_LEASE_SECONDS=300)
+    assert tasks.add.using(erase=True).enqueue(1, 2).wait(60) == 3
+    first.kill()
+    assert erased_count(database) == 0
+    crew.start("--no-prune")
+    until(lambda: erased_count(database) == 1)
+
+
+def test_a_burst_worker_erases_and_prunes_before_it_exits(crew, database):
+    tasks.add.using(erase=True).enqueue(1, 2)
+    tasks.add.using(keep=0).enqueue(1, 2)
+    assert crew.run("dhara_worker", "--burst").ends(60) == 0
+    assert (erased_count(database), database.value("SELECT count(*) FROM dhara_task")) == (1, 1)

@@ -92,7 +92,7 @@ def detail_rows(row: Any, site: str | None) -> Iterator[tuple[str, Any]]:
     if row.jitter_seconds:
         yield _("Jitter"), _("up to %s") % span(row.jitter_seconds)
     for option, value in decode_task_options(row.options).items():
-        yield _option_label(option), span(value) if option == "expires" else visible(value)
+        yield _option_label(option), span(value) if option in ("expires", "keep") else visible(value)
     yield _("Source"), row.get_source_display()
     yield _("Created"), relative_time_html(row.created_at, row.now)
     yield _("Changed"), relative_time_html(row.changed_at, row.now)
@@ -108,6 +108,8 @@ def _option_label(name: str) -> str:
         "timeout": _("Timeout"),
         "metadata": _("Metadata"),
         "expires": _("Expires after"),
+        "keep": _("Kept for"),
+        "erase": _("Erased after completion"),
     }
     return labels.get(name, visible(name))
 

@@ -15,7 +15,13 @@ from django_dhara.access import reasons
 from django_dhara.admin import databases, links
 from django_dhara.admin.queue_pages import queue_data
 from django_dhara.admin.task_page import live, timeline, tracebacks, transitions
-from django_dhara.admin.task_page.task_data import MAX_ATTEMPTS_SHOWN, MAX_CHILDREN, MAX_TEXT_LENGTH, TaskData
+from django_dhara.admin.task_page.task_data import (
+    MAX_ATTEMPTS_SHOWN,
+    MAX_CHILDREN,
+    MAX_TEXT_LENGTH,
+    TaskData,
+    own_retention,
+)
 from django_dhara.admin.text import (
     attempts_allowed,
     attempts_used,
@@ -154,6 +160,7 @@ def _extra_detail_rows(data: TaskData) -> Iterator[tuple[str, Any]]:
         yield _("Worker"), timeline.worker_link(data, task.worker_id)
     if task.timeout is not None:
         yield _("Timeout"), format_duration(task.timeout)
+    yield from _retention_rows(task)
     if task.idempotency_key is not None:
         yield _("Idempotency key"), format_html("<code>{}</code>", visible(task.idempotency_key))
     if task.error_class:
@@ -166,6 +173,15 @@ def _extra_detail_rows(data: TaskData) -> Iterator[tuple[str, Any]]:
         yield parent_label, _task_link(data, data.parent.pk, data.parent.function)
     elif task.parent_id:
         yield parent_label, format_html(_("{} (deleted)"), task.parent_id)
+
+
+def _retention_rows(task: Any) -> Iterator[tuple[str, Any]]:
+    keep, erase, erased = own_retention(task)
+    if keep is not None:
+        is_exact = task.state == State.COMPLETED and task.idempotency_key is None
+        yield _("Kept for") if is_exact else _("Kept for at least"), format_duration(keep)
+    if erase:
+        yield _("Arguments and result"), _("Erased") if erased else _("Erased after completion")
 
 
 def _filter_link(data: TaskData, **parameters: str) -> SafeString:

@@ -11,6 +11,7 @@ from uuid import UUID
 from django.conf import settings
 from django.contrib.admin.models import LogEntry
 from django.db.models import Func, IntegerField
+from django.db.models.fields.json import KeyTransform
 from django.db.models.functions import Left, Length, Now, Right
 from django.utils.translation import gettext_lazy
 
@@ -20,6 +21,8 @@ from django_dhara.admin import audit, databases
 from django_dhara.admin.queue_pages.queue_data import make_key
 from django_dhara.admin.task_page import json_tree, origins
 from django_dhara.admin.text import format_number, indent_json
+from django_dhara.encoding import rare_options
+from django_dhara.encoding.payload import OPTIONS_KEY
 from django_dhara.models import Attempt, Queue, Task, TaskQuerySet, Worker
 from django_dhara.operate import fleet
 from django_dhara.search import flow
@@ -110,8 +113,14 @@ def with_documents(queryset: TaskQuerySet) -> Any:
         **truncated_texts,
         **{f"{name}_size": Length(text) for name, text in texts.items()},
         **origins.COLUMNS,
+        own_options=KeyTransform(OPTIONS_KEY, "metadata"),
         now=Now(),
     )
+
+
+def own_retention(task: Any) -> rare_options.Retention:
+    """Return the `keep` and `erase` of a row from `with_documents()`. Other rows appear to have neither."""
+    return rare_options.retention({OPTIONS_KEY: getattr(task, "own_options", None)})
 
 
 def first_task(queryset: TaskQuerySet) -> Any:
@@ -181,7 +190,7 @@ def build_documents(task: Any) -> Iterable[Document]:
     """Yield the non-empty JSON columns of a row from `with_documents()`, with redaction applied."""
     for name in DOCUMENTS:
         text, size = getattr(task, f"{name}_text"), getattr(task, f"{name}_size")
-        if text is None:
+        if text is None or (name == "payload" and own_retention(task).erased):
             continue
         if name == "payload" and redaction.is_redacting():
             yield _redacted_payload(task.function, text, size)

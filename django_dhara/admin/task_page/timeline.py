@@ -21,7 +21,7 @@ from django_dhara.access import reasons
 from django_dhara.admin import audit, links
 from django_dhara.admin.overview_page.page import sentence_to_html
 from django_dhara.admin.queue_pages.queue_data import make_key
-from django_dhara.admin.task_page.task_data import TaskData
+from django_dhara.admin.task_page.task_data import TaskData, own_retention
 from django_dhara.admin.text import (
     age_html,
     attempts_allowed,
@@ -34,7 +34,7 @@ from django_dhara.admin.text import (
 )
 from django_dhara.errors import WorkerLost
 from django_dhara.models import Attempt
-from django_dhara.states import DISCARDED, EXPIRED, NOT_NEEDED, NOT_STORED, QUEUED, REPLACED, State
+from django_dhara.states import DISCARDED, ERASED, EXPIRED, NOT_NEEDED, NOT_STORED, QUEUED, REPLACED, State
 
 _WORKER_LOST = f"{WorkerLost.__module__}.{WorkerLost.__qualname__}"
 
@@ -112,7 +112,9 @@ def _describe_end_reason(data: TaskData) -> Iterator[SafeString | str]:
         reasons.HIDDEN: _("The task canceled itself. The reason is hidden, because arguments are redacted."),
     }
     reason = reasons.visible_reason(data.task)
-    if reason and reason.startswith(NOT_STORED):
+    if reason == ERASED or own_retention(data.task).erased:
+        yield _("The task's arguments and result were erased.")
+    elif reason and reason.startswith(NOT_STORED):
         yield format_html(_("The task's result could not be stored: {}"), format_name(reason.removeprefix(NOT_STORED)))
     elif reason:
         yield descriptions.get(reason) or format_name(reason)

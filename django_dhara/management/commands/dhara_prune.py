@@ -9,6 +9,7 @@ from django.db import transaction
 from django_dhara import lifecycle
 from django_dhara.conf import Options
 from django_dhara.database import sql
+from django_dhara.lifecycle import retention
 from django_dhara.management import flags
 from django_dhara.states import State
 from django_dhara.worker import maintenance
@@ -18,8 +19,8 @@ _RETENTION = ("completed", "canceled", "dead", "keyed")
 
 class Command(flags.Command):
     help = (
-        "Delete finished tasks, events, keys and other records whose retention period has ended. Workers do this by "
-        "default."
+        "Delete finished tasks, events, keys and other records whose retention period has ended, and erase the tasks "
+        "that have erase=True. Workers do this by default."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -44,9 +45,15 @@ class Command(flags.Command):
             for state, seconds in maintenance.get_retention_periods(backend_options):
                 count = _count_expired(execute, backend_options, backend.alias, state, seconds)
                 self.stdout.write(f"{state}: {count} would be deleted")
+            if count := retention.count_unneeded(execute, retention.Section(backend.alias, State.COMPLETED, "erase")):
+                self.stdout.write(f"{count} would be erased")
             return
+        erased = retention.erase_all(execute, backend.alias)
         for state, count in _delete_expired(execute, backend_options, backend.alias).items():
             self.stdout.write(f"{state}: {count} deleted")
+        erased += retention.erase_all(execute, backend.alias)  # only the deleted tasks may have needed these
+        if erased:
+            self.stdout.write(f"{erased} erased")
         for prune_job in maintenance.get_record_pruning_jobs(backend_options):
             while prune_job(execute):
                 pass

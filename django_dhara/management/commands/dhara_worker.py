@@ -23,6 +23,7 @@ from django_dhara.telemetry.log_lines import Event
 from django_dhara.worker import Worker
 from django_dhara.worker.heartbeat_file import HeartbeatFile
 from django_dhara.worker.maintenance import Pruner, Reaper
+from django_dhara.worker.retention import Eraser
 from django_dhara.worker.scheduler import Scheduler
 
 
@@ -192,6 +193,7 @@ class Command(flags.Command):
         worker.pulse = self._open_heartbeat_file(options["heartbeat_file"])
         if options["reap"]:
             worker.services.append(Reaper(backend_options.database, backend.alias, backend_options, worker.rescued))
+        worker.services.append(Eraser(backend.alias, backend_options))
         if options["prune"]:
             worker.services.append(Pruner(backend_options.database, backend.alias, backend_options))
         if options["schedule"]:

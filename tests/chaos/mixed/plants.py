@@ -49,6 +49,12 @@ def _needed_tasks_are_pruned():
     _module("lifecycle.remove").IS_REMOVABLE = _module("lifecycle.rescue").IS_REMOVABLE = "true"
 
 
+@plant("needed tasks are erased", "retention")
+def _needed_tasks_are_erased():
+    _replace("lifecycle.retention", "_ERASE", _module("database.link_sql").IS_NEEDED, "false")
+    _module("lifecycle.retention").IS_NEEDED = "false"
+
+
 @plant("cancels have no followers", "follower")
 def _cancels_have_no_followers():
     _module("lifecycle.change").with_followers = lambda statement, ended: (statement, {})

@@ -7,6 +7,7 @@ The arguments of a step say what its caller has asked for, so the checker needs 
     after     the uids of its upstreams       when      as in `using()`
     takes     the uids of its `inputs`        part_of   the uid of the step that has added it
     expires   seconds                         place     its position in a bulk
+    keep      seconds                         erase     as in `using()`
 """
 
 from datetime import timedelta
@@ -69,6 +70,10 @@ def drawn(draw, uid, function=None, using=(), **given):
         using["expires"] = timedelta(seconds=call["expires"])
     if draw.random() < 0.1:
         using["run_after"] = timedelta(seconds=draw.uniform(0, call.get("expires", 0.5)) / 2)
+    if draw.random() < 0.2:
+        call["keep"] = using["keep"] = draw.choice([0, 4])
+    if draw.random() < (0.7 if call.get("keep") else 0.2):  # without a longer keep, most are pruned before that
+        call["erase"] = using["erase"] = True
     if draw.random() < 0.2:
         using |= {"queue_name": "other", "priority": draw.randint(-1, 1)}
     return function.using(**using).bind(**call)

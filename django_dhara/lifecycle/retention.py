@@ -1,0 +1,163 @@
+"""Erases and deletes the finished tasks that have the options `erase` and `keep`.
+
+The index `dhara_task_retention` contains only these tasks, ordered by the end of their `keep`. So a task is not read
+before its time has come, and other tasks are not read at all. Erasing takes the same two statements as deleting, for
+the same reason; see `remove.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf
+from typing import Any, NamedTuple
+
+from django_dhara.database.link_sql import IS_NEEDED
+from django_dhara.database.schema import supports_held_tasks
+from django_dhara.database.sql import Execute
+from django_dhara.encoding import rare_options
+from django_dhara.encoding.payload import OPTIONS_KEY
+from django_dhara.lifecycle.pins import IS_PINNED
+from django_dhara.lifecycle.remove import IS_REMOVABLE, LOCK_IF_UNCHANGED, RemovalResult, lock, remove
+from django_dhara.models.retention import HAS_OWN_RETENTION, KEEP_SECONDS, KEPT_UNTIL, SECTION
+from django_dhara.states import ERASED, State
+
+#: A worker leaves a task alone for this long after its end, so that a caller in `wait()` can still read the result.
+GRACE_SECONDS = 2.0
+#: Until the index exists, finding the tasks means reading all others too. Workers then only read this far back.
+UNINDEXED_SECONDS = 120.0
+
+#: SQL condition: the task has no `keep`, or that time has passed.
+IS_PAST_KEEP = f"({KEEP_SECONDS} IS NULL OR {KEPT_UNTIL} < timezone('UTC', statement_timestamp()))"
+
+
+class Section(NamedTuple):
+    """The tasks in one section of the index (see `SECTION`) that finished between two times.
+
+    Attributes:
+        older_than, newer_than: those times, in seconds before now.
+    """
+
+    backend: str
+    state: State
+    name: str
+    older_than: float = 0.0
+    newer_than: float = inf
+
+    @property
+    def condition(self) -> str:
+        """SQL for these tasks. The state and the name are literals, so that the planner can use the index."""
+        is_due = "true" if self.name == "erase" else f"{KEPT_UNTIL} < timezone('UTC', statement_timestamp())"
+        return f"{self.membership} AND {is_due} AND finished_at < statement_timestamp() - {_seconds('older_than')}"
+
+    @property
+    def membership(self) -> str:
+        """Like `condition`, but it includes the tasks whose time has not come."""
+        is_new = "true" if self.newer_than == inf else f"finished_at > statement_timestamp() - {_seconds('newer_than')}"
+        in_section = f"backend = %(backend)s AND state = '{self.state}' AND {SECTION} = '{self.name}'"
+        return f"{HAS_OWN_RETENTION} AND {in_section} AND {is_new}"
+
+    @property
+    def parameters(self) -> Mapping[str, Any]:
+        return {"backend": self.backend, "older_than": self.older_than, "newer_than": self.newer_than}
+
+
+def _seconds(parameter: str) -> str:
+    return f"make_interval(secs => %({parameter})s)"
+
+
+def keep_sections(backend: str, state: State, *, older_than: float, keyed_older_than: float) -> list[Section]:
+    """Return the sections with the tasks that have `keep`, given the backend's retention.
+
+    Only a COMPLETED task can go sooner than the backend says. Other tasks must remain available for a retry, and an
+    idempotency key must go on preventing duplicates.
+    """
+    minimum = 0.0 if state is State.COMPLETED else older_than
+    return [Section(backend, state, "keep", minimum), Section(backend, state, "keyed", max(minimum, keyed_older_than))]
+
+
+def has_index(execute: Execute) -> bool:
+    """Return whether the index is complete. The table that this function looks for is created after the index."""
+    [[exists]] = execute("/* dhara:has_prune_cursor */ SELECT to_regclass('dhara_prune_cursor') IS NOT NULL", {})
+    return bool(exists)
+
+
+def has_tasks(execute: Execute, section: Section) -> bool:
+    """Return whether the section has any task. This is much cheaper than planning the statements below."""
+    statement = f"/* dhara:own_retention */ SELECT true FROM dhara_task WHERE {section.membership}"
+    return bool(execute(f"{statement} ORDER BY {KEPT_UNTIL} LIMIT 1", section.parameters))
+
+
+def count_unneeded(execute: Execute, section: Section) -> int:
+    """Count the tasks that `prune_batch` or `erase_batch` would change without a limit."""
+    is_unneeded = f"NOT {IS_NEEDED}" if supports_held_tasks(execute) else "true"
+    statement = f"SELECT count(*) FROM dhara_task WHERE {section.condition} AND {is_unneeded}"
+    return int(execute(statement, section.parameters)[0][0])
+
+
+_LOCK_SECTION = f"""SELECT id, timezone('UTC', {KEPT_UNTIL}) FROM dhara_task
+WHERE {KEPT_UNTIL} >= timezone('UTC', to_timestamp(%(since)s::float8)) AND /* condition */
+ORDER BY {KEPT_UNTIL} LIMIT %(limit)s FOR UPDATE SKIP LOCKED"""
+
+
+def _lock_sql(section: Section, condition: str) -> str:
+    return _LOCK_SECTION.replace("/* condition */", f"{section.condition} AND {condition}")
+
+
+def prune_batch(execute: Execute, section: Section, *, limit: int, since: float = -inf) -> RemovalResult:
+    """Delete tasks whose `keep` has passed, unless other tasks need them.
+
+    Args:
+        since: `last_ended` of the previous batch, which here is the end of a task's `keep`.
+    """
+    has_links = supports_held_tasks(execute)
+    locked = _lock_sql(section, f"NOT {IS_PINNED} AND {IS_REMOVABLE}" if has_links else "true")
+    return remove(execute, "prune", locked, {**section.parameters, "limit": limit, "since": since}, has_links=has_links)
+
+
+#: The options that go with the data. Without `erase`, the task also leaves its section of the index.
+_ERASED_OPTIONS = f"{rare_options.ERASE},{rare_options.RESULT_TYPE},{rare_options.REPLACE_KEY}"
+#: The hash is erased because short arguments can be guessed from it. Error messages often quote the arguments. A task
+#: that returned None gets no `reason`, since that value can still be read.
+_ERASE = f"""{LOCK_IF_UNCHANGED.format(verb="erase")},
+erased AS (
+    UPDATE dhara_task
+    SET payload = '{rare_options.ERASED_PAYLOAD}', payload_hash = NULL, line = NULL,
+        result = NULL, progress = NULL, checkpoint = NULL,
+        reason = CASE WHEN result <> 'null' OR reason IS NOT NULL THEN '{ERASED}' END,
+        metadata = jsonb_set(metadata, ARRAY['{OPTIONS_KEY}'],
+                             ((metadata -> '{OPTIONS_KEY}') - '{{{_ERASED_OPTIONS}}}'::text[])
+                             || jsonb_build_object('{rare_options.IS_ERASED}', true))
+    WHERE id = ANY (ARRAY(SELECT id FROM held AS dhara_task WHERE NOT {IS_NEEDED})) AND {SECTION} = 'erase'
+    RETURNING id
+),
+history AS (
+    UPDATE dhara_attempt SET message = '', traceback = '' WHERE task_id = ANY (ARRAY(SELECT id FROM erased))
+)
+SELECT count(*) FROM erased
+"""
+
+
+def erase_batch(execute: Execute, section: Section, *, limit: int, since: float = -inf) -> tuple[int, float | None]:
+    """Erase the data of COMPLETED tasks that have `erase`, unless other tasks need them.
+
+    Returns:
+        The number of erased tasks, and `since` for the next batch, or None if there are no more tasks.
+    """
+    if not (has_tasks(execute, section) and supports_held_tasks(execute)):
+        return 0, None
+    locked = _lock_sql(section, f"NOT {IS_PINNED} AND NOT {IS_NEEDED}")
+    tasks, times = lock(execute, "erase", locked, {**section.parameters, "limit": limit, "since": since})
+    if not times:
+        return 0, None
+    [[count]] = execute(_ERASE, tasks)
+    return count, max(times) if len(times) >= limit and (count or max(times) > since) else None
+
+
+def erase_all(execute: Execute, backend: str, *, limit: int = 1000) -> int:
+    """Erase all tasks that can be erased now, in batches of `limit`, and return their number."""
+    section, total = Section(backend, State.COMPLETED, "erase"), 0
+    since: float | None = -inf
+    while since is not None:
+        count, since = erase_batch(execute, section, limit=limit, since=since)
+        total += count
+    return total

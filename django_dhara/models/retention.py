@@ -1,0 +1,59 @@
+"""The index of finished tasks that have `keep` or `erase`, and the pruner's position among them.
+
+Both options are stored in the metadata. Other programs may write that column too, so the expressions accept any JSON.
+Statements must use the same expressions as the index.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.db import models
+
+from django_dhara.models.bounds import readable
+
+_KEEP = "(metadata #> '{dhara.options,keep}')"
+#: SQL for a task's `keep` in seconds. It is NULL if the option is missing or invalid.
+KEEP_SECONDS = f"(CASE WHEN {_KEEP} BETWEEN '0' AND '3153600000' THEN {_KEEP}::numeric(13, 3)::float8 END)"
+#: SQL condition: the task is in the index.
+HAS_OWN_RETENTION = "(finished_at IS NOT NULL AND (metadata -> 'dhara.options') ?| '{keep,erase}')"
+#: SQL for the task's section of the index: 'erase' until it is erased, and then 'keep', or 'keyed' if it also has an
+#: idempotency key.
+SECTION = (
+    "(CASE WHEN state = 'COMPLETED' AND metadata #> '{dhara.options,erase}' = 'true' THEN 'erase' "
+    f"WHEN {KEEP_SECONDS} IS NULL THEN NULL WHEN idempotency_key IS NULL THEN 'keep' ELSE 'keyed' END)"
+)
+#: SQL for the end of a task's `keep`, in UTC. An index cannot add an interval to a time that has a time zone.
+KEPT_UNTIL = f"(timezone('UTC', finished_at) + coalesce({KEEP_SECONDS}, 0) * interval '1 second')"
+
+
+class PostgresExpression(models.Func):
+    """SQL in an index. Projects that use a test backend migrate other databases too, which get a placeholder."""
+
+    def __init__(self, sql: str, output_field: models.Field[Any, Any] | None = None) -> None:
+        super().__init__(output_field=output_field or models.CharField())
+        self.sql = sql
+
+    def as_sql(self, compiler: Any, connection: Any, *args: Any, **kwargs: Any) -> Any:
+        return self.sql if connection.vendor == "postgresql" else "finished_at", ()
+
+
+class PruneCursor(models.Model):
+    """Lets the pruner skip old tasks that have a long `keep`. See `lifecycle/prune_cursor.py`."""
+
+    id = models.BigAutoField(primary_key=True)
+    backend = models.CharField()
+    state = models.CharField()
+    passed_until = models.DateTimeField(help_text="The pruner's scan starts with the tasks that finished at this time.")
+    left_behind = models.JSONField(help_text="The ids of the tasks that finished earlier and have no `keep`.")
+
+    class Meta:
+        db_table = "dhara_prune_cursor"
+        default_permissions = ()
+        constraints = (
+            models.UniqueConstraint(name="dhara_prune_cursor_key", fields=("backend", "state")),
+            readable("dhara_prune_cursor_times", "passed_until"),
+        )
+
+    def __str__(self) -> str:
+        return f"{self.state} tasks of {self.backend}"

@@ -1,0 +1,36 @@
+"""The option `erase` for the in-memory backends. The rules are the same as in `lifecycle/retention.py`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from django_dhara.encoding import payload, rare_options
+from django_dhara.states import ERASED, Completed, State
+
+if TYPE_CHECKING:
+    from django_dhara.testing.memory import Entry
+
+
+def erase_unneeded(entries: list[Entry]) -> None:
+    """Erase the COMPLETED tasks that have `erase`, except those whose result an unfinished task will receive."""
+    due = [
+        entry
+        for entry in entries
+        if entry.state is State.COMPLETED and not entry.is_erased and getattr(entry.task, "erase", False)
+    ]
+    if not due:
+        return
+    unfinished = [entry for entry in entries if entry.state is not State.COMPLETED]
+    needed = {id_ for entry in unfinished for id_ in (*entry.inputs, payload.followed(entry.claim.payload))}
+    for entry in due:
+        if entry.is_followed and str(entry.id) not in needed:
+            _erase(entry)
+
+
+def _erase(entry: Entry) -> None:
+    entry.reason = None if entry.outcome == Completed("null") else ERASED
+    entry.args, entry.kwargs, entry.payload_hash, entry.progress = [], {}, None, None
+    entry.outcome, entry.is_erased = Completed("null"), True
+    entry.history = [(error_class, "", worker) for error_class, _, worker in entry.history]
+    entry.claim = replace(entry.claim, payload=rare_options.ERASED_PAYLOAD, checkpoint=None, history=None, line=None)
