@@ -7,6 +7,7 @@ from django_dhara import _moved
 
 if TYPE_CHECKING:
     from django_dhara import limits, schedules
+    from django_dhara.commands import command
     from django_dhara.errors import Cancel, Discard, Retry, Snooze
     from django_dhara.events.topics import Topic, on, publish
     from django_dhara.flows import Flow, batch, chain
@@ -36,6 +37,7 @@ __all__ = [
     "batch",
     "cancel",
     "chain",
+    "command",
     "cron",
     "enqueue_many",
     "every",
@@ -65,6 +67,7 @@ _MODULES = {
     "Context": "run.context",
     "TaskResult": "results",
     "Unique": "unique",
+    "command": "commands",
     "enqueue_many": "tasks.calls",
 }
 

@@ -1,7 +1,8 @@
 """System checks.
 
 settings.py      checks the settings and the database server
-declarations.py  checks schedules, subscribers and the options of tasks
+declarations.py  checks schedules, subscribers, commands and the options of tasks
+undiscovered.py  finds declarations in modules that workers do not import
 """
 
 from django_dhara.checks.settings import check_backend, install

@@ -13,6 +13,8 @@ from django.core.checks import CheckMessage, Error, Warning
 
 from django_dhara import conf
 from django_dhara.backend import DharaBackend, QueueBackend
+from django_dhara.checks.undiscovered import check_undiscovered
+from django_dhara.commands import definition as commands
 from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.database.times import to_utc
 from django_dhara.errors import ArgumentsError, DharaError
@@ -39,12 +41,17 @@ def check_declared() -> Iterator[CheckMessage]:
     except Exception as error:  # noqa: BLE001 - importing a module can raise any exception
         yield Warning(
             f"Tasks, schedules and subscribers may be missing: {' '.join(str(error).split())}",
-            hint="Fix the error in the module. Until then, workers cannot run its tasks.",
+            hint="Fix the error in the module, or its name in DHARA['TASK_MODULES']. Until then, workers cannot run "
+            "its tasks.",
             id="dhara.W015",
         )
         return
+    yield from check_undiscovered()
+    broken_commands = dict(_check_commands())
+    yield from broken_commands.values()
     for task in _scheduled_tasks():
-        yield from _check_schedules(task)
+        if task.module_path not in broken_commands:
+            yield from _check_schedules(task)
     yield from _check_schedule_names()
     yield from _check_limits()
     yield from _check_followers()
@@ -52,6 +59,17 @@ def check_declared() -> Iterator[CheckMessage]:
     yield from _check_loops()
     for topic in topics.names():
         yield from _check_subscriber_arguments(topic, topics.subscribers(topic))
+
+
+def _check_commands() -> Iterator[tuple[str, CheckMessage]]:
+    """Yield the task's name and an error for each `command()` that cannot run."""
+    for name, declaration in sorted(commands.declared.items()):
+        try:
+            declaration.check((), {}, is_complete=not declaration.takes_arguments)
+        except Exception as error:  # noqa: BLE001 - importing a command can raise any exception
+            reason = error if isinstance(error, ArgumentsError) else f"{type(error).__name__}: {error}"
+            hint = "Check the name and the arguments in command(), and that the command's app is in INSTALLED_APPS."
+            yield name, Error(f"The task {name!r} cannot run: {reason}", hint=hint, id="dhara.E017")
 
 
 def _scheduled_tasks() -> list[Task]:

@@ -254,7 +254,7 @@ def parse(name: str, raw: Any) -> Any:
     """
     if name == "routes":
         return parse_routes(raw)
-    return _parse_dotted_paths(raw) if name == "hooks" else parse_field_value(OPTIONS[name], raw)
+    return parse_field_value(OPTIONS[name], raw)
 
 
 def parse_field_value(option: Field[Any], raw: Any) -> Any:
@@ -266,6 +266,8 @@ def parse_field_value(option: Field[Any], raw: Any) -> Any:
     default = option.default
     if isinstance(default, bool):
         return _parse_bool(raw)
+    if isinstance(default, tuple):
+        return _parse_dotted_paths(raw)
     if isinstance(default, str):
         return _parse_string(raw)
     return _check_bounds(option, _parse_int(raw) if isinstance(default, int) else _parse_seconds(raw))

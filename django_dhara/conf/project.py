@@ -1,4 +1,4 @@
-"""The project-wide `DHARA` setting, which configures the admin, the API, the metrics and the integrations.
+"""The project-wide `DHARA` setting, which configures discovery, the admin, the API, the metrics and the integrations.
 
 The options of each queue backend are in its OPTIONS; see `options.py`.
 """
@@ -46,9 +46,25 @@ def parse_networks(text: str) -> list[str]:
     return networks
 
 
+def validate_module_names(names: tuple[str, ...]) -> None:
+    """Check that each name is the dotted path of a module, in which "*" may stand for each installed app.
+
+    Raises:
+        ValueError: a name is invalid.
+    """
+    for name in names:
+        if name.endswith(".py") or not all(part.isidentifier() for part in name.removeprefix("*.").split(".")):
+            raise ValueError("must be a list of modules or packages, such as 'shop.jobs' or '*.jobs'")
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProjectSettings:
     """The settings in `DHARA`. Each key is the field's name in uppercase."""
+
+    #: Modules to import in addition to each app's `tasks` and `topics`, such as `["shop.jobs"]`. A package is imported
+    #: with its submodules, and `"*.jobs"` stands for the `jobs` module of each app. See
+    #: [How tasks are found](../tasks.md#how-tasks-are-found).
+    task_modules: tuple[str, ...] = field(default=(), metadata={"check": validate_module_names})
 
     #: Dotted path of `redact(function: str, payload: dict) -> dict`. The admin and the API call it before they show
     #: arguments. If this is empty, arguments are shown unchanged.

@@ -16,7 +16,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from functools import cache, partial
+from functools import partial
 from itertools import product
 from time import monotonic, sleep
 from typing import TYPE_CHECKING, Any, Literal
@@ -24,7 +24,6 @@ from typing import TYPE_CHECKING, Any, Literal
 from django.db import connections, transaction
 from django.db.transaction import TransactionManagementError
 from django.utils import timezone
-from django.utils.module_loading import autodiscover_modules
 
 from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.database import sql
@@ -36,7 +35,7 @@ from django_dhara.encoding.ids import new_id
 from django_dhara.encoding.payload import check_text
 from django_dhara.signals import current_task
 from django_dhara.states import State
-from django_dhara.tasks import Call, Task, registry, task
+from django_dhara.tasks import Call, Task, discovery, registry, task
 from django_dhara.tasks.backends import get_dhara_backend
 from django_dhara.tasks.calls import enqueue_many
 from django_dhara.telemetry import counters
@@ -110,6 +109,7 @@ def on(what: str | Topic | DjangoTask, when: End = "ended") -> SubscriberDecorat
     """
 
     def decorate(function: Callable[..., Any] | Task) -> Any:
+        discovery.record_setup()
         subscriber = function if isinstance(function, Task) else task(function)
         if isinstance(what, (str, Topic)):
             _subscribers.setdefault(_resolve_topic(what).name, {})[subscriber.module_path] = subscriber
@@ -133,31 +133,20 @@ def on(what: str | Topic | DjangoTask, when: End = "ended") -> SubscriberDecorat
 
 def subscribers(topic: str | Topic) -> list[Task]:
     """Return the subscribers of a topic in this project, sorted by their paths."""
-    _discover()
+    registry.discover_all()
     return [subscriber for _, subscriber in sorted(_subscribers.get(_resolve_topic(topic).name, {}).items())]
 
 
 def names() -> list[str]:
     """Return the names of all topics that have subscribers."""
-    _discover()
+    registry.discover_all()
     return sorted(_subscribers)
 
 
 def get_declared_topic(name: str) -> Topic | None:
     """Return the topic with this name, if the project declares it with `keep`."""
-    _discover()
-    return _retained_topics.get(name)
-
-
-def _discover() -> None:
     registry.discover_all()
-    _import_topics()
-
-
-@cache
-def _import_topics() -> None:
-    """Import the `topics` module of every installed app. Import errors are raised again on every call."""
-    autodiscover_modules("topics")
+    return _retained_topics.get(name)
 
 
 @blocking()

@@ -8,6 +8,7 @@ after.py         the value of `using(after=..., when=...)`
 calls.py         `enqueue_many()`
 rows.py          builds the row of a new task, however it is created
 registry.py      the tasks that this process knows
+discovery.py     imports the modules that declare tasks
 backends.py      the backends in TASKS
 celery_hints.py  error messages that explain what to use instead of Celery's names
 """

@@ -24,10 +24,17 @@ class _CachedSignature(NamedTuple):
 
 
 _signature_cache: WeakKeyDictionary[Callable[..., Any], _CachedSignature] = WeakKeyDictionary()
+#: Further checks for functions whose signature does not say which arguments they accept, such as those of `command()`.
+value_checks: WeakKeyDictionary[Callable[..., Any], Callable[[tuple[Any, ...], Mapping[str, Any]], None]] = (
+    WeakKeyDictionary()
+)
 
 
-def bind_arguments(task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
+def bind_arguments(task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str, Any], *, values: bool = True) -> None:
     """Check that the function can be called with these arguments.
+
+    Args:
+        values: also run the function's entry in `value_checks`, which may import modules.
 
     Raises:
         ArgumentsError: the arguments do not match. The message names the function, its signature and the parameter.
@@ -45,7 +52,10 @@ def bind_arguments(task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str,
         shown = _without_context(cached.signature) if task.takes_context else cached.signature
         hint = " Pass options to using(), before enqueue()." if _has_options(kwargs, shown) else ""
         raise ArgumentsError(f"{task.module_path}{shown}: {error}.{hint}") from None
-    if len(cached.forms) < MAX_FORMS:
+    if check := value_checks.get(task.func):
+        if values:
+            check(args, kwargs)
+    elif len(cached.forms) < MAX_FORMS:
         cached.forms.add(form)
 
 

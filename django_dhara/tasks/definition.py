@@ -237,7 +237,9 @@ def _unpickled(path: str, options: dict[str, Any]) -> Task:
     try:
         decorated = import_string(path)
     except ImportError as error:
-        raise ValueError(f"Expected {path!r} to point to a Task instance.") from error
+        decorated = registry.known(options.get("stored_name") or "")  # the function of a `command()` has no path
+        if decorated is None:
+            raise ValueError(f"Expected {path!r} to point to a Task instance.") from error
     if not isinstance(decorated, Task):
         raise ValueError(f"Expected {path!r} to point to a Task instance.")
     return replace(decorated, **options)
@@ -353,7 +355,7 @@ def _clean_schedules(task: Task) -> tuple[Recurrence, ...]:
     except ScheduleError as error:
         raise InvalidTask(f"{task.module_path}: {error}") from None
     for each in schedules:
-        bind_arguments(task, tuple(each.args), each.kwargs)
+        bind_arguments(task, tuple(each.args), each.kwargs, values=False)  # the task's module is still being imported
         encode_call(task, each.args, each.kwargs, max_bytes=MAX_SCHEDULED_BYTES)
     names = [each.name for each in schedules]
     if len(schedules) > 1 and ("" in names or len({*names}) < len(names)):

@@ -7,13 +7,12 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from importlib import import_module
 from inspect import iscoroutinefunction
-from threading import Lock
+from threading import RLock
 from typing import TYPE_CHECKING, Any
-
-from django.utils.module_loading import autodiscover_modules
 
 from django_dhara.compat import DjangoTask, InvalidTask
 from django_dhara.errors import UnknownFunction
+from django_dhara.tasks import discovery
 
 if TYPE_CHECKING:
     from django_dhara.tasks.definition import Task
@@ -31,9 +30,9 @@ limited: dict[str, Task] = {}
 _aliases: dict[str, str] = {}
 #: Callbacks that register tasks after their modules have been imported. They run repeatedly, and must be idempotent.
 loaders: list[Callable[[], None]] = []
-_discovery = Lock()
+_discovery = RLock()
 _discovered = False
-#: The error message, if the `tasks` module of an app could not be imported.
+#: The error message, if a module that declares tasks could not be imported.
 _import_error = ""
 
 
@@ -47,6 +46,7 @@ def register(task: Task) -> None:
     known = _tasks.get(path)
     if known is None or known.func is not task.func:
         _check_names_are_free(task)
+        discovery.record_setup()
         _remember(path, task)
         _aliases.update(dict.fromkeys(task.aliases, path))
         limited.pop(path, None)
@@ -68,7 +68,9 @@ def _check_names_are_free(task: Task) -> None:
     for name in names_of(task):
         other = known(name)
         if other is not None and name in names_of(other) and path_of(other) != path_of(task):
-            raise InvalidTask(f"{path_of(other)} and {path_of(task)} both have the name {name!r}: change one of them.")
+            raise InvalidTask(
+                f"{path_of(other)} and {path_of(task)} both have the name {name!r}. Give one another `name`."
+            )
 
 
 def _remember(path: str, task: DjangoTask) -> None:
@@ -131,13 +133,13 @@ def aliases(backend: str) -> list[str]:
 
 
 def discover() -> None:
-    """Import the `tasks` module of every installed app, once per process."""
+    """Import the modules that declare tasks, once per process."""
     global _discovered, _import_error
     with _discovery:
         if not _discovered:
             _discovered = True
             try:
-                autodiscover_modules("tasks")
+                discovery.import_modules()
             except Exception as error:
                 _import_error = f"{type(error).__name__}: {error}"
                 raise
@@ -153,13 +155,11 @@ def discover_all() -> None:
     """Like `discover()`, but also raise if an earlier call failed to import a module.
 
     Raises:
-        ImportError: a `tasks` module could not be imported.
+        ImportError: a module that declares tasks could not be imported.
     """
     discover()
     if _import_error:
-        raise ImportError(
-            f"The `tasks` module of an app could not be imported, so some tasks are missing: {_import_error}"
-        )
+        raise ImportError(f"A module could not be imported, so some tasks are missing: {_import_error}")
 
 
 def resolve(path: str) -> DjangoTask:

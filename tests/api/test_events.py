@@ -9,6 +9,7 @@ from django_dhara import Topic, on, publish, task
 from django_dhara.events import topics
 from django_dhara.events.topics import replay
 from django_dhara.models import Event, Task
+from django_dhara.tasks import registry
 from tests.app.limited import mail
 from tests.support.api import problem
 
@@ -75,7 +76,7 @@ def _app_with_topics(tmp_path, monkeypatch, settings):
     )
     monkeypatch.syspath_prepend(tmp_path)
     settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "bakery"]
-    topics._import_topics.cache_clear()
+    monkeypatch.setattr(registry, "_discovered", False)
     yield
     for name in ("bakery", "bakery.topics"):
         sys.modules.pop(name, None)

@@ -121,7 +121,7 @@ def test_a_fresh_process_imports_the_tasks_before_it_removes_a_schedule_of_the_c
     schedules.set(ADD, every(hours=1), add.bind(1))
     Schedule.objects.update(source="CODE")
     monkeypatch.setattr(registry, "_discovered", False)
-    monkeypatch.setattr(registry, "autodiscover_modules", lambda name: declare(monkeypatch))
+    monkeypatch.setattr(registry.discovery, "import_modules", lambda: declare(monkeypatch))
     assert "pause it" in problem(api.delete(f"/schedules/{ADD}"), 409, "name")["detail"]
 
 

@@ -282,7 +282,7 @@ def test_every_way_of_ending_a_task_starts_the_matching_followers(execute, follo
 
 def test_followers_are_discovered_when_a_task_is_canceled(db, follows, monkeypatch):
     monkeypatch.setattr(registry, "_discovered", False)
-    monkeypatch.setattr(registry, "autodiscover_modules", lambda name: follows(add, "canceled"))
+    monkeypatch.setattr(registry.discovery, "import_modules", lambda: follows(add, "canceled"))
     cancel(add.enqueue(1))
     assert Task.objects.filter(function=tell.module_path).exists()
 

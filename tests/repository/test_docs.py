@@ -15,7 +15,7 @@ from django.core.management.base import DjangoHelpFormatter
 from django.db import transaction
 
 from django_dhara import conf, doctor, results, schedules, task, tasks
-from django_dhara.checks import declarations, settings
+from django_dhara.checks import settings
 from django_dhara.events import topics
 from django_dhara.run import execution
 from django_dhara.schedules import options
@@ -74,7 +74,7 @@ def test_every_promise_names_the_tests_that_show_it():
 
 def test_every_check_has_a_section():
     page = (ROOT / "docs/reference/checks.md").read_text(encoding="utf-8")
-    source = "".join(Path(module.__file__).read_text(encoding="utf-8") for module in (settings, declarations))
+    source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "django_dhara/checks").glob("*.py"))
     assert re.findall(r"^### (.*)$", page, flags=re.MULTILINE) == sorted(set(re.findall(r"dhara\.[EW]\d{3}", source)))
 
 

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.fast
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE, TESTS = ROOT / "django_dhara", ROOT / "tests"
-CAPABILITIES = ("events", "flows", "limits", "schedules", "unique")
+CAPABILITIES = ("commands", "events", "flows", "limits", "schedules", "unique")
 #: Folders of tests that are not about one part of the package.
 OTHER_TESTS = {
     "app",

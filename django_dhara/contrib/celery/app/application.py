@@ -7,7 +7,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime, tzinfo
 from functools import cached_property, partial
-from importlib import import_module
 from pkgutil import resolve_name
 from socket import gethostname
 from threading import get_ident
@@ -26,6 +25,7 @@ from django_dhara.contrib.celery.canvas import _maps
 from django_dhara.contrib.celery.signals import Signal
 from django_dhara.schedules.options import get_time_zone
 from django_dhara.tasks import registry
+from django_dhara.tasks.discovery import import_root
 
 Packages = Iterable[str] | Callable[[], Iterable[str]] | None
 _BUILT_IN = {
@@ -108,7 +108,7 @@ class Celery:
         """Import the modules that define tasks."""
         for names in (self.conf.imports, self.conf.include):
             for name in [names] if isinstance(names, str) else names:
-                import_module(name)
+                import_root(name)
         for packages, module in self._autodiscover_requests:
             package_names = packages() if callable(packages) else packages
             for package in package_names or [config.name for config in apps.get_app_configs()]:
@@ -275,7 +275,7 @@ def _build_task_class(function: Any, base: type[BaseTask], name: str, *, bind: b
 
 def _import_if_present(name: str) -> None:
     try:
-        import_module(name)
+        import_root(name)
     except ModuleNotFoundError as error:
         if not f"{name}.".startswith(f"{error.name}."):
             raise

@@ -1,0 +1,160 @@
+"""Checks the arguments of a call with the command's own parser, without running the command."""
+
+# ruff: noqa: SLF001 - argparse has no public way to inspect a parser
+
+from __future__ import annotations
+
+import argparse
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from difflib import get_close_matches
+from functools import partial
+from typing import Any
+
+from django.core.management import BaseCommand, CommandError, call_command, get_commands, load_command_class
+
+from django_dhara.compat import TaskResult
+from django_dhara.errors import ArgumentsError
+
+#: Options that concern the process or its terminal, which belong to the worker.
+RESERVED = frozenset({"settings", "pythonpath", "force_color", "stdin", "stdout", "stderr"})
+#: Other converters are not called during a check, because they may open files or query the database.
+_PURE_TYPES = (None, str, int, float)
+
+
+@dataclass(frozen=True, slots=True)
+class Declaration:
+    """A management command, with the arguments that `command()` has fixed."""
+
+    name: str
+    args: tuple[str, ...]
+    takes_arguments: bool
+
+    def __str__(self) -> str:
+        return " ".join([self.name, *self.args])
+
+    def check_call(self, args: Sequence[Any], options: Mapping[str, Any]) -> None:
+        """Check a call as it is enqueued. If it takes the results of other tasks, only its run can check it."""
+        if not (self.takes_arguments and _has_results([*args, *options.values()])):
+            self.check(args, options)
+
+    def check(self, args: Sequence[Any], options: Mapping[str, Any], *, is_complete: bool = True) -> dict[str, Any]:
+        """Check the arguments of a call, and return the options that make the command run without a terminal.
+
+        Args:
+            is_complete: if False, required arguments may be missing.
+
+        Raises:
+            ArgumentsError: the command does not exist, or does not accept the arguments.
+        """
+        try:
+            return self._check(args, options, is_complete=is_complete)
+        except (CommandError, TypeError, ValueError) as error:
+            raise ArgumentsError(f"manage.py {self}: {str(error).removeprefix('Error: ')}") from None
+
+    def _check(self, args: Sequence[Any], options: Mapping[str, Any], *, is_complete: bool) -> dict[str, Any]:
+        command = self._load()
+        parser = command.create_parser("", self.name) if isinstance(command, BaseCommand) else None
+        if (args or options) and not self.takes_arguments:
+            raise CommandError("this task takes no arguments, because it is declared with takes_arguments=False.")
+        if not isinstance(parser, argparse.ArgumentParser):
+            if args or options:
+                raise CommandError("this command does not use argparse, so pass all its arguments to command().")
+            return {}
+        fixed = _DryRun(self._load(), is_complete=False).count_arguments(self.args, {})
+        given = _DryRun(self._load(), is_complete=is_complete).count_arguments([*self.args, *args], options)
+        for name in +fixed:
+            if given[name] > fixed[name]:
+                raise CommandError(f"{name!r} is already set in command(), and a call cannot change it.")
+        names = {*command.stealth_options, *(action.dest for action in _actions(parser))}
+        return {name: value for name, value in {"interactive": False, "no_color": True}.items() if name in names}
+
+    def _load(self) -> Any:
+        commands = get_commands()
+        if self.name not in commands:
+            similar = "".join(f" Did you mean {name!r}?" for name in get_close_matches(self.name, commands, n=1))
+            raise CommandError(f"no installed app has a command called {self.name!r}.{similar}")
+        return load_command_class(commands[self.name], self.name)
+
+
+def _has_results(value: object) -> bool:
+    if isinstance(value, list | tuple):
+        return any(map(_has_results, value))
+    return isinstance(value, TaskResult)  # type: ignore[misc]  # a plain class at run time
+
+
+class _DryRun:
+    """Lets `call_command()` parse arguments for a command instance that has been changed to do nothing.
+
+    The parser reports each argument that it finds, so abbreviations and combined short options need no special care.
+    """
+
+    def __init__(self, command: Any, *, is_complete: bool) -> None:
+        self._command = command
+        self._counts: Counter[str] = Counter()
+        self._parser = command.create_parser("", "")
+        for parser in _parsers(self._parser):
+            self._prepare(parser, is_complete=is_complete)
+        command.create_parser = lambda *args, **kwargs: self._parser
+        command.execute = lambda *args, **options: None
+
+    def count_arguments(self, args: Sequence[Any], options: Mapping[str, Any]) -> Counter[str]:
+        """Parse the arguments, and return how often each `dest` of the parser is set."""
+        dests = {
+            min(action.option_strings).lstrip("-").replace("-", "_"): action.dest
+            for action in _actions(self._parser)
+            if action.option_strings
+        }
+        required = {action.dest for action in _actions(self._parser) if action.required and not action.option_strings}
+        for name in options:
+            _refuse_if(name in RESERVED, name)
+            if name in required:  # `call_command()` would fail with an obscure error
+                raise CommandError(f"{name!r} is a positional argument, so pass it without its name.")
+            self._counts[dests.get(name, name)] += 1
+        call_command(self._command, *args, **options)
+        return self._counts
+
+    def _prepare(self, parser: Any, *, is_complete: bool) -> None:
+        parser._get_values = partial(self._get_values, parser._get_values)
+        parser.error = _raise_error  # a subparser of argparse's own class would exit
+        for action in parser._actions:
+            if action.type not in _PURE_TYPES:
+                action.type = action.choices = None
+        if not is_complete:
+            parser.missing_args_message = None
+            parser.set_defaults(args=())  # `call_command()` unpacks this argument
+            for each in [*parser._actions, *parser._mutually_exclusive_groups]:
+                each.required = False
+
+    def _get_values(self, get_values: Any, action: argparse.Action, words: list[str]) -> Any:
+        if not action.option_strings:
+            self._counts[action.dest] += bool(words)
+            return get_values(action, words)
+        exits = isinstance(action, argparse._HelpAction | argparse._VersionAction)
+        _refuse_if(exits or action.dest in RESERVED, action.option_strings[-1])
+        self._counts[action.dest] += 1
+        get_values(action, words)
+        return argparse.SUPPRESS  # makes the parser skip the action, which may have side effects
+
+
+def _refuse_if(is_reserved: bool, option: str) -> None:
+    if is_reserved:
+        raise CommandError(f"the option {option!r} cannot be used in a task. Remove it.")
+
+
+def _raise_error(message: str) -> None:
+    raise CommandError(message)
+
+
+def _parsers(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:
+    """Yield the parser and those of its subcommands."""
+    yield parser
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for subparser in dict.fromkeys(action.choices.values()):  # a subcommand with aliases is listed repeatedly
+                yield from _parsers(subparser)
+
+
+def _actions(parser: argparse.ArgumentParser) -> list[argparse.Action]:
+    return [action for each in _parsers(parser) for action in each._actions]

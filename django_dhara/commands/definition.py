@@ -1,0 +1,120 @@
+"""`command()`, which declares a task that runs one management command."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from inspect import signature
+from typing import Any
+
+from django.core.management import CommandError, call_command
+
+from django_dhara.commands.arguments import Declaration
+from django_dhara.commands.streams import Output, redirect
+from django_dhara.compat import InvalidTask, TaskResult
+from django_dhara.signals import current_run
+from django_dhara.tasks import Task, task
+from django_dhara.tasks.arguments import value_checks
+
+#: The result of a command's task is the end of its output, up to this size.
+MAX_OUTPUT_BYTES = 64_000
+#: The error of a failed run includes this many characters from the end of the output.
+MAX_ERROR_OUTPUT = 2000
+
+#: The declared commands, by the names of their tasks.
+declared: dict[str, Declaration] = {}
+
+
+def command(command_name: str, /, *args: object, takes_arguments: bool = True, **options: Any) -> Task[..., str]:
+    """Declare a task that runs a management command. The task's result is the command's output.
+
+    The arguments of `enqueue()` are passed to the command as `call_command()` passes them, after those given here.
+
+    Args:
+        command_name: the name of the command, such as "clearsessions".
+        args: arguments for every run, as on the command line, such as "--days=30". A call cannot override them.
+        takes_arguments: if False, calls and schedules cannot add any arguments.
+        options: the options of `@task`, except `takes_context`. The default `name` is like
+            "django_dhara.commands.clearsessions".
+
+    Raises:
+        InvalidTask: (Django's) an option is not valid.
+    """
+    _check_declaration(command_name, options)
+    declaration = Declaration(command_name, _to_words(args), takes_arguments)
+    function, caller = _build_function(declaration), sys._getframe(1)  # noqa: SLF001 - a documented function
+    # The registry tells two functions with the same task name apart by their paths, and shows the paths in its error.
+    function.__module__ = caller.f_globals.get("__name__", "__main__")
+    function.__name__, function.__qualname__ = command_name, f"<{declaration}, line {caller.f_lineno}>"
+    value_checks[function] = declaration.check_call
+    options["name"] = options.get("name") or f"django_dhara.commands.{command_name}"
+    declared_task: Task[..., str] = task(**options)(function)
+    declared[declared_task.module_path] = declaration
+    return declared_task
+
+
+def _check_declaration(command_name: object, options: dict[str, Any]) -> None:
+    if not isinstance(command_name, str) or command_name.split() != [command_name]:
+        raise InvalidTask(
+            f"command() takes the name of a management command, not {command_name!r}. Pass each of the command's "
+            'arguments separately, as in command("check", "--deploy").'
+        )
+    for option in options:
+        if option == "takes_context" or option not in signature(task).parameters:
+            raise InvalidTask(
+                f"command({command_name!r}) has no option {option!r}. Its keyword arguments are the options of @task, "
+                'except takes_context. Write the options of the command as on the command line, such as "--days=30".'
+            )
+
+
+def _to_words(args: tuple[object, ...]) -> tuple[str, ...]:
+    return tuple(str(word) for arg in args for word in (arg if isinstance(arg, list | tuple) else [arg]))
+
+
+def _build_function(declaration: Declaration) -> Callable[..., str]:
+    def run_command(*args: Any, **options: Any) -> str:
+        # A function with `@on(task)` receives the result of the task that has ended, which is no argument of a command.
+        is_follower = bool(args) and isinstance(args[0], TaskResult)  # type: ignore[misc]  # a plain class at run time
+        return _run(declaration, args[is_follower:], options)
+
+    run_command.__doc__ = f"Run `manage.py {declaration}`."
+    return run_command
+
+
+def _run(declaration: Declaration, args: tuple[Any, ...], options: dict[str, Any]) -> str:
+    """Run the command and return its output. The arguments are checked again, since any program can write a row."""
+    options = options | declaration.check(args, options)
+    output = Output(_max_output_bytes())
+    try:
+        with redirect(output.stream):
+            _call(declaration.name, (*declaration.args, *args), options, output)
+    except BaseException as error:
+        # In a note, the output does not change the message, by which the admin groups errors.
+        if text := output.text().rstrip():
+            error.add_note(f"The output of {declaration.name} ended with:\n{text[-MAX_ERROR_OUTPUT:]}")
+        raise
+    return output.text()
+
+
+def _max_output_bytes() -> int:
+    run = current_run.get()
+    # JSON needs up to six bytes for one byte of output, and the notice about omitted output needs some room too.
+    return min(MAX_OUTPUT_BYTES, (run.options.max_result_bytes - 50) // 6) if run else MAX_OUTPUT_BYTES
+
+
+def _call(name: str, args: tuple[Any, ...], options: dict[str, Any], output: Output) -> None:
+    """Call the command, and raise an exception unless `manage.py` would have exited with code 0."""
+    try:
+        call_command(name, *args, **options, stdout=output.stream, stderr=output.stream)
+    except CommandError as error:
+        if error.returncode != 0:
+            raise
+        output.stream.write(f"{error}\n")
+    except SystemExit as error:
+        if error.code is not None and not isinstance(error.code, int):
+            raise CommandError(f"{name} exited with code 1: {error.code}") from error
+        if error.code:
+            raise CommandError(f"{name} exited with code {error.code:d}.", returncode=error.code) from error
+    except EOFError as error:
+        error.add_note("A command that runs as a task cannot ask for input, because its stdin is empty.")
+        raise

@@ -1,0 +1,72 @@
+"""Imports the modules that declare tasks, and records which modules every process of the project imports."""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from pkgutil import iter_modules
+
+from django.apps import apps
+from django.utils.module_loading import module_has_submodule
+
+from django_dhara.conf import project
+
+#: These modules are always imported. "*" stands for each installed app.
+DEFAULT_MODULES = ("*.tasks", "*.topics")
+
+#: Modules that are known to be imported by Django's setup or by discovery. A module that this process happened to
+#: import before discovery, for example from a view, can be missing; `checks/undiscovered.py` allows for that.
+always_imported: set[str] = set()
+#: The modules that discovery has asked for by name.
+roots: set[str] = set()
+
+
+def import_modules() -> None:
+    """Import the `tasks` and `topics` modules of each installed app, and the modules in `DHARA["TASK_MODULES"]`."""
+    for pattern in DEFAULT_MODULES:
+        for name in _expand(pattern):
+            import_root(name)
+    for pattern in project.read_with_fallbacks().task_modules:
+        for name in _expand(pattern):
+            _import_with_submodules(name)
+
+
+def _expand(pattern: str) -> list[str]:
+    if not pattern.startswith("*."):
+        return [pattern]
+    name = pattern.removeprefix("*.")
+    return [f"{app.name}.{name}" for app in apps.get_app_configs() if module_has_submodule(app.module, name)]
+
+
+def _import_with_submodules(name: str) -> None:
+    import_root(name)
+    for submodule in iter_modules(getattr(sys.modules[name], "__path__", [])):
+        if not is_excluded(submodule.name):
+            _import_with_submodules(f"{name}.{submodule.name}")
+
+
+def is_excluded(name: str) -> bool:
+    """Whether a module or package with this name, without dots, is a test, a script or a migration."""
+    return (
+        name in ("test", "tests", "conftest", "migrations", "__main__")
+        or name.startswith(("test_", "tests_"))
+        or name.endswith(("_test", "_tests"))
+        or not name.isidentifier()
+    )
+
+
+def import_root(name: str) -> None:
+    """Import a module as a part of discovery."""
+    if name in roots and name in sys.modules:
+        import_module(name)  # waits if another thread is still importing the module
+        return
+    before = set(sys.modules)
+    import_module(name)
+    roots.add(name)
+    always_imported.update(set(sys.modules) - before, [name])
+
+
+def record_setup() -> None:
+    """If Django's setup is still in progress, record the modules that it has imported so far."""
+    if not apps.ready:
+        always_imported.update(list(sys.modules))
