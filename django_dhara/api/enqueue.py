@@ -17,6 +17,7 @@ from django_dhara.compat import InvalidTask, TaskResultDoesNotExist
 from django_dhara.database.sql import chunks
 from django_dhara.encoding import payload
 from django_dhara.encoding.calls import plain_text
+from django_dhara.encoding.from_json import from_json
 from django_dhara.enqueue.rows import build_row
 from django_dhara.errors import ArgumentsError, IdempotencyConflict, PayloadError, PayloadTooLarge
 from django_dhara.models import Task as Row
@@ -30,13 +31,13 @@ _EXPLICIT_KEYS = {"args", "kwargs"}
 _PATH = re.compile(r"(args|kwargs)(\S*): (.*)", re.DOTALL)
 
 
-def build_call(item: NewTask, caller: Caller) -> Call:
-    """Build the `Call` that a request describes.
+def build_call(item: NewTask, caller: Caller, previous: payload.Encoded | None = None) -> Call:
+    """Build the `Call` that a request describes. `previous` is the stored call that it replaces; see `from_json()`.
 
     Raises:
         Problem: a field is invalid, or the caller does not have access to the queue.
     """
-    task = _get_registered_task(item.type)
+    task = get_registered_task(item.type)
     # Apply the options one at a time, so that an error can name the field that caused it.
     for field, option, value in (
         ("queue", "queue_name", item.queue),
@@ -53,9 +54,21 @@ def build_call(item: NewTask, caller: Caller) -> Call:
     _check_queues(task, caller)
     args, kwargs = _split_payload(item.payload)
     call = Call(task, args, kwargs)
+    if item.typed:
+        call = convert_call(call, item.payload, previous)
     if item.after is not None or item.when or computes_keys(task):
         check_call(call, item.payload)
     return call
+
+
+def convert_call(call: Call, raw_payload: dict[str, Any], previous: payload.Encoded | None = None) -> Call:
+    """Convert the arguments of a call to the types of its function's annotations, or raise `Problem`."""
+    max_bytes = backend_of(call.task).settings.max_payload_bytes
+    try:
+        args, kwargs = from_json(call.task, call.args, call.kwargs, max_bytes=max_bytes, previous=previous)
+    except PayloadError as error:
+        raise payload_problem(error, raw_payload) from None
+    return Call(call.task, tuple(args), kwargs)
 
 
 def _check_queues(task: Task, caller: Caller) -> None:
@@ -79,7 +92,7 @@ def computes_keys(task: Task) -> bool:
     return any(callable(limit.per) for limit in task.limits)
 
 
-def _get_registered_task(path: str) -> Task:
+def get_registered_task(path: str) -> Task:
     """Return the task that is registered under a dotted path. A path from a request is never imported."""
     registry.discover()
     task = registry.known(path)

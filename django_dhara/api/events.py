@@ -26,7 +26,7 @@ from django_dhara.errors import ArgumentsError, PayloadError
 from django_dhara.events import topics
 from django_dhara.search.times import parse_iso_time
 from django_dhara.stats.schedules import read_topic_activity
-from django_dhara.tasks import Task
+from django_dhara.tasks import Call, Task
 
 _TAG = "events"
 
@@ -43,17 +43,31 @@ def publish_event(request: HttpRequest, item: event_schemas.NewEvent) -> Status[
     forbidden = Problem("forbidden", "This token cannot access the queue of one of the subscribers.", field="topic")
     for subscriber in subscribers:
         decision.require(caller, subscriber.queue_name, forbidden)
-    for subscriber in filter(enqueue.computes_keys, subscribers):
-        enqueue.check_call(subscriber.bind(**item.payload), {})
+    calls = [_build_call(subscriber, item) for subscriber in subscribers]
     try:
         with _open_transactions(backend, subscribers):
-            results = topics.write_event(item.topic, subscribers, item.payload, alias=backend.alias, keep=keep)
+            results = topics.write_event(
+                item.topic, calls, item.payload, alias=backend.alias, keep=keep, is_json=item.typed
+            )
             for result in results:
                 enqueue.check_duplicate(result, caller, "topic")
     except (ArgumentsError, PayloadError) as error:
         raise enqueue.payload_problem(error, {}) from None
     tasks = [event_schemas.SubscriberTask(id=UUID(task.id), type=task.task.module_path) for task in results]
     return Status(201, event_schemas.Published(topic=item.topic, backend=backend.alias, tasks=tasks))
+
+
+def _build_call(subscriber: Task, item: event_schemas.NewEvent) -> Call:
+    call = Call(subscriber, (), item.payload)
+    if item.typed:
+        try:
+            call = enqueue.convert_call(call, {})
+        except Problem as problem:
+            detail = f"{problem.detail} (for the subscriber {subscriber.module_path})"
+            raise Problem(problem.kind, detail, field=problem.field) from None
+    if enqueue.computes_keys(subscriber):
+        enqueue.check_call(call, {})
+    return call
 
 
 def _event_backend(item: event_schemas.NewEvent, declared: topics.Topic | None) -> DharaBackend:

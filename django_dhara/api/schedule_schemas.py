@@ -60,8 +60,15 @@ class NewSchedule(RequestBody):
     """A recurring call of a registered function. Set either `cron` or `every`."""
 
     type: Type = Field(description="The dotted path of the function.", examples=["shop.tasks.send_report"])
-    payload: dict[str, Any] = Field(
-        default_factory=dict, description="The arguments, in the same form as for a task.", examples=[{"shop_id": 42}]
+    payload: dict[str, Any] | None = Field(
+        default_factory=dict,
+        description="The arguments, in the same form as for a task. Null keeps those of the existing schedule.",
+        examples=[{"shop_id": 42}],
+    )
+    typed: bool | None = Field(
+        None,
+        description="Whether to convert the arguments to the function's annotated types. By default, they are "
+        "converted only if the existing schedule has typed arguments.",
     )
     cron: Text | None = Field(
         None,
@@ -132,6 +139,7 @@ class Schedule(ScheduleSummary):
     payload: Payload | dict[str, Any] | None = Field(
         description='The arguments, as redacted by DHARA["REDACT"]. Null if they are hidden or cannot be read.'
     )
+    typed: bool = Field(description="True if some of the arguments have types that JSON does not have.")
     priority: int | None = Field(description="Null if the function's priority applies.")
     overlap: Literal["skip", "allow"]
     missed: int = Field(description="The maximum number of missed runs to catch up on (the most recent ones).")

@@ -5,24 +5,24 @@ The URLs that end in an action are declared first, because a name may contain sl
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import transaction
-from django.db.models import CharField, Q, QuerySet
+from django.db.models import CharField, Q, QuerySet, TextField
 from django.db.models.expressions import RawSQL
 from django.db.models.fields.json import KT
+from django.db.models.functions import Cast
 from django.http import HttpRequest
 from django.utils import translation
 from ninja import Query
 
-from django_dhara import cron, every, models, search
+from django_dhara import models, search
 from django_dhara.access import reasons
 from django_dhara.access.columns import displayed_text
-from django_dhara.api import decision, enqueue, filters, schedule_schemas, scope, serializers
+from django_dhara.api import decision, enqueue, filters, schedule_input, schedule_schemas, scope, serializers
 from django_dhara.api.access import (
     PAUSE_SCHEDULE,
     REMOVE_SCHEDULE,
@@ -34,28 +34,26 @@ from django_dhara.api.access import (
     get_caller,
 )
 from django_dhara.api.problems import Problem
-from django_dhara.api.schemas import BackendQuery, NewTask
+from django_dhara.api.schemas import BackendQuery
 from django_dhara.api.service import endpoint
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
 from django_dhara.database.times import to_utc
-from django_dhara.encoding.payload import check_text, plain
-from django_dhara.errors import ArgumentsError, PayloadError, ScheduleError, UnknownFunction
+from django_dhara.encoding.payload import NEEDS_NEWER_WORKER, check_text, plain
+from django_dhara.errors import PayloadError, ScheduleError, UnknownFunction
 from django_dhara.humanize import strip_isolates as without_isolates
 from django_dhara.operate import fleet
 from django_dhara.schedules import operations, owners
 from django_dhara.schedules.define import (
     MAX_NAME_LENGTH,
     Definition,
-    build_definition,
     define,
     is_declared,
     load_recurrence,
 )
-from django_dhara.schedules.options import Recurrence
 from django_dhara.stats.problems import schedule_problem_item
 from django_dhara.stats.schedules import SCHEDULE_STATUS, find_schedule_problems
-from django_dhara.tasks import Call, Task, registry
+from django_dhara.tasks import Task, registry
 from django_dhara.tasks.backends import backend_of
 from django_dhara.telemetry import log_lines
 
@@ -63,8 +61,6 @@ _TAG = "schedules"
 _CHANGE_RESPONSES = {200: schedule_schemas.ScheduleChanged}
 #: The number of upcoming run times in a response.
 _UPCOMING_SLOTS = 5
-
-_T = TypeVar("_T")
 
 
 @endpoint("POST", "/schedules/{path:name}/pause", tag=_TAG, needs=PAUSE_SCHEDULE, answers=_CHANGE_RESPONSES)
@@ -155,15 +151,12 @@ def set_schedule(
     scope.reject_unknown_parameters(request, BackendQuery)
     caller = get_caller(request)
     _check_name(name)
-    task = item.model_dump(include={"type", "payload", "queue", "priority"})
-    call = enqueue.build_call(NewTask.model_validate(task), caller)
-    backend = backend_of(call.task)
+    backend = backend_of(enqueue.get_registered_task(item.type))
     if query.backend not in (None, backend.alias):
         detail = f"{item.type} uses the backend {backend.alias!r}, so its schedule must use that backend too."
         raise Problem("invalid", detail, field="backend")
-    recurrence = _build_recurrence(item)
-    definition = _build_definition(name, recurrence, call, item)
     with scope.time_limited_transaction(backend.settings.database):
+        definition = schedule_input.build(name, item, caller, _lock_current_call(name, item, backend, caller))
         while not _try_write_schedule(definition, backend, caller):
             continue
         response = _serialize_schedule(_find_schedule(name, backend, caller), backend, caller)
@@ -201,7 +194,7 @@ def _schedule_queryset(backend: DharaBackend) -> QuerySet[Any]:
     texts = {f"{name}_text": displayed_text(name) for name in ("payload", "options")}
     status = RawSQL(SCHEDULE_STATUS, (), output_field=CharField())  # noqa: S611 - a constant
     annotated: QuerySet[Any] = rows.defer("payload", "options").annotate(
-        status=status, queue_option=KT("options__queue_name"), **texts
+        status=status, queue_option=KT("options__queue_name"), ended=KT("payload__ended"), **texts
     )
     return annotated
 
@@ -284,15 +277,17 @@ def _check_name(name: str) -> None:
         raise Problem("invalid", f"{error}.", field="name") from None
 
 
-def _build_definition(name: str, recurrence: Recurrence, call: Call, item: schedule_schemas.NewSchedule) -> Definition:
-    try:
-        return build_definition(
-            name, "PROGRAM", recurrence, call, max_bytes=backend_of(call.task).settings.max_payload_bytes
-        )
-    except (ArgumentsError, PayloadError) as error:
-        raise enqueue.payload_problem(error, item.payload) from None
-    except ScheduleError as error:
-        raise Problem("invalid", str(error), field="type") from None
+def _lock_current_call(
+    name: str, item: schedule_schemas.NewSchedule, backend: DharaBackend, caller: Caller
+) -> schedule_input.CurrentCall | None:
+    """Lock the existing schedule and return its call, if the new definition depends on that call."""
+    rows = _schedule_queryset(backend).filter(name=name).annotate(stored=Cast("payload", TextField()))
+    needed = rows if item.payload is None else rows.filter(payload__ended=NEEDS_NEWER_WORKER)
+    row = needed.select_for_update(no_key=True).first()
+    if row is None:
+        return None
+    _check_owner(row, backend, caller)
+    return schedule_input.CurrentCall(row.function, row.stored, row.payload_text)
 
 
 def _try_write_schedule(definition: Definition, backend: DharaBackend, caller: Caller) -> bool:
@@ -338,40 +333,6 @@ def _other_source_error(name: str, source: str) -> Problem:
     return Problem("other-source", detail, field="name")
 
 
-def _build_recurrence(item: schedule_schemas.NewSchedule) -> Recurrence:
-    """Build the requested recurrence. Options are added one by one, so that an error can name the invalid field."""
-    if item.start and item.end and item.end < item.start:
-        raise Problem("invalid", "end is before start.", field="end")
-    factory = _recurrence_factory(item)
-    recurrence = _call_for_field("every" if item.cron is None else "cron", factory)
-    for field in ("missed", "overlap", "start", "end", "jitter"):
-        if (value := getattr(item, field)) is not None:
-            factory = partial(factory, **{field: value})
-            recurrence = _call_for_field(field, factory)
-    return recurrence
-
-
-def _recurrence_factory(item: schedule_schemas.NewSchedule) -> Callable[..., Recurrence]:
-    """Return `cron()` or `every()` as a partial, bound to the request's cron expression or interval."""
-    if (item.cron is None) == (item.every is None):
-        raise Problem("invalid", "Set either cron or every, but not both.", field="cron")
-    if item.cron is None:
-        if item.tz is not None:
-            raise Problem("invalid", "A time zone can only be used with cron.", field="tz")
-        return partial(every, seconds=item.every or 0)
-    _call_for_field("tz", lambda: cron("@daily", tz=item.tz))
-    return partial(cron, item.cron, tz=item.tz)
-
-
-def _call_for_field(field: str, factory: Callable[[], _T]) -> _T:
-    try:
-        return factory()
-    except (ScheduleError, OverflowError) as error:
-        mentions_python_api = "every(" in str(error) or "jitter=" in str(error)
-        hint = ' In this API, use the "every" and "jitter" fields, in seconds.' if mentions_python_api else ""
-        raise Problem("invalid", f"{error}{hint}", field=field) from None
-
-
 # ----------------------------------------------------------------------------------------------- serializing a schedule
 
 
@@ -401,6 +362,7 @@ def _serialize_schedule(row: Any, backend: DharaBackend, caller: Caller) -> sche
     return schedule_schemas.Schedule(
         **_summary_fields(row),
         payload=serializers.redacted_payload(row.function, row.payload_text),
+        typed=row.ended == NEEDS_NEWER_WORKER,
         priority=_parse_options(row).get("priority"),
         overlap="allow" if row.may_overlap else "skip",
         missed=row.makes_up,

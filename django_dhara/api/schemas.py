@@ -119,6 +119,7 @@ class NewTask(RequestBody):
         "with no other keys.",
         examples=[{"order_id": 42}],
     )
+    typed: bool = Field(False, description="Whether to convert the arguments to the function's annotated types.")
     queue: QueueName | None = Field(None, description="Defaults to the function's queue.")
     priority: int | None = Field(
         None, ge=MIN_PRIORITY, le=MAX_PRIORITY, description="Highest runs first. Defaults to the function's priority."
@@ -274,9 +275,7 @@ class Task(Summary):
 
 
 class Enqueued(Task):
-    duplicate: bool = Field(
-        description="True if a task with this idempotency key, or an identical unique task, already existed."
-    )
+    duplicate: bool = Field(description="True if a task with this idempotency key, or an equal unique task, existed.")
 
 
 class EnqueuedTasks(BaseModel):

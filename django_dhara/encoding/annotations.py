@@ -49,6 +49,10 @@ class Annotation:
         inherited = self._outer.classes if self._outer and is_generic else ()
         return tuple(dict.fromkeys([*(part for part in parts if isinstance(part, type)), *inherited]))
 
+    def evaluate(self, source: object) -> Any:
+        """Evaluate something that this annotation refers to, such as the value of an alias."""
+        return evaluate(source, self._namespace, self.label)
+
     def of_field(self, cls: type, name: str) -> Annotation:
         """Return the annotation of a field of `cls`, which is one of this annotation's classes."""
         if (cls, name) not in self._fields:

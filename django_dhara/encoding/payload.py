@@ -35,6 +35,7 @@ __all__ = [
     "encode_metadata",
     "encode_result",
     "encode_value",
+    "is_typed",
     "plain",
     "read",
     "storable_result",
@@ -165,11 +166,14 @@ def types_of(text: str) -> Types | None:
     return Types(*_parts(row.get("types"))) if row.get("ended") == NEEDS_NEWER_WORKER else None
 
 
+def is_typed(stored: Any) -> bool:
+    """Whether a payload that Django has parsed has type notes."""
+    return isinstance(stored, dict) and stored.get("ended") == NEEDS_NEWER_WORKER
+
+
 def without_types(stored: Any) -> Any:
     """Return a payload that Django has parsed, without the keys that only a typed call has."""
-    if not isinstance(stored, dict) or stored.get("ended") != NEEDS_NEWER_WORKER:
-        return stored
-    return {key: value for key, value in stored.items() if key not in ("ended", "types")}
+    return {key: stored[key] for key in stored if key not in ("ended", "types")} if is_typed(stored) else stored
 
 
 def read(text: str) -> Encoded:

@@ -30,7 +30,8 @@ from django_dhara.database import sql
 from django_dhara.database.blocking import blocking
 from django_dhara.durations import parse_duration, to_seconds, to_timedelta
 from django_dhara.encoding import payload
-from django_dhara.encoding.calls import encode_call, restore_call
+from django_dhara.encoding.calls import encode_call, restore_call, with_types
+from django_dhara.encoding.from_json import from_json
 from django_dhara.encoding.ids import new_id
 from django_dhara.encoding.payload import check_text
 from django_dhara.signals import current_task
@@ -168,25 +169,36 @@ def publish(topic: str | Topic, /, **arguments: Any) -> Sequence[TaskResult]:
     backend = task_backends[topic.backend]
     if hasattr(backend, "publish"):  # a test backend, which has no tables
         return list(backend.publish(topic.name, receivers, arguments))
-    return write_event(topic.name, receivers, arguments, alias=topic.backend, keep=topic.keep)
+    calls = [receiver.bind(**arguments) for receiver in receivers]
+    return write_event(topic.name, calls, arguments, alias=topic.backend, keep=topic.keep)
 
 
 def _resolve_topic(topic: str | Topic) -> Topic:
     return topic if isinstance(topic, Topic) else _retained_topics.get(topic) or Topic(topic)
 
 
+#: The type notes of an event whose arguments each subscriber converts by its own annotations. The notes of any other
+#: event are missing or not empty.
+_BY_ANNOTATIONS = payload.Types([], {})
+
+
 def write_event(
-    topic: str, receivers: Sequence[Task], arguments: dict[str, Any], *, alias: str, keep: timedelta
+    topic: str, calls: Sequence[Call], arguments: dict[str, Any], *, alias: str, keep: timedelta, is_json: bool = False
 ) -> Sequence[TaskResult]:
-    """Store one event in the backend `alias`, and enqueue its tasks. `keep` applies to this event only."""
+    """Store one event in the backend `alias`, and enqueue the calls of its subscribers.
+
+    Args:
+        keep: how long to keep this event.
+        is_json: whether the calls were converted from `arguments` by `from_json()`. A replay then does the same.
+    """
     backend = get_dhara_backend(alias)
     database = backend.settings.database
-    stores_payload = keep or not receivers  # otherwise only the tasks store the arguments
-    text = (
-        encode_call(None, (), arguments, max_bytes=backend.settings.max_payload_bytes).text if stores_payload else None
-    )
+    text, max_bytes = None, backend.settings.max_payload_bytes
+    if keep or not calls:  # otherwise only the tasks store the arguments
+        encoded = encode_call(None, (), arguments, max_bytes=max_bytes)
+        text = (with_types(encoded, _BY_ANNOTATIONS, max_bytes) if is_json else encoded).text
     with transaction.atomic(using=database):
-        results = [result for calls in _calls_by_backend(receivers, arguments) for result in enqueue_many(calls)]
+        results = [result for batch in _calls_by_backend(calls) for result in enqueue_many(batch)]
         tasks = {result.task.module_path: result.id for result in results}
         params = {"backend": alias, "topic": topic, "payload": text, "parent": current_task.get()}
         event_params = {"id": new_id(), "seconds": max(keep, MIN_RETENTION).total_seconds(), "tasks": json.dumps(tasks)}
@@ -196,9 +208,9 @@ def write_event(
     return results
 
 
-def _calls_by_backend(receivers: Sequence[Task], arguments: dict[str, Any]) -> Iterable[list[Call]]:
-    aliases = dict.fromkeys(receiver.backend for receiver in receivers)
-    return ([each.bind(**arguments) for each in receivers if each.backend == alias] for alias in aliases)
+def _calls_by_backend(calls: Sequence[Call]) -> Iterable[list[Call]]:
+    aliases = dict.fromkeys(call.task.backend for call in calls)
+    return ([call for call in calls if call.task.backend == alias] for alias in aliases)
 
 
 _INSERT_EVENT = """/* dhara:publish */
@@ -284,4 +296,6 @@ def _replay_batch(missing: QuerySet[Event], subscriber: Task) -> int:
 
 def _restore_arguments(event: Event, subscriber: Task) -> dict[str, Any]:
     stored = payload.read(json.dumps(event.payload))
+    if stored.types == _BY_ANNOTATIONS:
+        return from_json(subscriber, [], stored.kwargs, max_bytes=len(stored.text))[1]
     return restore_call(subscriber, [], stored.kwargs, stored.types)[1]

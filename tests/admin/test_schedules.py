@@ -2,6 +2,7 @@
 
 import re
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 
 import pytest
 from django.contrib.admin.models import LogEntry
@@ -15,6 +16,7 @@ from django_dhara.models import Schedule, Slot, Task
 from django_dhara.schedules.define import define
 from django_dhara.states import State
 from tests.app.tasks import add, count
+from tests.app.typed import Line, describe
 from tests.support.admin import a_client, is_not_pressed, messages, second_database, shown  # noqa: F401
 from tests.support.rows import a_task, ago, ahead
 
@@ -320,7 +322,7 @@ def test_a_new_name_or_new_arguments_keep_the_next_slot(client):
         ({"interval_0": "5"}, "cron", "either a cron expression or an interval"),
         ({"cron": "", "interval_0": "0.1", "interval_1": "seconds"}, "interval", "between one second and"),
         ({"time_zone": "Mars/Base"}, "time_zone", "time zone 'Mars/Base'"),
-        ({"missed": "3"}, "overlap", "side by side"),
+        ({"missed": "3"}, "overlap", "several runs at once"),
         ({"missed": "1001"}, "missed", "1000"),
         ({"jitter": "-1"}, "jitter", "between 0 and 86400"),
         ({"priority": "1000"}, "priority", "priority"),
@@ -398,6 +400,23 @@ def test_the_form_does_not_show_hidden_arguments_and_keeps_them(client, settings
     assert (changed.cron, changed.payload["args"]) == ("0 4 * * *", ["secret"])
     other = {**empty, "function": count.module_path, "revision": changed.revision}
     assert "missing a required argument" in client.post(page_of(made, "edit"), other).context["form"].errors["args"][0]
+
+
+@pytest.mark.parametrize("is_hidden", [False, True])
+def test_the_form_converts_arguments_on_request_and_keeps_their_types(client, settings, is_hidden):
+    form = a_form(function=describe.module_path, args='[{"price": "x"}]', kwargs="", typed="on")
+    assert "args[0].price: expected a decimal number" in shown(client.post(ADD, form))
+    client.post(ADD, form | {"args": '[{"price": 9.9}]'})
+    made = schedules.get("mine")
+    settings.DHARA = {"REDACT": "cannot.be_imported"} if is_hidden else {}
+    initial = client.get(page_of(made, "edit")).context["form"].initial
+    assert (initial["typed"], "9.9" in initial["args"]) == (True, not is_hidden)
+    form |= {"args": initial["args"], "revision": made.revision, "cron": "0 4 * * *"}
+    if is_hidden:
+        assert "enter the arguments again" in shown(client.post(page_of(made, "edit"), form | {"typed": ""}))
+    client.post(page_of(made, "edit"), form)
+    assert schedules.get("mine").cron == "0 4 * * *"
+    assert describe.get_result(schedules.run_now("mine")).args == [Line(Decimal("9.9"))]
 
 
 # The page of a task

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from django_dhara.models import BulkChange, Task
 from django_dhara.states import State
+from tests.app.typed import echo
 from tests.support.api import BASE, Api, a_secret, rows
 from tests.support.api_calls import CALLS
 from tests.support.effort import examples
@@ -26,7 +27,7 @@ TRAPS = [
 ]  # fmt: skip
 NAMES = [
     "type", "payload", "queue", "priority", "run_at", "max_attempts", "idempotency_key", "status", "cursor", "limit",
-    "offset", "backend", "retrying", "created_after", "created_before", "tasks", "range", "odd", "", "\0",
+    "offset", "backend", "retrying", "created_after", "created_before", "tasks", "range", "odd", "", "\0", "typed",
 ]  # fmt: skip
 #: Bodies that are not JSON, or that exceed a parser's limits.
 HEAPS = [
@@ -90,6 +91,13 @@ def test_any_body_and_any_query(caller, name, data, query, content_type):
     before = rows()
     path = f"{path_of(name)}?{query}"
     holds_together(caller(CALLS[name][0], path, data=data, content_type=content_type), before)
+
+
+@fuzzed
+@given(value=values | values.map(lambda price: {"lines": [{"price": price}]}))
+def test_any_typed_argument(caller, value):
+    before, body = rows(), {"type": echo.module_path, "payload": {"value": value}, "typed": True}
+    holds_together(caller.post("/tasks", body), before)
 
 
 @fuzzed

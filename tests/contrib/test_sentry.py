@@ -2,6 +2,7 @@
 
 import json
 import logging
+from decimal import Decimal
 
 import pytest
 import sentry_sdk
@@ -126,6 +127,12 @@ def test_task_arguments_are_removed_from_the_queries_in_other_events(db, events)
     assert "the-secret" not in queries
     sends_values = sentry_sdk.get_client().options.get("data_collection", {}).get("database_query_data", False)
     assert ("the-projects-own" in queries) == sends_values
+
+
+def test_typed_arguments_are_sent_in_their_stored_form(db, events_with_arguments):
+    tasks.fail_with.using(max_attempts=1).enqueue({Decimal("9.90")})
+    run_all()
+    assert events_with_arguments[0]["contexts"]["dhara"]["args"] == [["9.90"]]
 
 
 def test_arguments_are_sent_with_sentry_arguments(db, events_with_arguments):

@@ -23,8 +23,10 @@ from django.utils.translation import gettext_lazy
 from django_dhara.admin.schedule_pages import schedule_data
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import InvalidTask
-from django_dhara.encoding.payload import check_text, without_types
-from django_dhara.errors import DharaError
+from django_dhara.encoding import payload
+from django_dhara.encoding.from_json import from_json
+from django_dhara.encoding.payload import check_text
+from django_dhara.errors import DharaError, PayloadError
 from django_dhara.schedules.define import MAX_NAME_LENGTH, Definition, build_definition, decode_task_options
 from django_dhara.schedules.options import MISSED, Recurrence, cron, every, get_time_zone
 from django_dhara.tasks import Call, registry
@@ -116,6 +118,14 @@ class ScheduleForm(forms.Form):
         label=gettext_lazy("Keyword arguments"),
         widget=forms.Textarea(attrs={"rows": 2, "spellcheck": "false"}),
         help_text=gettext_lazy('A JSON object, such as {"language": "de"}.'),
+    )
+    typed = forms.BooleanField(
+        label=gettext_lazy("Convert the arguments"),
+        required=False,
+        help_text=gettext_lazy(
+            'Gives the arguments the types of the function\'s annotations, such as a date for "2030-01-31" or a model '
+            "instance for its primary key."
+        ),
     )
     cron = forms.CharField(
         label=gettext_lazy("Cron expression"),
@@ -229,12 +239,41 @@ class ScheduleForm(forms.Form):
         task = self._build_task()
         if self.when is None or task is None or {"name", "args", "kwargs"} - self.cleaned_data.keys():
             return
-        args, kwargs = self._get_arguments()
+        args, kwargs = self.cleaned_data["args"], self.cleaned_data["kwargs"]
         with self._report_errors_on("args" if args or not kwargs else "kwargs"):
+            # Do not pass hidden arguments to a different function, whose redaction rules might reveal them.
+            if self.hides_arguments and not (args or kwargs) and self._is_same_function():
+                self._keep_arguments(task, self.when)
+            elif call := self._build_call(task, args, kwargs):
+                self.definition = self._build_definition(call, self.when)
+
+    def _build_definition(self, call: Call, when: Recurrence) -> Definition:
+        max_bytes = self.backend.settings.max_payload_bytes
+        return build_definition(self.cleaned_data["name"], "ADMIN", when, call, max_bytes=max_bytes)
+
+    def _keep_arguments(self, task: Any, when: Recurrence) -> None:
+        """Set `self.definition` with the stored arguments, including their types."""
+        if self.cleaned_data["typed"] != payload.is_typed(self.row.payload):
+            self.add_error("typed", _("To change this option, enter the arguments again."))
+            return
+        stored = self._stored_call()
+        definition = self._build_definition(Call(task, tuple(stored.args), stored.kwargs), when)
+        self.definition = definition._replace(payload=stored.text)
+
+    def _build_call(self, task: Any, args: list[Any], kwargs: dict[str, Any]) -> Call | None:
+        """Return the call, with converted arguments if the user has asked for that, or None after an error."""
+        if self.cleaned_data["typed"]:
+            previous = self._stored_call() if self._is_same_function() and payload.is_typed(self.row.payload) else None
             max_bytes = self.backend.settings.max_payload_bytes
-            self.definition = build_definition(
-                self.cleaned_data["name"], "ADMIN", self.when, Call(task, tuple(args), kwargs), max_bytes=max_bytes
-            )
+            try:
+                args, kwargs = from_json(task, args, kwargs, max_bytes=max_bytes, previous=previous)
+            except PayloadError as error:
+                self.add_error("kwargs" if str(error).startswith("kwargs") else "args", str(error))
+                return None
+        return Call(task, tuple(args), kwargs)
+
+    def _stored_call(self) -> payload.Encoded:
+        return payload.read(json.dumps(self.row.payload))
 
     def _build_recurrence(self) -> None:
         """Set `self.when`. Each option is first validated separately, so errors appear next to the right field."""
@@ -278,13 +317,6 @@ class ScheduleForm(forms.Form):
                 self.backend.validate_task(task)
         return None if {"queue", "priority"} & self.errors.keys() else task
 
-    def _get_arguments(self) -> tuple[list[Any], dict[str, Any]]:
-        args, kwargs = self.cleaned_data["args"], self.cleaned_data["kwargs"]
-        # Do not pass hidden arguments to a different function, whose redaction rules might reveal them.
-        if self.hides_arguments and not (args or kwargs) and self._is_same_function():
-            return self.row.payload["args"], self.row.payload["kwargs"]
-        return args, kwargs
-
     @contextmanager
     def _report_errors_on(self, field: str) -> Iterator[None]:
         try:
@@ -301,16 +333,19 @@ def _time_zone_names() -> list[str]:
 
 def _has_hidden_arguments(row: Any) -> bool:
     arguments = schedule_data.arguments(row)
-    return arguments.is_hidden or (arguments.is_redacted and json.loads(arguments.text) != without_types(row.payload))
+    return arguments.is_hidden or (
+        arguments.is_redacted and json.loads(arguments.text) != payload.without_types(row.payload)
+    )
 
 
 def _initial_data(row: Any) -> dict[str, Any]:
-    payload = {"args": [], "kwargs": {}} if _has_hidden_arguments(row) else row.payload
+    shown = {"args": [], "kwargs": {}} if _has_hidden_arguments(row) else row.payload
     return {
         "name": row.name,
         "function": row.function,
-        "args": json.dumps(payload["args"], ensure_ascii=False) if payload["args"] else "",
-        "kwargs": json.dumps(payload["kwargs"], ensure_ascii=False) if payload["kwargs"] else "",
+        "args": json.dumps(shown["args"], ensure_ascii=False) if shown["args"] else "",
+        "kwargs": json.dumps(shown["kwargs"], ensure_ascii=False) if shown["kwargs"] else "",
+        "typed": payload.is_typed(row.payload),
         "cron": row.cron,
         "time_zone": row.time_zone,
         "interval": row.every_seconds,

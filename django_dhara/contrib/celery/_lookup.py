@@ -105,12 +105,9 @@ def iter_successors(result: TaskResult) -> Iterator[TaskResult]:
     """Yield the task itself or, if it was replaced, the tasks that replaced it."""
     pending = [result]
     for each in pending:  # the list grows during the loop
-        if (
-            each.state == State.COMPLETED
-            and not each.reason
-            and _values.get_kind(each.return_value) == _values.REPLACED
-        ):
-            map_nested(each.return_value[_values.VALUE], lambda id_: pending.append(get_backend().get_result(id_)))
+        stored: Any = getattr(each, "_return_value", None)  # `return_value` would load a typed result's instances
+        if each.state == State.COMPLETED and not each.reason and _values.get_kind(stored) == _values.REPLACED:
+            map_nested(stored[_values.VALUE], lambda id_: pending.append(get_backend().get_result(id_)))
         else:
             yield each
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django_dhara.access.redaction import is_redacting
 from django_dhara.contrib.celery import _graph, _lookup, _notes, _order, _values, states
 from django_dhara.contrib.celery.exceptions import TaskError, TaskRevokedError
-from django_dhara.errors import PayloadError, ResultMissing
+from django_dhara.errors import PayloadError
 from django_dhara.states import State
 
 if TYPE_CHECKING:
@@ -28,12 +28,12 @@ class Status(NamedTuple):
 
 
 class MissingValue(NamedTuple):
-    """Marks a successful task whose result could not be stored.
+    """Marks a successful task whose result could not be stored or restored.
 
     Reading `result` raises an exception, but reading `state` still works.
     """
 
-    error: ResultMissing
+    error: PayloadError
 
 
 def get_status(result: TaskResult) -> Status:
@@ -68,7 +68,7 @@ def _reported_status(source: TaskResult, default: str | None = None) -> Status |
 def _decode_result(result: TaskResult) -> Any:
     try:
         return _lookup.decode(_lookup.stored_value(result))
-    except ResultMissing as error:
+    except PayloadError as error:
         return MissingValue(error)
 
 

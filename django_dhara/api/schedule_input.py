@@ -1,0 +1,125 @@
+"""Turns a request into the definition of a schedule."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+from django_dhara import cron, every
+from django_dhara.api import enqueue, schedule_schemas, serializers
+from django_dhara.api.access import Caller
+from django_dhara.api.problems import Problem
+from django_dhara.api.schemas import NewTask
+from django_dhara.encoding import payload
+from django_dhara.errors import ArgumentsError, PayloadError, ScheduleError
+from django_dhara.schedules.define import Definition, build_definition
+from django_dhara.schedules.options import Recurrence
+from django_dhara.tasks import registry
+from django_dhara.tasks.backends import backend_of
+
+_T = TypeVar("_T")
+
+
+class CurrentCall(NamedTuple):
+    """The call of the schedule that a request replaces."""
+
+    function: str
+    #: The payload as JSON text, with and without its type notes.
+    stored: str
+    plain: str
+
+
+def build(name: str, item: schedule_schemas.NewSchedule, caller: Caller, current: CurrentCall | None) -> Definition:
+    """Build the definition that a request describes.
+
+    Args:
+        current: the call of the existing schedule, if its arguments are typed or the request asks to keep them.
+
+    Raises:
+        Problem: a field is invalid, or the caller does not have access to the queue.
+    """
+    try:
+        stored = payload.read(current.stored) if current else None
+    except PayloadError as error:
+        raise Problem("invalid", f"The existing schedule is not valid: {error}.", field="payload") from None
+    was_typed = bool(stored and stored.types)
+    is_typed = was_typed if item.typed is None else item.typed
+    # Hidden arguments must not pass to another function, whose redaction rules might reveal them.
+    is_same = current and current.function in registry.names_of(enqueue.get_registered_task(item.type))
+    if (
+        current
+        and stored
+        and is_same
+        and item.payload in (None, serializers.redacted_payload(current.function, current.plain))
+    ):
+        if is_typed == was_typed:
+            return _keep_arguments(name, item, caller, stored)
+        if item.payload is None:
+            raise Problem("invalid", "To change typed, send the arguments as well.", field="typed")
+    if item.payload is None:
+        detail = "There is no schedule of this function with this name, so there are no arguments to keep."
+        raise Problem("invalid", detail, field="payload")
+    return _build(name, item.model_copy(update={"typed": is_typed}), caller, stored if is_same else None)
+
+
+def _keep_arguments(
+    name: str, item: schedule_schemas.NewSchedule, caller: Caller, stored: payload.Encoded
+) -> Definition:
+    """Build a definition with the stored arguments. An error must not quote them, because they may be hidden."""
+    update = {"payload": {"args": stored.args, "kwargs": stored.kwargs}, "typed": stored.types is not None}
+    try:
+        return _build(name, item.model_copy(update=update), caller, stored)._replace(payload=stored.text)
+    except Problem as problem:
+        if not problem.field.startswith("payload"):
+            raise
+    raise Problem("invalid", "The stored arguments no longer fit the function. Send new ones.", field="payload")
+
+
+def _build(
+    name: str, item: schedule_schemas.NewSchedule, caller: Caller, previous: payload.Encoded | None
+) -> Definition:
+    task = NewTask.model_validate(item.model_dump(include={"type", "payload", "typed", "queue", "priority"}))
+    call, recurrence = enqueue.build_call(task, caller, previous), _build_recurrence(item)
+    try:
+        return build_definition(
+            name, "PROGRAM", recurrence, call, max_bytes=backend_of(call.task).settings.max_payload_bytes
+        )
+    except (ArgumentsError, PayloadError) as error:
+        raise enqueue.payload_problem(error, task.payload) from None
+    except ScheduleError as error:
+        raise Problem("invalid", str(error), field="type") from None
+
+
+def _build_recurrence(item: schedule_schemas.NewSchedule) -> Recurrence:
+    """Build the requested recurrence. Options are added one by one, so that an error can name the invalid field."""
+    if item.start and item.end and item.end < item.start:
+        raise Problem("invalid", "end is before start.", field="end")
+    factory = _recurrence_factory(item)
+    recurrence = _call_for_field("every" if item.cron is None else "cron", factory)
+    for field in ("missed", "overlap", "start", "end", "jitter"):
+        if (value := getattr(item, field)) is not None:
+            factory = partial(factory, **{field: value})
+            recurrence = _call_for_field(field, factory)
+    return recurrence
+
+
+def _recurrence_factory(item: schedule_schemas.NewSchedule) -> Callable[..., Recurrence]:
+    """Return `cron()` or `every()` as a partial, bound to the request's cron expression or interval."""
+    if (item.cron is None) == (item.every is None):
+        raise Problem("invalid", "Set either cron or every, but not both.", field="cron")
+    if item.cron is None:
+        if item.tz is not None:
+            raise Problem("invalid", "A time zone can only be used with cron.", field="tz")
+        return partial(every, seconds=item.every or 0)
+    _call_for_field("tz", lambda: cron("@daily", tz=item.tz))
+    return partial(cron, item.cron, tz=item.tz)
+
+
+def _call_for_field(field: str, factory: Callable[[], _T]) -> _T:
+    try:
+        return factory()
+    except (ScheduleError, OverflowError) as error:
+        mentions_python_api = "every(" in str(error) or "jitter=" in str(error)
+        hint = ' In this API, use the "every" and "jitter" fields, in seconds.' if mentions_python_api else ""
+        raise Problem("invalid", f"{error}{hint}", field=field) from None

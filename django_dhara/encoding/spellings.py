@@ -1,0 +1,207 @@
+"""Reads single values, such as a date, an enum member or a primary key, from JSON that a person or a program wrote.
+
+Each `read` function takes the JSON value and `exact`. With `exact=True`, it accepts only the form in which such a value
+is stored; that is how a union chooses between its members. It raises an exception if the value does not fit.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from base64 import b64decode
+from collections.abc import Callable
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum, Flag
+from functools import lru_cache, reduce
+from math import isfinite
+from operator import or_
+from typing import Any, NamedTuple, TypeVar
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+from django.db import router
+from django.db.models import Model
+from django.utils import dateparse
+
+from django_dhara.encoding.jsonb import MAX_DIGITS
+from django_dhara.encoding.restore import deferred_instance
+from django_dhara.encoding.typed import to_plain
+
+#: Longer text is not a date, a duration or the like, and is rejected before it is parsed.
+MAX_TEXT = 200
+_SECONDS = {"w": 604_800, "d": 86_400, "h": 3600, "m": 60, "s": 1}
+_BOOLEANS = {"true": True, "false": False, "1": True, "0": False}
+
+_T = TypeVar("_T")
+
+
+class Scalar(NamedTuple):
+    """How to read the values of one class."""
+
+    #: Completes the sentence "expected …" in an error message.
+    expected: str
+    read: Callable[[Any, bool], Any]
+
+
+def _require(condition: object) -> None:
+    if not condition:
+        raise ValueError("the value does not fit")
+
+
+def _found(value: _T | None) -> _T:
+    if value is None:
+        raise ValueError("the value does not fit")
+    return value
+
+
+def _text(value: Any, exact: bool = False, stored_form: str = "") -> str:
+    """Return short text without surrounding spaces. If `exact`, it must start with the pattern `stored_form`."""
+    _require(type(value) is str and len(value) <= MAX_TEXT and (not exact or re.match(stored_form, value)))
+    return str(value).strip()
+
+
+def _read_none(value: Any, exact: bool) -> None:
+    _require(value is None)
+
+
+def _read_str(value: Any, exact: bool) -> Any:
+    _require(type(value) is str)
+    return value
+
+
+def _read_bool(value: Any, exact: bool) -> bool:
+    if type(value) is bool:
+        return value
+    _require(not exact and type(value) in (str, int))
+    return _BOOLEANS[_text(str(value)).lower()]
+
+
+def _read_int(value: Any, exact: bool) -> int:
+    if type(value) is int:
+        return value
+    _require(not exact)
+    return int(value if type(value) is float and value.is_integer() else _text(value))
+
+
+def _read_float(value: Any, exact: bool) -> float:
+    _require(type(value) is float or not exact)
+    number = float(value if type(value) in (int, float) else _text(value))
+    _require(isfinite(number))
+    return number
+
+
+def _read_decimal(value: Any, exact: bool) -> Decimal:
+    _require(type(value) is str or (type(value) in (int, float) and not exact))
+    number = Decimal(str(value))
+    _require(number.is_finite() and abs(number.adjusted()) <= MAX_DIGITS)
+    return number
+
+
+def _read_bytes(value: Any, exact: bool) -> bytes:
+    return b64decode(_read_str(value, exact), validate=True)
+
+
+def _read_uuid(value: Any, exact: bool) -> UUID:
+    return UUID(_text(value, exact, r"\w{8}-"))
+
+
+def _read_date(value: Any, exact: bool) -> date:
+    return _found(dateparse.parse_date(_text(value, exact, r"\d{4}-\d\d-\d\d$")))
+
+
+def _read_time(value: Any, exact: bool) -> time:
+    text = _text(value, exact, r"\d\d:\d\d")
+    _require(":" in text)  # Python would read "2026" as 20:26
+    return time.fromisoformat(f"0{text}" if text[1:2] == ":" else text)
+
+
+def _read_datetime(value: Any, exact: bool) -> datetime:
+    """Read ISO 8601 text, which may end in the name of a time zone, as in RFC 9557: `…T09:00[Europe/Berlin]`."""
+    text, _, zone = _text(value, exact, r"\d{4}-\d\d-\d\d.\d\d:").removesuffix("]").partition("[")
+    parsed = _found(dateparse.parse_datetime(text))
+    if not zone:
+        return parsed
+    return parsed.astimezone(ZoneInfo(zone)) if parsed.tzinfo else parsed.replace(tzinfo=ZoneInfo(zone))
+
+
+def _read_timedelta(value: Any, exact: bool) -> timedelta:
+    if type(value) in (int, float) and not exact:
+        return timedelta(seconds=value)
+    text = _text(value, exact, "-?P")
+    if re.fullmatch(r"(\d+ ?[wdhms] ?)+", text):
+        return timedelta(seconds=sum(int(n) * _SECONDS[unit] for n, unit in re.findall(r"(\d+) ?([wdhms])", text)))
+    _require(re.search(r"\d", text))  # Django would read "" as zero
+    return _found(dateparse.parse_duration(text))
+
+
+SCALARS: dict[type, Scalar] = {
+    type(None): Scalar("null", _read_none),
+    str: Scalar("a string", _read_str),
+    bool: Scalar("true or false", _read_bool),
+    int: Scalar("an integer", _read_int),
+    float: Scalar("a number", _read_float),
+    bytes: Scalar("bytes in Base64", _read_bytes),
+    Decimal: Scalar('a decimal number such as "9.90"', _read_decimal),
+    UUID: Scalar("a UUID", _read_uuid),
+    date: Scalar('a date such as "2030-01-31"', _read_date),
+    time: Scalar('a time such as "08:30"', _read_time),
+    datetime: Scalar('a date and time such as "2030-01-31T08:30:00Z"', _read_datetime),
+    timedelta: Scalar('a number of seconds or a duration such as "1h30m"', _read_timedelta),
+}
+
+
+def choice_of(options: tuple[Any, ...]) -> Scalar:
+    """Return a reader for one of several values, such as those of a `Literal`. An enum member may be given by name."""
+    stored = {_to_json(to_plain(option)): option for option in reversed(options)}
+    others = {text.lower(): option for text, option in stored.items()}
+    others |= {option.name.lower(): option for option in options if isinstance(option, Enum) and option.name}
+
+    def read(value: Any, exact: bool) -> Any:
+        text = _to_json(value)
+        if exact or text in stored:
+            return stored[text]
+        named = [option for option in options if isinstance(option, Enum) and option.name == value]
+        return named[0] if named else others[_text(value).lower()]
+
+    shown = [*reversed(stored)]
+    return Scalar(f"one of {', '.join(shown[:10])}{', …' * (len(shown) > 10)}", read)
+
+
+def _to_json(value: Any) -> str:
+    return json.dumps(value, sort_keys=True, ensure_ascii=False, default=repr)
+
+
+@lru_cache(maxsize=1000)
+def member_of(cls: type[Enum]) -> Scalar:
+    """Return a reader for an enum. Flags can be combined, as a number or as text such as "READ|WRITE"."""
+    choice = choice_of(tuple(cls.__members__.values()))
+
+    def read(value: Any, exact: bool) -> Any:
+        if not issubclass(cls, Flag):
+            return choice.read(value, exact)
+        if type(value) is int:
+            return cls(value)
+        return reduce(or_, (choice.read(name, exact) for name in _text(value).split("|")))
+
+    return Scalar(choice.expected, read)
+
+
+def instance_of(cls: type[Model]) -> Scalar:
+    """Return a reader for a primary key. It runs no query, and gives an instance whose other fields are deferred."""
+    meta = cls._meta
+    is_composite = len(meta.pk_fields) > 1
+
+    def read(value: Any, exact: bool) -> Model:
+        _require(isinstance(value, list) == is_composite)
+        parts = value if is_composite else [value]
+        _require(all(type(part) is str or (type(part) is int and abs(part) < 2**63) for part in parts))
+        instance = deferred_instance(cls, value, router.db_for_write(cls))
+        for field, part in zip(meta.pk_fields, parts, strict=True):
+            key = getattr(instance, field.attname)
+            _require(key is not None and (type(part) is str or not isinstance(key, UUID)))  # Django reads 7 as a UUID
+            _require(not exact or (type(key) is int) == (type(part) is int))
+        return instance
+
+    parts_shown = f" as [{', '.join(field.name for field in meta.pk_fields)}]" if is_composite else ""
+    return Scalar(f"a primary key of {meta.label}{parts_shown}", read)
