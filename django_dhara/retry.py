@@ -10,17 +10,17 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
 from random import uniform
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 from django_dhara.durations import to_seconds, to_timedelta
 
 if TYPE_CHECKING:
-    from django.tasks import TaskResult
+    from django_dhara.results import TaskResult
 
 __all__ = ["MAX_DELAY", "NEVER", "Backoff", "by_exception", "constant", "delay_from", "exponential", "full_jitter"]
 
 #: Returns the time until the next attempt, or None for no retry.
-Backoff: TypeAlias = Callable[[BaseException, "TaskResult[..., Any]"], float | timedelta | None]
+Backoff: TypeAlias = Callable[[BaseException, "TaskResult"], float | timedelta | None]
 
 #: The longest delay, in seconds. A larger value is rejected, because it is probably milliseconds or a timestamp.
 MAX_DELAY = 31 * 24 * 3600.0
@@ -66,7 +66,7 @@ class Exponential:
                 f"exponential backoff requires 0 < base <= cap, in seconds, but got {self.base!r} and {self.cap!r}"
             )
 
-    def __call__(self, exception: BaseException, task_result: "TaskResult[..., Any]") -> float:
+    def __call__(self, exception: BaseException, task_result: "TaskResult") -> float:
         return full_jitter(task_result.attempts, base=self.base, cap=self.cap)
 
 
@@ -82,7 +82,7 @@ class Constant:
                 f"a constant backoff must be a number of seconds from 0 to {MAX_DELAY:.0f}, not {self.seconds!r}"
             )
 
-    def __call__(self, exception: BaseException, task_result: "TaskResult[..., Any]") -> float:
+    def __call__(self, exception: BaseException, task_result: "TaskResult") -> float:
         return to_seconds(self.seconds)
 
 
@@ -90,7 +90,7 @@ class Constant:
 class Never:
     """The type of `NEVER`."""
 
-    def __call__(self, exception: BaseException, task_result: "TaskResult[..., Any]") -> None:
+    def __call__(self, exception: BaseException, task_result: "TaskResult") -> None:
         return None
 
 
@@ -105,7 +105,7 @@ class ByException:
     policies: tuple[tuple[type[BaseException], Backoff], ...]
     default: Backoff = field(default_factory=Exponential)
 
-    def __call__(self, exception: BaseException, task_result: "TaskResult[..., Any]") -> float | timedelta | None:
+    def __call__(self, exception: BaseException, task_result: "TaskResult") -> float | timedelta | None:
         for exception_class, policy in self.policies:
             if isinstance(exception, exception_class):
                 return policy(exception, task_result)
@@ -171,7 +171,7 @@ def _to_policy(value: Backoff | float | timedelta | None) -> Backoff:
 
 
 def delay_from(
-    backoff: Backoff, exception: BaseException, task_result: "TaskResult[..., Any]", *, default: Backoff
+    backoff: Backoff, exception: BaseException, task_result: "TaskResult", *, default: Backoff
 ) -> tuple[float | None, BaseException | None]:
     """Call a backoff policy and return the delay before the next attempt. This never raises an exception.
 
@@ -196,7 +196,7 @@ def delay_from(
 
 
 def _call_backoff_policy(
-    policy: Backoff, exception: BaseException, task_result: "TaskResult[..., Any]"
+    policy: Backoff, exception: BaseException, task_result: "TaskResult"
 ) -> tuple[float | None, BaseException | None]:
     try:
         value: object = policy(exception, task_result)

@@ -84,6 +84,10 @@ class Topic:
     keep: timedelta = timedelta()
     backend: str = "default"
 
+    if TYPE_CHECKING:  # `keep` may be given in seconds
+
+        def __init__(self, name: str, keep: float | timedelta = ..., backend: str = ...) -> None: ...
+
     def __post_init__(self) -> None:
         check_text(self.name, "the name of a topic", max_length=MAX_TOPIC_LENGTH)
         object.__setattr__(self, "keep", parse_duration(self.keep, "keep"))

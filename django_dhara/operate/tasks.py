@@ -16,7 +16,7 @@ from uuid import UUID
 
 from django.db import transaction
 
-from django_dhara.compat import TaskResultDoesNotExist, task_enqueued
+from django_dhara.compat import TaskResult, TaskResultDoesNotExist, task_enqueued
 from django_dhara.database import sql
 from django_dhara.database.blocking import blocking
 from django_dhara.database.locking import lock_tasks
@@ -28,9 +28,9 @@ from django_dhara.tasks.calls import to_task_id
 from django_dhara.tasks.options import check_queue
 
 if TYPE_CHECKING:
+    from django_dhara import models
     from django_dhara.backend import DharaBackend
     from django_dhara.lifecycle import CancelAnswer, Tally
-    from django_dhara.results import TaskResult
 
 
 #: The operations that can be applied to tasks. `copy` reruns a task as a new one, and `snooze` delays a task.
@@ -41,11 +41,13 @@ MAX_SNOOZE = 10 * 365 * 86_400.0
 
 
 @overload
-def cancel(task: TaskResult | str | UUID, *, backend: str = "default") -> CancelAnswer: ...  # type: ignore[overload-overlap]
+def cancel(task: TaskResult | models.Task | str | UUID, *, backend: str = "default") -> CancelAnswer: ...  # type: ignore[overload-overlap]
 
 
 @overload
-def cancel(task: Iterable[TaskResult | str | UUID], *, backend: str = "default") -> list[CancelAnswer]: ...
+def cancel(
+    task: Iterable[TaskResult | models.Task | str | UUID], *, backend: str = "default"
+) -> list[CancelAnswer]: ...
 
 
 @blocking()
@@ -72,7 +74,7 @@ def cancel(task: Any, *, backend: str = "default") -> CancelAnswer | list[Cancel
 
 
 @blocking()
-def revive(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
+def revive(task: TaskResult | models.Task | str | UUID, *, backend: str = "default") -> bool:
     """Put a DEAD or CANCELED task back into its queue, and reset its attempt count. Its history is kept.
 
     Args:
@@ -88,7 +90,7 @@ def revive(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
 
 
 @blocking()
-def run_now(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
+def run_now(task: TaskResult | models.Task | str | UUID, *, backend: str = "default") -> bool:
     """Run a task as soon as possible if it is scheduled for later or waiting for a retry.
 
     If the task is already due or running, the delay of its next snooze or retry is skipped instead.
@@ -108,7 +110,7 @@ def run_now(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
     return bool(_change_one("run_now", task, backend))
 
 
-def _change_one(verb: Verb, task: TaskResult | str | UUID, alias: str) -> Any:
+def _change_one(verb: Verb, task: TaskResult | models.Task | str | UUID, alias: str) -> Any:
     task_id = to_task_id(task)
     tally = change(verb, [task_id], database=get_dhara_backend(alias).settings.database, wait=True)
     if tally.missing:

@@ -24,11 +24,9 @@ PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
 EXAMPLE = re.compile(r"^ *```python\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 #: Examples may leave out annotations, but their functions are still checked.
 MYPY_SETTINGS = "# mypy: allow-untyped-defs, allow-incomplete-defs, allow-untyped-calls, no-warn-return-any"
-WRONG_LINES = {
-    number
-    for number, line in enumerate((HERE / "uses.py").read_text(encoding="utf-8").splitlines(), start=1)
-    if line.endswith("# wrong")
-}
+USES = dict(enumerate((HERE / "uses.py").read_text(encoding="utf-8").splitlines(), start=1))
+WRONG = {number for number, line in USES.items() if line.endswith("# wrong")}
+WRONG_WITH_STUBS = WRONG | {number for number, line in USES.items() if line.endswith("# wrong, with stubs")}
 
 
 @pytest.fixture(scope="module")
@@ -92,15 +90,15 @@ def pyright(folder, python=sys.executable):
     return [(Path(each["file"]).name, each["range"]["start"]["line"] + 1, each["message"]) for each in found]
 
 
-def assert_only_wrong_uses_are_reported(errors):
-    false_errors = [error for error in errors if error[0] != "uses.py" or error[1] not in WRONG_LINES]
+def assert_only_wrong_uses_are_reported(errors, required):
+    false_errors = [error for error in errors if error[0] != "uses.py" or error[1] not in WRONG_WITH_STUBS]
     assert not false_errors, "\n".join(f"{file}:{line}: {message}" for file, line, message in false_errors)
-    assert {line for _, line, _ in errors} == WRONG_LINES
+    assert [USES[line] for line in sorted(required - {line for _, line, _ in errors})] == []
 
 
 @pytest.mark.parametrize("check", [mypy, pyright])
 def test_only_the_wrong_uses_are_reported(project, check):
-    assert_only_wrong_uses_are_reported(check(project))
+    assert_only_wrong_uses_are_reported(check(project), WRONG_WITH_STUBS)
 
 
 def test_the_types_do_not_depend_on_django_stubs_or_django_tasks(tmp_path):
@@ -108,4 +106,4 @@ def test_the_types_do_not_depend_on_django_stubs_or_django_tasks(tmp_path):
     venv.create(tmp_path / ".venv")
     shutil.copy(HERE / "uses.py", tmp_path)
     errors = pyright(tmp_path, tmp_path / ".venv/bin/python")
-    assert_only_wrong_uses_are_reported(errors)
+    assert_only_wrong_uses_are_reported(errors, WRONG)

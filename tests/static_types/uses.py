@@ -1,6 +1,7 @@
 """Right and wrong uses of the public API. It is only type-checked, never run.
 
-mypy and pyright must both report each line that ends with "# wrong", and no other line.
+mypy and pyright must both report each line that ends with "# wrong", and no other line. They can only report
+those with "# wrong, with stubs" if they know the base classes from django-stubs.
 """
 
 from collections.abc import Sequence
@@ -9,6 +10,7 @@ from typing import Any, NoReturn, assert_type
 
 import django_dhara
 from django_dhara import Call, Context, Limit, Task, TaskResult, batch, chain, cron, enqueue_many, on, task
+from django_dhara.contrib.celery import shared_task
 
 
 @task
@@ -98,7 +100,7 @@ def arguments() -> None:
     label.using(priority=1).using(run_after=60).enqueue("seven")  # wrong
     label.bind("seven")  # wrong
     label.call("seven")  # wrong
-    label(7)  # wrong
+    label(7)  # wrong, with stubs
     count.enqueue(1)  # wrong
     load.enqueue(7)  # wrong
     fail.enqueue(7)  # wrong
@@ -107,11 +109,21 @@ def arguments() -> None:
     reserve.enqueue("seven")  # wrong
 
 
+def wait_longer(error: BaseException, result: TaskResult) -> float:
+    return 60 * result.attempts
+
+
+@shared_task(bind=True)
+def from_celery(self: Any) -> None: ...
+
+
 def options(flag: bool) -> None:
+    task(backoff=wait_longer, keep=3600)
+    django_dhara.Topic("order.placed", keep=3600)
     task(takes_context=flag)
     task(priority="high")  # wrong
     task(max_retries=3)  # wrong
-    task(takes_context=True)(label_text)  # wrong
+    task(takes_context=True)(label_text)  # wrong, with stubs
     label.using(priority="high")  # wrong
     label.using(countdown=3)  # wrong
     django_dhara.shared_task()  # wrong
@@ -134,6 +146,7 @@ def results() -> None:
     assert_type(ping.call("db"), float)
     assert_type(thank.call(7), str)
     assert_type(notify.call(7), bool)
+    result.get()  # wrong, with stubs
     label_text(result.wait())  # wrong
 
 
@@ -160,12 +173,13 @@ def with_context(context: Context) -> None:
 def results_as_arguments() -> None:
     printed = label.enqueue(7)
     ship.enqueue(7, printed.as_argument())
+    ship.enqueue(7, printed)  # wrong, with stubs
     ship.enqueue(printed.as_argument(), "PARCEL-7")  # wrong
     labels = enqueue_many(label.bind(number) for number in range(3))
     merge.enqueue([each.as_argument() for each in labels])
     merge.enqueue([count.enqueue().as_argument()])  # wrong
     report.using(when="ended").enqueue(printed)
-    report.using(when="dead").enqueue(count.enqueue())  # wrong
+    report.using(when="dead").enqueue(count.enqueue())  # wrong, with stubs
 
 
 def flows(steps: list[Call]) -> None:
@@ -178,14 +192,14 @@ def flows(steps: list[Call]) -> None:
     enqueue_many([label.bind(7), count.bind()])
     batch([label.bind(7), count.bind()], then=count.bind())
     chain(*steps)
-    chain(label, count.bind())  # wrong
-    enqueue_many([label])  # wrong
+    chain(label, count.bind())  # wrong, with stubs
+    enqueue_many([label])  # wrong, with stubs
 
 
 def annotations() -> tuple[list[Task], list[TaskResult], list[Call]]:
     takes_text(load)
     takes_text(fetch)
-    takes_text(crawl)  # wrong
+    takes_text(crawl)  # wrong, with stubs
     return [label, crawl, fetch], [label.enqueue(7), count.enqueue()], [label.bind(7), Call(count)]
 
 

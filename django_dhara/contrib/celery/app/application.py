@@ -11,7 +11,7 @@ from pkgutil import resolve_name
 from socket import gethostname
 from threading import get_ident
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, overload
 
 from django.apps import apps
 
@@ -152,6 +152,11 @@ class Celery:
     def now(self) -> datetime:
         return datetime.now(self.timezone)
 
+    @overload
+    def task(self, function: Callable[..., Any], /, **options: Any) -> Any: ...
+    @overload
+    def task(self, /, **options: Any) -> Callable[[Callable[..., Any]], Any]: ...
+
     def task(self, function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
         """Turn a function into a task. All options except `base` and `bind` become task attributes; see `Task`."""
         if function is None:
@@ -233,6 +238,12 @@ class Celery:
 
 def app_or_default(app: Celery | None = None) -> Celery:
     return _state.get_current_app() if app is None else app
+
+
+@overload
+def shared_task(function: Callable[..., Any], /, **options: Any) -> Any: ...
+@overload
+def shared_task(**options: Any) -> Callable[[Callable[..., Any]], Any]: ...
 
 
 def shared_task(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:

@@ -107,7 +107,9 @@ class Settings(MutableMapping[str, Any]):
             )
         return value
 
-    __setattr__ = __setitem__
+    def __setattr__(self, name: str, value: Any) -> None:
+        self[name] = value
+
     __delattr__ = __delitem__
 
     def given(self) -> dict[str, str]:
