@@ -15,7 +15,7 @@ from django.utils.translation import gettext as _
 from django_dhara.admin import links
 from django_dhara.admin.migrated import has_tables
 from django_dhara.admin.queue_pages.queue_data import make_key as topic_key
-from django_dhara.admin.schedule_pages.schedule_data import key as schedule_key
+from django_dhara.admin.schedule_pages.schedule_data import make_key as schedule_key
 from django_dhara.admin.text import exact_time, format_name
 from django_dhara.encoding.payload import NEEDS_NEWER_WORKER, SLOT_KEY
 from django_dhara.models import Event, Schedule

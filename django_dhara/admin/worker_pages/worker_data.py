@@ -88,8 +88,13 @@ class Stack(NamedTuple):
         return visible_lines(self.text)
 
     # Old names, kept for backward compatibility.
-    where = location
-    shown = display_text
+    @property
+    def where(self) -> str:
+        return self.location
+
+    @property
+    def shown(self) -> str:
+        return self.display_text
 
 
 # A worker's response (the `answer` column) can be megabytes long, so only the part that is displayed is fetched.
