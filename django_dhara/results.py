@@ -235,6 +235,11 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
         await sync_to_async(self.refresh, thread_sensitive=True)()
 
 
+def has_typed_value(result: object) -> bool:
+    """Whether reading the result's `return_value` restores types, and may therefore load model instances."""
+    return isinstance(getattr(result, "_return_value", None), calls.TypedResult)
+
+
 def _describe_failure(result: TaskResult) -> str:
     """Describe a DEAD or CANCELED task: its id, its function, and the cause."""
     last = result.errors[-1] if result.errors else None

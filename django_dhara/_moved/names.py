@@ -646,6 +646,14 @@ RENAMED: dict[str, dict[str, str]] = {
         "transaction_ids": "check_transaction_ids",
     },
     "encoding.jsonb": {"UNFIT": "UNSTORABLE_CHARACTERS"},
+    "encoding.payload": {
+        "EXCEPTIONS_SHOWN": "encoding.tracebacks.EXCEPTIONS_SHOWN",
+        "INNER_FRAMES_SHOWN": "encoding.tracebacks.INNER_FRAMES_SHOWN",
+        "MAX_CLASS_PATH": "encoding.tracebacks.MAX_CLASS_PATH",
+        "NOTES_SHOWN": "encoding.tracebacks.NOTES_SHOWN",
+        "OUTER_FRAMES_SHOWN": "encoding.tracebacks.OUTER_FRAMES_SHOWN",
+        "TRACEBACK": "encoding.tracebacks.TRACEBACK",
+    },
     "enqueue": {
         "check": "enqueue.rows.build_row",
         "isolation_explained": "database.isolation.explain_isolation_errors",

@@ -1,7 +1,8 @@
 """Converts arguments, results and errors to what PostgreSQL stores, and back.
 
 calls.py         the entry point for the arguments and the result of a call
-payload.py       JSON arguments and results, errors, and names
+payload.py       JSON arguments and results, and names
+tracebacks.py    exceptions
 jsonb.py         which JSON values PostgreSQL refuses or changes
 typed.py         turns UUIDs, dataclasses and the like into plain JSON and a type note
 restore.py       rebuilds those values

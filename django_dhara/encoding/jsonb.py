@@ -358,6 +358,7 @@ _REMEDIES = {
     "django.db.models.query.QuerySet": "use a list of primary keys and fetch the objects in the task",
     "django.utils.functional.Promise": "use str(value)",
     "django.utils.functional.LazyObject": "use the object's primary key, or the value that it wraps",
+    "django_dhara.results.TaskResult": "use its id; a result can only be an argument itself, or in a list or dict",
     "builtins.object": "use str, int, float, bool, None, or lists and dicts of them",
 }
 

@@ -15,6 +15,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from django.apps import apps
+from django.core.exceptions import SynchronousOnlyOperation
 from django.db import DatabaseError, InterfaceError, router
 from django.db.models import Model
 from django.utils.dateparse import parse_duration
@@ -43,6 +44,8 @@ def restore(plain: Any, note: Note, annotation: Annotation, *, load: bool) -> An
     except (InstanceMissing, DatabaseError, InterfaceError, SoftTimeout, TaskTimeout):
         raise
     except Exception as error:  # the constructors of the classes are user code, and any program may write rows
+        if load and isinstance(error, SynchronousOnlyOperation):
+            raise
         cause = error if isinstance(error, PayloadError) else f"{type(error).__name__}: {error}"
         raise PayloadError(f"The stored value does not fit {annotation.label}. {cause}") from error
 

@@ -42,6 +42,7 @@ from django.db.models import Model
 from django.utils.duration import duration_iso_string
 from django.utils.functional import LazyObject
 
+from django_dhara.compat import DjangoTask, TaskResult
 from django_dhara.encoding.annotations import ANY_CLASS, Annotation, UnresolvedAnnotation, is_named_tuple
 from django_dhara.encoding.jsonb import Refused, Walk, class_name, key_path, normalise_leaf
 from django_dhara.errors import PayloadError, PayloadTypeError
@@ -94,7 +95,7 @@ def kind_of(cls: type) -> str | None:
     if issubclass(cls, Model):
         return "model"
     if is_dataclass(cls):
-        return "dataclass"
+        return None if issubclass(cls, (DjangoTask, TaskResult)) else "dataclass"  # type: ignore[misc]
     if is_named_tuple(cls):
         return "namedtuple"
     return "pydantic" if hasattr(cls, "model_construct") and hasattr(cls, "model_fields") else None
@@ -125,6 +126,7 @@ class _Converter:
     def convert(self, value: Any, annotation: Annotation, depth: int) -> Converted:
         cls = type(value)
         if cls in (str, int, bool) or value is None:
+            self._walk.charge(len(value) if cls is str else 0)
             return value, None
         if cls is float:
             return value, "float" if 1e16 <= abs(value) < inf else None  # jsonb would return an int
@@ -137,7 +139,9 @@ class _Converter:
         if kind := kind_of(cls):
             method: Callable[..., Converted] = getattr(self, f"_convert_{kind}")
             return method(value, annotation, depth)
-        return _convert_scalar(cls, value) or self._convert_container(value, annotation, depth)
+        scalar = _convert_scalar(cls, value)
+        self._walk.charge(len(scalar[0]) if scalar else 0)
+        return scalar or self._convert_container(value, annotation, depth)
 
     def _convert_container(self, value: Any, annotation: Annotation, depth: int) -> Converted:
         cls = type(value)

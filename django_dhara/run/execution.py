@@ -27,6 +27,7 @@ from django_dhara.compat import DjangoTask, TaskResult, task_backends, task_star
 from django_dhara.conf import Options
 from django_dhara.database import sql
 from django_dhara.encoding import calls, payload, rare_options
+from django_dhara.encoding.tracebacks import TRACEBACK
 from django_dhara.errors import (
     Cancel,
     DharaError,
@@ -42,6 +43,7 @@ from django_dhara.errors import (
 from django_dhara.flows import inputs
 from django_dhara.lifecycle import Claim, Ending
 from django_dhara.limits import keys
+from django_dhara.results import has_typed_value
 from django_dhara.run import backoff, checkpoints, soft_timeout, unstarted
 from django_dhara.run.context import Context, build_run_result
 from django_dhara.signals import calls_user_code, current_run, current_task, has_active_receivers, send_signal
@@ -121,6 +123,8 @@ class Run:
     kwargs: dict[str, Any] = field(default_factory=dict)
     #: The type notes of `args` and `kwargs`, for as long as those are in their stored form. Most tasks have none.
     types: payload.Types | None = None
+    #: The results among the arguments, if some have typed values. They are filled in when the arguments are restored.
+    typed_inputs: dict[str, Any] | None = None
     #: For `@on(task)`: the id and result of the task that triggered this one.
     follows: str | None = None
     followed: TaskResult | None = None
@@ -356,7 +360,11 @@ def _read_results(run: Run) -> None:
     """Load the results of other tasks that the function receives, either in its arguments or through `@on(task)`."""
     if run.inputs is not None:
         backend: Any = task_backends[run.alias]
-        run.args, run.kwargs = inputs.filled([run.args, run.kwargs], backend.read_inputs(run.claim.id), run.inputs)
+        results = backend.read_inputs(run.claim.id)
+        if run.inputs == "values" and any(map(has_typed_value, results.values())):
+            run.typed_inputs, run.types = results, run.types or payload.Types([], {})
+        else:
+            run.args, run.kwargs = inputs.filled([run.args, run.kwargs], results, run.inputs)
     if run.follows is not None:
         run.followed = task_backends[run.alias].get_result(run.follows)
 
@@ -366,6 +374,8 @@ def _restore_arguments(run: Run) -> None:
 
     This happens inside the hooks and the transaction of an atomic task, since a hook may choose the tenant's schema.
     """
+    if run.typed_inputs:
+        run.args, run.kwargs = inputs.filled([run.args, run.kwargs], run.typed_inputs, "values")
     try:
         run.args, run.kwargs = calls.restore_call(run.task, run.args, run.kwargs, run.types, load=True)
     except InstanceMissing as error:
@@ -461,7 +471,7 @@ def time_out(run: Run, place: TracebackType | None = None) -> tuple[Outcome, Tas
     error = TaskTimeout(f"the task did not finish within {run.timeout:g} s").with_traceback(place)
     described = describe(run, error)
     if run.seen:
-        stack = payload.clean_text(payload.TRACEBACK + run.seen, max_bytes=run.options.max_traceback_bytes * 3 // 4)
+        stack = payload.clean_text(TRACEBACK + run.seen, max_bytes=run.options.max_traceback_bytes * 3 // 4)
         described = replace(described, traceback=stack + described.traceback)
     delay = backoff.get_retry_delay(run, error, described)
     return (Discarded(described) if delay is None else TimedOut(described, delay)), error

@@ -36,11 +36,11 @@ def test_a_task_waits_for_another_and_the_flow_is_changed_as_a_whole(api):
 
 
 def test_a_task_says_why_its_result_is_missing(api):
-    given = give.enqueue("decimal")
+    given = give.enqueue("fraction")
     run_all()
     shown = api.get(f"/tasks/{given.id}").json()
     assert (shown["status"], shown["result"]) == ("COMPLETED", None)
-    assert shown["reason"].startswith("Its result could not be stored: result.total: decimal.Decimal")
+    assert shown["reason"].startswith("Its result could not be stored: result.total: fractions.Fraction")
 
 
 def test_enqueue_errors_name_their_field(api):

@@ -1,6 +1,6 @@
 """Tasks for flows."""
 
-from decimal import Decimal
+from fractions import Fraction
 
 from django_dhara import Cancel, Discard, task
 from tests.app.models import Note
@@ -31,7 +31,7 @@ def report(result):
 
 @task
 def give(what):
-    return {"decimal": {"total": Decimal("9.99")}, "large": "x" * 2_000_000, "nul": "\0", "none": None}[what]
+    return {"fraction": {"total": Fraction(1, 3)}, "large": "x" * 2_000_000, "nul": "\0", "none": None}[what]
 
 
 @task(atomic=True)

@@ -204,7 +204,7 @@ def test_a_schedule_may_be_a_plain_line_or_an_interval():
     ("given", "told"),
     [
         ("nightly", "work: 'nightly' is not a cron line"),
-        (["0 3 * * *", "0 4 * * *"], "give each a name"),
+        (["0 3 * * *", "0 4 * * *"], "give each a different name"),
         ({"hour": 3}, "or be a cron line or an interval, not {'hour': 3}"),
         (True, "not True"),
     ],

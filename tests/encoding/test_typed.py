@@ -340,7 +340,7 @@ def test_cycles_and_huge_values_are_refused_quickly():
         huge = [huge, huge]
     with pytest.raises(PayloadTooLarge):
         encode(huge, max_bytes=10_000)
-    with pytest.raises(PayloadError, match=r"args\[0\].extra: a str with a NUL"):
+    with pytest.raises(PayloadError, match=r"args\[0\].extra: found a NUL"):
         encode(Basket([], "\0"))
     with pytest.raises(PayloadError, match="two keys are both stored as"):
         encode({ID: 1, str(ID): 2})

@@ -388,7 +388,7 @@ def test_arguments_that_do_not_fit_are_refused_by_name_and_harm_no_transaction(d
         (float("nan"), PayloadError, r"args\[0\]"),
         ([float("inf")], PayloadError, r"args\[0\]\[0\]"),
         ("\ud800", PayloadError, r"args\[0\]"),
-        ({1, 2}, PayloadTypeError, r"args\[0\]"),
+        ({1j}, PayloadTypeError, r"args\[0\]"),
         (object(), PayloadTypeError, r"args\[0\]"),
         ({1: "a", "1": "b"}, PayloadError, r"args\[0\]"),
         ("x" * 1_100_000, PayloadTooLarge, r"1,?000,?000"),

@@ -1,5 +1,6 @@
 """Typed arguments and results work with each backend, each origin of a task and each option that reads arguments."""
 
+from contextlib import contextmanager
 from datetime import date, datetime
 from decimal import Decimal
 from uuid import UUID, uuid4
@@ -11,8 +12,9 @@ from django.contrib.auth.models import User
 from django_dhara import Limit, Topic, Unique, chain, cron, enqueue_many, every, limits, on, publish, schedules, task
 from django_dhara.database import sql
 from django_dhara.database.link_sql import IS_NEEDED
-from django_dhara.errors import IdempotencyConflict, InstanceMissing, ResultMissing
+from django_dhara.errors import IdempotencyConflict, InstanceMissing, PayloadTypeError, ResultMissing
 from django_dhara.events import topics
+from django_dhara.hooks import Hook
 from django_dhara.models import Task as Row
 from django_dhara.testing import assert_enqueued, assert_not_enqueued, assert_published, assert_scheduled, fire, run_all
 from tests.app.models import Note, Parcel
@@ -70,6 +72,30 @@ def test_reading_a_task_runs_no_query_for_its_model_instances(django_assert_num_
     with django_assert_num_queries(1):
         [instance] = echo.get_result(result.id).args
     assert (instance, instance.owner) == (parcel, "ada")
+
+
+class Tenant(Hook):
+    """Stands for a hook that switches to the tenant's schema, outside of which the row is not visible."""
+
+    @contextmanager
+    def around_run(self, context):
+        Parcel.objects.update(owner="tenant")
+        yield
+        Parcel.objects.update(owner="public")
+
+
+def test_instances_are_loaded_inside_the_hooks(settings):
+    options = {"HOOKS": [f"{__name__}.Tenant"]}
+    settings.TASKS = {"default": {"BACKEND": "django_dhara.backend.DharaBackend", "OPTIONS": options}}
+    parcel = Parcel.objects.create(owner="public")
+    enqueue_many([describe.bind(parcel), describe.bind(echo.enqueue(parcel))])
+    run_all()
+    assert [note.text for note in Note.objects.all()] == ["Parcel tenant"] * 2
+
+
+def test_a_result_inside_a_dataclass_is_refused():
+    with pytest.raises(PayloadTypeError, match=r"args\[0\].extra: .*TaskResult is not a JSON type; use its id"):
+        echo.enqueue(Basket([], echo.enqueue(1)))
 
 
 def test_a_task_whose_instance_was_deleted_is_dead_after_one_run():

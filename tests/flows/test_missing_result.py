@@ -14,7 +14,7 @@ from tests.support.rows import WORKER, an_ending
 
 pytestmark = [pytest.mark.fast, pytest.mark.django_db]
 
-CAUSES = {"decimal": r"result\.total.*Decimal", "large": "exceeds the limit of"}
+CAUSES = {"fraction": r"result\.total.*Fraction", "large": "exceeds the limit of"}
 
 
 @pytest.fixture(params=["django_dhara.backend.DharaBackend", "ManualBackend", "InlineBackend"])
@@ -35,24 +35,24 @@ def test_reading_a_missing_result_raises_an_error_with_the_cause(any_backend, wh
 
 
 def test_a_missing_result_fails_tasks_that_use_it_but_not_those_that_only_wait(any_backend):
-    given = give.enqueue("decimal")
+    given = give.enqueue("fraction")
     taker, waiter = echo.enqueue(given), echo.using(after=given).enqueue("ran")
     reader = report.using(when="ended").enqueue(given)
     run_all()
     assert (now(taker).state, taker.attempts, waiter.wait(), reader.wait()) == ("DEAD", 1, "ran", ["COMPLETED", []])
-    assert "Decimal" in taker.errors[0].traceback.splitlines()[-1]
+    assert "Fraction" in taker.errors[0].traceback.splitlines()[-1]
 
 
 def test_a_follower_that_reads_a_missing_result_gets_an_error(monkeypatch):
     monkeypatch.setitem(registry.followers, (give.module_path, "COMPLETED"), {use_result.module_path: use_result})
-    give.enqueue("decimal")
+    give.enqueue("fraction")
     assert run_all()[1].errors[0].exception_class_path == "django_dhara.errors.ResultMissing"
 
 
 def test_a_signal_receiver_that_reads_a_missing_result_gets_an_error():
     heard = []
     task_finished.connect(receiver := lambda task_result, **named: heard.append(task_result))
-    give.enqueue("decimal")
+    give.enqueue("fraction")
     run_all()
     task_finished.disconnect(receiver)
     with pytest.raises(ResultMissing):
@@ -76,8 +76,8 @@ def test_a_result_that_the_database_has_refused_is_missing():
 
 
 def test_the_task_page_explains_a_missing_result(admin_client):
-    given = give.enqueue("decimal")
+    given = give.enqueue("fraction")
     run_one()
     page = admin_client.get(f"/admin/dhara/task/{given.id}/change/", follow=True).text
     assert "result could not be stored" in page
-    assert "Decimal" in page
+    assert "Fraction" in page

@@ -53,7 +53,7 @@ _LOCK = "FOR NO KEY UPDATE OF task SKIP LOCKED"
 _SHORT_LOCK = "FOR NO KEY UPDATE SKIP LOCKED"
 _WAITS = [(" SKIP LOCKED", "")]
 _SETTLES_ANY_STATE = [
-    *[(f"WHERE task.state = {row}.state", "WHERE true") for row in ("ending", "mine")],
+    *[(f"WHERE task.state = {row}.state", "WHERE true") for row in ("ending", "own_run")],
     ("AND task.state = held.state", ""),
     ("AND task.worker_id = %(worker)s", ""),
 ]

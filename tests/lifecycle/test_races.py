@@ -147,7 +147,7 @@ def test_a_late_run_neither_renews_nor_reports_once_another_run_has_the_task(ses
 @pytest.mark.parametrize("verb", ["complete", "renew", "report"])
 def test_detects_a_missing_lease_check(sessions, verb):
     late, others = sessions(2)
-    late.planted = [(f"AND task.lease = {row}.lease", "") for row in ("ending", "held", "mine", "report")]
+    late.planted = [(f"AND task.lease = {row}.lease", "") for row in ("ending", "held", "own_run", "report")]
     with pytest.raises(AssertionError, match="not its own"):
         a_late_settle(late, others, verb)
 

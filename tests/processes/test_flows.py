@@ -31,9 +31,9 @@ def test_a_burst_runs_a_flow_to_its_end(crew, flags):
 
 @pytest.mark.parametrize("flags", [(), ("--processes", "1")])
 def test_a_result_that_could_not_be_stored_is_not_passed_on(crew, flags):
-    taker = echo.enqueue(give.enqueue("decimal"))
+    taker = echo.enqueue(give.enqueue("fraction"))
     assert crew.run("dhara_worker", "--burst", *flags, **PROMPT).ends(30) == 0
-    with pytest.raises(TaskFailed, match=r"DEAD: .*could not be stored: result.*Decimal"):
+    with pytest.raises(TaskFailed, match=r"DEAD: .*could not be stored: result.*Fraction"):
         taker.wait(0)
 
 

@@ -1,0 +1,200 @@
+"""Describes exceptions as text that PostgreSQL can store, whatever the exception's class does."""
+
+import os
+from collections.abc import Callable
+from functools import lru_cache, partial
+from hashlib import blake2b
+from itertools import islice
+from textwrap import indent
+from traceback import extract_tb, walk_tb
+from types import TracebackType
+
+import django_dhara
+from django_dhara._moved import released_name
+from django_dhara.encoding.jsonb import storable
+from django_dhara.states import Error
+
+#: Limits for `describe_exception`: how many exceptions it shows (including causes and group members), and how many
+#: notes and frames it shows for each.
+EXCEPTIONS_SHOWN = 20
+NOTES_SHOWN = 10
+OUTER_FRAMES_SHOWN = 15
+INNER_FRAMES_SHOWN = 35
+#: The first line of a traceback.
+TRACEBACK = "Traceback (most recent call last):\n"
+
+#: The dotted path of an exception class is truncated to this many characters.
+MAX_CLASS_PATH = 255
+
+#: Path prefixes of code that does not belong to the project: the standard library, frozen modules, and this package.
+_LIBRARIES = (os.path.dirname(os.__file__) + os.sep, "<frozen ", os.path.dirname(django_dhara.__file__) + os.sep)
+
+# Reads the name of a class without going through its metaclass, whose own `__name__` could raise an exception.
+_class_name = type.__dict__["__name__"].__get__
+
+
+def clean_text(text: str, *, max_bytes: int) -> str:
+    """Return the text in a form that PostgreSQL can store, cut in the middle if it is too long.
+
+    NUL characters become U+FFFD, and lone surrogates become escapes (`\\udcff`). A longer text keeps both ends, and a
+    line between them says how many bytes were left out.
+
+    Args:
+        text: any text.
+        max_bytes: the largest size of the result, in bytes.
+    """
+    text = str.__str__(text)
+    if not text.isascii() or "\0" in text:
+        text = storable(text)
+    if len(text) * 4 <= max_bytes:
+        return text
+    data = text.encode()
+    return text if len(data) <= max_bytes else _truncate_middle(data, max_bytes)
+
+
+def describe_exception(exc: BaseException, *, max_bytes: int) -> Error:
+    """Describe an exception for the task's history.
+
+    This function never raises. If `str()` or an attribute of the exception raises, even KeyboardInterrupt, a
+    placeholder is shown instead. Long chains, large groups and deep stacks are truncated to limit the cost.
+
+    The fingerprint has 16 hexadecimal digits and groups equal failures. It depends on the class path, and on the module
+    and function of the innermost frame outside of libraries. It does not depend on the message, line numbers or file
+    paths, so it is the same on other hosts and usually in the next release.
+
+    Args:
+        exc: the exception.
+        max_bytes: the largest size of the traceback, in bytes. The message gets at most a quarter of it.
+    """
+    class_path = _class_path(exc)
+    report = _safe_text(lambda: _report(exc, _Budget(EXCEPTIONS_SHOWN, max_bytes // 4)), "the traceback")
+    return Error(
+        class_path=class_path,
+        message=clean_text(message_of(exc), max_bytes=max_bytes // 4),
+        traceback=clean_text(report, max_bytes=max_bytes),
+        fingerprint=_fingerprint(exc, class_path),
+    )
+
+
+def _truncate_middle(data: bytes, max_bytes: int) -> str:
+    available = max_bytes - len(_omission_notice(len(data)))
+    if available <= 0:
+        return data[:max_bytes].decode("utf-8", "ignore")
+    head = data[: available // 2].decode("utf-8", "ignore")
+    tail = data[len(data) - (available - available // 2) :].decode("utf-8", "ignore")
+    return head + _omission_notice(len(data) - len(head.encode()) - len(tail.encode())) + tail
+
+
+def _omission_notice(size: int) -> str:
+    return f"\n[... {size} bytes left out ...]\n"
+
+
+def _safe_text(call: Callable[[], str], description: str) -> str:
+    try:
+        return str.__str__(call())
+    except BaseException as error:  # noqa: BLE001 - the failure must be recorded whatever the user's class does
+        return f"<{description} could not be read: {_class_name(type(error))}>"
+
+
+def _class_path(exc: BaseException) -> str:
+    exception_class = type(exc)
+    path = _safe_text(lambda: f"{exception_class.__module__}.{exception_class.__qualname__}", "the class name")
+    return clean_text(path[:MAX_CLASS_PATH], max_bytes=4 * MAX_CLASS_PATH)
+
+
+def message_of(exc: BaseException) -> str:
+    """Return `str(exc)`, or a placeholder if that raises an exception."""
+    return _safe_text(lambda: str(exc), "the message")
+
+
+class _Budget:
+    """Limits the size of a traceback report: the number of exceptions (each is shown once) and the bytes per
+    message."""
+
+    def __init__(self, exceptions: int, message_bytes: int) -> None:
+        self.left = exceptions
+        self.message_bytes = message_bytes
+        self.seen: set[int] = set()
+
+    def spend(self, exc: BaseException) -> bool:
+        if self.left <= 0 or id(exc) in self.seen:
+            return False
+        self.left -= 1
+        self.seen.add(id(exc))
+        return True
+
+
+def _report(exc: BaseException, budget: _Budget) -> str:
+    # Avoid traceback.format_exception(). It never truncates messages or chains, and nested exception groups can
+    # expand to 15 ** 10 entries.
+    if not budget.spend(exc):
+        return "[exception omitted: it was already shown, or there are too many to show]\n"
+    parts = (_format_cause, _stack, _last_lines, _members)
+    return "".join(_safe_text(partial(part, exc, budget), "this part of the traceback") for part in parts)
+
+
+def _format_cause(exc: BaseException, budget: _Budget) -> str:
+    if exc.__cause__ is not None:
+        return _report(exc.__cause__, budget) + "\nThe exception above is the direct cause of the one below:\n\n"
+    if exc.__context__ is not None and not exc.__suppress_context__:
+        return (
+            _report(exc.__context__, budget)
+            + "\nThe exception above was being handled when the one below was raised:\n\n"
+        )
+    return ""
+
+
+def _stack(exc: BaseException, budget: _Budget) -> str:
+    if exc.__traceback__ is None:
+        return ""
+    return TRACEBACK + "".join(_frames(exc.__traceback__))
+
+
+def _frames(stack: TracebackType) -> list[str]:
+    count = sum(1 for _ in walk_tb(stack))
+    left_out = count - OUTER_FRAMES_SHOWN - INNER_FRAMES_SHOWN
+    if left_out <= 0:
+        return extract_tb(stack).format()
+    inner: TracebackType | None = stack
+    for _ in range(count - INNER_FRAMES_SHOWN):
+        inner = inner and inner.tb_next
+    outer = extract_tb(stack, limit=OUTER_FRAMES_SHOWN)
+    return [*outer.format(), f"  [... {left_out} frames left out ...]\n", *extract_tb(inner).format()]
+
+
+def _last_lines(exc: BaseException, budget: _Budget) -> str:
+    message = clean_text(message_of(exc), max_bytes=budget.message_bytes)
+    lines = [f"{_class_path(exc).removeprefix('builtins.')}: {message}".removesuffix(": ")]
+    for note in islice(getattr(exc, "__notes__", ()), NOTES_SHOWN):
+        lines.append(clean_text(str(note), max_bytes=budget.message_bytes))
+    return "\n".join(lines) + "\n"
+
+
+def _members(exc: BaseException, budget: _Budget) -> str:
+    if not isinstance(exc, BaseExceptionGroup):
+        return ""
+    members = list(exc.exceptions)
+    shown = [
+        f"--- {number} of {len(members)}:\n{_report(member, budget)}"
+        for number, member in enumerate(members[: budget.left], 1)
+    ]
+    return indent("".join(shown), "  ") + ("" if len(shown) == len(members) else "  [more members left out]\n")
+
+
+def _fingerprint(exc: BaseException, class_path: str) -> str:
+    # Without a traceback, the location is a placeholder text.
+    location = _safe_text(lambda: _error_location(exc.__traceback__), "the place")
+    return blake2b(f"{class_path}|{location}".encode("utf-8", "replace"), digest_size=8).hexdigest()
+
+
+def _error_location(stack: TracebackType | None) -> str:
+    frames = [frame for frame, _ in walk_tb(stack)]
+    in_project = [frame for frame in frames if not _is_library(frame.f_code.co_filename)]
+    innermost = (in_project or frames)[-1]
+    function = innermost.f_code.co_qualname
+    return f"{released_name(str(innermost.f_globals.get('__name__')), function)}:{function}"
+
+
+@lru_cache(maxsize=1024)
+def _is_library(filename: str) -> bool:
+    return filename.startswith(_LIBRARIES) or "site-packages" in filename or "dist-packages" in filename
