@@ -179,6 +179,7 @@ ARRIVED = {
     "database.sql": {"dependencies.links": "chunks"},
     "database.times": {"timing": "utc"},
     "encoding.ids": {"enqueue_rows": "new_id new_id_as_text"},
+    "encoding.tracebacks": {"payload": "clean_text describe_exception"},
     "lifecycle.claim_one": {"lifecycle.take": "Terms"},
     "lifecycle.expire": {"lifecycle.release": "Decided expire"},
     "lifecycle.wait_again": {"lifecycle.release": "wait_again wait_for_revived"},

@@ -44,22 +44,27 @@ def encode_call(
         root = f"args[{argument}]" if isinstance(argument, int) else f"kwargs{key_path(argument)}"
         return typed.convert(value, annotations[argument] if annotations else ANY_CLASS, root, walk)
 
-    given: dict[Any, Any] = {**dict(enumerate(args)), **kwargs}
-    converted = {argument: pair for argument, value in given.items() if (pair := convert(argument, value))}
+    original = _join(args, kwargs)
+    converted = {argument: pair for argument, value in original.items() if (pair := convert(argument, value))}
     if not converted:
         raise first_error
-    plain = given | {argument: value for argument, (value, _) in converted.items()}
+    plain = original | {argument: value for argument, (value, _) in converted.items()}
     encoded = payload.encode(*_split(plain, len(args)), max_bytes=max_bytes, strict=strict)
     notes = {argument: note for argument, (_, note) in converted.items() if note}
     if not notes:  # only choices that are passed as their values
         return encoded
-    received = {**dict(enumerate(encoded.args)), **encoded.kwargs} | {argument: given[argument] for argument in notes}
+    received = _join(encoded.args, encoded.kwargs) | {argument: original[argument] for argument in notes}
     types = _split(dict.fromkeys(range(len(args))) | notes, len(args))
     return with_types(replace(encoded, values=_split(received, len(args))), Types(*types), max_bytes)
 
 
+def _join(args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[Any, Any]:
+    """Return all arguments in one dictionary, keyed by position or by name."""
+    return dict([*enumerate(args), *kwargs.items()])
+
+
 def _split(arguments: dict[Any, Any], count: int) -> tuple[list[Any], dict[str, Any]]:
-    """Split a dictionary whose keys are positions and names into args and kwargs."""
+    """Undo `_join()`. `count` is the number of positional arguments."""
     named = {name: value for name, value in arguments.items() if not isinstance(name, int)}
     return [arguments[position] for position in range(count)], named
 
@@ -82,8 +87,8 @@ def restore_call(
     """Return the arguments of a call with their original types; see `restore.restore()` for `load` and the errors."""
     if types is None:
         return args, kwargs
-    annotations, notes = annotations_of(task), {**dict(enumerate(types.args)), **types.kwargs}
-    stored: dict[Any, Any] = {**dict(enumerate(args)), **kwargs}
+    annotations, notes = annotations_of(task), _join(*types)
+    stored = _join(args, kwargs)
     values = {key: restore(value, notes.get(key), annotations[key], load=load) for key, value in stored.items()}
     return _split(values, len(args))
 

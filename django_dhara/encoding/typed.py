@@ -206,7 +206,8 @@ class _Converter:
         return plain, {name: note for name, note in notes.items() if note}
 
     def _convert_field(self, owner: Any, name: str, annotation: Annotation, depth: int) -> Converted:
-        cls, extra = type(owner), getattr(owner, "__pydantic_extra__", None) or {}
+        cls: Any = type(owner)
+        extra = getattr(owner, "__pydantic_extra__", None) or {}
         value = extra[name] if name in extra else getattr(owner, name)
         try:
             return self.convert(value, annotation.of_field(cls, name), depth + 1)

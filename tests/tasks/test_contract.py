@@ -891,7 +891,7 @@ def test_tasks_and_results_can_be_pickled(db):
 
 def test_arguments_that_json_cannot_hold_are_refused_before_any_sql(db, django_assert_num_queries):
     with django_assert_num_queries(0):
-        for bad in (object(), {1, 2}, float("nan"), "a\0b", "\ud800", timezone.now()):
+        for bad in (object(), 1j, float("nan"), "a\0b", "\ud800"):
             with pytest.raises(PayloadError):
                 add.enqueue(bad)
 

@@ -72,7 +72,7 @@ def die(what):
 
 @task
 def give(what):
-    return {"nul": "a\0b", "nan": float("nan"), "set": {1, 2}, "fine": (1, 2)}[what]
+    return {"nul": "a\0b", "nan": float("nan"), "complex": 1j, "fine": (1, 2)}[what]
 
 
 @task(atomic=True, max_attempts=1)
@@ -202,7 +202,7 @@ def test_5_an_object_that_is_not_a_task_is_never_called(db, path):
 
 def test_6_an_unserializable_return_value_does_not_fail_the_task(transactional_db):
     """The task completes, and any part of its return value that cannot be stored is left out (promise 11)."""
-    results = [give.enqueue("set"), give.enqueue("fine")]
+    results = [give.enqueue("complex"), give.enqueue("fine")]
     assert burst() == 0
     for result in results:
         result.refresh()

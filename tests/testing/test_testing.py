@@ -774,8 +774,8 @@ def test_every_backend_treats_an_unusual_value_the_same_way(db, request, name):
     assert str(answer_of(AWKWARD[name])) == str(real)
 
 
-def test_values_of_types_that_json_lacks_are_refused_with_their_path(db):
-    for name in ("set", "decimal", "datetime", "uuid", "object", "model", "merging keys", "nul", "nan"):
+def test_values_that_cannot_be_stored_are_refused_with_their_path(db):
+    for name in ("enum", "lazy", "object", "model", "merging keys", "nul", "nan"):
         [alone, nested] = answer_of(AWKWARD[name])
         assert issubclass(alone[0], PayloadError)
         assert alone[1].startswith("args[0]")
