@@ -25,9 +25,11 @@ class DharaConfig(AppConfig):
     def ready(self) -> None:
         from django_dhara import checks
         from django_dhara.conf import project
+        from django_dhara.mail import checks as mail_checks
         from django_dhara.telemetry import counters, log_receivers
 
         checks.install()
+        mail_checks.install()
         log_receivers.install()
         counters.limit_series(project.read_with_fallbacks().metrics_max_series)
         if os.environ.get("PROMETHEUS_MULTIPROC_DIR") and find_spec("prometheus_client"):

@@ -1,4 +1,4 @@
-"""Reads JSON columns as text for display, without the type notes that are stored in them.
+"""Reads JSON columns as text for display, without their type notes or the private part of a payload.
 
 Notes mean nothing to a reader, and they can contain dictionary keys that `REDACT` would hide. PostgreSQL removes them,
 so that the text may be truncated, and does not have to be parsed.
@@ -9,13 +9,16 @@ from __future__ import annotations
 from django.db.models import Func, TextField
 from django.db.models.functions import Cast
 
+from django_dhara.encoding import private
 from django_dhara.encoding.payload import NEEDS_NEWER_WORKER, OPTIONS_KEY
 from django_dhara.encoding.rare_options import RESULT_TYPE
 
 _RESULT_NOTE = f"ARRAY['{OPTIONS_KEY}', '{RESULT_TYPE}']"
 _WITHOUT_NOTES = {
     "payload": f"""CASE WHEN %(expressions)s ->> 'ended' = '{NEEDS_NEWER_WORKER}'
-        THEN %(expressions)s - 'ended' - 'types' ELSE %(expressions)s END""",
+        THEN %(expressions)s - 'ended' - 'types' - '{private.KEY}'
+        WHEN jsonb_typeof(%(expressions)s) = 'object' THEN %(expressions)s - '{private.KEY}'
+        ELSE %(expressions)s END""",
     "metadata": f"""CASE WHEN %(expressions)s #> {_RESULT_NOTE} IS NULL THEN %(expressions)s
         WHEN (%(expressions)s #- {_RESULT_NOTE}) -> '{OPTIONS_KEY}' <> '{{}}' THEN %(expressions)s #- {_RESULT_NOTE}
         ELSE nullif(%(expressions)s - '{OPTIONS_KEY}', '{{}}') END""",

@@ -98,6 +98,8 @@ def get_registered_task(path: str) -> Task:
     task = registry.known(path)
     if not isinstance(task, Task):
         raise Problem("invalid", f"There is no task function {payload.plain(path)!r} in this project.", field="type")
+    if task.module_path in registry.internal:
+        raise Problem("invalid", f"{task.module_path} is internal to Dhara, and cannot be enqueued.", field="type")
     if not isinstance(task.get_backend(), DharaBackend):
         detail = f"{task.module_path} belongs to TASKS[{task.backend!r}], which is not a Dhara backend."
         raise Problem("invalid", detail, field="type")

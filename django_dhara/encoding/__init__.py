@@ -11,5 +11,6 @@ json_reader.py   follows one annotation through one such value
 spellings.py     reads the single values in it, such as dates and primary keys
 annotations.py   finds the classes that a function's annotations mention
 rare_options.py  the task options that are stored in the metadata
+private.py       the part of a payload that is never shown
 ids.py           new ids
 """

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from django_dhara.compat import DjangoTask
 from django_dhara.conf import Options
+from django_dhara.encoding import private
 from django_dhara.errors import PayloadError
 from django_dhara.flows import inputs
 from django_dhara.tasks import Call
@@ -45,4 +46,4 @@ def _encode_and_build(call: Call, builder: RowBuilder, options: Options) -> Row:
     except PayloadError as error:
         error.add_note(f"This call of {call.task.module_path} was not enqueued.")
         raise
-    return builder.build(encoded, input_ids)
+    return builder.build(private.add(encoded, call.private) if call.private else encoded, input_ids)

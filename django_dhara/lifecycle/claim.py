@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from datetime import datetime
 from functools import cache
 from typing import Any, NamedTuple
@@ -37,7 +37,7 @@ class Claim:
     function: str
     queue: str
     priority: int
-    payload: str
+    payload: str = field(repr=False)  # error reports show local variables, and this may have a private part
     failures: int
     lost: int
     interrupted: int

@@ -252,6 +252,8 @@ class Call(Generic[R]):
     task: DjangoTask
     args: tuple[Any, ...] = ()
     kwargs: Mapping[str, Any] = field(default_factory=dict)
+    # For Dhara's own tasks: text that is stored beside the arguments and never shown; see `encoding/private.py`.
+    private: str = field(default="", repr=False, kw_only=True)
 
 
 @overload

@@ -26,6 +26,8 @@ plain_paths: set[str] = set()
 followers: dict[tuple[str, str], dict[str, Task]] = {}
 #: The tasks that have limits, by path.
 limited: dict[str, Task] = {}
+#: The paths of the tasks that only Dhara itself enqueues. The API and the admin do not offer them.
+internal: set[str] = set()
 #: Maps each alias to the task's current name.
 _aliases: dict[str, str] = {}
 #: Callbacks that register tasks after their modules have been imported. They run repeatedly, and must be idempotent.

@@ -425,5 +425,20 @@ ARGUMENTS_HIDDEN = Event(
     _redaction,
 )
 
+# ---------------------------------------------------------------------------------------------------------------- email
+
+_mail = logging.getLogger("django_dhara.mail")
+
+MAIL_PARTLY_REFUSED = Event(
+    "mail.partly_refused", WARNING, "The mail server refused some recipients of task %(task_id)s: %(reason)s", _mail
+)
+# At the level ERROR, this event would itself be mailed to the admins.
+MAIL_DROPPED = Event(
+    "mail.dropped",
+    WARNING,
+    "Email was neither sent nor enqueued because of %(error_class)s; messages: %(count)d",
+    _mail,
+)
+
 #: All events, keyed by the name of their constant.
 EVENTS: dict[str, Event] = {name: value for name, value in globals().items() if isinstance(value, Event)}

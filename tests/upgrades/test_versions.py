@@ -120,6 +120,15 @@ def test_the_previous_version_does_not_run_a_task_with_typed_arguments(crews, da
     assert database.effects(str(name)) == 1
 
 
+def test_the_previous_version_leaves_mail_in_the_queue(crews, database, make_tables):
+    make_tables("present")
+    id_ = database.add("count", function="django_dhara.mail.tasks.send_email")
+    old = crews["previous"].start()
+    until(lambda: "there is no module 'django_dhara.mail'" in old.log)
+    assert old.stop() == 0
+    assert database.rows("SELECT state, failures FROM dhara_task WHERE id = %s", id_) == [("PENDING", 0)]
+
+
 def test_a_task_that_receives_a_typed_result_is_protected_in_the_same_way(db):
     is_protected = [
         payload.NEEDS_NEWER_WORKER in str(Row.objects.get(id=untyped.enqueue(upstream.enqueue(1)).id).payload)

@@ -141,7 +141,7 @@ def schedulable_functions(only: str = "") -> list[str]:
     """Return the dotted paths of all schedulable functions. If `only` is a backend alias, filter by that backend."""
     with suppress(Exception):  # if a module fails to import, list the functions that were found
         registry.discover()
-    tasks = {path: registry.known(path) for path in registry.paths()}
+    tasks = {path: registry.known(path) for path in registry.paths() if path not in registry.internal}
     dhara_backends = {alias for alias in {task.backend for task in tasks.values() if task} if find_backend(alias)}
     return [
         path for path, task in tasks.items() if task and task.backend in dhara_backends and only in ("", task.backend)

@@ -12,6 +12,7 @@ from typing import Any
 from sentry_sdk.types import Event, Hint
 
 from django_dhara.conf import project
+from django_dhara.encoding import private
 
 #: Every SQL statement on our tables contains this prefix.
 _TABLE_PREFIX = "dhara_"
@@ -39,6 +40,14 @@ def without_payloads(event: Event) -> Event:
     """Remove the parameters of queries on our tables from any event, since an enqueue puts task arguments there."""
     for breadcrumb in _breadcrumbs(event):
         if _TABLE_PREFIX in str(breadcrumb.get("message")):
+            _drop_query_params(breadcrumb)
+    return event
+
+
+def without_private_parts(event: Event) -> Event:
+    """Remove the query parameters that contain an email message. They are not sent even if arguments may be."""
+    for breadcrumb in _breadcrumbs(event):
+        if _TABLE_PREFIX in str(breadcrumb.get("message")) and private.is_in(breadcrumb.get("data")):
             _drop_query_params(breadcrumb)
     return event
 

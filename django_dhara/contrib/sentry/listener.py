@@ -41,7 +41,7 @@ def _filter_event(event: Event, hint: Hint) -> Event | None:
     if _is_dead_task_log_record(hint):
         return None
     may_send = arguments.may_send_arguments(sentry_sdk.get_client().options)
-    return event if may_send else arguments.without_payloads(event)
+    return arguments.without_private_parts(event) if may_send else arguments.without_payloads(event)
 
 
 def _is_dead_task_log_record(hint: Hint) -> bool:

@@ -20,6 +20,7 @@ from django_dhara.contrib.celery._unmapped import missing_attribute, unsupported
 from django_dhara.contrib.celery.app.settings import SUPPORTED_SETTINGS
 from django_dhara.contrib.celery.result import AsyncResult
 from django_dhara.contrib.celery.utils.functional import maybe_list
+from django_dhara.encoding import private
 from django_dhara.encoding.payload import without_types
 from django_dhara.states import EXPIRED, State
 from django_dhara.tasks import registry
@@ -252,7 +253,7 @@ def _describe_task(row: Any, worker: Any, safe: bool | None = False) -> dict[str
 
 
 def _redact_arguments(row: Any) -> tuple[str, str]:
-    text = json.dumps(without_types(row.payload))
+    text = json.dumps({key: value for key, value in without_types(row.payload).items() if key != private.KEY})
     payload = json.loads(redaction.redact_arguments(row.function, text).text or "{}")
     return repr(payload.get("args", HIDDEN)), repr(payload.get("kwargs", HIDDEN))
 

@@ -1,0 +1,33 @@
+"""The private part of a payload: text that a task needs, but that must never be shown, such as the body of an email.
+
+    {"args": [], "kwargs": {"subject": "Your password"}, "private": "eAHtwQ…"}
+
+It is not an argument, so results, signals, searches and `REDACT` do not see it, and it does not count towards
+`MAX_PAYLOAD_BYTES`. It is copied, erased and pruned with the rest of the payload. Code that shows the whole column
+reads it with `access.columns.displayed_text()`.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+
+from django_dhara.encoding.payload import Encoded
+
+KEY = "private"
+
+
+def add(encoded: Encoded, text: str) -> Encoded:
+    """Return an encoded call with `text` as its private part."""
+    return replace(encoded, text=f'{encoded.text[:-1]},"{KEY}":{json.dumps(text)}}}')
+
+
+def read(payload: str) -> str | None:
+    """Return the private part of a stored payload, or None if it has none."""
+    text = json.loads(payload).get(KEY)
+    return text if isinstance(text, str) else None
+
+
+def is_in(value: object) -> bool:
+    """Return whether a value, such as the parameters of a query, may contain the private part of a payload."""
+    return f'"{KEY}":' in str(value)

@@ -1,0 +1,14 @@
+"""An email backend that sends each message through the queue. See docs/email.md.
+
+backend.py   validates messages and enqueues them
+options.py   reads the settings, and finds the wrapped backend
+content.py   converts a message to text and back
+tasks.py     the task functions
+delivery.py  passes a message to the wrapped backend, and decides whether a failure is permanent
+reports.py   recognizes error reports, which are sent at once
+checks.py    the system checks
+"""
+
+from django_dhara.mail.backend import EmailBackend
+
+__all__ = ["EmailBackend"]

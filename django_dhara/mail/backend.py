@@ -1,0 +1,167 @@
+"""The email backend, which validates messages and enqueues one task for each.
+
+Django may import this module while apps are loading, so the tasks are imported inside the functions that use them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from contextvars import copy_context
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from django import db
+from django.conf import settings
+from django.core.mail import EmailMessage
+from django.core.mail import message as django_message
+from django.core.mail.backends.base import BaseEmailBackend
+from django.core.mail.backends.smtp import EmailBackend as SMTPBackend
+
+from django_dhara.encoding.payload import clean_text
+from django_dhara.errors import PayloadTooLarge
+from django_dhara.mail import content, options
+from django_dhara.telemetry import log_lines
+
+if TYPE_CHECKING:
+    from django_dhara.mail.reports import Report
+    from django_dhara.tasks import Call, Task
+
+#: The recipients and the subject are shown in the admin up to this size.
+MAX_SHOWN_BYTES = 1000
+
+
+class EmailBackend(BaseEmailBackend):
+    """An email backend that enqueues each message in the caller's transaction. A worker sends it with another backend.
+
+    Raises:
+        ImproperlyConfigured: an option is unknown.
+        TypeError: the caller has passed settings of the connection, such as a password.
+    """
+
+    uses_dhara = True
+
+    def __init__(self, fail_silently: bool = False, *, alias: str | None = None, **given: Any) -> None:
+        super().__init__()
+        self.alias, self.fail_silently = alias, fail_silently
+        # Django 6.1 mixes the arguments of `get_connection()` with the OPTIONS, and lists the former under this key.
+        from_caller = given.pop("_ignore_unknown_kwargs", ()) if alias else list(given)
+        if names := [name for name in from_caller if given.pop(name, None) is not None]:
+            raise TypeError(
+                f"Dhara's email backend does not accept {', '.join(sorted(names))}, because the worker connects with "
+                "its own settings. To use other settings for a message, send it with the wrapped backend."
+            )
+        self.options = options.read(alias, given)
+        self.mailer: str | None = self.options.get("using")
+
+    def send_messages(self, email_messages: Iterable[EmailMessage]) -> int:
+        """Enqueue the messages that have recipients, and return their number. If one is invalid, none is enqueued."""
+        from django_dhara.mail import reports, tasks
+
+        messages = [message for message in email_messages or () if message.recipients()]
+        if report := reports.current_report():
+            return sum(self._send_report(message, report) for message in messages)
+        try:
+            enqueue = partial(self._enqueue, self._build_calls(tasks.send_email, messages))
+            return _call_in_thread(enqueue) if _is_on_event_loop() else enqueue()
+        except (db.Error, PayloadTooLarge) as error:
+            return self._fail(error, len(messages))
+
+    def configure(self, task: Task) -> Task:
+        """Return the task with this mailer's options.
+
+        Raises:
+            InvalidTask: (Django's) an option is invalid.
+        """
+        return task.using(**options.select(self.options, options.CALL_OPTIONS))
+
+    def _build_calls(self, task: Task, messages: Sequence[EmailMessage]) -> list[Call]:
+        from django_dhara.tasks import Call
+
+        task, check_address = self.configure(task), _address_validator(self.mailer)
+        calls = []
+        for message in messages:
+            text = content.dump(message)
+            for address in (message.from_email, *message.recipients()):
+                _reject_newlines(address)
+                check_address(address)
+            shown = {"to": ", ".join(map(str, message.recipients())), "subject": str(message.subject)}
+            kwargs = {name: clean_text(value, max_bytes=MAX_SHOWN_BYTES) for name, value in shown.items()}
+            calls.append(Call(task, (), {**kwargs, "mailer": self.mailer}, private=text))
+        return calls
+
+    def _enqueue(self, calls: Sequence[Call]) -> int:
+        from django_dhara.tasks.backends import backend_of
+
+        if not calls:
+            return 0
+        backend = backend_of(calls[0].task)
+        # With `fail_silently`, the savepoint keeps the caller's transaction usable after an error.
+        with backend.atomic() if len(calls) > 1 or self.fail_silently else nullcontext():
+            for call in calls:  # one statement for each, since many attachments could exceed the size of a statement
+                backend.enqueue_many([call])
+        return len(calls)
+
+    def _send_report(self, message: EmailMessage, report: Report) -> int:
+        """Send an error report at once. If that fails, enqueue it outside the caller's transaction."""
+        from django_dhara.mail import delivery, tasks
+
+        try:
+            return delivery.send_now(self.mailer, message)
+        except Exception as error:  # noqa: BLE001 - the wrapped backend may raise anything
+            if report.event == log_lines.MAIL_DROPPED.name:
+                return 0  # logging this failure too would call the same handler again
+            if not report.may_be_enqueued:
+                return self._give_up(error, 1)
+        try:
+            return _call_in_thread(partial(self._enqueue, self._build_calls(tasks.send_error_report, [message])))
+        except (db.Error, PayloadTooLarge) as error:
+            return self._fail(error, 1)
+
+    def _fail(self, error: Exception, count: int) -> int:
+        if not self.fail_silently:
+            raise error
+        return self._give_up(error, count)
+
+    def _give_up(self, error: Exception, count: int) -> int:
+        log_lines.MAIL_DROPPED.log(count=count, error_class=type(error).__name__)
+        return 0
+
+
+def _address_validator(mailer: str | None) -> Callable[[Any], object]:
+    """Return a function that raises ValueError for an address that a wrapped SMTP backend would reject."""
+    if not issubclass(options.wrapped_class(mailer), SMTPBackend):
+        return lambda address: None
+    if hasattr(SMTPBackend, "prep_address"):  # since Django 6.0
+        validator: Callable[[Any], object] = options.wrapped_backend(mailer).prep_address
+        return validator
+    return partial(django_message.sanitize_address, encoding=settings.DEFAULT_CHARSET)
+
+
+def _reject_newlines(address: object) -> None:
+    if {"\r", "\n"} & set(str(address)):
+        raise ValueError(f"Invalid address {address!r}: it must not contain a newline.")
+
+
+def _is_on_event_loop() -> bool:
+    """Whether the caller is asynchronous code, where Django's other email backends work but its ORM does not."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+def _call_in_thread(enqueue: Callable[[], int]) -> int:
+    """Enqueue in another thread, which has its own database connection, and wait for it."""
+
+    def call() -> int:
+        try:
+            return enqueue()
+        finally:
+            db.connections.close_all()
+
+    with ThreadPoolExecutor(1, "dhara-mail") as executor:
+        return executor.submit(copy_context().run, call).result()

@@ -1,0 +1,196 @@
+"""Converts an email message to text that a task can store, and back. Nothing is pickled, and no class is named.
+
+The worker gets the message's attributes, since backends for HTTP services read those. If a subclass has its own way of
+building the MIME message, the result is stored as well, because the worker cannot repeat that step.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import zlib
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Iterator, Mapping
+from datetime import date, datetime
+from decimal import Decimal
+from email import message_from_bytes, policy
+from email.message import Message, MIMEPart
+from email.mime.base import MIMEBase
+from typing import Any
+from uuid import UUID
+
+from django.core import mail
+from django.core.mail import EmailMessage, EmailMultiAlternatives
+from django.utils.functional import Promise
+
+from django_dhara.errors import PayloadTooLarge, PayloadTypeError
+
+#: The largest stored message. It has room for about 35 MB of attachments, which is more than most servers accept.
+MAX_BYTES = 50_000_000
+
+_FIELDS = ("subject", "body", "from_email", "to", "cc", "bcc", "reply_to", "extra_headers", "attachments")
+#: Attributes that django-anymail reads. They must not be left out, whereas an unknown attribute that cannot be stored
+#: is most likely something that a subclass has used to write the message, such as a request.
+_SERVICE_ATTRIBUTES = (
+    *("envelope_sender", "esp_extra", "metadata", "send_at", "tags", "template_id", "track_clicks", "track_opens"),
+    *("merge_data", "merge_global_data", "merge_headers", "merge_metadata"),
+)
+#: The headers that Django generates anew each time it builds a message.
+_GENERATED_HEADERS = ("Message-ID", "Date")
+_DJANGO_CLASSES = EmailMultiAlternatives.__mro__
+#: The methods that build the MIME message. The private ones differ between versions of Django.
+_BUILDERS = frozenset(
+    ["message", *(name for cls in _DJANGO_CLASSES for name in vars(cls) if re.match("_(add|create|set|idna)_", name))]
+)
+
+
+def dump(message: EmailMessage) -> str:
+    """Return a message as compressed ASCII text.
+
+    Raises:
+        ValueError: (from Django) the message is invalid, for example because a header contains a newline.
+        PayloadError: the message is too large, or an attribute cannot be stored.
+    """
+    mime = message.message()
+    rendered = mime.as_bytes()  # some errors only appear in this step
+    fields = {name: getattr(message, name) for name in _FIELDS} | {"alternatives": getattr(message, "alternatives", [])}
+    names = {
+        *vars(message),
+        *(name for cls in type(message).__mro__ if cls not in _DJANGO_CLASSES for name in vars(cls)),
+    }
+    stored = {
+        "attributes": {name: _encode(value, str) for name, value in fields.items()}
+        | dict(_extra_attributes(message, names - fields.keys())),
+        "headers": {name: str(mime[name]) for name in _GENERATED_HEADERS if name in mime},
+        "rendered": _encode(rendered, str) if names & _BUILDERS else None,
+        "envelope": _encode(message.recipients(), str) if "recipients" in names else None,
+    }
+    text = b64encode(zlib.compress(json.dumps(stored).encode(), 1)).decode()
+    if len(text) > MAX_BYTES:
+        raise PayloadTooLarge(
+            f"The email message takes {len(text):,} bytes, but at most {MAX_BYTES:,} can be queued. "
+            "Send a link instead of a large attachment."
+        )
+    return text
+
+
+def _extra_attributes(message: EmailMessage, names: set[str]) -> Iterator[tuple[str, Any]]:
+    for name in sorted(names - {"connection"}):
+        is_required = name in (*_SERVICE_ATTRIBUTES, "content_subtype", "encoding")
+        is_computed = hasattr(getattr(type(message), name, None), "__get__") and name not in vars(message)
+        if name.startswith("_") or (is_computed and not is_required):
+            continue
+        value = getattr(message, name)
+        if callable(value):  # this includes django-anymail's marker for an attribute that is not set
+            continue
+        try:
+            yield name, _encode(value, _reject)
+        except (PayloadTypeError, RecursionError) as error:
+            if is_required:
+                raise PayloadTypeError(
+                    f"The attribute {name!r} of the email message cannot be stored: {error}"
+                ) from None
+
+
+def _reject(value: object) -> str:
+    raise PayloadTypeError(f"it contains a {type(value).__qualname__}. Convert that value to text or a number.")
+
+
+def _encode(value: Any, convert_other: Callable[[object], str]) -> Any:
+    """Return a JSON scalar, or a pair of a key of `_DECODERS` and a JSON value."""
+    if value is None or issubclass(type(value), str | int | float):
+        return value
+    if isinstance(value, Promise):
+        return str(value)
+    if isinstance(value, Mapping):
+        return ["dict", [_encode(pair, convert_other) for pair in value.items()]]
+    if isinstance(value, list | tuple | set | frozenset):
+        return ["tuple" if isinstance(value, tuple) else "list", [_encode(item, convert_other) for item in value]]
+    return _encode_as_text(value.message() if isinstance(value, EmailMessage) else value) or convert_other(value)
+
+
+def _encode_as_text(value: Any) -> list[str] | None:
+    if isinstance(value, Message):
+        return ["part" if isinstance(value, MIMEPart) else "legacy part", b64encode(value.as_bytes()).decode()]
+    if isinstance(value, bytes | bytearray | memoryview):
+        return ["bytes", b64encode(bytes(value)).decode()]
+    return next(([cls.__name__, str(value)] for cls in (datetime, date, Decimal, UUID) if isinstance(value, cls)), None)
+
+
+class _LegacyPart(MIMEBase):
+    """A MIMEBase that the parser can create. Django 5.2 accepts no other class as an attachment."""
+
+    def __init__(self, policy: Any = policy.compat32) -> None:
+        Message.__init__(self, policy)
+
+
+_DECODERS: dict[str, Callable[[Any], Any]] = {
+    "dict": lambda pairs: dict(map(_decode, pairs)),
+    "list": lambda items: list(map(_decode, items)),
+    "tuple": lambda items: tuple(map(_decode, items)),
+    "part": lambda text: message_from_bytes(b64decode(text), policy=policy.default),
+    "legacy part": lambda text: message_from_bytes(b64decode(text), _LegacyPart),
+    "bytes": b64decode,
+    "datetime": datetime.fromisoformat,
+    "date": date.fromisoformat,
+    "Decimal": Decimal,
+    "UUID": UUID,
+}
+
+
+def _decode(value: Any) -> Any:
+    return _DECODERS[value[0]](value[1]) if isinstance(value, list) else value
+
+
+def _to_attachment(filename: Any, content: Any, mimetype: Any = None) -> Any:
+    return mail.EmailAttachment(filename, content, mimetype)
+
+
+class QueuedMessage(EmailMultiAlternatives):
+    """A message that is restored from the text that `dump()` has returned."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__()
+        stored = json.loads(zlib.decompress(b64decode(text)))
+        vars(self).update({name: _decode(value) for name, value in stored["attributes"].items()})
+        self.alternatives = [mail.EmailAlternative(*each) for each in self.alternatives]
+        self.attachments = [each if isinstance(each, Message) else _to_attachment(*each) for each in self.attachments]
+        self._generated_headers: dict[str, str] = stored["headers"]
+        self._rendered: bytes | None = _decode(stored["rendered"])
+        self._envelope: list[str] | None = _decode(stored["envelope"])
+
+    def get_message_id(self) -> str:
+        return self._generated_headers.get("Message-ID", "")
+
+    def recipients(self) -> list[str]:
+        return super().recipients() if self._envelope is None else self._envelope
+
+    def message(self, **options: Any) -> Any:
+        """Build the MIME message, with the Message-ID and the Date that it got when it was enqueued.
+
+        These are not in `extra_headers`, because some HTTP services reject them there.
+        """
+        if self._rendered is not None:
+            return _RenderedMessage.parse(self._rendered, options.get("policy", policy.default))
+        mime = super().message(**options)
+        for name, value in self._generated_headers.items():
+            mime.replace_header(name, value)
+        return mime
+
+
+class _RenderedMessage(MIMEPart):
+    """A MIME message that is sent byte for byte as it was built, so that a signature stays valid."""
+
+    _source: bytes | None = None
+
+    @classmethod
+    def parse(cls, source: bytes, policy: Any) -> _RenderedMessage:
+        parsed: _RenderedMessage = message_from_bytes(source, cls, policy=policy)
+        parsed._source = source
+        return parsed
+
+    def as_bytes(self, unixfrom: bool = False, policy: Any = None, *, linesep: str = "") -> bytes:
+        """Return the original bytes. Django 5.2 passes the line ending as `linesep`; later versions use a policy."""
+        if self._source is None:  # a part of the message
+            return super().as_bytes(unixfrom, policy)
+        return re.sub(rb"\r?\n", (linesep or (policy or self.policy).linesep).encode(), self._source)

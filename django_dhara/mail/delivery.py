@@ -1,0 +1,167 @@
+"""Passes a message to the wrapped backend, and decides whether a failure is permanent."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from hashlib import blake2b
+from smtplib import SMTP, SMTPRecipientsRefused, SMTPResponseException
+from typing import TYPE_CHECKING, Any
+
+from django.core.mail import EmailMessage
+from django.core.mail.backends.smtp import EmailBackend as SMTPBackend
+
+from django_dhara.access.redaction import is_redacting
+from django_dhara.errors import Cancel, DharaError, Discard
+from django_dhara.mail import options
+from django_dhara.mail.content import QueuedMessage
+from django_dhara.telemetry import log_lines
+
+if TYPE_CHECKING:
+    from django_dhara.run.context import Context
+
+#: The timeout of an SMTP backend that has none. Django's default is to wait forever, which would block a thread.
+SMTP_TIMEOUT_SECONDS = 60
+#: The HTTP statuses below 500 that ask the client to try again.
+_TEMPORARY_STATUSES = (408, 409, 423, 425, 429)
+
+#: Maps each refused address to the server's reply code and text.
+Refusals = Mapping[str, tuple[int, bytes]]
+
+
+class MessageRefused(Discard):
+    """The message was refused permanently, so it is not retried."""
+
+
+class MessageDeferred(DharaError):
+    """The message was refused for the time being, for some or all of its recipients."""
+
+
+def deliver(context: Context, mailer: str | None, text: str) -> None:
+    """Send a stored message to the recipients who do not have it yet.
+
+    Raises:
+        MessageRefused: the failure is permanent.
+        Cancel: the backend has chosen not to send the message.
+        Exception: any other failure, which is retried.
+    """
+    message = QueuedMessage(text)
+    backend, envelope = options.wrapped_backend(mailer), _Envelope(context, message.get_message_id())
+    with _connected(backend), _classified_errors():
+        smtp = getattr(backend, "connection", None)
+        if isinstance(smtp, SMTP):
+            vars(smtp)["sendmail"] = partial(envelope.send, smtp.sendmail)
+        sent = backend.send_messages([message])
+    if envelope.deferred:
+        raise MessageDeferred(_describe_refusals(envelope.deferred))
+    if sent == 0:
+        raise Cancel("The email backend did not send the message, and reported no error.")
+
+
+def send_now(mailer: str | None, message: EmailMessage) -> int:
+    """Send a message without the queue, and return the number of messages sent."""
+    backend = options.wrapped_backend(mailer)
+    with _connected(backend):
+        return backend.send_messages([message]) or 0
+
+
+@contextmanager
+def _connected(backend: Any) -> Iterator[None]:
+    backend.fail_silently = False
+    if isinstance(backend, SMTPBackend) and backend.timeout is None:
+        backend.timeout = SMTP_TIMEOUT_SECONDS
+    try:
+        with _classified_errors(is_sending=False):
+            backend.open()
+        yield
+    finally:
+        # The outcome is known by now. An error in the reply to QUIT must not cause the message to be sent again.
+        with suppress(OSError):
+            backend.close()
+
+
+class _Envelope:
+    """Tracks the recipients of a message across attempts.
+
+    An SMTP server accepts or refuses each recipient separately, and Django ignores the refusals unless all are refused.
+    The task's checkpoint lists the recipients who need no further attempt. It has hashes instead of their addresses,
+    because checkpoints are not redacted.
+    """
+
+    def __init__(self, context: Context, message_id: str) -> None:
+        self._context, self._salt = context, message_id
+        self._finished: set[str] = set(context.checkpoint or ())
+        self.deferred: dict[str, tuple[int, bytes]] = {}
+
+    def send(
+        self, sendmail: Callable[..., Refusals], sender: str, recipients: Sequence[str], *args: Any, **kwargs: Any
+    ) -> Refusals:
+        """Take the place of `SMTP.sendmail()`."""
+        addresses = [recipients] if isinstance(recipients, str) else recipients
+        pending = [address for address in addresses if self._hash(address) not in self._finished]
+        try:
+            refusals = sendmail(sender, pending, *args, **kwargs) if pending else {}
+        except SMTPRecipientsRefused as error:
+            if not self._finished or not _are_permanent(error.recipients):
+                raise
+            refusals = error.recipients  # the other recipients got the message in an earlier attempt
+        refused = {address: reply for address, reply in refusals.items() if _is_permanent(reply[0])}
+        self.deferred |= {address: reply for address, reply in refusals.items() if address not in refused}
+        self._finished |= {self._hash(address) for address in pending if address not in self.deferred}
+        if self.deferred:
+            self._context.save_checkpoint(sorted(self._finished))
+        if refused:
+            log_lines.MAIL_PARTLY_REFUSED.log(task_id=self._context.task_result.id, reason=_describe_refusals(refused))
+        return refusals
+
+    def _hash(self, address: str) -> str:
+        return blake2b(f"{self._salt} {address}".encode(errors="replace"), digest_size=8).hexdigest()
+
+
+@contextmanager
+def _classified_errors(*, is_sending: bool = True) -> Iterator[None]:
+    """Turn a server's refusal into `MessageRefused` or `MessageDeferred`. Other errors pass, and are retried."""
+    try:
+        yield
+    except SMTPRecipientsRefused as error:
+        raise _refusal(_are_permanent(error.recipients), _describe_refusals(error.recipients)) from None
+    except SMTPResponseException as error:
+        reply = _describe_reply(error.smtp_code, error.smtp_error)
+        raise _refusal(_is_permanent(error.smtp_code), f"{type(error).__name__}: {reply}") from None
+    except Exception as error:
+        name, status = type(error).__name__, getattr(error, "status_code", None)
+        # A ValueError means an invalid message, unless it is also an OSError, as a bad TLS certificate is.
+        is_invalid = is_sending and isinstance(error, ValueError) and not isinstance(error, OSError)
+        if isinstance(status, int) and status >= 400:
+            is_permanent = status < 500 and status not in _TEMPORARY_STATUSES
+            raise _refusal(is_permanent, f"{name}: {_describe_reply(status, str(error))}") from None
+        if name == "AnymailRecipientsRefused" or (is_invalid and status is None):
+            raise MessageRefused(name if is_redacting() else f"{name}: {error}") from None
+        raise
+
+
+def _refusal(is_permanent: bool, text: str) -> DharaError:
+    return MessageRefused(text) if is_permanent else MessageDeferred(text)
+
+
+def _is_permanent(code: int) -> bool:
+    return 500 <= code <= 599
+
+
+def _are_permanent(refusals: Refusals) -> bool:
+    return bool(refusals) and all(_is_permanent(code) for code, _ in refusals.values())
+
+
+def _describe_refusals(refusals: Refusals) -> str:
+    return "; ".join(
+        f"{'a recipient' if is_redacting() else address}: {_describe_reply(*reply)}"
+        for address, reply in refusals.items()
+    )
+
+
+def _describe_reply(code: int, text: bytes | str) -> str:
+    """Format a server's reply. Its text often quotes an address, so it is left out if arguments are redacted."""
+    if is_redacting():
+        return str(code)
+    return f"{code} {text.decode(errors='replace') if isinstance(text, bytes) else text}"

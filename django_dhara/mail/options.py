@@ -1,0 +1,124 @@
+"""Reads the options of the email backend from `DHARA_EMAIL`, and from the OPTIONS of an alias in `MAILERS`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from difflib import get_close_matches
+from typing import Any
+
+from django.conf import settings
+from django.core import mail
+from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
+
+SMTP_BACKEND = "django.core.mail.backends.smtp.EmailBackend"
+
+#: Options of `Task.using()`, which may differ between mailers.
+CALL_OPTIONS = ("queue_name", "priority", "max_attempts", "timeout", "expires", "keep")
+#: Options of `@task`, which all mailers share because they share one function.
+FUNCTION_OPTIONS = ("backend", "backoff", "limits")
+_MAILER_KEYS = ("using", *CALL_OPTIONS)
+_SETTING_KEYS = ("email_backend", *CALL_OPTIONS, *FUNCTION_OPTIONS)
+
+
+def mailer_settings() -> Mapping[str, Any] | None:
+    """Return `MAILERS`, or None if the project does not use that setting. Django reads it since version 6.1."""
+    return getattr(settings, "MAILERS", None) if hasattr(mail, "mailers") else None
+
+
+def queueing_mailers() -> Iterator[tuple[str | None, Mapping[str, Any]]]:
+    """Yield the alias and the OPTIONS of each mailer that uses the queue. The alias of `EMAIL_BACKEND` is None."""
+    mailers = mailer_settings()
+    if mailers is None:
+        # Django 6.1 warns about reading this deprecated setting, even in projects that do not define it.
+        if settings.is_overridden("EMAIL_BACKEND") and _is_queueing_path(settings.EMAIL_BACKEND):  # type: ignore[misc]
+            yield None, {}
+        return
+    for alias, mailer in mailers.items():
+        if _is_queueing_path(mailer.get("BACKEND", SMTP_BACKEND)):
+            yield alias, mailer.get("OPTIONS", {})
+
+
+def _is_queueing_path(path: str) -> bool:
+    with suppress(ImportError):  # Django reports a missing backend when it is used
+        return _is_queueing(import_string(path))
+    return False
+
+
+def _is_queueing(backend_class: object) -> bool:
+    return getattr(backend_class, "uses_dhara", False) is True
+
+
+def read(alias: str | None = None, given: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    """Return `DHARA_EMAIL`, updated with the OPTIONS of a mailer.
+
+    Raises:
+        ImproperlyConfigured: one of them has an unknown key.
+    """
+    shared = getattr(settings, "DHARA_EMAIL", {})
+    _check_keys("DHARA_EMAIL", shared, _SETTING_KEYS)
+    _check_keys(f"MAILERS[{alias!r}]['OPTIONS']", given or {}, _MAILER_KEYS)
+    return {**shared, **(given or {})}
+
+
+def _check_keys(where: str, options: object, known: tuple[str, ...]) -> None:
+    if not isinstance(options, Mapping):
+        raise ImproperlyConfigured(f"{where} must be a dict, not {type(options).__name__}.")
+    for key in options:
+        if key in known:
+            continue
+        if key in FUNCTION_OPTIONS:
+            remedy = "It applies to all mailers, so set it in DHARA_EMAIL."
+        elif matches := get_close_matches(str(key).lower(), known, 1):
+            remedy = f"Did you mean {matches[0]!r}?"
+        else:
+            remedy = f"The options are: {', '.join(known)}."
+        raise ImproperlyConfigured(f"{where} has the unknown option {key!r}. {remedy}")
+
+
+def select(options: Mapping[str, Any], names: tuple[str, ...]) -> dict[str, Any]:
+    return {name: options[name] for name in names if options.get(name) is not None}
+
+
+def wrapped_class(mailer: str | None) -> type:
+    """Return the class of the backend that delivers the messages.
+
+    Args:
+        mailer: its alias in `MAILERS`, or None if the project uses `EMAIL_BACKEND`.
+
+    Raises:
+        ImproperlyConfigured: there is no such backend, or it would enqueue the message again.
+    """
+    where, path = _wrapped_path(mailer)
+    try:
+        found: type = import_string(path)
+    except (ImportError, AttributeError) as error:
+        raise ImproperlyConfigured(f"{where} is {path!r}, which cannot be imported: {error}") from error
+    if _is_queueing(found):
+        raise ImproperlyConfigured(
+            f"{where} is {path!r}, so each message would be enqueued again instead of being delivered. "
+            f"Wrap a backend that delivers mail, such as {SMTP_BACKEND!r}."
+        )
+    return found
+
+
+def _wrapped_path(mailer: str | None) -> tuple[str, str]:
+    mailers = mailer_settings()
+    if mailers is None:
+        return "DHARA_EMAIL['email_backend']", read().get("email_backend", SMTP_BACKEND)
+    if not isinstance(mailer, str) or mailer not in mailers:
+        raise ImproperlyConfigured(
+            f"The option 'using' of Dhara's email backend is {mailer!r}. Set it to the alias in MAILERS that delivers "
+            f"the messages. The aliases are: {', '.join(map(repr, mailers))}."
+        )
+    return f"MAILERS[{mailer!r}]['BACKEND']", mailers[mailer].get("BACKEND", SMTP_BACKEND)
+
+
+def wrapped_backend(mailer: str | None) -> Any:
+    """Return a new instance of the backend that delivers the messages; see `wrapped_class()`."""
+    wrapped_class(mailer)
+    django_mail: Any = mail  # its functions depend on the version of Django
+    if mailer_settings() is None:
+        return django_mail.get_connection(_wrapped_path(mailer)[1])
+    return django_mail.mailers[mailer]

@@ -1,0 +1,44 @@
+"""Recognizes error reports: messages from `mail_admins()` or a log handler, and messages about a mail task.
+
+A report must not share the fate of the caller's transaction, which is often about to be rolled back, and the database
+itself may be the problem. So a report is sent at once, and is enqueued only if that fails. Its task has a function of
+its own, and a report about that function is never enqueued. Otherwise each dead report could cause another one.
+"""
+
+from __future__ import annotations
+
+import logging
+from inspect import currentframe
+from typing import NamedTuple
+
+from django_dhara.signals import current_log_fields
+
+_MAIL_TASKS = "django_dhara.mail.tasks."
+
+
+class Report(NamedTuple):
+    #: The function of the task that the report is about, if any.
+    function: str
+    #: The name of the log event that the report is about, if it is one of ours.
+    event: str = ""
+
+    @property
+    def may_be_enqueued(self) -> bool:
+        return self.function != f"{_MAIL_TASKS}send_error_report"
+
+
+def current_report() -> Report | None:
+    """Return the error report that the calling code is sending, or None for ordinary mail.
+
+    Django does not mark such messages, so the stack is the only place to look.
+    """
+    function = str(current_log_fields.get().get("function", ""))  # set while the receivers of a task's signals run
+    is_report = function.startswith(_MAIL_TASKS)
+    frame = currentframe()
+    while frame := frame and frame.f_back:
+        name = frame.f_globals.get("__name__"), frame.f_code.co_name
+        if frame.f_code is logging.Handler.handle.__code__:
+            record = frame.f_locals["record"]  # behind a QueueHandler, only the record knows its task
+            return Report(function or getattr(record, "dhara_function", ""), getattr(record, "dhara_event", ""))
+        is_report |= name == ("django.core.mail", "mail_admins")
+    return Report(function) if is_report else None

@@ -1,0 +1,62 @@
+"""The tasks that send mail. Their arguments only describe the message, which is in the private part of the payload."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from django_dhara.encoding import private
+from django_dhara.errors import Discard
+from django_dhara.mail import delivery, options
+from django_dhara.retry import exponential
+from django_dhara.run.announcements import clear_locals
+from django_dhara.run.context import Context
+from django_dhara.signals import current_run
+from django_dhara.tasks import Task, registry, task
+
+#: With these options, the attempts are spread over about two days, and are never more than an hour apart.
+_DEFAULTS: dict[str, Any] = {"max_attempts": 100, "backoff": exponential(base=30, cap=3600)}
+
+
+def _mail_task(**overrides: Any) -> Callable[[Callable[..., None]], Task]:
+    """Like `@task`, with the options from the settings. The backend applies the remaining ones to each call."""
+    configured = options.read()
+    declared = _DEFAULTS | options.select(configured, (*options.FUNCTION_OPTIONS, "queue_name"))
+    queues = [given.get("queue_name") for _, given in options.queueing_mailers()]
+    if queues and all(queues):  # the project may have no queue called "default"
+        declared.setdefault("queue_name", queues[0])
+    decorator: Callable[[Callable[..., None]], Task] = task(takes_context=True, erase=True, **declared | overrides)
+    return decorator
+
+
+@_mail_task()
+def send_email(context: Context, *, to: str, subject: str, mailer: str | None) -> None:
+    """Send one email message."""
+    _deliver(context, mailer)
+
+
+@_mail_task(limits=())
+def send_error_report(context: Context, *, to: str, subject: str, mailer: str | None) -> None:
+    """Send an error report that could not be sent at once. See `reports.py` for why this is a separate function."""
+    _deliver(context, mailer)
+
+
+registry.internal.update([send_email.module_path, send_error_report.module_path])
+
+
+def _deliver(context: Context, mailer: str | None) -> None:
+    try:
+        delivery.deliver(context, mailer, _stored_message())
+    except BaseException as error:
+        # Error trackers and Django's error reports show the local variables of a traceback. This frame cannot be
+        # cleared while it runs, so it must not have the message in a variable.
+        clear_locals(error)
+        raise
+
+
+def _stored_message() -> str:
+    run = current_run.get()
+    text = run and private.read(run.claim.payload)
+    if not text:
+        raise Discard("This task has no message. Use Django's send_mail() or EmailMessage.send() to send email.")
+    return text
