@@ -144,7 +144,7 @@ def test_the_first_delay_is_not_longer_than_the_longest():
     [problem] = problems(backoff_base_seconds=10, backoff_cap_seconds=5)
     assert problem.kind == "conflict"
     [problem] = problems(backoff_base_seconds=301)
-    assert problem.message == "is 301, and must not be larger than BACKOFF_CAP_SECONDS, which is 300."
+    assert problem.message == "is 301, but must not be larger than BACKOFF_CAP_SECONDS, which is 300."
 
 
 def test_all_errors_are_reported_at_once():

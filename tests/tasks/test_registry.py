@@ -130,7 +130,7 @@ def test_a_function_that_no_worker_could_find_cannot_be_a_task(monkeypatch):
 
 @pytest.mark.fast
 @pytest.mark.parametrize(
-    ("function", "message"), [(nameless, "<lambda> cannot be found"), (run_as_a_script, "__main__.run_as_a_script")]
+    ("function", "message"), [(nameless, "<lambda> cannot be imported"), (run_as_a_script, "__main__.run_as_a_script")]
 )
 def test_the_error_explains_why_a_worker_could_not_find_the_function(monkeypatch, function, message):
     if function is run_as_a_script:
