@@ -7,7 +7,7 @@ import pytest
 
 from django_dhara import Limit, Topic, cron, on, schedules, task
 from django_dhara.events import topics
-from django_dhara.models import Task
+from django_dhara.models import Schedule, Task
 from django_dhara.testing import run_all
 from tests.app.models import Parcel
 from tests.app.typed import Line, untyped
@@ -134,3 +134,16 @@ def test_an_edit_that_would_turn_a_value_into_text_is_rejected(api):
     problem(put(api, type=untyped.module_path, payload={"value": "2026-05-02"}), 400, "payload.value")
     put(api, type=untyped.module_path, payload={"value": "2026-05-01", "more": 1})
     assert scheduled_arguments() == {"value": DAY, "more": 1}
+
+
+def test_unchanged_text_beside_a_typed_argument_stays_text(api):
+    lines = [Line(Decimal(1))]
+    schedules.set("nightly", cron("@daily"), ship.bind(day="2026-05-01", lines=lines))
+    put(api, payload={"day": "2026-05-01", "lines": [{"price": "2"}]})
+    assert scheduled_arguments() == {"day": "2026-05-01", "lines": (Line(Decimal(2)),)}
+
+
+def test_an_error_does_not_quote_arguments_that_are_kept(api):
+    schedules.set("nightly", cron("@daily"), untyped.bind(secret=DAY))
+    Schedule.objects.update(function=ship.module_path)
+    assert "no longer fit" in problem(put(api, payload=None), 400, "payload")["detail"]
