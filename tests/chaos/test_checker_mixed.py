@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from datetime import UTC, datetime
+from decimal import Decimal
 
 import pytest
 
@@ -10,6 +11,7 @@ from django_dhara.states import EXPIRED, NOT_NEEDED
 from tests.chaos.mixed import catalog, verdict
 from tests.chaos.mixed.audit import Note, Stamp, Version
 from tests.chaos.mixed.capabilities import (
+    arguments,
     basics,
     celery,
     checkpoints,
@@ -409,6 +411,17 @@ def a_paused_limit_starts_a_task(s, wrong):
 def a_task_is_left_held(s, wrong):
     s.add("a", limits.rated)
     wrong or s.run("a").delete("a")
+
+
+@breaks(arguments.each_run_receives_what_was_sent)
+def a_decimal_arrives_as_an_equal_integer(s, wrong):
+    s.note("sent", label="a", value=arguments.describe([Decimal(7)]))
+    s.event("received", id="a", way="a call", label="a", value=arguments.describe([7 if wrong else Decimal(7)]))
+
+
+@breaks(arguments.no_function_is_called_without_its_instances)
+def a_function_is_called_without_its_instance(s, wrong):
+    s.add("a", arguments.forward, label="a").note("incomplete", label="a" if wrong else "b").run("a")
 
 
 @breaks(tidiness.tables_empty)

@@ -1,5 +1,6 @@
 """Bugs to plant in the mixed profile; see `app/plants.py`."""
 
+from datetime import datetime
 from importlib import import_module
 
 #: Maps a bug to the function that plants it and a set of rules, at least one of which must be violated.
@@ -73,6 +74,12 @@ def _run_now_is_forgotten():
 @plant("old arguments are retried", "unique")
 def _old_arguments_are_retried():
     _module("run.execution")._refuse_if_replaced = lambda run: None
+
+
+@plant("time zones lose their names", "types")
+def _time_zones_lose_their_names():
+    """The datetimes still compare equal, and no function fails."""
+    _module("encoding.restore")._SCALARS["datetime"] = lambda text, zone=None: datetime.fromisoformat(text)
 
 
 @plant("attempts are never deleted", "left")

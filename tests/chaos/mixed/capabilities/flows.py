@@ -3,7 +3,6 @@
 import random
 from collections import deque
 from contextlib import suppress
-from decimal import Decimal
 from itertools import chain as chained
 
 from django_dhara import batch, chain, enqueue_many
@@ -32,7 +31,7 @@ def grows(context, call):
 
 @behavior(1)
 def returns_no_json(context, call):
-    return {"total": Decimal("9.99")}
+    return {"total": object()}
 
 
 def _after(draw, uid, upstreams, when=None, **given):
