@@ -120,6 +120,8 @@ def throttle(alias: str, keys: Sequence[str], delay: Any) -> None:
     if isinstance(backend, backend_class()):
         with _outside_transaction(backend) as execute:
             execute(_THROTTLE, {"key": sorted(keys), "backend": alias, "seconds": seconds})
+    elif keep_throttle := getattr(backend, "keep_throttle", None):  # an in-memory backend
+        keep_throttle(keys, seconds)
 
 
 def throttle_seconds(delay: object) -> float:

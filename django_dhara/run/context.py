@@ -17,6 +17,7 @@ from django_dhara.compat import TaskContext, TaskError, task_backends
 from django_dhara.database.blocking import blocking
 from django_dhara.encoding import payload
 from django_dhara.encoding.calls import restore_call_if_possible
+from django_dhara.errors import TaskCanceled
 from django_dhara.results import to_django_datetime
 from django_dhara.run import soft_timeout
 from django_dhara.schedules.slots import TaskSlot, parse_slot
@@ -132,11 +133,14 @@ class Context(TaskContext):
             LeaseLost: this run has lost its lease, and another run may now own the task. The function should stop.
                 Committing the transaction can also raise this exception.
         """
+        text = payload.encode_value(value, "checkpoint", max_bytes=self._run.options.max_result_bytes)
+        self._store_checkpoint(text)
+        soft_timeout.raise_if_due()
+
+    def _store_checkpoint(self, text: str) -> None:
         from django_dhara.run import checkpoints
 
-        text = payload.encode_value(value, "checkpoint", max_bytes=self._run.options.max_result_bytes)
         checkpoints.save(self._run, text)
-        soft_timeout.raise_if_due()
 
     async def asave_checkpoint(self, value: Any) -> None:
         """Asynchronous version of `save_checkpoint()`."""
@@ -171,6 +175,11 @@ class Context(TaskContext):
             raise ValueError(
                 f"context.add() only accepts calls for the backend {self._run.alias!r}, not {min(other_backends)!r}."
             )
+        if parts and self._run.claim.cancel_requested:  # the backend detects a request that this run has not seen
+            raise TaskCanceled(f"task {self._run.claim.id} was canceled, so no subtasks were added")
+        return self._add_parts(parts)
+
+    def _add_parts(self, parts: Sequence[Call]) -> Sequence[results.TaskResult]:
         backend: Any = task_backends[self._run.alias]
         added: Sequence[results.TaskResult] = backend.add_parts(*self._run.key, parts)
         return added
@@ -196,11 +205,16 @@ class Context(TaskContext):
         from django_dhara.limits import rate_tokens
 
         claim = self._run.claim
-        keys = rate_tokens.keys_to_throttle(getattr(self._run.task, "limits", ()), claim.line or "")
+        keys = rate_tokens.keys_to_throttle(getattr(self._run.task, "limits", None) or (), claim.line or "")
         if not keys:
             raise ValueError(
                 f"{claim.function} cannot be throttled because it has no limits. Add @task(limits=Rate(...))."
             )
+        self._throttle(keys, seconds)
+
+    def _throttle(self, keys: Sequence[str], seconds: float | timedelta | str) -> None:
+        from django_dhara.limits import rate_tokens
+
         rate_tokens.throttle(self._run.alias, keys, seconds)
 
     async def athrottle(self, seconds: float | timedelta | str) -> None:

@@ -52,10 +52,11 @@ if TYPE_CHECKING:
     from django_dhara.tasks.rows import Row
     from django_dhara.unique import Unique
 
-#: The enqueued calls and the published events (topic and arguments), by alias. They are global because Django creates a
-#: separate backend instance for each thread and context.
+#: The enqueued calls, the published events (topic and arguments) and the end of each limit key's throttle, by alias.
+#: They are global because Django creates a separate backend instance for each thread and context.
 _entries: dict[str, list[Entry]] = {}
 _events: dict[str, list[tuple[str, dict[str, Any]]]] = {}
+_throttles: dict[str, dict[str, datetime]] = {}
 
 
 @dataclass(slots=True)
@@ -75,6 +76,7 @@ def _clear_on_setting_change(*, setting: str, **kwargs: Any) -> None:
     if setting == "TASKS":
         _entries.clear()
         _events.clear()
+        _throttles.clear()
 
 
 class MemoryBackend(QueueBackend):
@@ -101,9 +103,19 @@ class MemoryBackend(QueueBackend):
         return _events.setdefault(self.alias, [])
 
     def clear(self) -> None:
-        """Delete all recorded calls and events. This also happens when the TASKS setting is overridden."""
+        """Delete all recorded calls, events and throttles. This also happens when the TASKS setting is overridden."""
         self.memory.entries.clear()
         self.events.clear()
+        self.throttled_until.clear()
+
+    @property
+    def throttled_until(self) -> dict[str, datetime]:
+        """The end of the throttle of each limit key. Only `run_all(leave_waiting=True)` respects throttles."""
+        return _throttles.setdefault(self.alias, {})
+
+    def keep_throttle(self, keys: Sequence[str], seconds: float) -> None:
+        until = timezone.now() + timedelta(seconds=seconds)
+        self.throttled_until.update({key: max(until, self.throttled_until.get(key, until)) for key in keys})
 
     def enqueue_many(self, calls: Iterable[Call]) -> list[TaskResult]:
         """Validate all calls, then store them in order."""
@@ -358,9 +370,12 @@ def _run_until_finished(entry: Entry, backend: InlineBackend) -> None:
     drain = Drain(backend, backend.memory, horizon=timedelta(0))
     for _run in range(MAX_RUNS):
         drain.run(mark_running(entry, drain.worker))
-        if entry.state in FINAL:
+        if entry.state in FINAL or drain.has_stopped:
             return
-    raise RuntimeError(f"{entry.claim.function} has run {MAX_RUNS} times. Check whether it always snoozes.")
+    raise RuntimeError(
+        f"{entry.claim.function} has run {MAX_RUNS} times. Check whether it always snoozes. To leave a snoozed task "
+        "waiting, use ManualBackend and run_all(leave_waiting=True)."
+    )
 
 
 def _new_entry(alias: str, row: Row) -> Entry:

@@ -10,9 +10,10 @@ It uses the statements of `lifecycle` and the functions of `run.execution`. It d
   queries fail too, and all of its changes are rolled back, including its checkpoints.
 - A plain function that exceeds its timeout runs to completion and is then recorded as timed out. An `async def`
   function gets a CancelledError at its timeout.
-- `context.canceled`, `stopping` and `lease_at_risk` are always False. Progress and checkpoints are stored when the
-  function ends.
-- Limits, their ordering and paused queues are respected. Rates and throttles do not delay anything.
+- `context.lease_at_risk` is always False, and so are `canceled` and `stopping` unless the test uses `simulate`.
+  Progress and checkpoints are stored when the function ends.
+- Limits, their ordering and paused queues are respected. Rates do not delay anything, and throttles only do with
+  `leave_waiting`.
 - Ctrl-C and pytest's own exceptions (`pytest.fail()`, a timeout) count as a failure and are then raised in the test.
 """
 
@@ -23,8 +24,9 @@ import contextvars
 import logging
 from collections import Counter
 from collections.abc import Collection, Iterable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import datetime, timedelta
+from functools import partial
 from time import monotonic
 from typing import Any, Protocol
 from uuid import UUID, uuid4
@@ -39,13 +41,15 @@ from django_dhara.durations import parse_duration
 from django_dhara.lifecycle import Claim
 from django_dhara.limits import rate_tokens
 from django_dhara.results import TaskResult
-from django_dhara.run import announcements, execution
+from django_dhara.run import announcements, checkpoints, execution
 from django_dhara.run.execution import Run
-from django_dhara.states import Completed, Discarded, Failed, HandedBack, Outcome, State, TimedOut
+from django_dhara.states import Completed, Discarded, Failed, HandedBack, Outcome, Snoozed, State, TimedOut
 from django_dhara.testing import causes
 from django_dhara.testing.backends import MemoryBackend
+from django_dhara.testing.limits import keeping_throttles
 from django_dhara.testing.rows import DatabaseStore
 from django_dhara.testing.shield import Shield
+from django_dhara.testing.simulate import SimulatedRun, running
 
 logger = logging.getLogger("django_dhara.testing")
 
@@ -61,6 +65,15 @@ class Store(Protocol):
 
     def settle(self, run: Run, outcome: Outcome) -> State | None:
         """Record the outcome of a run, and return the new state. Returns None if the run no longer owns the task."""
+
+    def request_cancel(self, run: Run) -> None:
+        """Record that the running task was asked to stop, as `cancel()` does."""
+
+    def set_aside(self, id_: UUID) -> None:
+        """Keep a waiting task from being claimed, and from counting in `next_due`."""
+
+    def put_back(self) -> None:
+        """Undo `set_aside` for all tasks."""
 
     def follow(self, run: Run) -> None:
         """Enqueue or release the tasks that depend on a finished task, unless `settle` already does that."""
@@ -91,6 +104,7 @@ def run_all(
     max_runs: int = MAX_RUNS,
     include_scheduled: bool = False,
     at: datetime | timedelta | float | None = None,
+    leave_waiting: bool = False,
 ) -> list[TaskResult]:
     """Run all ready tasks, and those that become ready meanwhile, in this thread and on its connection.
 
@@ -101,6 +115,8 @@ def run_all(
         include_scheduled: also run scheduled tasks, retries and snoozed tasks, in the order in which they are due.
         at: also run the tasks that are due by this datetime, or within this many seconds or this timedelta. Only the
             stored due times are changed, not the clock that functions read.
+        leave_waiting: do not start throttled tasks, and do not run a task again after it has snoozed. This takes
+            precedence over `include_scheduled` and `at`.
 
     Returns:
         A result for each task that ran, with its current state, in the order of their first runs.
@@ -109,7 +125,8 @@ def run_all(
         RuntimeError: there are still tasks to run after `max_runs` runs.
         TransactionGone: a function ended the test's transaction.
     """
-    drain = _make_drain(backend, queues, horizon=_horizon(at, include_scheduled=include_scheduled))
+    horizon = _horizon(at, include_scheduled=include_scheduled)
+    drain = _make_drain(backend, queues, horizon=horizon, leave_waiting=leave_waiting)
     try:
         while drain.run_next():
             if sum(drain.ran.values()) >= max_runs and drain.has_more():
@@ -125,9 +142,11 @@ def run_one(
     backend: str = "default",
     include_scheduled: bool = False,
     at: datetime | timedelta | float | None = None,
+    leave_waiting: bool = False,
 ) -> TaskResult | None:
     """Run the next task once, and return its result; None if there is none. Takes the arguments of `run_all`."""
-    drain = _make_drain(backend, queues, horizon=_horizon(at, include_scheduled=include_scheduled))
+    horizon = _horizon(at, include_scheduled=include_scheduled)
+    drain = _make_drain(backend, queues, horizon=horizon, leave_waiting=leave_waiting)
     try:
         drain.run_next()
     finally:
@@ -140,14 +159,16 @@ async def arun_all(**named: Any) -> list[TaskResult]:
     return await sync_to_async(run_all, thread_sensitive=True)(**named)
 
 
-def _make_drain(alias: str, queues: Iterable[str] | None, *, horizon: timedelta) -> Drain:
+def _make_drain(alias: str, queues: Iterable[str] | None, *, horizon: timedelta, leave_waiting: bool) -> Drain:
     backend, queue_names = task_backends[alias], None if queues is None else tuple(queues)
     if isinstance(queues, str):
         raise TypeError(f"queues must be a list of names, not the string {queues!r}.")
     if isinstance(backend, MemoryBackend):
-        return Drain(backend, backend.memory.on_queues(queue_names), horizon=horizon)
+        memory = backend.memory.on_queues(queue_names, backend.throttled_until if leave_waiting else None)
+        return Drain(backend, memory, horizon=horizon, leave_waiting=leave_waiting)
     if isinstance(backend, DharaBackend):
-        return Drain(backend, DatabaseStore(backend, queue_names), horizon=horizon)
+        store = DatabaseStore(backend, queue_names, respects_throttles=leave_waiting)
+        return Drain(backend, store, horizon=horizon, leave_waiting=leave_waiting)
     raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a django_dhara backend.")
 
 
@@ -164,7 +185,8 @@ def _too_many_runs_message(drain: Drain, max_runs: int) -> str:
     top_functions = ", ".join(f"{path} ({count})" for path, count in counts.most_common(5))
     return (
         f"There are still tasks to run after {max_runs} runs. Most frequently run: {top_functions}. "
-        "Check whether a task enqueues itself or always snoozes. Otherwise, increase max_runs."
+        "Check whether a task enqueues itself or always snoozes. Pass leave_waiting=True to leave snoozed and "
+        "throttled tasks waiting, or increase max_runs."
     )
 
 
@@ -173,10 +195,13 @@ class Drain:
 
     Args:
         horizon: how far into the future to simulate time, so that scheduled tasks become due.
+        leave_waiting: whether to set a task aside after it has snoozed.
     """
 
-    def __init__(self, backend: QueueBackend, store: Store, *, horizon: timedelta) -> None:
-        self._backend, self._store = backend, store
+    def __init__(self, backend: QueueBackend, store: Store, *, horizon: timedelta, leave_waiting: bool = False) -> None:
+        self._backend, self._store, self._leave_waiting = backend, store, leave_waiting
+        #: True after `simulate_shutdown()`. No more tasks are claimed.
+        self.has_stopped = False
         self._horizon, self._elapsed = horizon, timedelta(0)
         self.worker = uuid4()
         self._unknown: set[str] = set()
@@ -206,11 +231,15 @@ class Drain:
     def run(self, claim: Claim) -> None:
         """Run a claimed task in its own context, and send its signals."""
         run = self._new_run(claim)
-        state = contextvars.copy_context().run(self._run_and_settle, run)
+        with keeping_throttles() if self._leave_waiting else nullcontext():
+            state = contextvars.copy_context().run(self._run_and_settle, run)
         # An expired task, or one that was sent back to wait under its limits, did not actually run.
         if not (claim.is_expired or getattr(run.outcome, "line", None) is not None):
             self.ran[claim.id], self.paths[claim.id] = self.ran.get(claim.id, 0) + 1, claim.function
             self._runs += 1
+        self.has_stopped |= run.stopping
+        if self._leave_waiting and isinstance(run.outcome, Snoozed):
+            self._store.set_aside(claim.id)
         _record_cause(run)
         if run.unknown:
             logger.error("%s", run.exception)
@@ -230,9 +259,10 @@ class Drain:
 
     def end(self) -> None:
         """Restore the original times of tasks that are still waiting."""
-        if self._elapsed:
-            with suppress(DatabaseError):  # if the transaction has ended, there are no rows to restore
+        with suppress(DatabaseError):  # if the transaction has ended, there are no rows to restore
+            if self._elapsed:
                 self._store.unshift(self._elapsed)
+            self._store.put_back()
 
     def results(self) -> list[TaskResult]:
         task_results = []
@@ -243,8 +273,8 @@ class Drain:
                 continue  # a function deleted its own row
         return task_results
 
-    def _new_run(self, claim: Claim) -> Run:
-        return Run(
+    def _new_run(self, claim: Claim) -> SimulatedRun:
+        return SimulatedRun(
             claim=claim,
             worker=self.worker,
             backend=type(self._backend),
@@ -256,11 +286,12 @@ class Drain:
         )
 
     def _claim(self) -> Claim | None:
-        while True:
+        while not self.has_stopped:
             attempted_at = self._store.now()
             claim = self._store.claim(self.worker, self._unknown)
             if claim is not None or not self._advance_time(attempted_at):
                 return claim
+        return None
 
     def _advance_time(self, attempted_at: datetime) -> bool:
         """Simulate the passing of time until the next task is due, unless that would exceed the horizon.
@@ -274,28 +305,32 @@ class Drain:
         self._elapsed += wait
         return True
 
-    def _run_and_settle(self, run: Run) -> State | None:
+    def _run_and_settle(self, run: SimulatedRun) -> State | None:
         rate_tokens.is_enforced.set(False)
         translation.deactivate()
         timezone.deactivate()
         run.outcome = execution.prepare(run)
         if run.outcome is None:
             checkpoint = run.claim.checkpoint
-            with Shield(run.claim.function) as shield:
+            with Shield(run.claim.function) as shield, running(run):
                 self._call(run)
                 _call_hooks(run, shield)
                 if shield.will_roll_back:
                     run.claim.checkpoint = checkpoint
             self._store_reports(run)
+            if run.claim.cancel_requested:  # written only now, because the function could have rolled it back
+                self._store.request_cancel(run)
         return run.settled or self._store.settle(run, _get_outcome(run))
 
-    def _call(self, run: Run) -> None:
+    def _call(self, run: SimulatedRun) -> None:
         run.started = monotonic()
         run.outcome = async_to_sync(_aexecute)(run) if run.is_async else self._store.execute(run)
         run.ended = monotonic()
         is_late = run.abandoned or run.ended - run.started > run.timeout
         if is_late and run.settled is None:
-            run.outcome, run.exception = execution.time_out(run)
+            run.outcome, run.exception = (
+                (execution.interrupt(run), None) if run.is_interrupted else execution.time_out(run)
+            )
 
     def _store_reports(self, run: Run) -> None:
         reports = run.reporter
@@ -316,9 +351,12 @@ class _BufferedReporter:
         return True
 
     def progress(self, run: Run, text: str) -> None:
-        self.progress_text = text
+        if not run.lost:
+            self.progress_text = text
 
     def checkpoint(self, run: Run, text: str) -> None:
+        if run.lost:
+            raise checkpoints.lease_lost_error(run)
         self.has_checkpoint = True
 
 
@@ -334,13 +372,17 @@ def _get_outcome(run: Run) -> Outcome:
     return run.outcome
 
 
-async def _aexecute(run: Run) -> Outcome:
+async def _aexecute(run: SimulatedRun) -> Outcome:
     task = asyncio.ensure_future(execution.aexecute(run))
+    run.cancel_coroutine = partial(task.get_loop().call_soon_threadsafe, task.cancel)
     _, pending = await asyncio.wait({task}, timeout=run.timeout)
     if pending:
         run.abandoned = True
         task.cancel()
-    return await task
+    try:
+        return await task
+    finally:
+        run.cancel_coroutine = None
 
 
 def _call_hooks(run: Run, shield: Shield) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any
 from unittest import mock
@@ -17,6 +17,9 @@ from django_dhara.limits.rules import make_rule
 from django_dhara.results import TaskResult
 from django_dhara.tasks import Call, registry
 from django_dhara.tasks.backends import backend_of
+
+#: The throttled keys and their seconds, for each open `assert_throttles()` block.
+_recordings: dict[object, list[tuple[str, float]]] = {}
 
 
 def assert_limited(call: Call | TaskResult, limit: AnyLimit | str | None = None, /, *, key: object = None) -> None:
@@ -58,14 +61,7 @@ def assert_throttles(
         AssertionError: the assertion fails. The message lists what was throttled.
     """
     __tracebackhide__ = True
-    throttle = rate_tokens.throttle
-    throttled: list[tuple[str, float]] = []
-
-    def record(alias: str, keys: Sequence[str], delay: Any) -> None:
-        throttle(alias, keys, delay)
-        throttled.extend((each, rate_tokens.throttle_seconds(delay)) for each in keys)
-
-    with mock.patch.object(rate_tokens, "throttle", record):
+    with _recording_throttles() as throttled:
         yield
     expected = None if seconds is None else rate_tokens.throttle_seconds(seconds)
     if not any(_matches(each, limit, key) and expected in (None, delay) for each, delay in throttled):
@@ -74,6 +70,35 @@ def assert_throttles(
         raise AssertionError(
             f"The block should have throttled {_format_limit(limit, key)}{duration}. It throttled {actual}."
         )
+
+
+@contextmanager
+def _recording_throttles() -> Iterator[list[tuple[str, float]]]:
+    throttle = rate_tokens.throttle
+    throttled: list[tuple[str, float]] = []
+
+    def record(alias: str, keys: Sequence[str], delay: Any) -> None:
+        throttle(alias, keys, delay)
+        throttled.extend((each, rate_tokens.throttle_seconds(delay)) for each in keys)
+
+    with mock.patch.object(rate_tokens, "throttle", record), mock.patch.dict(_recordings, {record: throttled}):
+        yield throttled
+
+
+@contextmanager
+def keeping_throttles() -> Iterator[None]:
+    """Repeat the block's throttles at its end. In a worker they survive a rollback, but in a TestCase they do not."""
+    with mock.patch.object(rate_tokens, "throttle", wraps=rate_tokens.throttle) as throttle:
+        yield
+    for call in throttle.call_args_list:
+        with suppress(ValueError):  # the first call has already raised this error in the function
+            rate_tokens.throttle(*call.args)
+
+
+def record_throttle(keys: Sequence[str], delay: Any) -> None:
+    """Let the open `assert_throttles()` blocks see a throttle that is not passed to a backend."""
+    for throttled in _recordings.values():
+        throttled.extend((each, rate_tokens.throttle_seconds(delay)) for each in keys)
 
 
 def _matches(limit_key: str, limit: AnyLimit | str | None, key: object) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, cast
@@ -19,7 +19,18 @@ from django_dhara.encoding.payload import types_of
 from django_dhara.limits.keys import split_line
 from django_dhara.run import execution
 from django_dhara.signals import current_task
-from django_dhara.states import FINAL, QUEUED, CalledOff, Completed, Discarded, Failed, Outcome, State, TimedOut
+from django_dhara.states import (
+    FINAL,
+    QUEUED,
+    CalledOff,
+    Completed,
+    Discarded,
+    Failed,
+    Interrupted,
+    Outcome,
+    State,
+    TimedOut,
+)
 from django_dhara.tasks.options import MAX_DELAY
 
 if TYPE_CHECKING:
@@ -117,13 +128,23 @@ class Memory:
     Args:
         entries: a list that several objects may share.
         queues: include only these queues; None for all.
+        throttled_until: for each throttled limit key, the time until which its tasks are not claimed.
     """
 
-    def __init__(self, entries: list[Entry], queues: tuple[str, ...] | None = None) -> None:
+    def __init__(
+        self,
+        entries: list[Entry],
+        queues: tuple[str, ...] | None = None,
+        throttled_until: Mapping[str, datetime] | None = None,
+    ) -> None:
         self.entries, self._queues = entries, queues
+        self._throttled_until = {} if throttled_until is None else throttled_until
+        self._set_aside: set[UUID] = set()
 
-    def on_queues(self, queues: tuple[str, ...] | None) -> Memory:
-        return Memory(self.entries, queues)
+    def on_queues(
+        self, queues: tuple[str, ...] | None, throttled_until: Mapping[str, datetime] | None = None
+    ) -> Memory:
+        return Memory(self.entries, queues, throttled_until)
 
     def find(self, id_: object) -> Entry:
         for entry in self.entries:
@@ -162,8 +183,17 @@ class Memory:
         entry = self.find(run.claim.id)
         if entry.state is not State.RUNNING or entry.claim.lease != run.claim.lease:
             return None
-        _apply_outcome(entry, outcome)
+        _apply_outcome(entry, outcome, run.options.max_interrupted)
         return entry.state
+
+    def request_cancel(self, run: Run) -> None:
+        self.find(run.claim.id).claim.cancel_requested = True
+
+    def set_aside(self, id_: UUID) -> None:
+        self._set_aside.add(id_)
+
+    def put_back(self) -> None:
+        self._set_aside.clear()
 
     def follow(self, run: Run) -> None:
         entry = self.find(run.claim.id)
@@ -211,7 +241,8 @@ class Memory:
     def unshift(self, forth: timedelta) -> None:
         now = timezone.now()
         for entry in self.entries:
-            entry.run_at += forth if entry.state in QUEUED and entry.run_at > now else timedelta(0)
+            is_waiting = entry.state in QUEUED and (entry.run_at > now or entry.id in self._set_aside)
+            entry.run_at += forth if is_waiting else timedelta(0)
             if entry.expires_at and entry.expires_at > now:
                 entry.expires_at += forth
 
@@ -221,8 +252,13 @@ class Memory:
     def _pending_entries(self, unknown: Collection[str]) -> Iterator[Entry]:
         for entry in self.entries:
             is_selected = self._queues is None or entry.claim.queue in self._queues
-            if entry.is_released and is_selected and entry.claim.function not in unknown:
+            is_left_waiting = entry.id in self._set_aside or self._is_throttled(entry)
+            if entry.is_released and is_selected and entry.claim.function not in unknown and not is_left_waiting:
                 yield entry
+
+    def _is_throttled(self, entry: Entry) -> bool:
+        now = timezone.now()
+        return any(self._throttled_until.get(key, now) > now for key in split_line(entry.claim.line or ""))
 
 
 def mark_running(entry: Entry, worker: UUID) -> Claim:
@@ -240,24 +276,29 @@ def mark_running(entry: Entry, worker: UUID) -> Claim:
     return entry.claim
 
 
-def _apply_outcome(entry: Entry, outcome: Outcome) -> None:
+def _apply_outcome(entry: Entry, outcome: Outcome, max_interrupted: int) -> None:
     """Apply the outcome of a run to an entry, as `lifecycle.settle` does to a row."""
-    error, delay = getattr(outcome, "error", None), getattr(outcome, "delay", 0.0)
-    entry.outcome = outcome
-    if isinstance(outcome, Failed | TimedOut | Discarded):
-        entry.claim = replace(entry.claim, failures=entry.claim.failures + 1)
+    has_failed, is_interrupted = isinstance(outcome, Failed | TimedOut | Discarded), isinstance(outcome, Interrupted)
+    claim, entry.outcome = entry.claim, outcome
+    entry.claim = replace(claim, failures=claim.failures + has_failed, interrupted=claim.interrupted + is_interrupted)
+    entry.state = _next_state(entry, outcome, max_interrupted)
+    if has_failed or entry.state is State.DEAD:
+        error = getattr(outcome, "error", None)
         entry.history.append((error.class_path, error.traceback, str(entry.worker)) if error else ("", "", ""))
-    is_exhausted = entry.claim.failures >= entry.claim.max_attempts
-    match outcome:
-        case Completed():
-            entry.state, entry.reason = State.COMPLETED, outcome.reason
-        case Discarded():
-            entry.state = State.DEAD
-        case Failed() | TimedOut() if is_exhausted:
-            entry.state = State.DEAD
-        case CalledOff():
-            entry.state, entry.reason = State.CANCELED, outcome.reason
-        case _:
-            entry.state = entry.waits_as
-            entry.run_at = timezone.now() + min(timedelta(seconds=delay), MAX_DELAY)
+    if isinstance(outcome, Completed | CalledOff):
+        entry.reason = outcome.reason
+    if entry.state in QUEUED and not is_interrupted:  # an interrupted task keeps its position in the queue
+        entry.run_at = timezone.now() + min(timedelta(seconds=getattr(outcome, "delay", 0.0)), MAX_DELAY)
     entry.finished_at = timezone.now() if entry.state in FINAL else None
+
+
+def _next_state(entry: Entry, outcome: Outcome, max_interrupted: int) -> State:
+    claim = entry.claim
+    if isinstance(outcome, Completed):
+        return State.COMPLETED
+    if claim.cancel_requested or isinstance(outcome, CalledOff):
+        return State.CANCELED
+    is_exhausted = isinstance(outcome, Failed | TimedOut) and claim.failures >= claim.max_attempts
+    is_interrupted_too_often = isinstance(outcome, Interrupted) and claim.interrupted >= max_interrupted
+    is_dead = isinstance(outcome, Discarded) or is_exhausted or is_interrupted_too_often
+    return State.DEAD if is_dead else entry.waits_as

@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from typing import cast
 from uuid import UUID
 
-from django.db.models import F
+from django.db.models import F, Q
 from django.db.models.functions import Now
 
 from django_dhara import lifecycle
@@ -32,15 +32,20 @@ from django_dhara.states import QUEUED, Outcome, State
 
 #: Tasks claimed in a test get a long lease, because nothing renews it.
 LEASE_SECONDS = 86_400.0
+#: A task is set aside by postponing it for this long, since the claim statements cannot skip a single task.
+ASIDE = timedelta(days=365_000)
 
 
 class _ClaimerWithoutRates(LimitClaimer):
-    """Ignores rates and throttles, so that a test's outcome does not depend on how fast it runs."""
+    """Ignores rates, and by default throttles, so that a test's outcome does not depend on how fast it runs."""
+
+    respects_throttles = False
 
     def _read_capacities(self, execute: sql.Execute, lane: Lane, keys: set[str]) -> Capacities:
         capacities = super()._read_capacities(execute, lane, keys)
         for capacity in capacities.values():
-            capacity.number, capacity.throttled_seconds = None if capacity.rule.seconds else capacity.number, 0.0
+            capacity.number = None if capacity.rule.seconds else capacity.number
+            capacity.throttled_seconds = capacity.throttled_seconds if self.respects_throttles else 0.0
         return capacities
 
 
@@ -49,14 +54,19 @@ class DatabaseStore:
 
     Args:
         queues: include only these queues; None for all.
+        respects_throttles: whether tasks with a throttled limit key have to wait.
     """
 
-    def __init__(self, backend: DharaBackend, queues: tuple[str, ...] | None) -> None:
+    def __init__(
+        self, backend: DharaBackend, queues: tuple[str, ...] | None, *, respects_throttles: bool = False
+    ) -> None:
         self._backend, self._queues = backend, queues
         self._database = backend.settings.database
         self._execute = sql.on(self._database)
         self._selection = QueueSelection(backend.alias, queues or ())
         self._claimer = _ClaimerWithoutRates(self._selection, 0.0)
+        self._claimer.respects_throttles = respects_throttles
+        self._set_aside: set[UUID] = set()
 
     def claim(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
         if self._queues == ():
@@ -104,6 +114,22 @@ class DatabaseStore:
         [settled] = lifecycle.settle(self._execute, run.worker, [ending], max_interrupted=max_interrupted)
         return settled.state
 
+    def request_cancel(self, run: Run) -> None:
+        row = Task.objects.using(self._database).filter(id=run.claim.id, lease=run.claim.lease)
+        row.filter(cancel_requested_at=None).update(cancel_requested_at=Now())
+
+    def set_aside(self, id_: UUID) -> None:
+        self._set_aside.add(id_)
+        self._queued_tasks().filter(id=id_).update(run_at=F("run_at") + ASIDE)
+
+    def put_back(self) -> None:
+        if self._set_aside:
+            Task.objects.using(self._database).filter(self._is_set_aside()).update(run_at=F("run_at") - ASIDE)
+
+    def _is_set_aside(self) -> Q:
+        """Another task may have called `run_now()` for a task that was set aside, which gives it a new due time."""
+        return Q(id__in=self._set_aside, run_at__gt=Now() + ASIDE / 2)
+
     def follow(self, run: Run) -> None:
         announce_decided(self._database, Advance([run.claim.id]).run(self._execute))
         erase_all(self._execute, self._backend.alias)
@@ -122,6 +148,7 @@ class DatabaseStore:
         paused_queues = Queue.objects.using(self._database).filter(backend=self._backend.alias, paused_at__isnull=False)
         waiting = self._queued_tasks().filter(run_at__gt=after).on_queues(self._queues or ())
         waiting = waiting.exclude(function__in=unknown).exclude(queue__in=paused_queues.values("name"))
+        waiting = waiting.exclude(self._is_set_aside())
         wait = waiting.order_by("run_at").annotate(wait=F("run_at") - Now()).values_list("wait", flat=True).first()
         return None if wait is None else max(wait, timedelta(0))
 

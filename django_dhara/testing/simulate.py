@@ -1,0 +1,94 @@
+"""Simulates a worker's shutdown or a cancel in the middle of a run. `worker/claimed_runs.py` has the real ones."""
+
+from __future__ import annotations
+
+from asyncio import CancelledError
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from django_dhara.run.context import Context
+from django_dhara.run.execution import Run
+
+
+@dataclass(slots=True, eq=False)
+class SimulatedRun(Run):
+    """A run in a test."""
+
+    #: True if the simulated worker has stopped without waiting for the function.
+    is_interrupted: bool = False
+    #: While an `async def` function runs: a callback that raises CancelledError in it. Any thread may call it.
+    cancel_coroutine: Callable[[], object] | None = None
+
+
+#: The runs in progress, which nest on `InlineBackend`. A context variable would not reach a function's own threads.
+_runs: list[SimulatedRun] = []
+
+
+def simulate_shutdown(context: Context | None = None, /, *, interrupt: bool = False) -> None:
+    """Act as if the worker had just received SIGTERM. Call this while a task runs, for example from a mock.
+
+    `context.stopping` becomes true, and `run_all()` returns after this run.
+
+    Args:
+        context: a context from `make_context()`. By default, the task that is running is affected.
+        interrupt: act as if `DRAIN_SECONDS` had passed, too. The function is stopped by a CancelledError, and its task
+            returns to the queue without using an attempt.
+
+    Raises:
+        RuntimeError: no task is running, and no context was given.
+    """
+    run = _find_run(context, "simulate_shutdown")
+    run.stopping = True
+    if interrupt:
+        run.is_interrupted = run.abandoned = run.lost = True
+        if run.cancel_coroutine is None:
+            raise CancelledError("simulate_shutdown() has interrupted this run")
+        run.cancel_coroutine()
+
+
+def simulate_cancel(context: Context | None = None, /) -> None:
+    """Act as if the running task had just been canceled. Call this while a task runs, for example from a mock.
+
+    `context.canceled` becomes true, and an `async def` function gets a CancelledError. The task is COMPLETED if the
+    function returns, and CANCELED if the run ends in any other way.
+
+    Args:
+        context: a context from `make_context()`, whose function gets no CancelledError. By default, the task that is
+            running is affected.
+
+    Raises:
+        RuntimeError: no task is running, and no context was given.
+    """
+    run = _find_run(context, "simulate_cancel")
+    if not run.claim.cancel_requested:  # a worker is told only about the first request
+        run.canceled = run.claim.cancel_requested = True
+        if run.cancel_coroutine is not None:
+            run.cancel_coroutine()
+
+
+@contextmanager
+def running(run: SimulatedRun) -> Iterator[None]:
+    """Make `run` the one that the simulations affect by default."""
+    _runs.append(run)
+    try:
+        yield
+    finally:
+        _runs.remove(run)
+
+
+def _find_run(context: object, caller: str) -> SimulatedRun:
+    if context is None:
+        if not _runs:
+            raise RuntimeError(
+                f"{caller}() was called while no task was running. Call it during run_all(), for example from a mock "
+                "that the task uses, or pass it a context from make_context()."
+            )
+        return _runs[-1]
+    run = context._run if isinstance(context, Context) else None  # noqa: SLF001 - the context has no public setters
+    if not isinstance(run, SimulatedRun):
+        raise TypeError(
+            f"{caller}() takes a context from make_context(), or no argument, not {type(context).__name__}. "
+            f"As the side effect of a mock, use `lambda *args, **kwargs: {caller}()`."
+        )
+    return run
