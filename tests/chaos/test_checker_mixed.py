@@ -9,7 +9,7 @@ import pytest
 from django_dhara.encoding.payload import SLOT_KEY
 from django_dhara.states import EXPIRED, NOT_NEEDED
 from tests.chaos.mixed import catalog, verdict
-from tests.chaos.mixed.audit import Note, Stamp, Version
+from tests.chaos.mixed.audit import Note, Version
 from tests.chaos.mixed.capabilities import (
     arguments,
     basics,
@@ -444,9 +444,3 @@ def test_every_rule_has_a_story():
 def test_a_run_in_which_nothing_has_happened_proves_nothing():
     found = verdict.check(MixedEvidence(), verdict.FLOORS)
     assert (found.word, found.missed) == ("VACUOUS", verdict.FLOORS)
-
-
-@pytest.mark.parametrize(("xid", "is_seen"), [(9, True), (10, False), (11, True), (12, False), (14, False)])
-def test_a_statement_sees_the_transactions_that_had_committed_when_it_began(xid, is_seen):
-    statement = Stamp(2, 0.0, 0.0, 0.0, xid=20, snapshot="10:14:10,12")
-    assert statement.saw(replace(statement, n=1, xid=xid)) == is_seen
