@@ -78,12 +78,17 @@ def _convert_edited(value: Any, stored: Any, note: typed.Note, annotation: Annot
     except PayloadError:  # the annotation asks for other types than the stored value has
         return convert_value(value, annotation, root)
     _, new_note = typed.convert(by_annotation, annotation, root, Walk(2**31)) or (None, None)
-    if new_note != note and by_annotation != before:  # equal values can differ in the name of a time zone
+    # A list may become a tuple, and equal values can differ in the name of a time zone.
+    if _with_lists(new_note) != _with_lists(note) and by_annotation != before:
         raise PayloadError(
             f"{root}: the current value has types that the annotation of {annotation.label} does not determine, so a "
             "new value would lose them; make the annotation more specific, or turn off the conversion"
         )
     return convert_value(value, annotation, root)
+
+
+def _with_lists(note: typed.Note) -> str:
+    return json.dumps(note, sort_keys=True).replace('["tuple"', '["list"')
 
 
 def _are_identical(first: Any, second: Any) -> bool:
