@@ -297,6 +297,7 @@ MAKES_A_TASK = re.compile(
 NO_ORIGINS = (
     "contrib/",
     "flows/link_tasks",
+    "mail/backend",
     "tasks/rows",
     "tasks/celery_hints",
     "tasks/after",
