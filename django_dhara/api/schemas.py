@@ -222,9 +222,7 @@ class Summary(BaseModel):
     attempted_at: Timestamp | None = Field(description="When the task's last run started.")
     finished_at: Timestamp | None
     expires_at: Timestamp | None = Field(description="The task is canceled if it has not started by then.")
-    when: When | None = Field(
-        description="The outcome that this task requires of its dependencies. Null once it has stopped waiting."
-    )
+    when: When | None = Field(description="The required outcome of its dependencies. Null once the wait is over.")
     reason: str | None = Field(
         description="Why the task was canceled, unless a user canceled it; `…` if redacted. A COMPLETED task has a "
         "reason if its result could not be stored or was erased, and a DEAD task has one if it was discarded."
