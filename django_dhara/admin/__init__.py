@@ -10,7 +10,7 @@ dead_letters/    dead tasks, grouped by function and error
 queue_pages/     the queue list and detail page, and pausing and resuming a queue
 schedule_pages/  the schedule list, detail page, form and actions
 event_pages/     the topic list, a topic's events, and replaying events
-limit_pages/     the limit list and detail page, and the forms to change, pause and resume
+limit_pages/     the limit list and detail page, and the forms that change or pause limits
 worker_pages/    the worker list and detail page, draining a worker and showing its stacks
 drawing/         charts as SVG
 tokens.py        tokens of the HTTP API

@@ -18,7 +18,7 @@ from django.utils.translation import gettext as _
 from django_dhara.admin.databases import time_limit
 from django_dhara.admin.text import age_html, format_name, visible
 
-#: The maximum number of log entries to load for an object, and the timeout of that query.
+#: The maximum number of log entries to load for an object, and the timeout for loading them.
 MAX_ENTRIES, TIMEOUT_SECONDS = 20, 0.5
 
 
@@ -45,7 +45,8 @@ def get_log_entries(model: type[Model], key: str, most: int = MAX_ENTRIES) -> Se
     """Return an object's admin log entries, newest first. The `most` argument limits how many are returned.
 
     Raises:
-        TooSlow: the query timed out. Bulk changes log one entry per task, and `object_id` has no index.
+        TooSlow: the query timed out. This can happen because bulk changes write one entry per task, and
+            `object_id` is not indexed.
     """
     content_type = ContentType.objects.get_for_model(model)
     entries = LogEntry.objects.filter(content_type=content_type, object_id=key).select_related("user")
@@ -68,13 +69,15 @@ def format_pause(since: datetime, now: datetime, author: str) -> SafeString:
 
 def find_authors(model: type[Model], changes: Iterable[tuple[str, datetime]]) -> dict[str, str]:
     """Map each object's key to the name of the user who changed it. Changes made outside the admin are omitted."""
-    times = dict(changes)
+    changed_at_by_key = dict(changes)
     content_type = ContentType.objects.get_for_model(model)
     entries = LogEntry.objects.filter(
-        content_type=content_type, object_id__in=list(times), action_time__in=list(times.values())
+        content_type=content_type,
+        object_id__in=list(changed_at_by_key),
+        action_time__in=list(changed_at_by_key.values()),
     ).select_related("user")
     return {
         entry.object_id: entry.user.get_username()
         for entry in entries
-        if entry.object_id and times[entry.object_id] == entry.action_time
+        if entry.object_id and changed_at_by_key[entry.object_id] == entry.action_time
     }

@@ -32,12 +32,12 @@ PARAMETER = "database"
 def selected_alias(request: HttpRequest) -> str:
     """Return the database alias given in the query string, or the first task database by default."""
     aliases = database_aliases()
-    requested = request.GET.get(PARAMETER, "")
-    return requested if requested in aliases else aliases[0]
+    requested_alias = request.GET.get(PARAMETER, "")
+    return requested_alias if requested_alias in aliases else aliases[0]
 
 
 def unsupported(request: HttpRequest) -> dict[str, str] | None:
-    """Return the alias and the product name of the selected database if it is not PostgreSQL, or else None."""
+    """Return the selected database's alias and vendor name if it is unsupported, or None if it is PostgreSQL."""
     connection = connections[selected_alias(request)]
     return (
         None if connection.vendor == "postgresql" else {"alias": connection.alias, "product": connection.display_name}

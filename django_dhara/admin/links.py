@@ -24,7 +24,10 @@ def admin_url(site: str | None, view: str, *arguments: Any) -> str:
 
 
 def link_or_text(address: str, shown: SafeString | str) -> SafeString | str:
-    """Return a link to the URL `address` with `shown` as its text, or just the text if the URL is empty."""
+    """Return an HTML link, or plain text if there is no URL.
+
+    `address` is the URL, and `shown` is the text of the link.
+    """
     return format_html('<a href="{}">{}</a>', address, shown) if address else shown
 
 

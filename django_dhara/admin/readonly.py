@@ -49,7 +49,10 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
     @property
     def urls(self) -> list[Any]:
-        """The URLs of all pages, including those of subclasses. Each shows a notice if the database is unsupported."""
+        """The URL patterns, including those added by subclasses.
+
+        Each view is wrapped so that it shows a notice if the database is unsupported.
+        """
         patterns = self.get_urls()
         for pattern in patterns:
             if isinstance(pattern, URLPattern):
@@ -140,7 +143,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return HttpResponseRedirect(self.changelist_url)
 
     def handle_non_post(self, request: HttpRequest, page: str) -> HttpResponse:
-        """Handle a non-POST request to a URL that only accepts POST requests from a button.
+        """Respond to a request that used another method on a POST-only URL.
 
         Args:
             page: the URL of the page with the button. GET requests are redirected there, because they happen when

@@ -109,7 +109,10 @@ def format_name(text: object, length: int | None = None) -> SafeString:
 
 
 def worker_name(worker: Any, address: str = "") -> SafeString:
-    """Return a worker's name as a link to `address`, followed by its host and PID unless the name includes them."""
+    """Return a worker's name as a link to the URL `address`.
+
+    The worker's host and PID are appended, unless the name already includes them.
+    """
     name_html = format_name(worker.name, NAME_LENGTH)
     name_html = format_html('<a href="{}">{}</a>', address, name_html) if address else name_html
     if worker.host in worker.name and str(worker.pid) in worker.name:

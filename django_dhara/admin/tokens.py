@@ -146,10 +146,10 @@ class TokenAdmin(ReadOnlyAdmin):
         """Revoke the selected tokens. This cannot be undone, so a confirmation page is shown first."""
         if "confirmed" not in request.POST:
             return self._confirm_revocation(request, list(queryset))
-        revoked = [token for token in queryset if tokens.revoke(token.pk)]
+        revoked_tokens = [token for token in queryset if tokens.revoke(token.pk)]
         user: Any = request.user
-        LogEntry.objects.log_actions(user.pk, revoked, CHANGE, "Revoked.")
-        count = len(revoked)
+        LogEntry.objects.log_actions(user.pk, revoked_tokens, CHANGE, "Revoked.")
+        count = len(revoked_tokens)
         message = ngettext("%s token revoked.", "%s tokens revoked.", count) % count
         self.message_user(request, message, messages.SUCCESS if count else messages.WARNING)
         return None
@@ -165,11 +165,13 @@ class TokenAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         scopes = _grantable_scopes(request)
         form = TokenForm(scopes, request.POST) if request.method == "POST" else TokenForm(scopes)
-        created = form.save(request.user.get_username()) if form.is_bound and form.is_valid() else None
-        if created is None:
+        token_and_secret = form.save(request.user.get_username()) if form.is_bound and form.is_valid() else None
+        if token_and_secret is None:
             return self._render_token_page(request, "add", _("Add a token"), form=form, scopes=scopes)
-        self.log_addition(request, created[0], "Added.")
-        return self._render_token_page(request, "made", _("New token"), token=created[0], secret=created[1])
+        self.log_addition(request, token_and_secret[0], "Added.")
+        return self._render_token_page(
+            request, "made", _("New token"), token=token_and_secret[0], secret=token_and_secret[1]
+        )
 
     def _render_token_page(self, request: HttpRequest, template: str, title: str, **extra_context: Any) -> HttpResponse:
         context = {
@@ -186,7 +188,7 @@ class TokenAdmin(ReadOnlyAdmin):
 
 
 def _with_caption(caption: str, value: SafeString | str) -> SafeString:
-    """Prefix a value with its column title. The title is shown on narrow screens, where the table header is hidden."""
+    """Prefix a value with its column title, which is shown only on narrow screens in place of the table header."""
     return format_html('<span class="dhara-caption">{}</span> {}', caption, value)
 
 

@@ -29,24 +29,24 @@ def paused_queues(request: HttpRequest, asked: Search) -> dict[str, Any]:
     from django_dhara.operate import fleet
 
     can_match_queued = any(_can_match(asked, "state", state.value) for state in QUEUED)
-    all_paused = fleet.paused_queues(databases.selected_alias(request)) if can_match_queued else []
-    matching = [paused for paused in all_paused if _can_match(asked, "queue", paused.queue)]
+    all_pauses = fleet.paused_queues(databases.selected_alias(request)) if can_match_queued else []
+    matching_pauses = [pause for pause in all_pauses if _can_match(asked, "queue", pause.queue)]
     authors = (
         audit.find_authors(
-            Queue, [(make_key(paused.backend, paused.queue), paused.since) for paused in matching[:MAX_NAMED_QUEUES]]
+            Queue, [(make_key(pause.backend, pause.queue), pause.since) for pause in matching_pauses[:MAX_NAMED_QUEUES]]
         )
-        if matching
+        if matching_pauses
         else {}
     )
     rows = [
         (
-            format_name(paused.queue, MAX_NAME_LENGTH),
-            _queue_url(request, paused),
-            audit.format_pause(paused.since, paused.now, authors.get(make_key(paused.backend, paused.queue), "")),
+            format_name(pause.queue, MAX_NAME_LENGTH),
+            _queue_url(request, pause),
+            audit.format_pause(pause.since, pause.now, authors.get(make_key(pause.backend, pause.queue), "")),
         )
-        for paused in matching[:MAX_NAMED_QUEUES]
+        for pause in matching_pauses[:MAX_NAMED_QUEUES]
     ]
-    return {"queues": rows, "more": matching[MAX_NAMED_QUEUES:]}
+    return {"queues": rows, "more": matching_pauses[MAX_NAMED_QUEUES:]}
 
 
 def _can_match(search: Search, field: str, value: str) -> bool:

@@ -27,12 +27,13 @@ from django_dhara.admin.text import first_line
 from django_dhara.models import Attempt, Task, TaskQuerySet
 from django_dhara.states import State
 
-#: The maximum number of dead tasks to count, and of groups to list. When there are too many dead tasks to count, at
+#: The maximum number of dead tasks to count, and the maximum number of groups to list. When there are too many dead
+#: tasks to count, at
 #: most `MAX_FUNCTIONS` functions are included.
 MAX_COUNTED, MAX_GROUPS, MAX_FUNCTIONS = 200_000, 100, 200
 #: The number of hours in a group's chart, and the number of tasks on each page of a group.
 HOURS, TASKS_PER_PAGE = 24, 50
-#: The number of characters at the end of a traceback that are searched for the innermost frame of project code.
+#: Only this many characters at the end of a traceback are searched for the frame that raised the error.
 TRACEBACK_TAIL_LENGTH = 6000
 #: The timeout for the queries of the dead letter pages.
 TIMEOUT_SECONDS = 3.0
@@ -119,14 +120,15 @@ class DeadLetterGroups:
 
     groups: list[Group]
     now: datetime | None = None
-    #: The total number of groups and of tasks. `is_cut` is true if there were too many tasks to count them all.
+    #: The total number of groups and the total number of tasks. `is_cut` is true if there were too many tasks to count
+    #: them all.
     number: int = 0
     tasks: int = 0
     is_cut: bool = False
 
 
 def load_groups(alias: str, *, function: str | None = None, order: str = "last") -> DeadLetterGroups:
-    """Return the groups of dead tasks. By default, the group in which a task died most recently is first.
+    """Return the groups of dead tasks. By default, the group with the most recent failure comes first.
 
     Args:
         function: if given, return only the groups for this function.
@@ -143,7 +145,7 @@ def load_groups(alias: str, *, function: str | None = None, order: str = "last")
 
 @contextmanager
 def _force_index_scan(alias: str) -> Iterator[None]:
-    """Force an index scan. Otherwise, PostgreSQL may scan the table if statistics are stale or VACUUM has not run.
+    """Force an index scan. PostgreSQL might otherwise choose a table scan if statistics are stale or VACUUM is due.
 
     The settings apply only to the current transaction, so they also work behind a connection pooler.
     """
@@ -258,9 +260,9 @@ def get_task_page(tasks: TaskQuerySet, place: str | None, before: tuple[datetime
         upper_bound = RawSQL(_CURSOR_CONDITION, [place, when], output_field=BooleanField())  # noqa: S611 - values are bound
         tasks = tasks.filter(Q(finished_at__lte=when) if place is None else upper_bound)
         tasks = tasks.exclude(finished_at=when, id__gte=id_)
-    ordered = tasks.order_by("-finished_at", "-id").annotate(now=Now())
+    sorted_tasks = tasks.order_by("-finished_at", "-id").annotate(now=Now())
     columns = ("id", "function", "queue", "failures", "lost", "max_attempts", "state", "enqueued_at", "finished_at")
-    return list(ordered.only(*columns)[: TASKS_PER_PAGE + 1])
+    return list(sorted_tasks.only(*columns)[: TASKS_PER_PAGE + 1])
 
 
 @dataclass(slots=True)

@@ -73,7 +73,8 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             path(route, self.admin_site.admin_view(self._redirect_on_timeout(view)), name=f"dhara_task_{name}")
             for route, view, name in views
         ]
-        # Register the list of groups again under the URL name that the admin's index page links to. See entries.py.
+        # The admin's index page links to a fixed URL name, so also register the list of groups under that name (see
+        # entries.py).
         entry = path("dead/", urls[0].callback, name="dhara_deadletter_changelist")
         return [*urls, entry, *super().get_urls()]
 
@@ -197,8 +198,8 @@ class DeadLettersAdmin(ReadOnlyAdmin):
         if not reason:
             self.message_user(request, _("Nothing was discarded. Please enter a reason."), messages.WARNING)
             return HttpResponseRedirect(self._build_url("dead_group", group))
-        requested = RequestedChange(DELETE, request.user.pk, reason=reason)
-        change = bulk_changes.start_bulk_change(request, databases.selected_alias(request), requested, query)
+        requested_change = RequestedChange(DELETE, request.user.pk, reason=reason)
+        change = bulk_changes.start_bulk_change(request, databases.selected_alias(request), requested_change, query)
         return HttpResponseRedirect(bulk_changes.detail_url(self.admin_site.name, change))
 
     def _task_row(self, task: Any) -> dict[str, Any]:
@@ -250,7 +251,7 @@ def _sort_links(request: HttpRequest, selected: str) -> Iterator[tuple[str, str,
 
 
 def _error_message_context(sample: grouping.Sample | None) -> dict[str, str]:
-    """Return the first line of the newest task's error message, and the full message if it is longer."""
+    """Return the first line of the newest task's error message, plus the full message if that line omits anything."""
     if sample is None or sample.attempt is None:
         return {}
     text = str(sample.attempt.message_text)

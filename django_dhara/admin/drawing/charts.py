@@ -1,8 +1,8 @@
 """Renders charts as SVG on the server.
 
-A chart stretches to fill its container, so its text is drawn outside the stretched area. To look the same at any width,
-lines have a fixed thickness and the hatching is horizontal. Charts do not rely on color alone: each line has its own
-dash pattern and a label at its end, and failures are hatched.
+A chart stretches to fill its container, so its text is drawn outside the stretched area. Lines have a fixed thickness
+and the hatching is horizontal, so that they look the same at any width. Charts do not rely on color alone: each line
+has its own dash pattern and a label at its end, and failures are hatched.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Chart:
     #: The labels of the first, middle and last time intervals.
     times: tuple[str, str, str]
     legend: Sequence[tuple[str, str]] = ()
-    #: For a chart of durations: the values of each line, in seconds.
+    #: The values of each line, in seconds. Only charts of durations have them.
     lines: Sequence[Sequence[float | None]] = ()
 
     @property
@@ -106,11 +106,11 @@ def draw_line(kind: str, values: Sequence[float | None], place: Callable[[float]
 
 
 def _segment_path(points: Sequence[tuple[float, float]]) -> str:
-    (x, y), *rest = points
-    if not rest:
+    (x, y), *other_points = points
+    if not other_points:
         return f"M{_format_coordinate(x - STEP / 2)} {_format_coordinate(y)}h{STEP}"
     return f"M{_format_coordinate(x)} {_format_coordinate(y)}" + "".join(
-        f"L{_format_coordinate(x)} {_format_coordinate(y)}" for x, y in rest
+        f"L{_format_coordinate(x)} {_format_coordinate(y)}" for x, y in other_points
     )
 
 
@@ -143,16 +143,18 @@ class TimeScale:
     """A logarithmic scale for durations. It covers all the given values, and starts and ends on a tick."""
 
     def __init__(self, values: Iterable[float | None]) -> None:
-        clamped = [max(value, _TICKS[0]) for value in values if value is not None] or [0.1]
-        low = max(index for index, tick in enumerate(_TICKS) if tick <= min(clamped))
-        high = min((index for index, tick in enumerate(_TICKS) if tick >= max(clamped)), default=len(_TICKS) - 1)
-        low = min(low, len(_TICKS) - 2)
-        self._ticks = _TICKS[low : max(high, low + 1) + 1]
+        clamped_values = [max(value, _TICKS[0]) for value in values if value is not None] or [0.1]
+        low_index = max(index for index, tick in enumerate(_TICKS) if tick <= min(clamped_values))
+        high_index = min(
+            (index for index, tick in enumerate(_TICKS) if tick >= max(clamped_values)), default=len(_TICKS) - 1
+        )
+        low_index = min(low_index, len(_TICKS) - 2)
+        self._ticks = _TICKS[low_index : max(high_index, low_index + 1) + 1]
 
     def place(self, seconds: float) -> float:
         """Return the vertical position of a duration, measured from the top of the chart."""
-        low, high = math.log(self._ticks[0]), math.log(self._ticks[-1])
-        fraction = (math.log(max(seconds, self._ticks[0])) - low) / (high - low)
+        log_min, log_max = math.log(self._ticks[0]), math.log(self._ticks[-1])
+        fraction = (math.log(max(seconds, self._ticks[0])) - log_min) / (log_max - log_min)
         return HEIGHT * (1 - min(fraction, 1.0))
 
     def marks(self) -> list[AxisLabel]:

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 
-#: The width of a bar, the height of the chart, and the height reserved for failures if there are any, in SVG units.
+#: Sizes in SVG units: the width of a bar, the height of the chart, and the space below the baseline when there are
+#: failed runs to show.
 STEP, HEIGHT, FAILURE_HEIGHT = 10, 130, 40
 
 

@@ -38,7 +38,7 @@ from django_dhara.tasks import registry
 #: The number of events per page, and the maximum length of an event's arguments in the collapsed and expanded views.
 EVENTS_PER_PAGE, COLLAPSED_LENGTH, EXPANDED_LENGTH = 50, 80, 5000
 #: The maximum number of events in one replay, and how long a replay waits for open transactions to end. Both limits
-#: keep the HTTP request short.
+#: prevent the HTTP request from taking too long.
 MAX_REPLAYED, REPLAY_TIMEOUT_SECONDS = 5000, 5.0
 _PERIOD_CHOICES = {
     "1": gettext_lazy("the last hour"),
@@ -78,7 +78,8 @@ class EventAdmin(ReadOnlyAdmin):
 
     def get_urls(self) -> list[Any]:
         view: Any = self.admin_site.admin_view(self.replay_view)
-        for alias in connections:  # a replay waits for other transactions to end, so it cannot run inside one
+        # A replay waits for other transactions to end, so it must not run in a transaction itself.
+        for alias in connections:
             view = transaction.non_atomic_requests(using=alias)(view)
         return [path("<path:object_id>/replay/", view, name="dhara_event_replay"), *super().get_urls()]
 
@@ -87,7 +88,7 @@ class EventAdmin(ReadOnlyAdmin):
 
     @needs_tables
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """Show the list of topics. POST requests are refused."""
+        """Show the list of topics. POST requests are not allowed."""
         if request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
         alias, aliases = databases.selected_alias(request), databases.database_aliases()
@@ -191,17 +192,19 @@ class EventAdmin(ReadOnlyAdmin):
         if location is None or not form.is_valid():
             self.message_user(request, _("Choose a subscriber and a time range."), messages.ERROR)
             return HttpResponseRedirect(page_url)
-        path, since = form.cleaned_data["subscriber"], form.since
+        subscriber_path, period = form.cleaned_data["subscriber"], form.since
         try:
             with databases.time_limit(location[0], TIMEOUT_SECONDS):
-                count = event_data.count_missing_events(*location, path, since, MAX_REPLAYED)
+                count = event_data.count_missing_events(*location, subscriber_path, period, MAX_REPLAYED)
         except databases.TooSlow:
             self.message_user(request, _timeout_message(location[2]), messages.ERROR)
             return HttpResponseRedirect(page_url)
         if count and count <= MAX_REPLAYED and "confirmed" not in request.POST:
             return self._confirmation(request, form, count, page_url, location[2])
         level, message = (
-            self._replay(request, key, location, path, since) if 0 < count <= MAX_REPLAYED else _refusal_message(count)
+            self._replay(request, key, location, subscriber_path, period)
+            if 0 < count <= MAX_REPLAYED
+            else _refusal_message(count)
         )
         self.message_user(request, message, level)
         return HttpResponseRedirect(page_url)
@@ -219,13 +222,13 @@ class EventAdmin(ReadOnlyAdmin):
         return self.render_page(request, "admin/dhara/event/confirm.html", context)
 
     def _replay(
-        self, request: HttpRequest, key: str, location: tuple[str, str, str], path: str, since: timedelta
+        self, request: HttpRequest, key: str, location: tuple[str, str, str], path: str, period: timedelta
     ) -> tuple[int, str]:
         alias, backend, topic = location
         subscriber: Any = registry.resolve(path)
         try:
             count = topics.replay(
-                topics.Topic(topic, backend=backend), subscriber, since=since, patience=REPLAY_TIMEOUT_SECONDS
+                topics.Topic(topic, backend=backend), subscriber, since=period, patience=REPLAY_TIMEOUT_SECONDS
             )
         except TimeoutError:
             return messages.ERROR, _(
@@ -233,7 +236,7 @@ class EventAdmin(ReadOnlyAdmin):
                 "published more. Try again after that transaction ends."
             )
         except (TypeError, ValueError, InvalidTask) as error:
-            # An event's arguments do not match the subscriber's signature, or cannot be stored.
+            # This happens if an event's arguments do not match the subscriber's signature or cannot be stored.
             return messages.ERROR, _("Not all events were sent: %s") % visible(error)
         audit.log_change(request.user, Event, key, topic, f"Sent {count} events to {path}.", databases.now(alias))
         return messages.SUCCESS, ngettext("%s event sent.", "%s events sent.", count) % format_number(count)

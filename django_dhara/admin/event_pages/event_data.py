@@ -86,8 +86,8 @@ FROM topic LIMIT {MAX_TOPICS}
 def topic_rows(alias: str, known: Subscriptions) -> list[TopicRow]:
     """Return the topics that have events in this database or have subscribers, sorted by name."""
     rows = [
-        TopicRow(backend=backend, name=name, last_at=last_at, day=day, subscribers=known.of.get(name, ()))
-        for backend, name, last_at, day in sql.on(alias)(_TOPICS, {})
+        TopicRow(backend=backend, name=name, last_at=last_at, day=last_day_count, subscribers=known.of.get(name, ()))
+        for backend, name, last_at, last_day_count in sql.on(alias)(_TOPICS, {})
     ]
     # Subscriptions do not record a backend, so assume that a topic without events uses the default backend.
     topics_without_events = (
@@ -99,9 +99,9 @@ def topic_rows(alias: str, known: Subscriptions) -> list[TopicRow]:
 
 def locate_topic(key: str, default: str) -> tuple[str, str, str] | None:
     """Return the database alias, backend and name of the topic with this key, or None if the key is invalid."""
-    parsed = parse_key(key)
-    alias = (database_for_backend(parsed[0]) if parsed else None) or default
-    return (alias, *parsed) if parsed and (alias == default or has_tables(alias)) else None
+    key_parts = parse_key(key)
+    alias = (database_for_backend(key_parts[0]) if key_parts else None) or default
+    return (alias, *key_parts) if key_parts and (alias == default or has_tables(alias)) else None
 
 
 def events(alias: str, backend: str, topic: str) -> Any:
@@ -112,7 +112,10 @@ def events(alias: str, backend: str, topic: str) -> Any:
 
 
 def load_started_tasks(alias: str, events: Iterable[Event]) -> dict[UUID, Task]:
-    """Return the tasks of these events by id. A subscriber's backend may use a different database."""
+    """Return the tasks that these events started, keyed by task id.
+
+    All task databases are searched, because a subscriber's backend may use a different database from the event.
+    """
     ids = {id_ for event in events for _, id_ in subscriber_task_ids(event)}
     tasks: dict[UUID, Task] = {}
     for database in dict.fromkeys((alias, *database_aliases())):
@@ -145,7 +148,7 @@ def redacted_arguments(event: Any, subscribers: Iterable[str]) -> redaction.Disp
 
 
 def extract_kwargs(text: str) -> str:
-    """Return just the kwargs as JSON, since events have no positional arguments. Leave unparsable text as it is."""
+    """Return only the kwargs as JSON, since events have no positional arguments. Invalid JSON is returned unchanged."""
     try:
         return json.dumps(json.loads(text)["kwargs"], ensure_ascii=False)
     except (ValueError, LookupError, TypeError, RecursionError):
@@ -153,7 +156,7 @@ def extract_kwargs(text: str) -> str:
 
 
 def count_missing_events(alias: str, backend: str, topic: str, subscriber: str, since: timedelta, most: int) -> int:
-    """Count the stored events that a subscriber has not received. The count is capped at one more than `most`."""
+    """Count the stored events that a subscriber has not received. Counting stops at `most + 1`."""
     stored_events = Event.objects.using(alias).filter(backend=backend, topic=topic, payload__isnull=False)
     start = databases.now(alias) - since
     return stored_events.filter(published_at__gte=start).exclude(tasks__has_key=subscriber)[: most + 1].count()

@@ -22,8 +22,8 @@ from django_dhara.states import State
 #: the task that it links to. The states are listed here from most to least urgent.
 _STATES_BY_URGENCY = (State.DEAD, State.RUNNING, State.PENDING, State.HELD, State.CANCELED, State.COMPLETED)
 _BAR_STATE_ORDER = (State.COMPLETED, State.CANCELED, State.DEAD, State.RUNNING, State.PENDING, State.HELD)
-#: The maximum length of a name in a box, followed by the width of a progress bar and the minimum width of its segments,
-#: both in pixels.
+#: The maximum length of a name in a box (in characters), the width of a progress bar (in pixels), and the minimum width
+#: of a segment of that bar (in pixels).
 MAX_NAME_LENGTH, BAR_WIDTH, MIN_SEGMENT_WIDTH = 20, 188, 3
 
 
@@ -49,7 +49,7 @@ def diagram_context(graph: Graph, task: str, site: str) -> dict[str, Any]:
 
 
 def state_badges(counts: Counter[str], *, is_partial: bool = False) -> list[tuple[SafeString, str]]:
-    """Return a badge and a task count for each state that occurs."""
+    """Return a badge and a task count for each state that has at least one task."""
     return [
         (state_badge(state), format_number(counts[state]) + "+" * is_partial)
         for state in _BAR_STATE_ORDER

@@ -11,7 +11,7 @@ from django_dhara.admin.flow_page.steps import Step
 
 #: The size of a box (as in the template), the horizontal and vertical gaps, and the margin around the diagram.
 WIDTH, HEIGHT, GAP, ROW_GAP, MARGIN = 212, 60, 20, 48, 6
-#: The length of an arrowhead, and of the curves at each end of an arrow.
+#: The length of an arrowhead, and the length of the curve at each end of an arrow.
 HEAD, BEND = 7, 22
 
 
@@ -28,7 +28,10 @@ class Layout(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class _Cell:
-    """A position in a row: either a box, or a zero-width gap that lets arrows cross the row. `x` is its center."""
+    """A cell in a row of the diagram.
+
+    It is either a box or a zero-width gap through which arrows cross the row. `x` is the position of its center.
+    """
 
     width: int
     above: list[_Cell] = field(default_factory=list, repr=False)
@@ -67,14 +70,16 @@ def _row_top(row: int) -> int:
 
 
 def _position_row(row: list[_Cell], width: int) -> None:
-    """Position each box below its predecessors, as closely as its neighbors and the diagram's width allow."""
-    ideal_x = {cell: fmean([other.x for other in cell.above] or [MARGIN + width / 2]) for cell in row}
+    """Center each box below its predecessors, as far as the neighboring boxes and the diagram's width allow."""
+    ideal_x = {cell: fmean([other_cell.x for other_cell in cell.above] or [MARGIN + width / 2]) for cell in row}
     row.sort(key=ideal_x.__getitem__)
     left = MARGIN
     for position, cell in enumerate(row):
-        remaining = row[position:]
-        siblings = [other for other in remaining if ideal_x[other] == ideal_x[cell]]
-        left = min(max(left, round(ideal_x[cell] - _row_width(siblings) / 2)), MARGIN + width - _row_width(remaining))
+        remaining_cells = row[position:]
+        siblings = [other_cell for other_cell in remaining_cells if ideal_x[other_cell] == ideal_x[cell]]
+        left = min(
+            max(left, round(ideal_x[cell] - _row_width(siblings) / 2)), MARGIN + width - _row_width(remaining_cells)
+        )
         cell.x = left + cell.width // 2
         left += cell.width + GAP
 

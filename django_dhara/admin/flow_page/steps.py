@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 
 from django_dhara.search.flow import Graph, Member
 
-#: The maximum number of rows, and of steps per row. If a row has more than `MAX_SEPARATE_BOXES` tasks of the same
+#: The maximum number of rows, and the maximum number of steps per row. If a row has more than `MAX_SEPARATE_BOXES`
+#: tasks of the same
 #: function, they are merged into one box.
 MAX_ROWS, MAX_COLUMNS, MAX_SEPARATE_BOXES = 25, 8, 2
 
@@ -19,7 +20,7 @@ class Step:
 
     row: int
     members: list[Member]
-    #: The steps that precede this one. The value is True if the preceding step added this one to the flow.
+    #: Maps each preceding step to whether that step added this step to the flow while it was running.
     after: dict[Step, bool] = field(default_factory=dict, repr=False)
 
 
@@ -69,14 +70,14 @@ def _compute_depths(graph: Graph) -> dict[str, int]:
         successors[earlier].append((later, rows))
         in_degree[later] += 1
     depths: Counter[_Endpoint] = Counter()
-    ready = [endpoint for endpoint in successors if not in_degree[endpoint]]
-    while ready:
-        earlier = ready.pop()
+    ready_endpoints = [endpoint for endpoint in successors if not in_degree[endpoint]]
+    while ready_endpoints:
+        earlier = ready_endpoints.pop()
         for later, rows in successors[earlier]:
             depths[later] = max(depths[later], depths[earlier] + rows)
             in_degree[later] -= 1
             if not in_degree[later]:
-                ready.append(later)
+                ready_endpoints.append(later)
     row_by_id = {id_: depths[id_, False] for id_ in graph.members}
     # Move a task without predecessors down toward the tasks that wait for it, to keep its arrows short.
     for id_ in [id_ for id_, row in row_by_id.items() if row == 0 and len(successors[id_, False]) == 1]:
@@ -114,18 +115,18 @@ def _connect_steps(graph: Graph, steps: dict[str, Step]) -> None:
 
 
 def _leaf_task_ids(root_id: str, parts: dict[str, list[str]]) -> Iterator[str]:
-    """Yield the ids of the tasks from which the outgoing arrows of a task or set of tasks are drawn.
+    """Yield the ids of the most deeply nested tasks inside a task or set of tasks.
 
-    These are the most deeply nested tasks that it contains. A task that contains no others yields its own id.
+    The diagram draws outgoing arrows from these tasks. If a task has no nested tasks, its own id is yielded.
     """
-    seen, stack = {root_id}, [root_id]
+    seen_ids, stack = {root_id}, [root_id]
     while stack:
         id_ = stack.pop()
         if id_ not in parts:
             yield id_
-        unseen = set(parts.get(id_, ())) - seen
-        seen |= unseen
-        stack += unseen
+        new_ids = set(parts.get(id_, ())) - seen_ids
+        seen_ids |= new_ids
+        stack += new_ids
 
 
 def _add_edge(earlier: Step | None, later: Step | None, *, is_part: bool) -> None:

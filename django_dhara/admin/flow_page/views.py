@@ -28,7 +28,7 @@ from django_dhara.models import Task
 from django_dhara.search import flow
 from django_dhara.states import FINAL, REVIVABLE, State
 
-#: The maximum number of dead tasks that are listed with their own Retry button.
+#: The maximum number of dead tasks to list. Each listed task has a Retry button.
 MAX_DEAD_LISTED = 10
 #: The timeout for statements that count or change all tasks of a flow.
 TIMEOUT_SECONDS = 10.0
@@ -117,7 +117,7 @@ class FlowAdmin(TaskActionsAdmin):
             "delete": has_ended,
         }
         verbs = [action.verb for action in ACTIONS if is_applicable[action.verb.change] or graph.is_partial]
-        dead = [*_dead_task_rows(task.database, graph)]
+        dead_rows = [*_dead_task_rows(task.database, graph)]
         context = {
             **boxes.diagram_context(graph, str(task.pk), site),
             "title": _("Flow"),
@@ -131,8 +131,8 @@ class FlowAdmin(TaskActionsAdmin):
                 for verb in verbs
                 if self.may(request, verb)
             ],
-            "dead": dead,
-            "has_more_dead": counts[State.DEAD] > len(dead),
+            "dead": dead_rows,
+            "has_more_dead": counts[State.DEAD] > len(dead_rows),
             "may_retry": self.may(request, RETRY),
             "here": request.path,
         }
@@ -147,8 +147,8 @@ class FlowAdmin(TaskActionsAdmin):
                 "The backend {} is not in this project's TASKS setting. It was removed, or belongs to another project."
             )
             return self._redirect_to_task_with_warning(request, task, text.format(task.backend))
-        requested, errors = parse_requested_change(request, action.verb)
-        if requested is None:
+        requested_change, errors = parse_requested_change(request, action.verb)
+        if requested_change is None:
             with databases.time_limit(task.database, TIMEOUT_SECONDS, jit="off"):
                 states = boxes.state_badges(Counter(Flow(task.pk, backend=task.backend).counts()))
             context = {
@@ -159,7 +159,7 @@ class FlowAdmin(TaskActionsAdmin):
             }
             return self._render_confirmation(request, action.verb, context, errors)
         try:
-            count = _apply_flow_action(action, requested, task)
+            count = _apply_flow_action(action, requested_change, task)
         except ValueError:
             return self._redirect_to_task_with_warning(request, task, _not_deleted_message(task))
         self.message_user(
@@ -175,13 +175,13 @@ def _not_deleted_message(task: Any) -> str:
     return _("Nothing was deleted, because this flow has not finished. Cancel it first.")
 
 
-def _apply_flow_action(action: Action, requested: RequestedChange, task: Any) -> int:
+def _apply_flow_action(action: Action, requested_change: RequestedChange, task: Any) -> int:
     """Apply an action to a flow, and write a single log entry for `task`."""
     with databases.time_limit(task.database, TIMEOUT_SECONDS, jit="off"):
         if count := action.perform(Flow(task.pk, backend=task.backend)):
             flag = DELETION if action.verb.change == "delete" else CHANGE
-            log_message = f"{action.logged} (tasks: {count}). {visible(requested.reason)}".strip()
-            LogEntry.objects.log_actions(requested.user_id, [task], flag, log_message)
+            log_message = f"{action.logged} (tasks: {count}). {visible(requested_change.reason)}".strip()
+            LogEntry.objects.log_actions(requested_change.user_id, [task], flag, log_message)
     return count
 
 

@@ -26,7 +26,8 @@ from django_dhara.limits.overrides import MAX_REASON_LENGTH, Subject
 from django_dhara.models import Limit, Override
 from django_dhara.search import times
 
-#: The object id shared by all log entries about functions. It cannot clash with a limit's id, which contains a colon.
+#: The `object_id` of all admin log entries about pausing or resuming a function. It cannot clash with a limit's id,
+#: because those always contain a colon.
 FUNCTIONS_LOG_ID = "functions"
 _KEY_SEPARATOR = " Key: "
 

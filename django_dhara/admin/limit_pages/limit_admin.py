@@ -35,7 +35,7 @@ from django_dhara.stats import limits
 from django_dhara.stats.limits import LimitsSummary, LimitWithKeys, PausedFunction, TaskUnderLimit
 from django_dhara.tasks import registry
 
-#: The number of keys per page, and the maximum number of running tasks and of held tasks to list.
+#: The number of keys per page, and the maximum length of the lists of running tasks and held tasks.
 KEYS_PER_PAGE, MAX_TASKS_SHOWN = 25, 20
 
 
@@ -68,7 +68,7 @@ class LimitAdmin(ReadOnlyAdmin):
         """Return None, because these pages look up limits by name and never load a single `Limit` row."""
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """Show the list of limits and paused functions. POST requests are refused."""
+        """Show the list of limits and paused functions. POST requests are not allowed."""
         self._check_read_access(request)
         alias, aliases = databases.selected_alias(request), databases.database_aliases()
         if not supports_held_tasks(sql.on(alias)):
@@ -101,9 +101,9 @@ class LimitAdmin(ReadOnlyAdmin):
             ],
             "has_backends": len(summaries) > 1,
             "paused": [
-                self._paused_function_row(request, alias, paused, now)
+                self._paused_function_row(request, alias, paused_function, now)
                 for backend_summary in summaries
-                for paused in backend_summary.paused_functions
+                for paused_function in backend_summary.paused_functions
             ],
             "action_urls": {
                 verb: _url_with_database(links.admin_url(site, f"limit_{verb}_function"), alias) for verb in verbs
@@ -114,7 +114,7 @@ class LimitAdmin(ReadOnlyAdmin):
     def changeform_view(
         self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
     ) -> HttpResponse:
-        """Show a limit, or one of its keys if the URL has `?key=`."""
+        """Show the detail page of a limit, or of one of its keys if the URL has a `key` parameter."""
         self._check_read_access(request)
         if object_id is None:
             raise PermissionDenied
@@ -157,7 +157,10 @@ class LimitAdmin(ReadOnlyAdmin):
             "now": now,
             "limit": limit_text.limit_context(limit, now),
             "functions": [self._function_link(request, alias, function) for function in limit.functions],
-            "paused": [self._paused_function_row(request, alias, paused, now) for paused in detail.paused_functions],
+            "paused": [
+                self._paused_function_row(request, alias, function_pause, now)
+                for function_pause in detail.paused_functions
+            ],
             "paused_queues": [*map(format_name, detail.paused_queues)],
             "keys": [limit_text.key_context(key, now) for key in detail.keys],
             "key_count": format_number(detail.key_count) + "+" * detail.has_more_keys,
@@ -175,15 +178,15 @@ class LimitAdmin(ReadOnlyAdmin):
         }
 
     def _paused_function_row(
-        self, request: HttpRequest, alias: str, paused: PausedFunction, now: datetime
+        self, request: HttpRequest, alias: str, paused_function: PausedFunction, now: datetime
     ) -> dict[str, str]:
         return {
-            "id": queue_data.make_key(paused.backend, paused.function),
-            "path": visible(paused.function),
-            "name": self._function_link(request, alias, paused.function),
-            "backend": format_name(paused.backend),
-            "note": limit_text.describe_pause(paused.pause, now),
-            **limit_text.backlog_context(paused.waiting, now),
+            "id": queue_data.make_key(paused_function.backend, paused_function.function),
+            "path": visible(paused_function.function),
+            "name": self._function_link(request, alias, paused_function.function),
+            "backend": format_name(paused_function.backend),
+            "note": limit_text.describe_pause(paused_function.pause, now),
+            **limit_text.backlog_context(paused_function.waiting, now),
         }
 
     def _function_link(self, request: HttpRequest, alias: str, function: str) -> str:
@@ -212,15 +215,17 @@ class LimitAdmin(ReadOnlyAdmin):
         if not self._has_form_permission(request, verb):
             raise PermissionDenied
         limit = _parse_limit_id(object_id)
-        declared = limits.declared_limits(sql.on(limit.database), limit.backend).get(limit.name) if limit else None
-        if limit is None or declared is None:
+        declared_limit = (
+            limits.declared_limits(sql.on(limit.database), limit.backend).get(limit.name) if limit else None
+        )
+        if limit is None or declared_limit is None:
             return self._limit_not_found(request, object_id)
-        form = FORMS[verb](_post_data(request), limit=limit, per=declared.rule.per)
+        form = FORMS[verb](_post_data(request), limit=limit, per=declared_limit.rule.per)
         form.initial = {"key": request.GET.get("key", "")}
         back_url = self._limit_url(limit.backend, limit.name)
         context = {
             "subtitle": visible(limit.name),
-            "description": _("In the code: %s") % limit_text.describe_rule(declared.rule),
+            "description": _("In the code: %s") % limit_text.describe_rule(declared_limit.rule),
             "trail": self.breadcrumbs((visible(limit.name), back_url), **databases.query_params(limit.database)),
         }
         return self._process_form(request, form, back_url, context)
@@ -292,8 +297,10 @@ def _pausable_functions(alias: str) -> Iterator[Subject]:
             for limit in limits.declared_limits(sql.on(alias), backend).values()
             for function in limit.functions
         ]
-        paused = Override.objects.using(alias).filter(backend=backend, is_function=True).values_list("name", flat=True)
-        for function in sorted({*registry.imported(backend), *limited_functions, *paused}):
+        paused_functions = (
+            Override.objects.using(alias).filter(backend=backend, is_function=True).values_list("name", flat=True)
+        )
+        for function in sorted({*registry.imported(backend), *limited_functions, *paused_functions}):
             yield Subject(alias, backend, function, is_function=True)
 
 

@@ -62,11 +62,11 @@ def status_badge(key: KeyState) -> str:
 
 def describe_pause(paused: PauseInfo, now: datetime) -> str:
     """Describe a pause: when it started, when it ends, and why."""
-    since = relative_time_html(paused.since, now)
+    start_html = relative_time_html(paused.since, now)
     if paused.until:
-        text = format_html(_("Paused {}, ends {}."), since, relative_time_html(paused.until, now))
+        text = format_html(_("Paused {}, ends {}."), start_html, relative_time_html(paused.until, now))
     else:
-        text = format_html(_("Paused {}, with no end time."), since)
+        text = format_html(_("Paused {}, with no end time."), start_html)
     return format_html("{} <q>{}</q>", text, format_name(paused.reason)) if paused.reason else text
 
 

@@ -28,17 +28,17 @@ def build_charts(past: History) -> list[Chart]:
 
 def _throughput_chart(history: History) -> Chart:
     minutes = history.range.step / 60
-    values = [
+    bars = [
         Bar(point.tally.completed / minutes, point.tally.failed / minutes, point is history.points[-1])
         for point in history.points
     ]
-    axis_max = charts.round_up_axis(max(bar.lower + bar.upper for bar in values))
-    total, last = history.total, history.points[-2:][0].tally
+    axis_max = charts.round_up_axis(max(bar.lower + bar.upper for bar in bars))
+    total, last_tally = history.total, history.points[-2:][0].tally
     summary = _(
         "Runs per minute: %(last)s in the last interval, with a peak of %(most)s. %(failed)s failed in %(range)s."
     ) % {
-        "last": format_rate((last.completed + last.failed) / minutes),
-        "most": format_rate(max(bar.lower + bar.upper for bar in values)),
+        "last": format_rate((last_tally.completed + last_tally.failed) / minutes),
+        "most": format_rate(max(bar.lower + bar.upper for bar in bars)),
         "failed": format_number(total.failed),
         "range": stats.describe_range(history.range),
     }
@@ -47,9 +47,9 @@ def _throughput_chart(history: History) -> Chart:
         title=_("Throughput"),
         note=_("runs per minute"),
         summary=summary,
-        width=len(values) * charts.STEP,
+        width=len(bars) * charts.STEP,
         marks=[AxisLabel(HEIGHT * (1 - fraction), format_rate(axis_max * fraction)) for fraction in (0, 0.5, 1)],
-        drawn=charts.draw_bars(values, axis_max),
+        drawn=charts.draw_bars(bars, axis_max),
         columns=charts.draw_tooltip_columns(_runs_tooltip(point, history) for point in history.points),
         ends=(),
         times=_time_axis_labels(history),
@@ -81,8 +81,8 @@ def _percentile_chart(key: str, title: str, note: str, history: History, get_per
         for percentile, fraction in PERCENTILES
     }
     scale = TimeScale(value for values in lines.values() for value in values)
-    last = {
-        percentile: next((latest for latest in reversed(values) if latest is not None), None)
+    latest_values = {
+        percentile: next((latest_value for latest_value in reversed(values) if latest_value is not None), None)
         for percentile, values in lines.items()
     }
     summary = _("%(title)s in the last interval: median %(p50)s, 95th percentile %(p95)s, 99th percentile %(p99)s.")
@@ -92,7 +92,7 @@ def _percentile_chart(key: str, title: str, note: str, history: History, get_per
         title=title,
         note=note,
         summary=summary
-        % {"title": title, **{percentile: format_short_time(value) for percentile, value in last.items()}},
+        % {"title": title, **{percentile: format_short_time(value) for percentile, value in latest_values.items()}},
         width=len(history.points) * charts.STEP,
         marks=scale.marks(),
         drawn=format_html_join(
@@ -101,23 +101,26 @@ def _percentile_chart(key: str, title: str, note: str, history: History, get_per
             ((charts.draw_line(percentile, lines[percentile], scale.place),) for percentile in reversed(lines)),
         ),
         columns=charts.draw_tooltip_columns(
-            _percentiles_tooltip(_step_label(point, history), times) for point, *times in steps
+            _percentiles_tooltip(_step_label(point, history), durations) for point, *durations in steps
         ),
         ends=charts.spread_labels(
-            AxisLabel(scale.place(latest), f"{percentile} {format_short_time(latest)}", percentile)
-            for percentile, latest in last.items()
-            if latest
+            AxisLabel(scale.place(latest_value), f"{percentile} {format_short_time(latest_value)}", percentile)
+            for percentile, latest_value in latest_values.items()
+            if latest_value
         ),
         times=_time_axis_labels(history),
         lines=list(lines.values()),
     )
 
 
-def _percentiles_tooltip(when: str, times: Sequence[float | None]) -> str:
-    if times[0] is None:
-        return _("%s · no runs") % when
-    parts = [f"{name} {format_short_time(time)}" for (name, _fraction), time in zip(PERCENTILES, times, strict=True)]
-    return f"{when} · {' · '.join(parts)}"
+def _percentiles_tooltip(time_label: str, durations: Sequence[float | None]) -> str:
+    if durations[0] is None:
+        return _("%s · no runs") % time_label
+    parts = [
+        f"{name} {format_short_time(duration)}"
+        for (name, _fraction), duration in zip(PERCENTILES, durations, strict=True)
+    ]
+    return f"{time_label} · {' · '.join(parts)}"
 
 
 def _format_time(when: datetime, history: History) -> str:
@@ -135,7 +138,7 @@ def _time_axis_labels(history: History) -> tuple[str, str, str]:
 
 
 def value_rows(past: History, drawn: Sequence[Chart]) -> list[list[str]]:
-    """Return the data of the charts in `drawn` as table rows, with the most recent interval first."""
+    """Return the charts' data as table rows, most recent interval first. `drawn` is the list of charts."""
     lines = [line for chart in drawn for line in chart.lines]
     steps = reversed([*zip(past.points, *lines, strict=True)])
     return [
@@ -143,7 +146,7 @@ def value_rows(past: History, drawn: Sequence[Chart]) -> list[list[str]]:
             _step_label(point, past),
             format_number(point.tally.completed),
             format_number(point.tally.failed),
-            *map(format_short_time, times),
+            *map(format_short_time, durations),
         ]
-        for point, *times in steps
+        for point, *durations in steps
     ]

@@ -46,7 +46,7 @@ _LABELS = {
 #: The page's automatic refresh interval for each time range, in seconds.
 _REFRESH = {"5m": 5, "1h": 5, "24h": 15, "7d": 30}
 _DEFAULT_RANGE = "1h"
-#: The percentiles that are shown under each median.
+#: The percentiles that the cards show below the median.
 _TAIL_PERCENTILES = (("p95", 0.95), ("p99", 0.99))
 
 
@@ -54,8 +54,8 @@ def overview_context(request: HttpRequest) -> dict[str, Any]:
     """Return the template context. `is_shown` is false if the user may not view tasks."""
     if not request.user.has_perm("dhara.view_task"):
         return {"is_shown": False}
-    if unsupported := databases.unsupported(request):
-        return {"is_shown": False, "unsupported": unsupported}
+    if unsupported_database := databases.unsupported(request):
+        return {"is_shown": False, "unsupported": unsupported_database}
     links, time_range = Links(request), _selected_range(request)
     context: dict[str, Any] = {
         "is_shown": True,
@@ -97,8 +97,14 @@ def _content_context(overview: Overview, links: Links, *, may_see_workers: bool)
 
 
 def _attention_items(overview: Overview, links: Links) -> Iterator[_AttentionItem]:
-    paused = {make_key(item.backend, item.queue): item.since for item in overview.attention if item.kind == "paused"}
-    authors = audit.find_authors(Queue, [(queue, since) for queue, since in paused.items() if since]) if paused else {}
+    pause_times = {
+        make_key(item.backend, item.queue): item.since for item in overview.attention if item.kind == "paused"
+    }
+    authors = (
+        audit.find_authors(Queue, [(queue, paused_at) for queue, paused_at in pause_times.items() if paused_at])
+        if pause_times
+        else {}
+    )
     for item in overview.attention:
         author = authors.get(make_key(item.backend, item.queue), "") if item.kind == "paused" else ""
         yield _AttentionItem.from_item(item, overview.now, links, author)
@@ -121,21 +127,27 @@ class _AttentionItem(NamedTuple):
             "warning": ("pending", "▲", _("Warning")),
             "notice": ("canceled", "i", _("Note")),
         }[item.level]
-        # The message for a queue that is behind already includes the waiting time, so do not add "for ..." to it.
+        # If a queue is falling behind, its message already says how long tasks have waited, so do not append the
+        # duration again.
         start = item.since if item.kind != "behind" else None
-        since = format_html(_("for {}"), audit.format_pause(start, now, author)) if start else ""
+        duration_html = format_html(_("for {}"), audit.format_pause(start, now, author)) if start else ""
         return cls(
-            item.level, colored_label(color, icon, label), sentence_to_html(item.sentence), since, *links.of(item)
+            item.level,
+            colored_label(color, icon, label),
+            sentence_to_html(item.sentence),
+            duration_html,
+            *links.of(item),
         )
 
 
 def sentence_to_html(sentence: str) -> SafeString:
     """Convert a sentence to HTML, formatting each name that is enclosed in `NAME_BEGINS` and `NAME_ENDS`."""
-    first, *parts = sentence.split(NAME_BEGINS)
+    leading_text, *parts = sentence.split(NAME_BEGINS)
     names_and_text = (
-        (format_name(name), after) for name, _between, after in (part.partition(NAME_ENDS) for part in parts)
+        (format_name(name), following_text)
+        for name, _separator, following_text in (part.partition(NAME_ENDS) for part in parts)
     )
-    return format_html("{}{}", first, format_html_join("", "{}{}", names_and_text))
+    return format_html("{}{}", leading_text, format_html_join("", "{}{}", names_and_text))
 
 
 # ------------------------------------------------------------------------------------------------------------ figures
@@ -155,10 +167,13 @@ def _build_cards(overview: Overview, links: Links, *, may_see_workers: bool) -> 
     counts, history = overview.standing, overview.past
     if counts:
         yield _ready_card(overview, format_capped_count(counts.ready, COUNT_LIMIT), links)
-        busy, slots = overview.slots
-        detail = _("%(busy)s of %(slots)s slots") % {"busy": format_number(busy), "slots": format_number(slots)}
-        running = format_capped_count(counts.running, COUNT_LIMIT)
-        yield Card(_("Running"), running, detail if overview.workers else "", links.tasks(state=State.RUNNING))
+        busy_slots, total_slots = overview.slots
+        detail = _("%(busy)s of %(slots)s slots") % {
+            "busy": format_number(busy_slots),
+            "slots": format_number(total_slots),
+        }
+        running_text = format_capped_count(counts.running, COUNT_LIMIT)
+        yield Card(_("Running"), running_text, detail if overview.workers else "", links.tasks(state=State.RUNNING))
     if overview.workers is not None:
         url = links.workers() if may_see_workers else ""
         yield Card(_("Workers"), format_number(len(overview.alive)), _worker_status_summary(overview.workers), url)
@@ -175,16 +190,18 @@ def _build_cards(overview: Overview, links: Links, *, may_see_workers: bool) -> 
         died_count = history.total.counts["dead"] if history else 0
         text = ngettext("%(number)s task died in %(range)s", "%(number)s tasks died in %(range)s", died_count)
         detail = text % {"number": format_number(died_count), "range": stats.describe_range(overview.range)}
-        dead = format_capped_count(counts.dead, COUNT_LIMIT)
-        yield Card(_("Dead tasks"), dead, detail if history else "", links.dead(), "harm" if died_count else "")
+        dead_text = format_capped_count(counts.dead, COUNT_LIMIT)
+        yield Card(_("Dead tasks"), dead_text, detail if history else "", links.dead(), "harm" if died_count else "")
     if history:
         yield from _history_cards(history, links)
 
 
 def _ready_card(overview: Overview, number: str, links: Links) -> Card:
-    since = overview.ready_since
-    wait_seconds = (overview.now - since).total_seconds() if since else 0.0
-    detail = _("oldest %s") % format_duration(max(round(wait_seconds), 0)) if since else _idle_ready_detail(overview)
+    ready_since = overview.ready_since
+    wait_seconds = (overview.now - ready_since).total_seconds() if ready_since else 0.0
+    detail = (
+        _("oldest %s") % format_duration(max(round(wait_seconds), 0)) if ready_since else _idle_ready_detail(overview)
+    )
     return Card(_("Ready"), number, detail, links.ready(), "harm" if wait_seconds >= 60 else "")
 
 
@@ -201,7 +218,7 @@ def _held_card(counts: stats.StatusCounts, links: Links) -> Iterator[Card]:
 
 
 def _idle_ready_detail(overview: Overview) -> str:
-    """Return the detail line of the Ready card when no unpaused queue has ready tasks."""
+    """Return the detail text for the "Ready" card when no tasks are ready, other than those in paused queues."""
     if any(queue.ready for queue in overview.waiting or ()):
         return _("all in paused queues")
     return "" if overview.waiting is None or any(queue.held for queue in overview.waiting) else _("nothing is waiting")
@@ -219,13 +236,13 @@ def _history_cards(history: History, links: Links) -> Iterator[Card]:
     yield Card(
         _("Throughput"), _("%s/min") % format_rate(per_minute), _("%s runs") % format_number(total.runs), links.tasks()
     )
-    failed = _("%(failed)s of %(runs)s runs") % {
+    failed_text = _("%(failed)s of %(runs)s runs") % {
         "failed": format_number(total.failed),
         "runs": format_number(total.runs),
     }
     failure_rate = localize_decimal(f"{total.failure_share:.1%}") if total.failed else "0 %"
     yield Card(
-        _("Failed"), failure_rate, failed, links.tasks(errors="yes"), "harm" if total.failure_share >= 0.1 else ""
+        _("Failed"), failure_rate, failed_text, links.tasks(errors="yes"), "harm" if total.failure_share >= 0.1 else ""
     )
     for label, get_percentile in ((_("Latency p50"), total.latency), (_("Run time p50"), total.run_time)):
         detail = ", ".join(

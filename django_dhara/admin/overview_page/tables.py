@@ -56,44 +56,49 @@ def _make_table(key: str, title: str, headers: Sequence[str], rows: list[list[Ce
 
 
 def _queue_table(overview: Overview, history: History, links: Links) -> Table:
-    waiting: dict[str, list[QueueBacklog]] = {}
+    backlogs_by_queue: dict[str, list[QueueBacklog]] = {}
     for backlog in overview.waiting or ():
-        waiting.setdefault(backlog.queue, []).append(backlog)
+        backlogs_by_queue.setdefault(backlog.queue, []).append(backlog)
     tallies = history.queues
-    names = sorted({*tallies, *waiting}, key=lambda queue: (-(tallies[queue].runs if queue in tallies else 0), queue))
+    names = sorted(
+        {*tallies, *backlogs_by_queue}, key=lambda queue: (-(tallies[queue].runs if queue in tallies else 0), queue)
+    )
     rows = [
-        _queue_row(queue, tallies.get(queue) or Tally(), waiting.get(queue, []), overview, links) for queue in names
+        _queue_row(queue, tallies.get(queue) or Tally(), backlogs_by_queue.get(queue, []), overview, links)
+        for queue in names
     ]
     headers = [_("Queue"), _("Ready"), _("Oldest"), *_stats_headers()]
     if any(backlog.held for backlog in overview.waiting or ()):
         headers.insert(3, _("Held"))
         for queue, row in zip(names, rows, strict=True):
-            row.insert(3, _held_cell(waiting.get(queue, []), links.tasks(state="held", queue=queue)))
+            row.insert(3, _held_cell(backlogs_by_queue.get(queue, []), links.tasks(state="held", queue=queue)))
     return _make_table("queues", _("By queue"), headers, rows)
 
 
 def _queue_row(
-    queue: str, tally: Tally, waiting: Sequence[QueueBacklog], overview: Overview, links: Links
+    queue: str, tally: Tally, backlogs: Sequence[QueueBacklog], overview: Overview, links: Links
 ) -> list[Cell]:
-    ready = sum(backlog.ready for backlog in waiting)
-    since = min((backlog.ready_since for backlog in waiting if backlog.ready_since), default=None)
+    ready_count = sum(backlog.ready for backlog in backlogs)
+    ready_since = min((backlog.ready_since for backlog in backlogs if backlog.ready_since), default=None)
     name_html = link_or_text(links.tasks(queue=queue), format_name(queue, NAME_LENGTH))
-    if any(backlog.paused_at for backlog in waiting):
+    if any(backlog.paused_at for backlog in backlogs):
         name_html = format_html("{} {}", name_html, colored_label("pending", "❚❚", _("Paused")))
-    count = format_capped_count(ready, DEPTH_LIMIT if any(backlog.is_capped for backlog in waiting) else ready + 1)
-    count_html = link_or_text(links.ready(queue=queue), count) if ready else count
+    count = format_capped_count(
+        ready_count, DEPTH_LIMIT if any(backlog.is_capped for backlog in backlogs) else ready_count + 1
+    )
+    count_html = link_or_text(links.ready(queue=queue), count) if ready_count else count
     return [
         Cell(name_html, "dhara-first"),
         Cell(count_html, "dhara-figure"),
-        Cell(age_html(since, overview.now) if since else "–", "dhara-figure"),
+        Cell(age_html(ready_since, overview.now) if ready_since else "–", "dhara-figure"),
         *map(_hide_on_narrow_screen, _stats_cells(tally, overview.past, links.tasks(queue=queue, errors="yes"))),
     ]
 
 
-def _held_cell(waiting: Sequence[QueueBacklog], url: str) -> Cell:
-    held = sum(backlog.held for backlog in waiting)
-    count = format_number(held) + "+" * any(backlog.is_held_capped for backlog in waiting)
-    return Cell(link_or_text(url, count) if held else count, "dhara-figure")
+def _held_cell(backlogs: Sequence[QueueBacklog], url: str) -> Cell:
+    held_count = sum(backlog.held for backlog in backlogs)
+    count = format_number(held_count) + "+" * any(backlog.is_held_capped for backlog in backlogs)
+    return Cell(link_or_text(url, count) if held_count else count, "dhara-figure")
 
 
 def _hide_on_narrow_screen(cell: Cell) -> Cell:

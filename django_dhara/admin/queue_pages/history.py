@@ -1,4 +1,4 @@
-"""Parts shared by the queue and worker pages: charts for the last hour, and admin log entries."""
+"""Code shared by the queue and worker pages: charts for the last hour, and admin log entries."""
 
 from __future__ import annotations
 

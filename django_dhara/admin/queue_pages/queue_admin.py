@@ -65,7 +65,7 @@ class QueueAdmin(ReadOnlyAdmin):
         return has_permission and self.has_view_permission(request)
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """Show the list of queues. POST requests are refused."""
+        """Show the list of queues. POST requests are not allowed."""
         if request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
         alias, aliases = databases.selected_alias(request), databases.database_aliases()
@@ -91,20 +91,20 @@ class QueueAdmin(ReadOnlyAdmin):
     def changeform_view(
         self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
     ) -> HttpResponse:
-        """Show a queue. POST requests are refused."""
+        """Show the detail page of a queue. POST requests are not allowed."""
         if object_id is None or request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
         queues, row = self._find_queue(request, unquote(object_id))
         if row is None:
             self.message_user(request, _("Queue %s does not exist.") % visible(unquote(object_id)), messages.WARNING)
             return HttpResponseRedirect(self._reverse("changelist"))
-        formatted = self._format_queue(request, queues, row)
+        formatted_queue = self._format_queue(request, queues, row)
         context = {
             "title": visible(row.queue),
             "original": visible(row.queue),
             "change": True,
             "has_view_permission": True,
-            "queue": formatted,
+            "queue": formatted_queue,
             "charts": history.last_hour_charts(row.points, queues.now),
             "hatch": HATCH,
             "functions": self._function_rows(request, queues.database, row),
@@ -118,7 +118,7 @@ class QueueAdmin(ReadOnlyAdmin):
         return HttpResponseRedirect(self._reverse("change", object_id))
 
     def button_view(self, request: HttpRequest, object_id: str, *, paused: bool) -> HttpResponse:
-        """Pause or resume a queue. It requires a POST; `admin_view` checks the CSRF token."""
+        """Pause or resume a queue. Only POST requests make a change, and `admin_view()` checks their CSRF token."""
         if request.method != "POST":
             return self.handle_non_post(request, self._reverse("change", object_id))
         if not self.may_pause(request):
@@ -126,11 +126,11 @@ class QueueAdmin(ReadOnlyAdmin):
         queues, row = self._find_queue(request, unquote(object_id))
         if row is None:
             raise Http404
-        changed = set_paused(request.user, queues.database, row, paused=paused)
-        removed = not paused and bool(queue_data.database_for_backend(row.backend)) and _delete_if_unused(row)
-        message = _pause_message(paused=paused, changed=changed, removed=removed) % visible(row.queue)
-        self.message_user(request, message, messages.SUCCESS if changed else messages.WARNING)
-        if "list" in request.POST or removed:
+        was_changed = set_paused(request.user, queues.database, row, paused=paused)
+        was_removed = not paused and bool(queue_data.database_for_backend(row.backend)) and _delete_if_unused(row)
+        message = _pause_message(paused=paused, changed=was_changed, removed=was_removed) % visible(row.queue)
+        self.message_user(request, message, messages.SUCCESS if was_changed else messages.WARNING)
+        if "list" in request.POST or was_removed:
             return HttpResponseRedirect(
                 f"{self._reverse('changelist')}?{urlencode({databases.PARAMETER: queues.database})}"
             )
@@ -141,10 +141,12 @@ class QueueAdmin(ReadOnlyAdmin):
 
         The queue is looked up in its backend's database, or in the selected database if the backend is not in TASKS.
         """
-        parsed = queue_data.parse_key(key)
-        alias = (queue_data.database_for_backend(parsed[0]) if parsed else None) or databases.selected_alias(request)
+        key_parts = queue_data.parse_key(key)
+        alias = (queue_data.database_for_backend(key_parts[0]) if key_parts else None) or databases.selected_alias(
+            request
+        )
         queues = queue_data.load_queues(alias)
-        return queues, queues.find(parsed) if parsed else None
+        return queues, queues.find(key_parts) if key_parts else None
 
     def _format_queue(self, request: HttpRequest, queues: QueueData, row: QueueRow) -> FormattedQueue:
         may_view_tasks = request.user.has_perm(f"{self.opts.app_label}.view_task")
@@ -182,7 +184,7 @@ class QueueAdmin(ReadOnlyAdmin):
         return self._with_database(queues, row, self._reverse("change", quote(row.key)))
 
     def _with_database(self, queues: QueueData, row: QueueRow, url: str) -> str:
-        """Add the database alias to the URL if the queue's backend is not in TASKS and so cannot supply it."""
+        """Add the database alias to the URL if it cannot be looked up because the queue's backend is not in TASKS."""
         if queue_data.database_for_backend(row.backend):
             return url
         return f"{url}?{urlencode({databases.PARAMETER: queues.database})}"
@@ -259,7 +261,7 @@ class FormattedQueue:
 
     @property
     def row_css_class(self) -> str:
-        """The CSS class that highlights the row if the queue has no worker or is behind."""
+        """The CSS class that highlights the row if the queue has no worker or is falling behind."""
         return "dhara-troubled" if self.row.is_unserved or self.row.is_behind(self.now) else ""
 
     @property
@@ -326,8 +328,8 @@ class FormattedQueue:
 
     @property
     def held(self) -> SafeString | str:
-        waiting = self.row.waiting
-        return self._count_link(waiting.held, is_capped=waiting.is_held_capped, state=State.HELD) if waiting else "0"
+        backlog = self.row.waiting
+        return self._count_link(backlog.held, is_capped=backlog.is_held_capped, state=State.HELD) if backlog else "0"
 
     @property
     def running(self) -> SafeString | str:
@@ -355,12 +357,15 @@ class FormattedQueue:
     @property
     def oldest(self) -> SafeString | str:
         """How long the queue's oldest ready task has been waiting."""
-        since = self.row.ready_since
-        if since is None:
+        ready_since = self.row.ready_since
+        if ready_since is None:
             return "–"
-        seconds = max((self.now - since).total_seconds(), 0)
+        seconds = max((self.now - ready_since).total_seconds(), 0)
         return format_html(
-            '<time datetime="{}" title="{}">{}</time>', since.isoformat(), exact_time(since), span(round(seconds))
+            '<time datetime="{}" title="{}">{}</time>',
+            ready_since.isoformat(),
+            exact_time(ready_since),
+            span(round(seconds)),
         )
 
     @cached_property
@@ -397,7 +402,7 @@ class PeriodStats(NamedTuple):
 
     @property
     def rate(self) -> str:
-        """Runs per minute."""
+        """The number of runs per minute."""
         return format_rate(self.tally.runs / max(self.seconds, 1) * 60)
 
     @property

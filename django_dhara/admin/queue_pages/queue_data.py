@@ -93,11 +93,14 @@ class QueueRow:
 
     def is_behind(self, now: datetime) -> bool:
         """Whether a ready task has been waiting for too long even though workers serve the queue."""
-        since = self.ready_since if self.servers and not self.paused_at else None
-        return since is not None and (now - since).total_seconds() >= BEHIND_SECONDS
+        ready_since = self.ready_since if self.servers and not self.paused_at else None
+        return ready_since is not None and (now - ready_since).total_seconds() >= BEHIND_SECONDS
 
     def recent_totals(self, steps: int = 0) -> tuple[Tally, float]:
-        """Return the combined statistics of the last `steps` data points (default: all), and the seconds they cover."""
+        """Return the combined statistics of the most recent data points, and the time that they cover in seconds.
+
+        `steps` is the number of data points to include. By default, all of them are included.
+        """
         total = Tally()
         points = self.points[-steps:]
         for point in points:
@@ -156,35 +159,39 @@ def _configured_backends() -> Iterator[tuple[str, str, Sequence[str]]]:
 
 
 def load_queues(database: str) -> QueueData:
-    """Load all queues that are in TASKS, have unfinished tasks, were ever paused, or were served in the last day."""
+    """Load the queues of a database.
+
+    A queue is included if it is listed in TASKS, has unfinished tasks, has ever been paused, or was served by a worker
+    in the last day.
+    """
     [[now]] = sql.on(database)("/* dhara:now */ SELECT statement_timestamp()", {})
     data = QueueData(database, now)
-    configured, pause_times = configured_queues(database), _load_pause_times(database)
-    waiting: dict[Name, QueueBacklog] = _read_or_default(data, "waiting", partial(_load_waiting, database), {})
-    active: dict[Name, ActiveCounts] = _read_or_default(
+    queues_by_backend, pause_times = configured_queues(database), _load_pause_times(database)
+    backlogs: dict[Name, QueueBacklog] = _read_or_default(data, "waiting", partial(_load_waiting, database), {})
+    active_counts: dict[Name, ActiveCounts] = _read_or_default(
         data, "running", partial(_read_with_timeout, database, fleet.count_active_tasks), {}
     )
     recently_served: set[Name] = _read_or_default(
         data, "day", partial(_read_with_timeout, database, fleet.recently_served_queues), set()
     )
-    names = {*waiting, *active, *pause_times, *recently_served, *_backend_queue_pairs(configured)}
+    names = {*backlogs, *active_counts, *pause_times, *recently_served, *_backend_queue_pairs(queues_by_backend)}
     series: dict[str, Mapping[str, Sequence[Point]]] = {}
-    for backend in {*configured, *(backend for backend, _ in names)}:
+    for backend in {*queues_by_backend, *(backend for backend, _ in names)}:
         series[backend] = _read_or_default(
             data, "past", partial(stats.series, database, backend, RANGES["1h"], "queue"), {}
         )
         names |= {(backend, queue) for queue in series[backend]}
     workers: list[WorkerInfo] = _read_or_default(data, "workers", partial(stats.workers, database, None), [])
     authors = audit.find_authors(Queue, [(make_key(*name), at) for name, at in pause_times.items() if at])
-    idle_queues = names - waiting.keys() - active.keys() - {name for name, at in pause_times.items() if at}
+    idle_queues = names - backlogs.keys() - active_counts.keys() - {name for name, at in pause_times.items() if at}
     for backend, queue in sorted(sorted(names, key=lambda name: (name in idle_queues, name))[:MAX_QUEUES]):
         data.rows.append(
             QueueRow(
                 backend=backend,
                 queue=queue,
-                is_configured=queue in configured.get(backend, ()),
-                waiting=waiting.get((backend, queue)),
-                held=active.get((backend, queue), NO_ACTIVE_TASKS),
+                is_configured=queue in queues_by_backend.get(backend, ()),
+                waiting=backlogs.get((backend, queue)),
+                held=active_counts.get((backend, queue), NO_ACTIVE_TASKS),
                 paused_at=pause_times.get((backend, queue)),
                 paused_by=authors.get(make_key(backend, queue), ""),
                 servers=[worker for worker in workers if worker.serves(backend, queue)],
@@ -194,8 +201,8 @@ def load_queues(database: str) -> QueueData:
     return data
 
 
-def _backend_queue_pairs(configured: Mapping[str, Iterable[str]]) -> set[Name]:
-    return {(backend, queue) for backend, queues in configured.items() for queue in queues}
+def _backend_queue_pairs(queues_by_backend: Mapping[str, Iterable[str]]) -> set[Name]:
+    return {(backend, queue) for backend, queues in queues_by_backend.items() for queue in queues}
 
 
 def _read_or_default(data: QueueData, name: str, load: Callable[[], T], default: T) -> T:

@@ -49,17 +49,19 @@ class ScheduleAction:
 def _run_now(row: Any) -> bool:
     backend = schedule_data.find_backend(row.backend)
     if backend is None or row.is_unknown:
-        return False  # a task cannot be enqueued without its function, which defines its queue and other options
-    started = changes.run_now(sql.on(row.database), row.backend, backend.settings, row.pk)
-    if started:
-        wake_at_commit(row.database, row.backend, started.queue)
-    return started is not None
+        # A task cannot be enqueued without its function, which defines the queue and other options.
+        return False
+    result = changes.run_now(sql.on(row.database), row.backend, backend.settings, row.pk)
+    if result:
+        wake_at_commit(row.database, row.backend, result.queue)
+    return result is not None
 
 
 def is_removable(row: Any) -> bool:
-    """Whether a schedule can be deleted, because it was added in the admin or its function no longer exists.
+    """Return whether a schedule can be deleted.
 
-    Any other schedule would be recreated by the code that defines it.
+    It can be deleted if it was added in the admin or if its function no longer exists. Any other schedule would be
+    recreated by the code that defines it.
     """
     return bool(row.source == Schedule.Source.ADMIN or row.is_unknown)
 
@@ -128,19 +130,19 @@ ACTIONS = {
 
 
 def apply_action(user: Any, verb: ScheduleAction, rows: Iterable[Any]) -> Iterator[tuple[int, str]]:
-    """Apply the action `verb` to these schedules and log it. Yield (level, text) messages for the user."""
-    changed: list[Any] = []
-    unchanged: list[Any] = []
+    """Apply an action (`verb`) to these schedules and log the changes. Yield (level, text) messages for the user."""
+    changed_rows: list[Any] = []
+    unchanged_rows: list[Any] = []
     for row in rows:
-        (changed if _apply_and_log(user, verb, row) else unchanged).append(row)
+        (changed_rows if _apply_and_log(user, verb, row) else unchanged_rows).append(row)
     singular, plural = verb.told
-    if len(changed) == 1:
-        yield messages.SUCCESS, singular % visible(changed[0].name)
-    elif changed:
-        yield messages.SUCCESS, str(plural % len(changed))
-    if unchanged:
-        message = ngettext("%s schedule was not changed.", "%s schedules were not changed.", len(unchanged))
-        yield messages.WARNING, message % grouped(len(unchanged))
+    if len(changed_rows) == 1:
+        yield messages.SUCCESS, singular % visible(changed_rows[0].name)
+    elif changed_rows:
+        yield messages.SUCCESS, str(plural % len(changed_rows))
+    if unchanged_rows:
+        message = ngettext("%s schedule was not changed.", "%s schedules were not changed.", len(unchanged_rows))
+        yield messages.WARNING, message % grouped(len(unchanged_rows))
 
 
 def _apply_and_log(user: Any, action: ScheduleAction, row: Any) -> bool:

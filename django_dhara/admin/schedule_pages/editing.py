@@ -75,13 +75,13 @@ class EditingAdmin(ReadOnlyAdmin):
         form = ScheduleForm(request.POST if request.method == "POST" else None, row=row)
         if form.is_bound and form.is_valid() and "preview" not in request.POST:
             try:
-                saved = save(request.user, form)
+                schedule = save(request.user, form)
             except Conflict as conflict:
                 form.add_error(conflict.field, conflict.message)
             else:
-                self.message_user(request, _("Schedule %s was saved.") % visible(saved.name), messages.SUCCESS)
+                self.message_user(request, _("Schedule %s was saved.") % visible(schedule.name), messages.SUCCESS)
                 return HttpResponseRedirect(
-                    self.schedule_url(schedule_data.make_key(form.backend.settings.database, saved.pk))
+                    self.schedule_url(schedule_data.make_key(form.backend.settings.database, schedule.pk))
                 )
         return self._render_form(request, form, row, title)
 
@@ -143,13 +143,13 @@ def save(user: Any, form: ScheduleForm) -> Schedule:
             define(sql.on(database), backend.alias, [definition])
         except ScheduleError as error:
             raise Conflict("name", str(error)) from None
-        saved = Schedule.objects.using(database).get(backend=backend.alias, name=definition.name)
-        if form.row is None and saved.revision > 1:
-            raise Conflict("name", _duplicate_name_message())  # someone else created it after the check above
+        schedule = Schedule.objects.using(database).get(backend=backend.alias, name=definition.name)
+        if form.row is None and schedule.revision > 1:
+            raise Conflict("name", _duplicate_name_message())  # another request created it in the meantime
         log_message = f"Changed: {', '.join(form.changed_data) or 'nothing'}." if form.row else "Added."
-        key = schedule_data.make_key(database, saved.pk)
-        audit.log_change(user, Schedule, key, saved.name, log_message, databases.now(database))
-    return saved
+        key = schedule_data.make_key(database, schedule.pk)
+        audit.log_change(user, Schedule, key, schedule.name, log_message, databases.now(database))
+    return schedule
 
 
 def _duplicate_name_message() -> str:

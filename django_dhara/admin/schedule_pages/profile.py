@@ -35,7 +35,10 @@ _OUTCOME_BADGES = {Slot.Outcome.STARTED: ("completed", "✓"), Slot.Outcome.BY_H
 
 
 def task_badge(site: str | None, task: Any) -> SafeString | str:
-    """Return a badge with the task's state. It links to the task unless `site`, the admin site's name, is None."""
+    """Return a badge with the task's state, linked to the task's page.
+
+    `site` is the name of the admin site. If it is None, the badge is not a link.
+    """
     return links.link_or_text(links.admin_url(site, "task_change", task.pk) if site else "", state_badge(task.state))
 
 

@@ -107,7 +107,11 @@ class ScheduleAdmin(EditingAdmin):
 
     @needs_tables
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """Reject a POST with 403 if the user may not run any action, instead of showing "No action selected"."""
+        """Show the list of schedules.
+
+        If the user has no permission for any action, a POST gets a 403 response instead of Django's "No action
+        selected" message.
+        """
         if request.method == "POST" and not any(self.may(request, action) for action in ACTIONS.values()):
             raise PermissionDenied
         return super().changelist_view(request, {"now": timezone.now(), **(extra_context or {})})
@@ -224,7 +228,7 @@ class ScheduleAdmin(EditingAdmin):
 
     @needs_tables
     def button_view(self, request: HttpRequest, object_id: str, verb: str) -> HttpResponse:
-        """Handle a button on the detail page. It requires a POST; `admin_view` checks the CSRF token."""
+        """Handle the POST request from a button on the detail page. `admin_view()` checks the CSRF token."""
         if request.method != "POST":
             return self.handle_non_post(request, self.schedule_url(unquote(object_id)))
         if not self.may(request, ACTIONS[verb]):
@@ -248,7 +252,7 @@ class ScheduleAdmin(EditingAdmin):
     def changeform_view(
         self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
     ) -> HttpResponse:
-        """Show a schedule. POST requests are refused."""
+        """Show the detail page of a schedule. POST requests are not allowed."""
         if object_id is None or request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
         row = self.find(request, object_id)

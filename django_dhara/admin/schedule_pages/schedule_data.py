@@ -44,11 +44,11 @@ def parse_key(key: str, default: str) -> tuple[str, int] | None:
 
 
 def find(key: str, default: str) -> Any:
-    """Return the schedule with this key, with the attributes from `attach_details()`, or None if there is none."""
-    parsed = parse_key(key, default)
-    if parsed is None or (parsed[0] != default and not has_tables(parsed[0])):
+    """Return the schedule with this key, or None if it does not exist. `attach_details()` is applied to it."""
+    key_parts = parse_key(key, default)
+    if key_parts is None or (key_parts[0] != default and not has_tables(key_parts[0])):
         return None
-    alias, id_ = parsed
+    alias, id_ = key_parts
     row = Schedule.objects.using(alias).annotate(now=Now()).filter(pk=id_).first()
     if row:
         attach_details(alias, [row])
@@ -58,12 +58,12 @@ def find(key: str, default: str) -> Any:
 def attach_details(alias: str, rows: Sequence[Any]) -> None:
     """Set extra attributes on each schedule, such as its most recent task and whether its function exists."""
     tasks = fetch_tasks_by_id(alias, [row.last_task_id for row in rows])
-    missing = _missing_functions({row.function for row in rows})
+    missing_functions = _missing_functions({row.function for row in rows})
     for row in rows:
         row.database, row.key = alias, make_key(alias, row.pk)
         row.last_task = tasks.get(row.last_task_id)
         row.last_state = row.last_task.state if row.last_task else ""
-        row.is_unknown = row.function in missing
+        row.is_unknown = row.function in missing_functions
 
 
 def fetch_tasks_by_id(alias: str, ids: Iterable[Any]) -> dict[Any, Task]:
@@ -84,7 +84,7 @@ def resolve_task(path: str) -> Any:
 
 
 def needs_attention_filter(alias: str) -> Q:
-    """Return a filter for the schedules that `schedule_text.problems()` reports."""
+    """Return a filter that matches the schedules for which `schedule_text.problems()` reports a problem."""
     functions = Schedule.objects.using(alias).order_by().values_list("function", flat=True).distinct()[:MAX_FUNCTIONS]
     last_task_is_dead = Exists(Task.objects.filter(pk=OuterRef("last_task_id"), state=State.DEAD))
     is_late = Q(LessThan(RawSQL(DUE_SINCE, (), output_field=DateTimeField()), Now() - LATE_AFTER))  # noqa: S611 - a constant

@@ -38,7 +38,7 @@ UNITS = {
     "seconds": gettext_lazy("seconds"),
 }
 _SECONDS = {"days": 86_400, "hours": 3600, "minutes": 60, "seconds": 1}
-#: A cron expression that is known to be valid. It is a placeholder for validating the other options one at a time.
+#: A valid cron expression. It is used in place of the user's expression while each of the other options is validated.
 _VALID_CRON = "0 0 * * *"
 
 
@@ -68,12 +68,12 @@ class IntervalField(forms.MultiValueField):
         return None if number is None else float(number * _SECONDS[unit or "minutes"])
 
     def clean(self, value: Any) -> Any:
-        """Return None if the number is empty, whichever unit is selected."""
+        """Return None if the number is left blank, regardless of the selected unit."""
         return super().clean(value) if value and value[0] else None
 
 
 class JSONTextField(forms.CharField):
-    """A field for a JSON value of a given type. Blank input gives an empty value of that type."""
+    """A field for a JSON value of a given type. Blank input is treated as an empty value of that type."""
 
     def __init__(self, kind: type, **options: Any) -> None:
         self.kind = kind
@@ -82,18 +82,18 @@ class JSONTextField(forms.CharField):
     def clean(self, value: Any) -> Any:
         text = super().clean(value)
         try:
-            parsed = json.loads(text) if text else self.kind()
+            parsed_value = json.loads(text) if text else self.kind()
         except RecursionError:
             raise ValidationError(_("The JSON is nested too deeply.")) from None
         except ValueError as error:
             raise ValidationError(_("Not valid JSON: %s.") % error) from None
-        if not isinstance(parsed, self.kind):
+        if not isinstance(parsed_value, self.kind):
             raise ValidationError(
                 _('Enter a list, such as [7, "de"].')
                 if self.kind is list
                 else _('Enter an object, such as {"language": "de"}.')
             )
-        return parsed
+        return parsed_value
 
 
 class ScheduleForm(forms.Form):
@@ -252,21 +252,23 @@ class ScheduleForm(forms.Form):
         return build_definition(self.cleaned_data["name"], "ADMIN", when, call, max_bytes=max_bytes)
 
     def _keep_arguments(self, task: Any, when: Recurrence) -> None:
-        """Set `self.definition` with the stored arguments, including their types."""
+        """Build `self.definition` from the schedule's existing arguments, preserving their types."""
         if self.cleaned_data["typed"] != payload.is_typed(self.row.payload):
             self.add_error("typed", _("To change this option, enter the arguments again."))
             return
-        stored = self._stored_call()
-        definition = self._build_definition(Call(task, tuple(stored.args), stored.kwargs), when)
-        self.definition = definition._replace(payload=stored.text)
+        stored_call = self._stored_call()
+        definition = self._build_definition(Call(task, tuple(stored_call.args), stored_call.kwargs), when)
+        self.definition = definition._replace(payload=stored_call.text)
 
     def _build_call(self, task: Any, args: list[Any], kwargs: dict[str, Any]) -> Call | None:
-        """Return the call, with converted arguments if the user has asked for that, or None after an error."""
+        """Return the `Call`, converting its arguments if the user selected that option. Return None if that fails."""
         if self.cleaned_data["typed"]:
-            previous = self._stored_call() if self._is_same_function() and payload.is_typed(self.row.payload) else None
+            previous_call = (
+                self._stored_call() if self._is_same_function() and payload.is_typed(self.row.payload) else None
+            )
             max_bytes = self.backend.settings.max_payload_bytes
             try:
-                args, kwargs = from_json(task, args, kwargs, max_bytes=max_bytes, previous=previous)
+                args, kwargs = from_json(task, args, kwargs, max_bytes=max_bytes, previous=previous_call)
             except PayloadError as error:
                 self.add_error("kwargs" if str(error).startswith("kwargs") else "args", str(error))
                 return None
@@ -276,7 +278,10 @@ class ScheduleForm(forms.Form):
         return payload.read(json.dumps(self.row.payload))
 
     def _build_recurrence(self) -> None:
-        """Set `self.when`. Each option is first validated separately, so errors appear next to the right field."""
+        """Build the recurrence and store it in `self.when`.
+
+        Each option is first validated separately, so that errors appear next to the right field.
+        """
         data: Any = self.cleaned_data
         options: Any = {}
         for field in ("start", "end", "missed", "jitter"):
@@ -339,12 +344,12 @@ def _has_hidden_arguments(row: Any) -> bool:
 
 
 def _initial_data(row: Any) -> dict[str, Any]:
-    shown = {"args": [], "kwargs": {}} if _has_hidden_arguments(row) else row.payload
+    visible_arguments = {"args": [], "kwargs": {}} if _has_hidden_arguments(row) else row.payload
     return {
         "name": row.name,
         "function": row.function,
-        "args": json.dumps(shown["args"], ensure_ascii=False) if shown["args"] else "",
-        "kwargs": json.dumps(shown["kwargs"], ensure_ascii=False) if shown["kwargs"] else "",
+        "args": json.dumps(visible_arguments["args"], ensure_ascii=False) if visible_arguments["args"] else "",
+        "kwargs": json.dumps(visible_arguments["kwargs"], ensure_ascii=False) if visible_arguments["kwargs"] else "",
         "typed": payload.is_typed(row.payload),
         "cron": row.cron,
         "time_zone": row.time_zone,

@@ -62,7 +62,8 @@ def describe_cron(line: str) -> str:
         case ["*", "*", "*", "*", "*"]:
             return describe_interval(60)
         case [minute, "*", "*", "*", "*"] if minute.startswith("*/") and minute[2:].isdecimal():
-            # The gaps are equal only if the step divides 60: */7 has a gap of 4 minutes at the end of each hour.
+            # Runs are evenly spaced only if the step divides 60. With */7, for example, the last run of an hour is only
+            # 4 minutes before the next one.
             return describe_interval(int(minute[2:]) * 60) if int(minute[2:]) and not 60 % int(minute[2:]) else ""
         case [minute, "*", "*", "*", "*"] if minute.isdecimal():
             return _("every hour at minute %s") % int(minute)
@@ -152,7 +153,7 @@ def _delay_problems(row: Any) -> Iterator[Problem]:
 
 
 def problems(row: Any) -> Iterator[Problem]:
-    """Yield a schedule's problems, worst first. A paused schedule has none, since it is not expected to run."""
+    """Yield a schedule's problems, most serious first. Paused schedules are not expected to run, so they are skipped."""
     if row.paused_at:
         return
     if row.is_unknown:

@@ -80,10 +80,10 @@ class TaskActionsAdmin(ReadOnlyAdmin):
             "ids": selected_ids,
             "states": [(state_badge(state), counts[state]) for state in State.values if state in counts],
         }
-        requested, errors = parse_requested_change(request, verb)
-        if requested is None:
+        requested_change, errors = parse_requested_change(request, verb)
+        if requested_change is None:
             return self._render_confirmation(request, verb, context, errors)
-        self._perform(request, requested, alias, sorted(states), missing=len(selected_ids) - len(states))
+        self._perform(request, requested_change, alias, sorted(states), missing=len(selected_ids) - len(states))
         return HttpResponseRedirect(request.get_full_path())
 
     def _apply_to_all_matches(self, request: HttpRequest, verb: TaskAction) -> HttpResponse:
@@ -102,24 +102,24 @@ class TaskActionsAdmin(ReadOnlyAdmin):
             "everything": True,
             "search": visible(query),
         }
-        requested, errors = parse_requested_change(request, verb)
-        if requested is None:
+        requested_change, errors = parse_requested_change(request, verb)
+        if requested_change is None:
             return self._render_confirmation(request, verb, context, errors)
-        change = bulk_changes.start_bulk_change(request, alias, requested, query)
-        self._warn_if_no_workers(request, requested, alias)
+        change = bulk_changes.start_bulk_change(request, alias, requested_change, query)
+        self._warn_if_no_workers(request, requested_change, alias)
         return HttpResponseRedirect(bulk_changes.detail_url(self.admin_site.name, change))
 
     def _perform(
-        self, request: HttpRequest, requested: RequestedChange, alias: str, ids: Sequence[UUID], missing: int = 0
+        self, request: HttpRequest, requested_change: RequestedChange, alias: str, ids: Sequence[UUID], missing: int = 0
     ) -> Outcome:
-        outcome = operations.apply_change(requested, alias, ids, missing=missing)
+        outcome = operations.apply_change(requested_change, alias, ids, missing=missing)
         self.message_user(request, outcome.summary, messages.SUCCESS if outcome.complete else messages.WARNING)
-        self._warn_if_no_workers(request, requested, alias)
+        self._warn_if_no_workers(request, requested_change, alias)
         return outcome
 
-    def _warn_if_no_workers(self, request: HttpRequest, requested: RequestedChange, alias: str) -> None:
+    def _warn_if_no_workers(self, request: HttpRequest, requested_change: RequestedChange, alias: str) -> None:
         """Warn if no live worker serves the target queue, because that often means the queue name is misspelled."""
-        queue = requested.arguments.get("queue")
+        queue = requested_change.arguments.get("queue")
         if queue and not fleet.is_served(alias, queue):
             message = _("No live worker serves queue %s, so its tasks will not run. Check that the name is correct.")
             self.message_user(request, message % visible(queue), messages.WARNING)
@@ -136,11 +136,11 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         task = self.get_object(request, str(task_id))
         if task is None:
             return self.redirect_with_warning(request, missing_task_message(task_id))
-        requested, errors = parse_requested_change(
+        requested_change, errors = parse_requested_change(
             request, action, confirmed=not action.argument and action is not operations.DELETE
         )
         page = self.object_url(task.pk)
-        if requested is None:
+        if requested_change is None:
             context = {
                 "title": operations.confirmation_question(action, 1),
                 "states": [(state_badge(task.state), task.function)],
@@ -148,16 +148,16 @@ class TaskActionsAdmin(ReadOnlyAdmin):
                 "trail": self.breadcrumbs((task.function, page)),
             }
             return self._render_confirmation(request, action, context, errors)
-        outcome = self._perform(request, requested, task.database, [task.pk])
+        outcome = self._perform(request, requested_change, task.database, [task.pk])
         if action is operations.DELETE and outcome.refused and task.state in FINAL:
             message = _("Other tasks still depend on this task. Wait until they have completed, or delete them first.")
             self.message_user(request, message, messages.WARNING)
         return_url = _safe_return_url(request) if action is operations.RETRY else ""
-        return HttpResponseRedirect(return_url or self._url_after_action(requested, task.pk, outcome))
+        return HttpResponseRedirect(return_url or self._url_after_action(requested_change, task.pk, outcome))
 
-    def _url_after_action(self, requested: RequestedChange, id_: UUID, outcome: Outcome) -> str:
+    def _url_after_action(self, requested_change: RequestedChange, id_: UUID, outcome: Outcome) -> str:
         """Return the URL to redirect to: the task's page, its copy's page, or the list if the task was deleted."""
-        if requested.verb is operations.DELETE and outcome.complete and not outcome.is_kept:
+        if requested_change.verb is operations.DELETE and outcome.complete and not outcome.is_kept:
             return self.changelist_url
         return self.object_url(outcome.copies.get(id_, id_))
 
@@ -217,8 +217,8 @@ def _parse_argument(request: HttpRequest, verb: TaskAction) -> dict[str, Any]:
 
 def _suggested_queues(alias: str) -> list[str]:
     """Return the queue names to suggest: those in TASKS, and those used by existing tasks."""
-    configured = [name for parameters in settings.TASKS.values() for name in parameters.get("QUEUES", ())]
-    return [visible(name) for name in dict.fromkeys([*configured, *filters.load_filter_names(alias).queue])]
+    configured_queues = [name for parameters in settings.TASKS.values() for name in parameters.get("QUEUES", ())]
+    return [visible(name) for name in dict.fromkeys([*configured_queues, *filters.load_filter_names(alias).queue])]
 
 
 def _is_select_across(request: HttpRequest) -> bool:

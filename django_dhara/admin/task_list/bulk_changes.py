@@ -71,7 +71,9 @@ def format_match_count(found: search.MatchCount) -> str:
 def start_bulk_change(request: HttpRequest, alias: str, wish: RequestedChange, asked: search.Search) -> BulkChange:
     """Create a bulk change and record it in the admin log.
 
-    Here, `wish` is the change that the user requested, and `asked` is the search that selects the tasks to change.
+    Args:
+        wish: the change that the user requested.
+        asked: the search that selects the tasks to change.
     """
     user = request.user
     change = bulk.create(
@@ -90,7 +92,7 @@ def start_bulk_change(request: HttpRequest, alias: str, wish: RequestedChange, a
 
 
 def _write_log_entry(user_id: Any, change: BulkChange, flag: int, message: Callable[[], str]) -> None:
-    """Write an admin log entry. Entries are stored, so they are in English regardless of the user's language."""
+    """Write an admin log entry. It is stored in the database, so it is always written in English."""
     change.search = visible(change.search)[:150]
     with override("en"):
         LogEntry.objects.log_actions(user_id, [change], flag, message().strip())
@@ -208,15 +210,15 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         """Return the context for the progress section of the page."""
         verb, in_progress = _ACTIONS_BY_CHANGE.get(change.verb), is_in_progress(change)
         urls = {key: self._view_url(key, change.pk) for key in ("step", "stop")}
-        processed, posted_total = change.looked_at, request.POST.get("all", "")
+        processed_count, posted_total = change.looked_at, request.POST.get("all", "")
         if posted_total.isdecimal() and len(posted_total) < 12:
-            # The page posts the total with each step request, so the remaining tasks need not be counted again.
-            remaining, remaining_text = (
-                max(int(posted_total) - processed, 0),
-                format_number(max(int(posted_total) - processed, 0)) if int(posted_total) else "",
+            # The page sends the total with each request, which avoids counting the remaining tasks again.
+            remaining_count, remaining_text = (
+                max(int(posted_total) - processed_count, 0),
+                format_number(max(int(posted_total) - processed_count, 0)) if int(posted_total) else "",
             )
         else:
-            remaining, remaining_text = self._count_remaining(change) if in_progress else (0, "")
+            remaining_count, remaining_text = self._count_remaining(change) if in_progress else (0, "")
         return {
             "change": change,
             "status": status_badge(change),
@@ -227,10 +229,10 @@ class BulkChangeAdmin(ReadOnlyAdmin):
             "in_progress": in_progress,
             "can_continue": bool(verb and in_progress and has_action_permission(request, verb)),
             "left": remaining_text,
-            "done": processed,
-            "done_shown": format_number(processed),
-            "all": processed + remaining if remaining else 0,
-            "percent": f"{processed * 100 // (processed + remaining)} %" if remaining else "",
+            "done": processed_count,
+            "done_shown": format_number(processed_count),
+            "all": processed_count + remaining_count if remaining_count else 0,
+            "percent": f"{processed_count * 100 // (processed_count + remaining_count)} %" if remaining_count else "",
             **urls,
         }
 
@@ -250,7 +252,7 @@ class BulkChangeAdmin(ReadOnlyAdmin):
             return change
         alias, author = change.database, _log_user_id(request, change)
         try:
-            updated: Any = bulk.step(alias, change.pk, on_changed=_make_log_callback(alias, author))
+            updated_change: Any = bulk.step(alias, change.pk, on_changed=_make_log_callback(alias, author))
         except databases.TooSlow:
             return self._error_response(
                 request, change, _("This bulk change cannot continue, because its search timed out.")
@@ -258,8 +260,8 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         except search.SearchError as error:  # for example, redaction was enabled after the change started
             reason = _("This bulk change cannot continue, because its search is no longer allowed: %s") % visible(error)
             return self._error_response(request, change, reason)
-        if change.finished_at is None and updated.finished_at is not None:
-            _write_log_entry(author, updated, CHANGE, lambda: f"Ended: {result_summary(updated)}")
+        if change.finished_at is None and updated_change.finished_at is not None:
+            _write_log_entry(author, updated_change, CHANGE, lambda: f"Ended: {result_summary(updated_change)}")
         return self._progress_response(request, change.pk)
 
     def _error_response(self, request: HttpRequest, change: Any, reason: str) -> HttpResponse:
@@ -276,8 +278,10 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         if isinstance(change, HttpResponse):
             return change
         if bulk.stop(change.database, change.pk):
-            stopped = BulkChange.objects.using(change.database).get(pk=change.pk)
-            _write_log_entry(request.user.pk, stopped, CHANGE, lambda: f"Stopped: {result_summary(stopped)}")
+            stopped_change = BulkChange.objects.using(change.database).get(pk=change.pk)
+            _write_log_entry(
+                request.user.pk, stopped_change, CHANGE, lambda: f"Stopped: {result_summary(stopped_change)}"
+            )
         return self._progress_response(request, change.pk)
 
     def _get_change_for_post(self, request: HttpRequest, change_id: UUID) -> Any:
@@ -327,7 +331,7 @@ _CHANGED_FIELDS = {
 
 
 def search_after_change(change: Any) -> search.Search | None:
-    """Return a search that finds the changed tasks afterwards, or None if no search can identify them."""
+    """Return a search that matches the tasks after they have been changed, or None if there is no such search."""
     try:
         query = search.parse(change.search, is_kept=True)
     except search.SearchError:

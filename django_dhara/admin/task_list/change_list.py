@@ -74,7 +74,7 @@ class Row(NamedTuple):
 
 
 class TaskChangeList(BoundedChangeList):
-    """Django's change list, with the search language and cursor pagination."""
+    """A `ChangeList` that supports the task search syntax and uses cursor pagination."""
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> QuerySet[Any]:
         """Parse the search text, but do not filter. `get_results()` runs the search."""
@@ -211,18 +211,18 @@ class TaskChangeList(BoundedChangeList):
     @property
     def window(self) -> str:
         """A notice that explains how far back the search scanned, or "" if no notice is needed."""
-        extent = self.page.looked
-        if self.problem or extent.complete or len(self.result_list) >= SIZE:
+        scanned_range = self.page.looked
+        if self.problem or scanned_range.complete or len(self.result_list) >= SIZE:
             return ""
-        if extent.until is None:
-            return _("Up to %s tasks were searched.") % format_number(extent.rows)
+        if scanned_range.until is None:
+            return _("Up to %s tasks were searched.") % format_number(scanned_range.rows)
         if self._is_sorted_by_finish_time:
             text = _("Searched the %(rows)s most recently finished tasks, going back to %(until)s.")
         else:
             text = _("Searched the newest %(rows)s tasks, going back to %(until)s.")
         if "cursor" in self.request.GET:
             text = _("Searched the next %(rows)s tasks, going back to %(until)s.")
-        return text % {"rows": format_number(extent.rows), "until": exact_time(extent.until)}
+        return text % {"rows": format_number(scanned_range.rows), "until": exact_time(scanned_range.until)}
 
     @property
     def _is_sorted_by_finish_time(self) -> bool:
@@ -236,9 +236,9 @@ class TaskChangeList(BoundedChangeList):
 
 
 def _last_error_messages(alias: str, tasks: Sequence[Any]) -> dict[UUID, str]:
-    """Map the id of each task that has failed to the first line of its most recent error message."""
-    failed = [task.pk for task in tasks if task.error_class]
-    runs = Attempt.objects.using(alias).filter(task_id__in=failed).order_by("task_id", "-id").distinct("task_id")
+    """Return the first line of each failed task's most recent error message, keyed by task id."""
+    failed_ids = [task.pk for task in tasks if task.error_class]
+    runs = Attempt.objects.using(alias).filter(task_id__in=failed_ids).order_by("task_id", "-id").distinct("task_id")
     return {
         task: first_line(text, MAX_ERROR_LENGTH) for task, text in runs.values_list("task_id", Left("message", 500))
     }
@@ -278,8 +278,8 @@ def _timing_cell(task: Any) -> SafeString | str:
         label = _("due") if task.run_at <= task.now else _("runs")
         return format_html('<span class="dhara-quiet">{}</span> {}', label, relative_time_html(task.run_at, task.now))
     if task.state == State.RUNNING:
-        since = task.attempted_at or task.now
-        return format_html('<span class="dhara-quiet">{}</span> {}', _("for"), age_html(since, task.now))
+        started_at = task.attempted_at or task.now
+        return format_html('<span class="dhara-quiet">{}</span> {}', _("for"), age_html(started_at, task.now))
     return format_html(
         '<span class="dhara-quiet">{}</span> {}', _("ended"), relative_time_html(task.finished_at, task.now)
     )

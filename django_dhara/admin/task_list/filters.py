@@ -97,10 +97,12 @@ class Group(NamedTuple):
 
     title: str
     choices: list[Choice]
-    #: The search field that the filter's text input sets, and an example value. Empty if there is no input.
+    #: The search field that the filter's text input sets, and an example value. Both are empty if the filter has no
+    #: text input.
     entry: str = ""
     example: str = ""
-    #: The current search text without any terms for this field. The filter's form appends its own term to it.
+    #: The current search text, with all terms for this field removed. Submitting the filter's form adds a new term to
+    #: this text.
     rest: str = ""
 
     @property
@@ -111,7 +113,9 @@ class Group(NamedTuple):
 def build_filters(asked: Search, names: FilterNames, address: Address) -> Iterator[Group]:
     """Yield the sidebar filters.
 
-    Here, `asked` is the current search, and `address` is a function that returns the URL of a search.
+    Args:
+        asked: the current search.
+        address: a function that returns the URL of a search.
     """
     yield _build_filter(
         asked, address, _("State"), "state", [(str(state.label), Value(state.lower())) for state in State]
@@ -158,7 +162,7 @@ def _truncate_label(name: str) -> str:
 
 
 def _exact_name_options(names: Iterable[str]) -> _Options:
-    """Return options that match these names exactly, rather than also matching the end of a longer name."""
+    """Return a filter option for each name. The options match the name exactly, not as a suffix of a longer name."""
     return [(_truncate_label(name), Value(name, exact=True)) for name in names]
 
 

@@ -23,7 +23,9 @@ _DOTTED_PATH_FIELDS = ("function", "error")
 def suggest_search(asked: Search, known: FilterNames) -> Search | None:
     """Return a corrected version of the search, or None if there is nothing to suggest.
 
-    Here, `asked` is the user's search, and `known` holds the existing names that misspellings are compared with.
+    Args:
+        asked: the user's search.
+        known: the existing names, which are used to correct misspellings.
     """
     suggestion = Search(tuple(_suggest_term(term, known) for term in asked.terms))
     return suggestion if suggestion != asked else None
@@ -48,10 +50,10 @@ def _suggest_for_word(term: Term, existing_names: FilterNames) -> Term:
     text = suggest_term(value.text) or (f"{field}:{field_value}" if separator and field in FIELDS else "")
     if text and not value.exact:
         try:
-            [parsed] = parse(text).terms
+            [parsed_term] = parse(text).terms
         except (SearchError, ValueError):
             return term
-        return replace(parsed, negated=term.negated)
+        return replace(parsed_term, negated=term.negated)
     return replace(term, values=(_closest_value(value, [*_candidate_names("function", existing_names.function)]),))
 
 

@@ -264,20 +264,20 @@ def _unchanged_counts(tally: Tally) -> dict[str, int]:
     return {bulk.REFUSED: tally.refused, bulk.BUSY: tally.busy, bulk.MISSING: tally.missing}
 
 
-def _functions_to_log(requested: RequestedChange, alias: str, ids: Sequence[UUID]) -> dict[UUID, str]:
-    """Return the function paths of tasks that are about to be deleted, for the log entries written afterwards."""
-    if requested.verb is not DELETE:
+def _functions_to_log(requested_change: RequestedChange, alias: str, ids: Sequence[UUID]) -> dict[UUID, str]:
+    """Load the function paths of tasks before they are deleted, so that the log entries can include them."""
+    if requested_change.verb is not DELETE:
         return {}
     return dict(Task.objects.using(alias).filter(id__in=ids).values_list("id", "function"))
 
 
-def _merge_tally(total: Tally, part: Tally) -> None:
-    for result, ids in part.changed.items():
+def _merge_tally(total: Tally, chunk_tally: Tally) -> None:
+    for result, ids in chunk_tally.changed.items():
         total.changed.setdefault(result, []).extend(ids)
-    total.copies |= part.copies
-    total.refused += part.refused
-    total.busy += part.busy
-    total.missing += part.missing
+    total.copies |= chunk_tally.copies
+    total.refused += chunk_tally.refused
+    total.busy += chunk_tally.busy
+    total.missing += chunk_tally.missing
 
 
 def log_changes(
@@ -303,7 +303,9 @@ def log_changes(
 def log_message(wish: RequestedChange, answer: str) -> str:
     """Return the admin log message for a changed task.
 
-    Here, `wish` is the change that the user requested, and `answer` is its result (a key of `TaskAction.answers`).
+    Args:
+        wish: the change that the user requested.
+        answer: the result for this task, as a key of `TaskAction.answers`.
     """
     text = wish.verb.answers[answer][1]
     if wish.verb.argument:

@@ -46,7 +46,7 @@ class FormattedAttempt(NamedTuple):
     #: How the run ended, such as "Failed".
     ended: str
     error_class: SafeString
-    #: The first line of the error message. If the message does not fit on that line, `rest` holds its full text.
+    #: `message` is the first line of the error message. If the error message is longer, `rest` holds its full text.
     message: str
     rest: str
     when: SafeString | str
@@ -119,7 +119,7 @@ def _task_link(data: TaskData, id_: Any, path: str) -> SafeString:
 
 
 def _detail_rows(data: TaskData) -> Iterator[tuple[str, Any]]:
-    """Yield the label and value of each of a task's details, skipping empty ones."""
+    """Yield the (label, value) pairs for a task's detail page, omitting empty values."""
     task, now = data.task, data.now
     yield _("Id"), format_html("<code>{}</code>", task.id)
     yield _("Queue"), _filter_link(data, queue=task.queue)

@@ -61,8 +61,10 @@ def _render_children(value: dict[str, Any] | list[Any], level: int, budget: int)
     branches = sum(_is_branch(child) for _, child in items)
     child_budget = (budget - len(items)) // max(branches, 1)
     rows = [(_render_item(key, child, level, child_budget),) for key, child in items]
-    if omitted := len(value) - len(rows):
-        omitted_text = ngettext("%(count)s more", "%(count)s more", omitted) % {"count": format_number(omitted)}
+    if omitted_count := len(value) - len(rows):
+        omitted_text = ngettext("%(count)s more", "%(count)s more", omitted_count) % {
+            "count": format_number(omitted_count)
+        }
         rows.append((format_html('<li class="dhara-quiet">… {}</li>', omitted_text),))
     return format_html('<ul class="dhara-json">{}</ul>', format_html_join("", "{}", rows))
 

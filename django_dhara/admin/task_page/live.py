@@ -18,14 +18,14 @@ from django_dhara.models import Command, Task
 from django_dhara.states import QUEUED, State
 from django_dhara.tasks.backends import wake_at_commit
 
-#: The refresh intervals, in seconds, for a task that is running or due, and for a pending stack request.
+#: How often the page refreshes, in seconds, while a task is running or due, and while waiting for a stack trace.
 PROGRESS_SECONDS, STACK_SECONDS = 2.0, 0.3
 #: The refresh interval, in seconds, for a task that is scheduled for later.
 SCHEDULED_SECONDS = 30.0
 #: The refresh interval, in seconds, for a held task. It is longer than for a running task because counting the upstream
 #: tasks can be slow.
 HELD_SECONDS = 5.0
-#: How long to wait for a stack before the page reports that the worker has not responded.
+#: How long to wait for a stack trace before the page reports that the worker has not responded.
 STACK_TIMEOUT_SECONDS = 3.0
 #: The maximum number of characters to load from a task's progress value for the progress bar.
 MAX_PROGRESS_LENGTH = 2000
@@ -88,7 +88,7 @@ def _is_number(value: Any) -> bool:
 
 
 def refresh_interval(task: Any) -> float | None:
-    """Return the seconds until the next refresh, or None if the task has finished."""
+    """Return the number of seconds until the next refresh, or None if the task has finished."""
     if task.state == State.HELD:
         return HELD_SECONDS
     if task.state == State.PENDING:
@@ -129,8 +129,8 @@ class Stack(NamedTuple):
 def request_stack(alias: str, task: Any) -> int | None:
     """Request a task's stack from its worker. Return the id of the command, or None if the task is not running."""
     with transaction.atomic(using=alias):
-        running = Task.objects.using(alias).filter(pk=task.pk, state=State.RUNNING)
-        row = running.values_list("worker_id", "lease", "backend", "queue").first()
+        running_task = Task.objects.using(alias).filter(pk=task.pk, state=State.RUNNING)
+        row = running_task.values_list("worker_id", "lease", "backend", "queue").first()
         worker, lease, backend, queue = row or (None, 0, "", "")
         if worker is None:
             return None
@@ -158,14 +158,14 @@ def _parse_stack_response(command: Any, function: str) -> Stack:
     match command.answer:
         case {"stack": str(text), "where": str(where)}:
             frames = tuple(tracebacks.split_traceback(text, function))
-            return Stack(command.pk, command.created_at, waits=False, where=visible(where), pieces=frames)
+            return Stack(command.pk, command.created_at, waits=False, where=visible(location), pieces=frames)
         case {"problem": str(problem)}:
             return Stack(command.pk, command.created_at, waits=False, problem=_describe_problem(problem))
         case dict(threads):  # older workers respond with the stacks of all threads
             text = "\n".join(f"{name}:\n{stack}" for name, stack in threads.items())
-            where = _("all threads of its worker")
+            location = _("all threads of its worker")
             frames = tuple(tracebacks.split_traceback(text, function))
-            return Stack(command.pk, command.created_at, waits=False, where=where, pieces=frames)
+            return Stack(command.pk, command.created_at, waits=False, where=location, pieces=frames)
     return Stack(command.pk, command.created_at, waits=False, problem=first_line(str(command.answer)))
 
 

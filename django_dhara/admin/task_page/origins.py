@@ -23,7 +23,8 @@ from django_dhara.schedules.slots import parse_slot
 
 #: The annotations that `find_origin()` needs on a task. `ended` is the id of the task that triggered this one.
 COLUMNS = {"slot": KeyTransform(SLOT_KEY, "metadata"), "ended": KeyTextTransform("ended", "payload")}
-#: An event's id is generated shortly after the ids of the tasks that it enqueues. This is the maximum expected delay
+#: Ids contain a timestamp, and an event's id is generated shortly after the ids of the tasks that it enqueues. This is
+#: the maximum expected delay
 #: between the first task's id and the event's id.
 PUBLISHED_WITHIN = timedelta(seconds=5)
 
@@ -62,9 +63,9 @@ def _event_origin(alias: str, task: Any, site: str) -> Origin | None:
     """
     if not has_tables(alias):
         return None
-    milliseconds = task.pk.int >> 80
-    until = milliseconds + round(PUBLISHED_WITHIN.total_seconds() * 1000)
-    candidates = Event.objects.using(alias).filter(pk__gte=UUID(int=milliseconds << 80), pk__lt=UUID(int=until << 80))
+    start_ms = task.pk.int >> 80
+    end_ms = start_ms + round(PUBLISHED_WITHIN.total_seconds() * 1000)
+    candidates = Event.objects.using(alias).filter(pk__gte=UUID(int=start_ms << 80), pk__lt=UUID(int=end_ms << 80))
     matches = candidates.annotate(task_id=KeyTextTransform(task.function, "tasks")).filter(task_id=str(task.pk))
     row = matches.values_list("backend", "topic").first()
     if row is None:

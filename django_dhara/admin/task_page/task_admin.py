@@ -78,7 +78,7 @@ class TaskAdmin(TaskPageAdmin, FlowAdmin, DeadLettersAdmin, TaskListAdmin):
         return self.render_page(request, self.change_form_template, context)
 
     def _buttons(self, request: HttpRequest, task: Any) -> Iterator[Button]:
-        """Yield a button for each action that applies to the task and is permitted, most commonly used first."""
+        """Yield a button for each action that the user may apply to this task. The most common actions come first."""
         for verb, is_applicable in _action_applicability(task):
             if is_applicable and self.may(request, verb):
                 yield Button(verb, self._reverse(verb.name, task.pk), _BUTTON_CLASSES.get(verb.name, "dhara-second"))

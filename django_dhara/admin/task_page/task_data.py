@@ -38,8 +38,8 @@ _TITLES = {
     "metadata": gettext_lazy("Metadata"),
 }
 DOCUMENTS = tuple(_TITLES)
-#: The number of characters of a JSON column that are shown as text, and the maximum length of a value that is also
-#: shown as a tree.
+#: A JSON column is shown as text, truncated to `MAX_TEXT_LENGTH` characters. It is also shown as a tree if it is no
+#: longer than `MAX_TREE_LENGTH` characters.
 MAX_TEXT_LENGTH, MAX_TREE_LENGTH = 20_000, 2_000_000
 #: How many characters of a traceback are shown. They are taken from the end, where the error is.
 MAX_TRACEBACK_LENGTH = 16_000
@@ -119,7 +119,10 @@ def with_documents(queryset: TaskQuerySet) -> Any:
 
 
 def own_retention(task: Any) -> rare_options.Retention:
-    """Return the `keep` and `erase` of a row from `with_documents()`. Other rows appear to have neither."""
+    """Return the retention options (`keep` and `erase`) that are set on this task.
+
+    The task must have been loaded through `with_documents()`. Otherwise, both options are reported as unset.
+    """
     return rare_options.retention({OPTIONS_KEY: getattr(task, "own_options", None)})
 
 
@@ -187,7 +190,7 @@ def _is_backend_known(task: Any) -> bool:
 
 
 def build_documents(task: Any) -> Iterable[Document]:
-    """Yield the non-empty JSON columns of a row from `with_documents()`, with redaction applied."""
+    """Yield a task's non-empty JSON columns, redacted. The task must have been loaded through `with_documents()`."""
     for name in DOCUMENTS:
         text, size = getattr(task, f"{name}_text"), getattr(task, f"{name}_size")
         if text is None or (name == "payload" and own_retention(task).erased):
@@ -216,14 +219,14 @@ def _render_tree_or_empty(text: str, size: int) -> str:
 
 def _redacted_payload(function: str, text: str, size: int) -> Document:
     """Return the task's arguments with redaction applied. Hide them if they are too large to load in full."""
-    redacted = (
+    arguments = (
         redaction.redact_arguments(function, text)
         if size <= MAX_TREE_LENGTH
         else redaction.DisplayedArguments("", is_hidden=True)
     )
-    if redacted.is_hidden:
+    if arguments.is_hidden:
         return Document("payload", "", "", size, cut=False, is_redacted=True, is_hidden=True)
-    return _build_document("payload", redacted.text, len(redacted.text), is_redacted=True)
+    return _build_document("payload", arguments.text, len(arguments.text), is_redacted=True)
 
 
 def load_document_text(alias: str, task: Any, name: str) -> str | None:
@@ -233,8 +236,8 @@ def load_document_text(alias: str, task: Any, name: str) -> str | None:
         return None
     if name != "payload":
         return str(row[0])
-    redacted = redaction.redact_arguments(row[1], row[0])
-    return None if redacted.is_hidden else redacted.text
+    arguments = redaction.redact_arguments(row[1], row[0])
+    return None if arguments.is_hidden else arguments.text
 
 
 def _load_attempts(alias: str, id_: UUID) -> Any:
@@ -272,10 +275,10 @@ def _load_children(alias: str, task: Task) -> Sequence[tuple[UUID, str, str]]:
 
 
 def _paused_at(alias: str, task: Task) -> datetime | None:
-    paused = Queue.objects.using(alias).filter(backend=task.backend, name=task.queue, paused_at__isnull=False)
-    return paused.values_list("paused_at", flat=True).first()
+    paused_queue = Queue.objects.using(alias).filter(backend=task.backend, name=task.queue, paused_at__isnull=False)
+    return paused_queue.values_list("paused_at", flat=True).first()
 
 
-def _paused_by(task: Task, since: datetime) -> str:
+def _paused_by(task: Task, paused_at: datetime) -> str:
     queue = make_key(task.backend, task.queue)
-    return audit.find_authors(Queue, [(queue, since)]).get(queue, "")
+    return audit.find_authors(Queue, [(queue, paused_at)]).get(queue, "")

@@ -131,10 +131,10 @@ def _describe_warnings(data: TaskData) -> Iterator[SafeString | str]:
         yield _("A worker died while running this task. It will run in a child process until a run ends normally.")
 
 
-def _describe_paused_queue(data: TaskData, since: datetime) -> SafeString:
+def _describe_paused_queue(data: TaskData, paused_at: datetime) -> SafeString:
     url = links.admin_url(data.site, "queue_change", quote(make_key(data.task.backend, data.task.queue)))
     link = links.link_or_text(url, format_html("{}", _("the queue's page")))
-    pause = audit.format_pause(since, data.now, data.paused_by)
+    pause = audit.format_pause(paused_at, data.now, data.paused_by)
     text = _("This task's queue has been paused for {}. The task will wait until the queue is resumed from {}.")
     return format_html('<strong class="dhara-alert dhara-pending">{}</strong>', format_html(text, pause, link))
 
@@ -142,9 +142,9 @@ def _describe_paused_queue(data: TaskData, since: datetime) -> SafeString:
 def _describe_running(data: TaskData) -> Iterator[SafeString]:
     task = data.task
     text = _("Running on {} for {}, attempt {} of {}.")
-    since = age_html(task.attempted_at or data.now, data.now)
+    elapsed_html = age_html(task.attempted_at or data.now, data.now)
     yield format_html(
-        text, worker_link(data, task.worker_id), since, task.failures + task.lost + 1, attempts_allowed(task)
+        text, worker_link(data, task.worker_id), elapsed_html, task.failures + task.lost + 1, attempts_allowed(task)
     )
     if task.lease_until and task.lease_until <= data.now:
         text = _(
@@ -159,16 +159,18 @@ def _describe_running(data: TaskData) -> Iterator[SafeString]:
 
 def _describe_dead(data: TaskData) -> Iterator[SafeString]:
     task, attempts_used = data.task, data.task.failures + data.task.lost
-    when = age_html(task.finished_at or data.now, data.now)
+    elapsed_html = age_html(task.finished_at or data.now, data.now)
     if task.error_class == _WORKER_LOST and task.max_attempts > 1:
         text = ngettext(
             "Dead for {}: {} worker died while running this task.",
             "Dead for {}: {} workers died while running this task.",
             task.lost,
         )
-        yield format_html(text, when, task.lost)
+        yield format_html(text, elapsed_html, task.lost)
     else:
-        yield format_html(_("Dead for {}: {} of {} attempts were used."), when, attempts_used, attempts_allowed(task))
+        yield format_html(
+            _("Dead for {}: {} of {} attempts were used."), elapsed_html, attempts_used, attempts_allowed(task)
+        )
     if task.error_class:
         yield format_html(_("Its last error was {}."), format_name(task.error_class))
 
@@ -212,7 +214,8 @@ def _make_event(data: TaskData, when: datetime, kind: str, title: Any, detail: A
 def _enqueue_events(data: TaskData) -> Iterator[Event]:
     task = data.task
     detail: SafeString | str = ""
-    # When a held task in a flow is released, its `run_at` is reset, so it does not reflect a requested delay.
+    # Releasing a held task in a flow resets its `run_at`. In that case, a later `run_at` does not mean that the caller
+    # requested a delay.
     is_released = data.is_linked and task.run_at <= data.now
     if not (data.attempts or task.started_at or is_released) and task.run_at > task.enqueued_at:
         detail = _("to run %s later") % format_duration((task.run_at - task.enqueued_at).total_seconds())

@@ -30,7 +30,7 @@ class TracebackSection(NamedTuple):
 
     kind: Kind
     text: str
-    #: For collapsed library frames: a summary with the number of frames and the names of their packages.
+    #: The summary of a section of library frames: the number of frames and the names of their packages.
     summary: str = ""
     #: Whether the section is initially expanded. Library frames are expanded only if there are no project frames.
     is_open: bool = False

@@ -44,7 +44,8 @@ CAUSES = {
     ("release", State.CANCELED): _("the outcome it is waiting for can no longer happen"),
     ("call off", State.CANCELED): _("the function raises Cancel"),
 }
-# A task that is subject to a limit becomes HELD instead of PENDING. Reuse the PENDING descriptions for those
+# A task that is subject to a limit moves to HELD where other tasks would move to PENDING. Reuse the PENDING
+# descriptions for those
 # transitions.
 CAUSES |= {
     (verb, target): CAUSES[verb, State.PENDING] for _source, verb, target in TRANSITIONS if (verb, target) not in CAUSES
@@ -66,7 +67,7 @@ def next_states(task: Any) -> list[tuple[SafeString, list[Any]]]:
             causes_by_state.setdefault(transition.target, []).append(CAUSES[transition.verb, transition.target])
     if task.state == State.RUNNING and not task.cancel_requested_at:
         causes_by_state[State.CANCELED] = [_CANCELED_WHILE_RUNNING, CAUSES["call off", State.CANCELED]]
-    return [(state_badge(state), reasons) for state, reasons in causes_by_state.items()]
+    return [(state_badge(state), causes) for state, causes in causes_by_state.items()]
 
 
 def _matches_wait_conditions(transition: Transition, task: Any) -> bool:
@@ -86,12 +87,15 @@ def _matches_wait_conditions(transition: Transition, task: Any) -> bool:
 
 
 def _is_possible(transition: Transition, task: Any) -> bool:
-    """Return whether a transition is possible. After a cancel request, a task can only succeed or be canceled."""
+    """Return whether a transition is possible. Once cancellation is requested, a task is never retried.
+
+    It can then only succeed or be canceled.
+    """
     if transition.source != State.RUNNING or transition.target == State.COMPLETED:
         return True
     if task.cancel_requested_at:
         return transition.target == State.CANCELED
-    # The number of lost runs is limited by a worker setting rather than by `max_attempts`.
+    # How often a task may lose its worker is limited by a worker setting, not by `max_attempts`.
     if transition.verb == "rescue" and task.max_attempts > 1:
         return transition.target != State.CANCELED
     if transition.verb in _FAILURE_TRANSITIONS:

@@ -80,7 +80,7 @@ def describe_status(worker: Any) -> Iterator[SafeString | str]:
 
 
 def format_uptime(worker: Any) -> SafeString:
-    """Format a worker's version and uptime. If it is no longer alive, the uptime ends at its last heartbeat."""
+    """Format a worker's version and uptime. If it is no longer alive, uptime is measured to its last heartbeat."""
     if worker.status in (Status.ALIVE, Status.DRAINING):
         return format_html(_("{}, up {}"), visible(worker.version), age_html(worker.started_at, worker.now))
     ended_at = worker.stopped_at or worker.heartbeat_at
@@ -106,10 +106,10 @@ def detail_rows(worker: Any) -> Iterator[tuple[str, Any]]:
 
 
 def format_queues(worker: Any) -> SafeString | str:
-    included = _format_names(worker.queues) if worker.queues else _("all")
+    queue_names = _format_names(worker.queues) if worker.queues else _("all")
     if not worker.exclude_queues:
-        return included
-    return format_html(_("{} except {}"), included, _format_names(worker.exclude_queues))
+        return queue_names
+    return format_html(_("{} except {}"), queue_names, _format_names(worker.exclude_queues))
 
 
 def _format_names(names: Any) -> SafeString:
@@ -126,8 +126,8 @@ def format_slots(worker: Any) -> SafeString | str:
     if task_count <= worker.concurrency:
         return text
     title = _("Async tasks and prefetched tasks, which do not occupy a slot")
-    extra = f"+{grouped(task_count - worker.concurrency)}"
-    return format_html('{} <span class="dhara-quiet" title="{}">{}</span>', text, title, extra)
+    overflow_text = f"+{grouped(task_count - worker.concurrency)}"
+    return format_html('{} <span class="dhara-quiet" title="{}">{}</span>', text, title, overflow_text)
 
 
 def format_run_counts(tally: Tally) -> SafeString | str:
@@ -135,8 +135,8 @@ def format_run_counts(tally: Tally) -> SafeString | str:
     text = ngettext("%s run", "%s runs", tally.runs) % grouped(tally.runs)
     if not tally.failed:
         return text
-    failed = _("%s failed") % grouped(tally.failed)
-    return format_html('{} <span class="dhara-quiet">{}</span>', text, failed)
+    failed_text = _("%s failed") % grouped(tally.failed)
+    return format_html('{} <span class="dhara-quiet">{}</span>', text, failed_text)
 
 
 def format_memory(worker: Any) -> str:

@@ -92,11 +92,11 @@ class WorkerChangeList(BoundedChangeList):
         super().get_results(request)
         self.result_list = list(self.result_list)
         alias = databases.selected_alias(request)
-        running = worker_data.running_tasks(alias, [worker.pk for worker in self.result_list])
+        running_tasks = worker_data.running_tasks(alias, [worker.pk for worker in self.result_list])
         totals = worker_data.recent_totals(alias)
         for worker in self.result_list:
             worker.database = alias
-            worker.running = running.get(worker.pk, [])
+            worker.running = running_tasks.get(worker.pk, [])
             worker.recent_totals = totals.get(str(worker.pk)) or Tally()
 
 
@@ -215,7 +215,10 @@ class WorkerAdmin(ReadOnlyAdmin):
         return None
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """Reject a POST with 403 if the user may not drain workers, instead of showing "No action selected"."""
+        """Show the list of workers.
+
+        If the user may not drain workers, a POST gets a 403 response instead of Django's "No action selected" message.
+        """
         if request.method == "POST" and not self.has_drain_permission(request):
             raise PermissionDenied
         return super().changelist_view(request, {"now": timezone.now(), **(extra_context or {})})
@@ -224,7 +227,8 @@ class WorkerAdmin(ReadOnlyAdmin):
         """Render the page on which the user confirms draining the workers.
 
         Args:
-            extra_context: a worker's detail page passes its URL as `back` and its breadcrumbs as `trail`.
+            extra_context: additional template context. A worker's detail page uses it to pass its own URL (`back`)
+                and its breadcrumbs (`trail`).
         """
         count = len(workers)
         context = {
@@ -256,7 +260,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         ]
 
     def button_view(self, request: HttpRequest, worker_id: UUID, verb: Command.Verb) -> HttpResponse:
-        """Handle a button on a worker's page. It requires a POST; `admin_view` checks the CSRF token."""
+        """Handle the POST request from a button on a worker's page. `admin_view()` checks the CSRF token."""
         if request.method != "POST":
             return self.handle_non_post(request, self._reverse("change", worker_id))
         if not self.may(request, verb):
@@ -279,7 +283,7 @@ class WorkerAdmin(ReadOnlyAdmin):
     def changeform_view(
         self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
     ) -> HttpResponse:
-        """Show a worker. POST requests are refused."""
+        """Show the detail page of a worker. POST requests are not allowed."""
         if object_id is None or request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
         worker = self.get_object(request, object_id)
@@ -316,8 +320,8 @@ class WorkerAdmin(ReadOnlyAdmin):
             "status_sentences": describe_status(worker),
             "buttons": [
                 (LABELS[verb], self._reverse(verb.lower(), worker.pk), verb in pending_verbs)
-                for verb, applies in available_commands.items()
-                if applies and self.may(request, verb)
+                for verb, is_applicable in available_commands.items()
+                if is_applicable and self.may(request, verb)
             ],
             "facts": [*detail_rows(worker)],
             "runs": self._running_task_items(worker),

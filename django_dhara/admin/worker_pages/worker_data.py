@@ -21,7 +21,8 @@ from django_dhara.stats import RANGES, Point, Tally
 MAX_TASKS_IN_LIST, MAX_TASKS_ON_PAGE = 5, 50
 #: The number of recent rows in the command table to search for a worker's commands, and the number of commands to show.
 MAX_COMMANDS_SEARCHED, MAX_COMMANDS_SHOWN = 10_000, 10
-#: The maximum number of threads to show, and the maximum length of a stack trace. Truncation keeps the innermost calls.
+#: The maximum number of threads to show, and the maximum length of a stack trace. If a stack trace is truncated, its
+#: innermost calls are kept.
 MAX_THREADS, MAX_STACK_LENGTH = 300, 6000
 
 
@@ -34,8 +35,8 @@ def running_tasks(alias: str, workers: Iterable[UUID], named: int = MAX_TASKS_IN
     partition: Any = {"partition_by": F("worker_id")}
     position = Window(RowNumber(), order_by=F("attempted_at").asc(), **partition)
     tasks_by_worker: dict[Any, list[Task]] = defaultdict(list)
-    ranked = tasks.only("id", "function", "worker_id", "attempted_at").alias(position=position)
-    for task in ranked.annotate(number=Window(Count("*"), **partition)).filter(position__lte=named):
+    ranked_tasks = tasks.only("id", "function", "worker_id", "attempted_at").alias(position=position)
+    for task in ranked_tasks.annotate(number=Window(Count("*"), **partition)).filter(position__lte=named):
         tasks_by_worker[task.worker_id].append(task)
     return tasks_by_worker
 
@@ -57,14 +58,16 @@ def last_hour_series(alias: str, worker: UUID) -> Sequence[Point]:
 
 
 def recent_commands(alias: str, worker: UUID) -> Sequence[Command]:
-    """Return the latest commands sent to this worker, newest first. Commands about a single task are excluded."""
+    """Return the latest commands sent to this worker, newest first. Commands that target one task are excluded."""
     commands = Command.objects.using(alias)
     cutoff_id = (
         commands.order_by("-pk").values_list("pk", flat=True)[MAX_COMMANDS_SEARCHED : MAX_COMMANDS_SEARCHED + 1].first()
     )
     worker_verbs = (Command.Verb.DRAIN, Command.Verb.STACKS)
-    matching = commands.filter(worker_id=worker, verb__in=worker_verbs, argument__isnull=True, pk__gt=cutoff_id or 0)
-    return list(matching.defer("answer").order_by("-pk")[:MAX_COMMANDS_SHOWN])
+    worker_commands = commands.filter(
+        worker_id=worker, verb__in=worker_verbs, argument__isnull=True, pk__gt=cutoff_id or 0
+    )
+    return list(worker_commands.defer("answer").order_by("-pk")[:MAX_COMMANDS_SHOWN])
 
 
 class Stack(NamedTuple):
