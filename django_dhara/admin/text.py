@@ -15,7 +15,7 @@ from django_dhara import humanize
 from django_dhara.states import State
 
 #: A symbol for each state, so that states can be distinguished without relying on color.
-SIGNS = {
+STATE_SYMBOLS = {
     State.PENDING: "○",
     State.HELD: "◇",
     State.RUNNING: "▸",
@@ -74,7 +74,7 @@ def state_badge(state: str) -> SafeString:
     """Return a colored badge with the name and symbol of a state."""
     is_known = state in State.values
     return colored_label(
-        state.lower() if is_known else "unknown", SIGNS[State(state)] if is_known else "?", _state_label(state)
+        state.lower() if is_known else "unknown", STATE_SYMBOLS[State(state)] if is_known else "?", _state_label(state)
     )
 
 

@@ -168,10 +168,9 @@ class TokenAdmin(ReadOnlyAdmin):
         token_and_secret = form.save(request.user.get_username()) if form.is_bound and form.is_valid() else None
         if token_and_secret is None:
             return self._render_token_page(request, "add", _("Add a token"), form=form, scopes=scopes)
-        self.log_addition(request, token_and_secret[0], "Added.")
-        return self._render_token_page(
-            request, "made", _("New token"), token=token_and_secret[0], secret=token_and_secret[1]
-        )
+        token, secret = token_and_secret
+        self.log_addition(request, token, "Added.")
+        return self._render_token_page(request, "made", _("New token"), token=token, secret=secret)
 
     def _render_token_page(self, request: HttpRequest, template: str, title: str, **extra_context: Any) -> HttpResponse:
         context = {

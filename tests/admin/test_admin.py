@@ -460,7 +460,7 @@ def test_500_rows_of_mixed_states_are_changed_and_counted_by_reason(client):
 
 
 def test_a_large_selection_is_changed_in_chunks(client, monkeypatch):
-    monkeypatch.setattr(operations, "CHUNK", 7)
+    monkeypatch.setattr(operations, "CHUNK_SIZE", 7)
     tasks = [a_task(State.DEAD) for _ in range(60)]
     assert messages(act(client, "retry", tasks)) == ["60 retried."]
 

@@ -201,7 +201,7 @@ def test_replay_times_out_on_an_open_transaction(late, client, other_session, mo
         publish("nobody.listens")
         told = messages(client.post(page_of("order.placed", "replay"), {**late, "confirmed": "yes"}, follow=True))
         cursor.execute("ROLLBACK")
-    assert told[0].startswith("No events were sent, because a transaction that has been open")
+    assert told[0].startswith("No events were sent, because a long-running transaction")
     assert not Task.objects.exists()
 
 

@@ -94,7 +94,7 @@ def test_the_list_shows_state_function_error_queue_priority_attempts_and_times(c
 @pytest.mark.parametrize("state", State)
 def test_a_state_is_shown_as_a_word_and_not_by_color_alone(client, state):
     a_task(state)
-    assert f"{text.SIGNS[state]} {state.label} tests.app.tasks.add" in shown(client.get(LIST))
+    assert f"{text.STATE_SYMBOLS[state]} {state.label} tests.app.tasks.add" in shown(client.get(LIST))
 
 
 @pytest.mark.fast
@@ -277,7 +277,7 @@ def test_a_queue_whose_tasks_are_all_old_is_offered_while_some_are_pending(clien
 
 @pytest.fixture
 def small_pages(monkeypatch):
-    monkeypatch.setattr(change_list, "SIZE", 3)
+    monkeypatch.setattr(change_list, "TASKS_PER_PAGE", 3)
 
 
 @pytest.mark.fast

@@ -32,7 +32,7 @@ from django_dhara.states import State
 #: most `MAX_FUNCTIONS` functions are included.
 MAX_COUNTED, MAX_GROUPS, MAX_FUNCTIONS = 200_000, 100, 200
 #: The number of hours in a group's chart, and the number of tasks on each page of a group.
-HOURS, TASKS_PER_PAGE = 24, 50
+CHART_HOURS, TASKS_PER_PAGE = 24, 50
 #: Only this many characters at the end of a traceback are searched for the frame that raised the error.
 TRACEBACK_TAIL_LENGTH = 6000
 #: The timeout for the queries of the dead letter pages.
@@ -77,7 +77,7 @@ FROM ({groups}) AS found(backend, function, error_class, error_fingerprint, numb
 ORDER BY {order} DESC, backend, function, error_class, error_fingerprint LIMIT %(groups)s
 """
 #: Maps each sort option of the page to the column by which the groups are sorted.
-ORDERS = {"last": "last", "count": "number", "first": "first"}
+SORT_COLUMNS = {"last": "last", "count": "number", "first": "first"}
 
 
 #: The backend, function, error class and fingerprint of a group.
@@ -132,7 +132,7 @@ def load_groups(alias: str, *, function: str | None = None, order: str = "last")
 
     Args:
         function: if given, return only the groups for this function.
-        order: a key of `ORDERS`.
+        order: a key of `SORT_COLUMNS`.
     """
     with databases.time_limit(alias, TIMEOUT_SECONDS), _force_index_scan(alias):
         result = _query_groups(alias, function, order, per_function=function is not None)
@@ -160,7 +160,7 @@ def _query_groups(alias: str, function: str | None, order: str, *, per_function:
     values = {"most": MAX_COUNTED, "function": function, "functions": MAX_FUNCTIONS, "groups": MAX_GROUPS}
     cte, groups = (_FUNCTIONS_CTE, _GROUP_PER_FUNCTION_SQL) if per_function else ("", _GROUP_ALL_SQL)
     with connections[alias].cursor() as cursor:
-        cursor.execute(_GROUPS_SQL.format(few=cte, groups=groups, order=ORDERS[order]), values)
+        cursor.execute(_GROUPS_SQL.format(few=cte, groups=groups, order=SORT_COLUMNS[order]), values)
         rows = cursor.fetchall()
     result = DeadLetterGroups([Group(*row[:7]) for row in rows])
     for *_, now, group_count, tasks, functions in rows[:1]:
@@ -219,10 +219,10 @@ def _fetch_samples(alias: str, statement: str, groups: list[Group]) -> None:
     )
     values = {"backend": backends, "function": functions, "class": classes, "place": fingerprints}
     with connections[alias].cursor() as cursor:
-        cursor.execute(statement, {**values, "frames": TRACEBACK_TAIL_LENGTH, "hours": HOURS})
+        cursor.execute(statement, {**values, "frames": TRACEBACK_TAIL_LENGTH, "hours": CHART_HOURS})
         for position, id_, message, trace, hours in cursor.fetchall():
             group, by_hour = groups[position - 1], json.loads(hours)
-            group.hours = [by_hour.get(str(hour), 0) for hour in range(HOURS)]
+            group.hours = [by_hour.get(str(hour), 0) for hour in range(CHART_HOURS)]
             group.task, group.message = id_, first_line(message or "")
             group.frame = tracebacks.error_location(trace or "", group.function)
 

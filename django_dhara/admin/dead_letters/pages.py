@@ -36,7 +36,7 @@ from django_dhara.database.times import to_utc
 #: The maximum length of the reason that a user enters when discarding a group.
 MAX_REASON_LENGTH = 300
 #: The width of a bar in a group's chart, the gap between bars, and the maximum height.
-BAR, GAP, HEIGHT = 4, 1, 22
+BAR_WIDTH, BAR_GAP, HEIGHT = 4, 1, 22
 
 
 class Bar(NamedTuple):
@@ -56,7 +56,7 @@ def hourly_bars(hours: list[int]) -> list[Bar]:
         hours_ago = len(hours) - 1 - index
         height = max(round(count / max_count * HEIGHT, 1), 2.0) if count else 0.0
         when = _("in the last hour") if hours_ago == 0 else _("%s h ago") % hours_ago
-        result.append(Bar(index * (BAR + GAP), HEIGHT - height, height, f"{format_number(count)} {when}"))
+        result.append(Bar(index * (BAR_WIDTH + BAR_GAP), HEIGHT - height, height, f"{format_number(count)} {when}"))
     return result
 
 
@@ -99,7 +99,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         function = _get_text_param(request.GET, "function") or None
         order = request.GET.get("o", "last")
-        if order not in grouping.ORDERS:
+        if order not in grouping.SORT_COLUMNS:
             raise BadRequest("Invalid sort order.")
         alias = databases.selected_alias(request)
         result = grouping.load_groups(alias, function=function, order=order)
@@ -114,7 +114,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             "function": visible(function) if function else "",
             "orders": [*_sort_links(request, order)],
             "databases": [*self._database_links(request, alias)],
-            "chart": {"width": grouping.HOURS * (BAR + GAP), "height": HEIGHT, "bar": BAR},
+            "chart": {"width": grouping.CHART_HOURS * (BAR_WIDTH + BAR_GAP), "height": HEIGHT, "bar": BAR_WIDTH},
         }
         return self._render(request, "dead", context)
 
@@ -193,7 +193,8 @@ class DeadLettersAdmin(ReadOnlyAdmin):
         )
         if query is None or not bulk_changes.is_available(self.admin_site.name):
             raise BadRequest(
-                "Cannot discard this group: no search can select its tasks, or bulk changes are unavailable."
+                "This group cannot be discarded. Either its tasks cannot be matched by a search, or bulk changes are "
+                "unavailable on this site."
             )
         if not reason:
             self.message_user(request, _("Nothing was discarded. Please enter a reason."), messages.WARNING)

@@ -18,7 +18,7 @@ from django.utils.safestring import SafeString, mark_safe
 from django_dhara.humanize import format_short_time, localize_decimal
 
 #: The height of the plot, the width of one time interval, and the height of a line of text, in SVG units.
-HEIGHT, STEP, TEXT_HEIGHT = 150, 10, 13
+HEIGHT, INTERVAL_WIDTH, TEXT_HEIGHT = 150, 10, 13
 
 
 class AxisLabel(NamedTuple):
@@ -76,14 +76,14 @@ def _draw_bar(index: int, bar: Bar, scale: float) -> SafeString:
     lower, upper = bar.lower * scale, bar.upper * scale
     # Apply a minimum height, so that even a few failures are visible.
     upper = max(upper, 2.5) if bar.upper else 0.0
-    x, kind = index * STEP + 1, " dhara-open" if bar.is_open else ""
+    x, kind = index * INTERVAL_WIDTH + 1, " dhara-open" if bar.is_open else ""
     rectangle = '<rect class="dhara-bar dhara-{}{}" x="{}" y="{}" width="{}" height="{}"/>'
     parts = ((HEIGHT - lower, lower, "done"), (HEIGHT - lower - upper, upper, "failed"))
     return format_html_join(
         "",
         rectangle,
         (
-            (part_name, kind, x, _format_coordinate(y), STEP - 2, _format_coordinate(height))
+            (part_name, kind, x, _format_coordinate(y), INTERVAL_WIDTH - 2, _format_coordinate(height))
             for y, height, part_name in parts
             if height
         ),
@@ -100,7 +100,7 @@ def draw_line(kind: str, values: Sequence[float | None], place: Callable[[float]
         if value is None:
             segments.append([])
         else:
-            segments[-1].append((index * STEP + STEP / 2, place(value)))
+            segments[-1].append((index * INTERVAL_WIDTH + INTERVAL_WIDTH / 2, place(value)))
     path = "".join(map(_segment_path, filter(None, segments)))
     return format_html('<path class="dhara-line dhara-{}" d="{}"/>', kind, path)
 
@@ -108,7 +108,7 @@ def draw_line(kind: str, values: Sequence[float | None], place: Callable[[float]
 def _segment_path(points: Sequence[tuple[float, float]]) -> str:
     (x, y), *other_points = points
     if not other_points:
-        return f"M{_format_coordinate(x - STEP / 2)} {_format_coordinate(y)}h{STEP}"
+        return f"M{_format_coordinate(x - INTERVAL_WIDTH / 2)} {_format_coordinate(y)}h{INTERVAL_WIDTH}"
     return f"M{_format_coordinate(x)} {_format_coordinate(y)}" + "".join(
         f"L{_format_coordinate(x)} {_format_coordinate(y)}" for x, y in other_points
     )
@@ -119,7 +119,7 @@ def draw_tooltip_columns(texts: Iterable[str]) -> SafeString:
     return format_html_join(
         "",
         '<rect class="dhara-hit" x="{}" y="0" width="{}" height="{}"><title>{}</title></rect>',
-        ((index * STEP, STEP, HEIGHT, text) for index, text in enumerate(texts)),
+        ((index * INTERVAL_WIDTH, INTERVAL_WIDTH, HEIGHT, text) for index, text in enumerate(texts)),
     )
 
 

@@ -232,8 +232,8 @@ class EventAdmin(ReadOnlyAdmin):
             )
         except TimeoutError:
             return messages.ERROR, _(
-                "No events were sent, because a transaction that has been open for several seconds may have "
-                "published more. Try again after that transaction ends."
+                "No events were sent, because a long-running transaction may contain events that are not yet "
+                "committed. Try again after that transaction ends."
             )
         except (TypeError, ValueError, InvalidTask) as error:
             # This happens if an event's arguments do not match the subscriber's signature or cannot be stored.

@@ -13,7 +13,7 @@ from django.utils.translation import ngettext
 from django_dhara.admin import links
 from django_dhara.admin.flow_page import layout, steps
 from django_dhara.admin.flow_page.steps import Step
-from django_dhara.admin.text import SIGNS, format_name, format_number, state_badge, visible
+from django_dhara.admin.text import STATE_SYMBOLS, format_name, format_number, state_badge, visible
 from django_dhara.humanize import truncate_name
 from django_dhara.search.flow import Graph, Member
 from django_dhara.states import State
@@ -75,7 +75,7 @@ def _box_context(step: Step, task: str, site: str, graph: Graph) -> dict[str, An
         "short": truncate_name(title.rpartition(".")[2], MAX_NAME_LENGTH),
         "status_text": status_text,
         "kind": state.lower() if state else "unknown",
-        "sign": SIGNS[state] if state else "–",
+        "sign": STATE_SYMBOLS[state] if state else "–",
         "url": links.admin_url(site, "task_change", linked_member.id) if linked_member else "",
         "is_current": any(member.id == task for member in step.members),
         "states": state_badges(counts, is_partial=graph.is_partial and has_many_tasks),

@@ -10,9 +10,9 @@ from typing import NamedTuple
 from django_dhara.admin.flow_page.steps import Step
 
 #: The size of a box (as in the template), the horizontal and vertical gaps, and the margin around the diagram.
-WIDTH, HEIGHT, GAP, ROW_GAP, MARGIN = 212, 60, 20, 48, 6
+WIDTH, HEIGHT, COLUMN_GAP, ROW_GAP, MARGIN = 212, 60, 20, 48, 6
 #: The length of an arrowhead, and the length of the curve at each end of an arrow.
-HEAD, BEND = 7, 22
+ARROWHEAD_LENGTH, CURVE_LENGTH = 7, 22
 
 
 class Layout(NamedTuple):
@@ -62,7 +62,7 @@ def lay_out(steps: list[Step]) -> Layout:
 
 
 def _row_width(row: list[_Cell]) -> int:
-    return sum(cell.width + GAP for cell in row) - GAP
+    return sum(cell.width + COLUMN_GAP for cell in row) - COLUMN_GAP
 
 
 def _row_top(row: int) -> int:
@@ -81,7 +81,7 @@ def _position_row(row: list[_Cell], width: int) -> None:
             max(left, round(ideal_x[cell] - _row_width(siblings) / 2)), MARGIN + width - _row_width(remaining_cells)
         )
         cell.x = left + cell.width // 2
-        left += cell.width + GAP
+        left += cell.width + COLUMN_GAP
 
 
 def _arrow_path(earlier: Step, later: Step, cells: _Cells) -> str:
@@ -89,7 +89,8 @@ def _arrow_path(earlier: Step, later: Step, cells: _Cells) -> str:
     path = f"M{x} {_row_top(earlier.row) + HEIGHT}"
     for row in range(earlier.row + 1, later.row + 1):
         next_x, top = cells[later if row == later.row else earlier, row].x, _row_top(row)
-        path += f"C{x} {top - ROW_GAP + BEND} {next_x} {top - HEAD - BEND} {next_x} {top - HEAD}"
+        end_y = top - ARROWHEAD_LENGTH
+        path += f"C{x} {top - ROW_GAP + CURVE_LENGTH} {next_x} {end_y - CURVE_LENGTH} {next_x} {end_y}"
         path += f"V{top + HEIGHT}" if row < later.row else ""
         x = next_x
     return path

@@ -33,7 +33,7 @@ MAX_DEAD_LISTED = 10
 #: The timeout for statements that count or change all tasks of a flow.
 TIMEOUT_SECONDS = 10.0
 #: The page's refresh intervals, in seconds. The longer one is used for flows that are large or have ended.
-REFRESH, SLOW_REFRESH = 5, 30
+REFRESH_SECONDS, SLOW_REFRESH_SECONDS = 5, 30
 
 _MEDIA = Media(
     css={"all": ("dhara/admin.css", "dhara/overview.css", "dhara/flow.css")},
@@ -124,7 +124,7 @@ class FlowAdmin(TaskActionsAdmin):
             "media": _MEDIA,
             "trail": self.breadcrumbs((task.function, self.object_url(task.pk))),
             "now": databases.now(task.database),
-            "refresh": SLOW_REFRESH if has_ended or counts.total() >= flow.MAX_READ else REFRESH,
+            "refresh": SLOW_REFRESH_SECONDS if has_ended or counts.total() >= flow.MAX_READ else REFRESH_SECONDS,
             "states": boxes.state_badges(counts, is_partial=graph.is_partial),
             "buttons": [
                 (verb, links.admin_url(site, f"task_flow_{verb.name}", task.pk))

@@ -71,7 +71,7 @@ class ChangeForm(forms.Form):
             *((id_, subject.name) for id_, subject in self._functions.items()),
         ]
         fields["key"].help_text = _(
-            "The value of %s to apply this to. Leave empty to apply it to the whole limit."
+            "The value of %s that this change applies to. Leave empty to change the whole limit."
         ) % visible(per)
         if not per:
             fields["key"].widget = forms.HiddenInput()

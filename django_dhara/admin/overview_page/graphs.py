@@ -35,7 +35,7 @@ def _throughput_chart(history: History) -> Chart:
     axis_max = charts.round_up_axis(max(bar.lower + bar.upper for bar in bars))
     total, last_tally = history.total, history.points[-2:][0].tally
     summary = _(
-        "Runs per minute: %(last)s in the last interval, with a peak of %(most)s. %(failed)s failed in %(range)s."
+        "Runs per minute: %(last)s in the last interval, with a peak of %(most)s. Failed runs in %(range)s: %(failed)s."
     ) % {
         "last": format_rate((last_tally.completed + last_tally.failed) / minutes),
         "most": format_rate(max(bar.lower + bar.upper for bar in bars)),
@@ -47,7 +47,7 @@ def _throughput_chart(history: History) -> Chart:
         title=_("Throughput"),
         note=_("runs per minute"),
         summary=summary,
-        width=len(bars) * charts.STEP,
+        width=len(bars) * charts.INTERVAL_WIDTH,
         marks=[AxisLabel(HEIGHT * (1 - fraction), format_rate(axis_max * fraction)) for fraction in (0, 0.5, 1)],
         drawn=charts.draw_bars(bars, axis_max),
         columns=charts.draw_tooltip_columns(_runs_tooltip(point, history) for point in history.points),
@@ -68,7 +68,9 @@ def _runs_tooltip(point: Point, history: History) -> str:
 
 
 def _latency_chart(history: History) -> Chart:
-    return _percentile_chart("latency", _("Queue latency"), _("time from due until claimed"), history, Tally.latency)
+    return _percentile_chart(
+        "latency", _("Queue latency"), _("time that due tasks wait for a worker"), history, Tally.latency
+    )
 
 
 def _run_time_chart(history: History) -> Chart:
@@ -93,7 +95,7 @@ def _percentile_chart(key: str, title: str, note: str, history: History, get_per
         note=note,
         summary=summary
         % {"title": title, **{percentile: format_short_time(value) for percentile, value in latest_values.items()}},
-        width=len(history.points) * charts.STEP,
+        width=len(history.points) * charts.INTERVAL_WIDTH,
         marks=scale.marks(),
         drawn=format_html_join(
             "",

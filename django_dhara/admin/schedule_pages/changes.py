@@ -51,10 +51,10 @@ def _run_now(row: Any) -> bool:
     if backend is None or row.is_unknown:
         # A task cannot be enqueued without its function, which defines the queue and other options.
         return False
-    result = changes.run_now(sql.on(row.database), row.backend, backend.settings, row.pk)
-    if result:
-        wake_at_commit(row.database, row.backend, result.queue)
-    return result is not None
+    started_task = changes.run_now(sql.on(row.database), row.backend, backend.settings, row.pk)
+    if started_task:
+        wake_at_commit(row.database, row.backend, started_task.queue)
+    return started_task is not None
 
 
 def is_removable(row: Any) -> bool:

@@ -123,8 +123,8 @@ class ScheduleForm(forms.Form):
         label=gettext_lazy("Convert the arguments"),
         required=False,
         help_text=gettext_lazy(
-            'Gives the arguments the types of the function\'s annotations, such as a date for "2030-01-31" or a model '
-            "instance for its primary key."
+            'Converts the arguments to the types in the function\'s annotations. For example, "2030-01-31" becomes'
+            " a date, and a primary key becomes a model instance."
         ),
     )
     cron = forms.CharField(
@@ -166,8 +166,8 @@ class ScheduleForm(forms.Form):
         min_value=0,
         max_value=MISSED["all"],
         help_text=gettext_lazy(
-            "The number of most recent missed runs to catch up on after workers have been down. If 0, a run "
-            "is skipped when it is more than a minute late."
+            "How many missed runs to catch up on after workers have been down. Only the most recent ones are run."
+            " If this is 0, any run that is more than a minute late is skipped."
         ),
     )
     jitter = forms.FloatField(

@@ -153,7 +153,7 @@ def _delay_problems(row: Any) -> Iterator[Problem]:
 
 
 def problems(row: Any) -> Iterator[Problem]:
-    """Yield a schedule's problems, most serious first. Paused schedules are not expected to run, so they are skipped."""
+    """Yield a schedule's problems, most serious first. Nothing is reported for a paused schedule."""
     if row.paused_at:
         return
     if row.is_unknown:

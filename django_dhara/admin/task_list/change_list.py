@@ -42,7 +42,7 @@ from django_dhara.models import Attempt
 from django_dhara.states import FINAL, QUEUED, State
 
 #: The number of tasks per page, and the maximum displayed length of an error and of a queue name.
-SIZE, MAX_ERROR_LENGTH, MAX_QUEUE_LENGTH = 100, 160, 32
+TASKS_PER_PAGE, MAX_ERROR_LENGTH, MAX_QUEUE_LENGTH = 100, 160, 32
 
 #: The query parameters that the list accepts.
 _PARAMETERS = {"q", "cursor", "field", "value", "p", "o", "e", "all", "_popup", "_to_field", "_changelist_filters"}
@@ -95,7 +95,9 @@ class TaskChangeList(BoundedChangeList):
         self.page = search.Page([], "", "", search.ScanExtent(complete=True, rows=0, until=None))
         if not self.problem:
             try:
-                self.page = search.page(self.alias, self.asked, cursor=request.GET.get("cursor", ""), size=SIZE)
+                self.page = search.page(
+                    self.alias, self.asked, cursor=request.GET.get("cursor", ""), size=TASKS_PER_PAGE
+                )
             except search.CursorError as error:
                 raise IncorrectLookupParameters("cursor") from error
         rows: Any = self.queryset.filter(pk__in=self.page.ids).order_by()
@@ -212,7 +214,7 @@ class TaskChangeList(BoundedChangeList):
     def window(self) -> str:
         """A notice that explains how far back the search scanned, or "" if no notice is needed."""
         scanned_range = self.page.looked
-        if self.problem or scanned_range.complete or len(self.result_list) >= SIZE:
+        if self.problem or scanned_range.complete or len(self.result_list) >= TASKS_PER_PAGE:
             return ""
         if scanned_range.until is None:
             return _("Up to %s tasks were searched.") % format_number(scanned_range.rows)
@@ -314,4 +316,4 @@ class TaskListAdmin(TaskActionsAdmin):
         return super().changelist_view(request, {"verbs": self.allowed_actions(request), **(extra_context or {})})
 
 
-__all__ = ["SIZE", "TaskChangeList", "TaskListAdmin"]
+__all__ = ["TASKS_PER_PAGE", "TaskChangeList", "TaskListAdmin"]

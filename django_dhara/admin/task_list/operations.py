@@ -20,7 +20,7 @@ from django_dhara.operate import bulk
 from django_dhara.operate import tasks as operations
 
 #: The maximum number of tasks to change in one statement. Each statement runs in its own transaction.
-CHUNK = 1000
+CHUNK_SIZE = 1000
 
 _BUSY = ngettext_lazy(
     "%(count)s is locked by another operation (try again)",
@@ -245,8 +245,8 @@ def apply_change(wish: RequestedChange, alias: str, ids: Sequence[UUID], *, miss
         ValueError: an argument is invalid.
     """
     total = Tally({}, missing=missing)
-    for start in range(0, len(ids), CHUNK):
-        chunk = ids[start : start + CHUNK]
+    for start in range(0, len(ids), CHUNK_SIZE):
+        chunk = ids[start : start + CHUNK_SIZE]
         with transaction.atomic(using=alias):
             deleted_functions = _functions_to_log(wish, alias, chunk)
             tally = operations.change(wish.verb.change, chunk, database=alias, **wish.arguments)

@@ -156,7 +156,7 @@ def get_stack(alias: str, task_id: UUID, command: int, function: str) -> Stack |
 
 def _parse_stack_response(command: Any, function: str) -> Stack:
     match command.answer:
-        case {"stack": str(text), "where": str(where)}:
+        case {"stack": str(text), "where": str(location)}:
             frames = tuple(tracebacks.split_traceback(text, function))
             return Stack(command.pk, command.created_at, waits=False, where=visible(location), pieces=frames)
         case {"problem": str(problem)}:

@@ -22,11 +22,11 @@ from django_dhara.models import Event, Schedule
 from django_dhara.schedules.slots import parse_slot
 
 #: The annotations that `find_origin()` needs on a task. `ended` is the id of the task that triggered this one.
-COLUMNS = {"slot": KeyTransform(SLOT_KEY, "metadata"), "ended": KeyTextTransform("ended", "payload")}
+ANNOTATIONS = {"slot": KeyTransform(SLOT_KEY, "metadata"), "ended": KeyTextTransform("ended", "payload")}
 #: Ids contain a timestamp, and an event's id is generated shortly after the ids of the tasks that it enqueues. This is
 #: the maximum expected delay
 #: between the first task's id and the event's id.
-PUBLISHED_WITHIN = timedelta(seconds=5)
+MAX_PUBLISH_DELAY = timedelta(seconds=5)
 
 
 class Origin(NamedTuple):
@@ -64,7 +64,7 @@ def _event_origin(alias: str, task: Any, site: str) -> Origin | None:
     if not has_tables(alias):
         return None
     start_ms = task.pk.int >> 80
-    end_ms = start_ms + round(PUBLISHED_WITHIN.total_seconds() * 1000)
+    end_ms = start_ms + round(MAX_PUBLISH_DELAY.total_seconds() * 1000)
     candidates = Event.objects.using(alias).filter(pk__gte=UUID(int=start_ms << 80), pk__lt=UUID(int=end_ms << 80))
     matches = candidates.annotate(task_id=KeyTextTransform(task.function, "tasks")).filter(task_id=str(task.pk))
     row = matches.values_list("backend", "topic").first()

@@ -112,7 +112,7 @@ def with_documents(queryset: TaskQuerySet) -> Any:
     return queryset.defer(*LARGE_COLUMNS).annotate(
         **truncated_texts,
         **{f"{name}_size": Length(text) for name, text in texts.items()},
-        **origins.COLUMNS,
+        **origins.ANNOTATIONS,
         own_options=KeyTransform(OPTIONS_KEY, "metadata"),
         now=Now(),
     )

@@ -128,14 +128,20 @@ def _describe_warnings(data: TaskData) -> Iterator[SafeString | str]:
         is_due = data.task.run_at <= data.now and not data.task.awaits
         yield format_html('<strong class="dhara-alert dhara-dead">{}</strong>', message) if is_due else message
     if data.task.lost:
-        yield _("A worker died while running this task. It will run in a child process until a run ends normally.")
+        yield _(
+            "A worker died while running this task. The task will be isolated in a child process until one of its"
+            " runs ends normally."
+        )
 
 
 def _describe_paused_queue(data: TaskData, paused_at: datetime) -> SafeString:
     url = links.admin_url(data.site, "queue_change", quote(make_key(data.task.backend, data.task.queue)))
     link = links.link_or_text(url, format_html("{}", _("the queue's page")))
     pause = audit.format_pause(paused_at, data.now, data.paused_by)
-    text = _("This task's queue has been paused for {}. The task will wait until the queue is resumed from {}.")
+    text = _(
+        "This task's queue has been paused for {}. The task will wait until the queue is resumed, which you "
+        "can do on {}."
+    )
     return format_html('<strong class="dhara-alert dhara-pending">{}</strong>', format_html(text, pause, link))
 
 

@@ -50,7 +50,7 @@ CAUSES = {
 CAUSES |= {
     (verb, target): CAUSES[verb, State.PENDING] for _source, verb, target in TRANSITIONS if (verb, target) not in CAUSES
 }
-_CANCELED_WHILE_RUNNING = _("someone cancels it, unless it succeeds first")
+_CANCELED_WHILE_RUNNING = _("someone cancels it, and the current run does not succeed")
 #: The transitions that make a task DEAD if it has no attempts left.
 _FAILURE_TRANSITIONS = ("fail", "time out", "rescue")
 

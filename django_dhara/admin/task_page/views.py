@@ -19,7 +19,7 @@ from django_dhara.models import Task
 from django_dhara.states import State
 
 #: The name of the query parameter that holds the id of the stack request to show.
-STACK = "stack"
+STACK_PARAMETER = "stack"
 
 
 class TaskPageAdmin(ReadOnlyAdmin):
@@ -44,7 +44,7 @@ class TaskPageAdmin(ReadOnlyAdmin):
 
     def live_context(self, request: HttpRequest, task: Any) -> dict[str, Any]:
         """Return the context for the sections that refresh automatically: the status and the stack."""
-        command_id = request.GET.get(STACK, "")
+        command_id = request.GET.get(STACK_PARAMETER, "")
         stack = None
         if command_id.isdecimal() and len(command_id) < 19 and self.may_see_stacks(request):
             stack = live.get_stack(task.database, task.pk, int(command_id), task.function)
@@ -98,7 +98,7 @@ class TaskPageAdmin(ReadOnlyAdmin):
             return HttpResponseRedirect(url)
         user: Any = request.user
         LogEntry.objects.log_actions(user.pk, [task], CHANGE, "Asked for its stack.")
-        return HttpResponseRedirect(f"{url}?{STACK}={command}#dhara-stack")
+        return HttpResponseRedirect(f"{url}?{STACK_PARAMETER}={command}#dhara-stack")
 
     def answer_view(self, request: HttpRequest, task_id: UUID, command: int) -> HttpResponse:
         """Render the stack that the worker sent, or a notice that it has not responded yet."""
