@@ -1,4 +1,4 @@
-"""The Django app: label `dhara`, tables `dhara_*`."""
+"""The app configuration. The app's label is `dhara`, so its table names start with `dhara_`."""
 
 import os
 import signal
@@ -20,7 +20,7 @@ class DharaConfig(AppConfig):
     def __init__(self, app_name: str, app_module: Any) -> None:
         super().__init__(app_name, app_module)
         _exit_on_sigterm()
-        _survive_broken_code()
+        _wait_for_fix_on_load_error()
 
     def ready(self) -> None:
         from django_dhara import checks
@@ -49,8 +49,8 @@ def _exit_on_sigterm() -> None:
         signal.signal(signal.SIGTERM, lambda number, frame: os._exit(128 + number))
 
 
-def _survive_broken_code() -> None:
-    """Make a reloading worker wait for a fix if loading the apps fails. Django does this only for `runserver`."""
+def _wait_for_fix_on_load_error() -> None:
+    """If the apps fail to load under auto-reload, wait for a code change instead of exiting, as `runserver` does."""
     if sys.argv[1:2] != ["dhara_worker"]:
         return
     previous_hook = sys.excepthook

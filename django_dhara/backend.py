@@ -57,8 +57,8 @@ class QueueBackend(BaseTaskBackend):
         #: `TASKS[alias]` as written in the settings, for the system checks.
         self.params = params
         if not _is_list_of_names(params.get("QUEUES", [])):
-            # Ignore an invalid QUEUES value, which a system check reports. Django would turn a string into a set of its
-            # letters.
+            # Ignore an invalid QUEUES value, which a system check reports. Otherwise, Django would split a string into
+            # a set of single characters.
             params = {**params, "QUEUES": []}
         super().__init__(alias, params)
         self._valid: set[tuple[Any, ...]] = set()
@@ -82,7 +82,7 @@ class QueueBackend(BaseTaskBackend):
         return conf.read_with_fallbacks(self.alias, self.options).routes
 
     def validate_task(self, task: DjangoTask) -> None:
-        """Check Django's rules, that a worker can import the function, and that PostgreSQL can store the queue's name.
+        """Run Django's validation, then check that the function is importable and that the queue name is valid.
 
         Raises:
             InvalidTask: (Django's) the task cannot be enqueued.
@@ -144,7 +144,7 @@ class QueueBackend(BaseTaskBackend):
         raise NotImplementedError
 
     def atomic(self) -> AbstractContextManager[object]:
-        """Return a context manager in which either all enqueues take effect or none do."""
+        """Return a context manager in which either all tasks are enqueued or none are."""
         return nullcontext()
 
     def add_parts(self, step: UUID, lease: int, calls: Sequence[Call]) -> Sequence[TaskResult]:
@@ -172,7 +172,7 @@ class QueueBackend(BaseTaskBackend):
         raise NotImplementedError
 
     def watch(self, task: str, seconds: float) -> Any:
-        """Return an object whose `wait()` and `await_()` return when the task has ended; see `TaskResult.wait`."""
+        """Return a watcher whose `wait()` and `await_()` methods wait until the task ends; see `TaskResult.wait`."""
         raise NotImplementedError
 
     async def aget_result(self, result_id: str) -> TaskResult:
@@ -264,7 +264,7 @@ class DharaBackend(QueueBackend):
         return Watch(self, task, seconds)
 
     def check(self, **kwargs: Any) -> list[Any]:
-        """Run the system checks of this alias; see `checks/`."""
+        """Run the system checks for this backend; see `checks/`."""
         from django_dhara.checks import check_backend
 
         return list(check_backend(self))

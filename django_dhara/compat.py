@@ -1,4 +1,4 @@
-"""Django's tasks API: from Django itself, or from the backport `django-tasks` on Django 5.2."""
+"""Imports Django's tasks API from Django itself or, on Django 5.2, from the `django-tasks` backport."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ else:
     from django_tasks.signals import task_enqueued, task_finished, task_started
     from django_tasks.utils import is_module_level_function as module_level
 
-    # The backport's main branch names this exception as Django does, but its releases still use another name.
+    # The backport's main branch uses Django's name for this exception, but its releases still use a different name.
     InvalidTask = getattr(_exceptions, "InvalidTask", None) or _exceptions.InvalidTaskError
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""Durations. Wherever django_dhara accepts a duration, it may be a number of seconds or a timedelta."""
+"""Duration conversions. Wherever django_dhara accepts a duration, it may be a number of seconds or a timedelta."""
 
 import math
 from datetime import timedelta

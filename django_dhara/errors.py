@@ -9,7 +9,7 @@ DharaError
 │       └── ResultErased               ... or that was erased
 ├── ArgumentsError (TypeError)         arguments that do not match the function's signature
 ├── IdempotencyConflict                the same idempotency key with other arguments
-├── IsolationError                     conflicting enqueues under an isolation level stricter than READ COMMITTED
+├── IsolationError                     a conflict while enqueuing, at an isolation level above READ COMMITTED
 ├── ScheduleError (ValueError)         an invalid schedule, such as one with a misspelled cron line
 ├── UnknownFunction (LookupError)      a path that does not exist in this process
 ├── LeaseLost                          a write by a run that has lost its lease
@@ -98,7 +98,7 @@ class ArgumentsError(DharaError, TypeError):
 
 
 class IdempotencyConflict(DharaError, ValueError):
-    """A task of the same function has this idempotency key, but different arguments. Nothing was enqueued.
+    """A task for the same function already uses this idempotency key with different arguments. Nothing was enqueued.
 
     Arguments are compared as they are written: `enqueue(7)` and `enqueue(order_id=7)` differ.
 
@@ -117,7 +117,7 @@ class IdempotencyConflict(DharaError, ValueError):
 
 
 class IsolationError(DharaError):
-    """An enqueue in a REPEATABLE READ or SERIALIZABLE transaction conflicts with a concurrent one.
+    """Enqueuing in a REPEATABLE READ or SERIALIZABLE transaction conflicted with a concurrent transaction.
 
     PostgreSQL reports a serialization failure and aborts the transaction. Run the whole transaction again.
     """

@@ -74,8 +74,8 @@ def collect_metadata(task: DjangoTask, paths: tuple[str, ...]) -> Mapping[str, A
     """Merge the metadata from these hooks with the task's own metadata, which takes precedence."""
     merged: dict[str, Any] = {}
     for path in paths:
-        added: object = load(path).metadata(task)
-        if not isinstance(added, Mapping | None):
-            raise TypeError(f"{path}.metadata() must return a dict, not {added!r:.80}. Nothing was enqueued.")
-        merged |= added or {}
+        hook_metadata: object = load(path).metadata(task)
+        if not isinstance(hook_metadata, Mapping | None):
+            raise TypeError(f"{path}.metadata() must return a dict, not {hook_metadata!r:.80}. Nothing was enqueued.")
+        merged |= hook_metadata or {}
     return {**merged, **(getattr(task, "metadata", None) or {})} or None

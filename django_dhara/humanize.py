@@ -1,4 +1,4 @@
-"""Formats durations, numbers and names with unprintable characters for web pages and terminals."""
+"""Formats durations, numbers and names for web pages and terminals, and escapes unprintable characters."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import re
 from django.utils.formats import get_format, number_format
 from django.utils.translation import gettext as _
 
-#: Characters that are invisible or change how the rest is displayed: control characters, line separators, zero-width
-#: characters and marks of text direction.
+#: Characters that are invisible or affect how the surrounding text is displayed: control characters, line separators,
+#: zero-width characters and text direction marks.
 _INVISIBLE = re.compile("[\x00-\x1f\x7f-\x9f\xad\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff]")
 _INVISIBLE_MULTILINE = re.compile(_INVISIBLE.pattern.replace("\x00-\x1f", "\x00-\x08\x0b-\x1f"))
 
@@ -68,7 +68,7 @@ NO_BREAK = "\u00a0"
 
 
 def strip_isolates(sentence: str) -> str:
-    """Remove the directional isolates from a sentence, for output that would display them."""
+    """Remove the directional isolates from a sentence, for output in which they would be visible."""
     return sentence.replace(NAME_BEGINS, "").replace(NAME_ENDS, "")
 
 
@@ -92,7 +92,7 @@ def gettext_noop(message: str) -> str:
     return message
 
 
-#: For each unit: the value in seconds below which it is used, its length in seconds, and its untranslated name.
+#: The time units, as (upper limit in seconds, length of the unit in seconds, untranslated name).
 _UNITS = (
     (0.9995, 0.001, gettext_noop("ms")),
     (59.5, 1, gettext_noop("s")),

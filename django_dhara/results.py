@@ -1,4 +1,4 @@
-"""`TaskResult`, which `enqueue()` and `get_result()` return, and the functions that build it from a row."""
+"""Defines `TaskResult`, which `enqueue()` and `get_result()` return, and the functions that build it from a row."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
 
     #: The exact state. Django's `status` has fewer values.
     state: State = field(default=State.PENDING, compare=False)
-    #: True if the enqueue found a task with the same idempotency key and created no new one.
+    #: True if a task with the same idempotency key already existed, so no new task was created.
     duplicate: bool = field(default=False, compare=False)
     #: False until the transaction that enqueued the task has committed. Leaving an `atomic()` block without an
     #: exception does not guarantee a commit.
@@ -129,7 +129,7 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
             raise
 
     def as_argument(self) -> R:
-        """Return this result unchanged, to pass it to another task, which then receives the return value.
+        """Return this result for use as an argument of another task. That task receives this task's return value.
 
         Type checkers see the return value's type, so they can compare it with the other task's parameter.
         """
@@ -207,7 +207,7 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
         failure = (
             _describe_failure(backend_of(self.task).get_result(part.id)) if part.state else f"{part.id} was deleted."
         )
-        raise TaskFailed(f"Task {self.id} of {self.task.module_path} has completed, but its part {failure}")
+        raise TaskFailed(f"Task {self.id} of {self.task.module_path} has completed, but its subtask {failure}")
 
     def _refresh_after_wait(self) -> None:
         try:
@@ -224,11 +224,11 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
         """Read the task from the database again.
 
         Raises:
-            TaskResultDoesNotExist: (Django's) the task was pruned, or its enqueue was rolled back.
+            TaskResultDoesNotExist: (Django's) the task was pruned, or the transaction that enqueued it was rolled back.
         """
-        fresh = self.task.get_backend().get_result(self.id)
+        latest_result = self.task.get_backend().get_result(self.id)
         for name in _REFRESHED_FIELDS:
-            object.__setattr__(self, name, getattr(fresh, name))
+            object.__setattr__(self, name, getattr(latest_result, name))
 
     async def arefresh(self) -> None:
         """Asynchronous version of `refresh()`."""
@@ -260,9 +260,9 @@ def _timeout_to_seconds(timeout: object) -> float:
     return seconds
 
 
-def build_result(task: DjangoTask, *, return_value: Any = None, **named: Any) -> TaskResult:
+def build_result(task: DjangoTask, *, return_value: Any = None, **attributes: Any) -> TaskResult:
     """Build a TaskResult. The return value is set separately, because Django's constructor does not accept it."""
-    result = TaskResult(task=task, status=STATUS[named["state"]], **named)
+    result = TaskResult(task=task, status=STATUS[attributes["state"]], **attributes)
     object.__setattr__(result, "_return_value", return_value)
     return result
 
@@ -303,8 +303,8 @@ def result_from_row(
 
     Args:
         attempts: its failed and lost runs, oldest first.
-        imports: whether the function's module may be imported. If not, `missing_task` stands in for a function that
-            this process has not loaded yet.
+        imports: whether the function's module may be imported. If not, `missing_task` is used as a placeholder for a
+            function that this process has not loaded yet.
         types: the type notes of `args` and `kwargs`.
     """
     attempts = list(attempts)
@@ -385,7 +385,7 @@ def copy_task(task: DjangoTask, **changes: Any) -> DjangoTask:
 
 @cache
 def _field_names(task_class: Any) -> list[str]:
-    return [each.name for each in fields(task_class)]
+    return [task_field.name for task_field in fields(task_class)]
 
 
 def missing_task(path: str) -> DjangoTask:
@@ -430,10 +430,10 @@ def read_results(rows: models.TaskQuerySet, *, imports: bool = True) -> Iterator
     history = attempts.values(json=JSONObject(error_class="error_class", traceback="traceback", worker_id="worker_id"))
     # The payload is read as text and decoded by `payload.decode`. Django would use Python's json module, which fails on
     # some values that a row from another program may contain.
-    annotated: Any = rows.annotate(text=Cast("payload", TextField()), history=ArraySubquery(history)).defer("payload")
+    queryset: Any = rows.annotate(text=Cast("payload", TextField()), history=ArraySubquery(history)).defer("payload")
     with sql.explain_setup_errors(rows.db):
-        found = list(annotated.annotate(reason_if_present=sql.text(optional_column("dhara_task", "reason"))))
-    for row in found:
+        task_rows = list(queryset.annotate(reason_if_present=sql.text(optional_column("dhara_task", "reason"))))
+    for row in task_rows:
         runs = [Attempt(**run) for run in row.history]
         call = payload.read(row.text)
         yield row, result_from_row(row, runs, call.args, call.kwargs, imports=imports, types=call.types)

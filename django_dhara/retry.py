@@ -55,7 +55,7 @@ def full_jitter(
 
 @dataclass(frozen=True, slots=True)
 class Exponential:
-    """The policy that `exponential` returns."""
+    """The exponential backoff policy, created by `exponential()`."""
 
     base: float | timedelta = 1.0
     cap: float | timedelta = 300.0
@@ -72,7 +72,7 @@ class Exponential:
 
 @dataclass(frozen=True, slots=True)
 class Constant:
-    """The policy that `constant` returns."""
+    """The fixed-delay backoff policy, created by `constant()`."""
 
     seconds: float | timedelta
 
@@ -88,7 +88,7 @@ class Constant:
 
 @dataclass(frozen=True, slots=True)
 class Never:
-    """The type of `NEVER`."""
+    """A backoff policy that never retries. `NEVER` is an instance of this class."""
 
     def __call__(self, exception: BaseException, task_result: "TaskResult") -> None:
         return None
@@ -100,7 +100,7 @@ NEVER = Never()
 
 @dataclass(frozen=True, slots=True)
 class ByException:
-    """The policy that `by_exception` returns."""
+    """A backoff policy that depends on the exception class, created by `by_exception()`."""
 
     policies: tuple[tuple[type[BaseException], Backoff], ...]
     default: Backoff = field(default_factory=Exponential)

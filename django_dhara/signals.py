@@ -105,7 +105,7 @@ def _would_log(logger: logging.Logger, level: int) -> bool:
 
 def _is_handler_disabled(handler: logging.Handler) -> bool:
     blocking_filter = RequireDebugFalse if settings.DEBUG else RequireDebugTrue
-    return any(isinstance(each, blocking_filter) for each in handler.filters)
+    return any(isinstance(log_filter, blocking_filter) for log_filter in handler.filters)
 
 
 def calls_user_code(signal: Signal) -> bool:
@@ -146,6 +146,6 @@ summaries_enabled = threading.Event()
 current_log_fields: ContextVar[Mapping[str, Any]] = ContextVar("dhara_facts", default=MappingProxyType({}))
 
 
-def send_signal(signal: Signal, sender: type | None, **named: Any) -> None:
+def send_signal(signal: Signal, sender: type | None, **kwargs: Any) -> None:
     """Send a signal. Django logs any exception that a receiver raises to the logger `django.dispatch`."""
-    signal.send_robust(sender, **named)
+    signal.send_robust(sender, **kwargs)

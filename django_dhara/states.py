@@ -1,9 +1,9 @@
 """The states of a task, the transitions between them, and the outcomes of a run.
 
 A task is PENDING until a worker claims it. Ready tasks, scheduled tasks and tasks that wait for a retry are all
-PENDING, and differ only in `run_at`. A task is HELD instead while it waits for other tasks, and whenever it waits under
-a limit. A task is RUNNING while a run holds its lease. COMPLETED, DEAD and CANCELED are final, except that an operator
-can revive a DEAD or CANCELED task.
+PENDING, and differ only in `run_at`. A task is HELD instead while it waits for other tasks, and whenever it is waiting
+and is subject to a limit. A task is RUNNING while a run holds its lease. COMPLETED, DEAD and CANCELED are final, except
+that an operator can revive a DEAD or CANCELED task.
 
 This module does not use the database. `lifecycle` makes each transition with one guarded UPDATE.
 """
@@ -111,7 +111,7 @@ class Completed:
 
     result: str
     warning: str | None = None
-    #: The type note of the result as JSON text, if the result contains values that JSON does not have.
+    #: The type note of the result as JSON text, if the result contains values of non-JSON types.
     type_note: str | None = None
     verb = "complete"
 

@@ -17,15 +17,15 @@ from django.core.management import BaseCommand, CommandError, call_command, get_
 from django_dhara.compat import TaskResult
 from django_dhara.errors import ArgumentsError
 
-#: Options that concern the process or its terminal, which belong to the worker.
+#: Options that a task may not use, because they affect the worker's process or its terminal.
 RESERVED = frozenset({"settings", "pythonpath", "force_color", "stdin", "stdout", "stderr"})
-#: Other converters are not called during a check, because they may open files or query the database.
+#: The argparse `type` converters that are safe to call during validation. Others may open files or query the database.
 _PURE_TYPES = (None, str, int, float)
 
 
 @dataclass(frozen=True, slots=True)
 class Declaration:
-    """A management command, with the arguments that `command()` has fixed."""
+    """A management command and the fixed arguments that were passed to `command()`."""
 
     name: str
     args: tuple[str, ...]
@@ -35,7 +35,7 @@ class Declaration:
         return " ".join([self.name, *self.args])
 
     def check_call(self, args: Sequence[Any], options: Mapping[str, Any]) -> None:
-        """Check a call as it is enqueued. If it takes the results of other tasks, only its run can check it."""
+        """Validate a call as it is enqueued. A call that takes other tasks' results is validated when it runs."""
         if not (self.takes_arguments and _has_results([*args, *options.values()])):
             self.check(args, options)
 
@@ -62,10 +62,10 @@ class Declaration:
             if args or options:
                 raise CommandError("this command does not use argparse, so pass all its arguments to command().")
             return {}
-        fixed = _DryRun(self._load(), is_complete=False).count_arguments(self.args, {})
-        given = _DryRun(self._load(), is_complete=is_complete).count_arguments([*self.args, *args], options)
-        for name in +fixed:
-            if given[name] > fixed[name]:
+        fixed_counts = _DryRun(self._load(), is_complete=False).count_arguments(self.args, {})
+        total_counts = _DryRun(self._load(), is_complete=is_complete).count_arguments([*self.args, *args], options)
+        for name in +fixed_counts:
+            if total_counts[name] > fixed_counts[name]:
                 raise CommandError(f"{name!r} is already set in command(), and a call cannot change it.")
         names = {*command.stealth_options, *(action.dest for action in _actions(parser))}
         return {name: value for name, value in {"interactive": False, "no_color": True}.items() if name in names}
@@ -73,8 +73,8 @@ class Declaration:
     def _load(self) -> Any:
         commands = get_commands()
         if self.name not in commands:
-            similar = "".join(f" Did you mean {name!r}?" for name in get_close_matches(self.name, commands, n=1))
-            raise CommandError(f"no installed app has a command called {self.name!r}.{similar}")
+            suggestion = "".join(f" Did you mean {name!r}?" for name in get_close_matches(self.name, commands, n=1))
+            raise CommandError(f"no installed app has a command called {self.name!r}.{suggestion}")
         return load_command_class(commands[self.name], self.name)
 
 
@@ -85,9 +85,10 @@ def _has_results(value: object) -> bool:
 
 
 class _DryRun:
-    """Lets `call_command()` parse arguments for a command instance that has been changed to do nothing.
+    """Parses arguments through `call_command()`, using a command instance that is patched so that it does not run.
 
-    The parser reports each argument that it finds, so abbreviations and combined short options need no special care.
+    The parser reports each argument that it finds, so abbreviations and combined short options need no special
+    handling.
     """
 
     def __init__(self, command: Any, *, is_complete: bool) -> None:
@@ -117,22 +118,22 @@ class _DryRun:
 
     def _prepare(self, parser: Any, *, is_complete: bool) -> None:
         parser._get_values = partial(self._get_values, parser._get_values)
-        parser.error = _raise_error  # a subparser of argparse's own class would exit
+        parser.error = _raise_error  # otherwise, a plain argparse subparser would exit the process
         for action in parser._actions:
             if action.type not in _PURE_TYPES:
                 action.type = action.choices = None
         if not is_complete:
             parser.missing_args_message = None
             parser.set_defaults(args=())  # `call_command()` unpacks this argument
-            for each in [*parser._actions, *parser._mutually_exclusive_groups]:
-                each.required = False
+            for action_or_group in [*parser._actions, *parser._mutually_exclusive_groups]:
+                action_or_group.required = False
 
     def _get_values(self, get_values: Any, action: argparse.Action, words: list[str]) -> Any:
         if not action.option_strings:
             self._counts[action.dest] += bool(words)
             return get_values(action, words)
-        exits = isinstance(action, argparse._HelpAction | argparse._VersionAction)
-        _refuse_if(exits or action.dest in RESERVED, action.option_strings[-1])
+        would_exit = isinstance(action, argparse._HelpAction | argparse._VersionAction)
+        _refuse_if(would_exit or action.dest in RESERVED, action.option_strings[-1])
         self._counts[action.dest] += 1
         get_values(action, words)
         return argparse.SUPPRESS  # makes the parser skip the action, which may have side effects
@@ -148,7 +149,7 @@ def _raise_error(message: str) -> None:
 
 
 def _parsers(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:
-    """Yield the parser and those of its subcommands."""
+    """Yield the parser and all of its subparsers."""
     yield parser
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
@@ -157,4 +158,4 @@ def _parsers(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParse
 
 
 def _actions(parser: argparse.ArgumentParser) -> list[argparse.Action]:
-    return [action for each in _parsers(parser) for action in each._actions]
+    return [action for subparser in _parsers(parser) for action in subparser._actions]

@@ -1,4 +1,4 @@
-"""`command()`, which declares a task that runs one management command."""
+"""Provides `command()`, which declares a task that runs one management command."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from django_dhara.signals import current_run
 from django_dhara.tasks import Task, task
 from django_dhara.tasks.arguments import value_checks
 
-#: The result of a command's task is the end of its output, up to this size.
+#: The maximum number of bytes of a command's output to keep as the task's result. The end of the output is kept.
 MAX_OUTPUT_BYTES = 64_000
 #: The error of a failed run includes this many characters from the end of the output.
 MAX_ERROR_OUTPUT = 2000
 
-#: The declared commands, by the names of their tasks.
+#: The declared commands, keyed by task name.
 declared: dict[str, Declaration] = {}
 
 
@@ -43,7 +43,8 @@ def command(command_name: str, /, *args: object, takes_arguments: bool = True, *
     _check_declaration(command_name, options)
     declaration = Declaration(command_name, _to_words(args), takes_arguments)
     function, caller = _build_function(declaration), sys._getframe(1)  # noqa: SLF001 - a documented function
-    # The registry tells two functions with the same task name apart by their paths, and shows the paths in its error.
+    # Set a unique path on the function. The registry uses paths to detect and report two functions that have the same
+    # task name.
     function.__module__ = caller.f_globals.get("__name__", "__main__")
     function.__name__, function.__qualname__ = command_name, f"<{declaration}, line {caller.f_lineno}>"
     value_checks[function] = declaration.check_call
@@ -73,7 +74,8 @@ def _to_words(args: tuple[object, ...]) -> tuple[str, ...]:
 
 def _build_function(declaration: Declaration) -> Callable[..., str]:
     def run_command(*args: Any, **options: Any) -> str:
-        # A function with `@on(task)` receives the result of the task that has ended, which is no argument of a command.
+        # A function with `@on(task)` receives the result of the triggering task. Do not pass that result to the
+        # command.
         is_follower = bool(args) and isinstance(args[0], TaskResult)  # type: ignore[misc]  # a plain class at run time
         return _run(declaration, args[is_follower:], options)
 
@@ -89,7 +91,7 @@ def _run(declaration: Declaration, args: tuple[Any, ...], options: dict[str, Any
         with redirect(output.stream):
             _call(declaration.name, (*declaration.args, *args), options, output)
     except BaseException as error:
-        # In a note, the output does not change the message, by which the admin groups errors.
+        # Add the output as a note rather than to the message, because the admin groups errors by message.
         if text := output.text().rstrip():
             error.add_note(f"The output of {declaration.name} ended with:\n{text[-MAX_ERROR_OUTPUT:]}")
         raise
@@ -98,7 +100,7 @@ def _run(declaration: Declaration, args: tuple[Any, ...], options: dict[str, Any
 
 def _max_output_bytes() -> int:
     run = current_run.get()
-    # JSON needs up to six bytes for one byte of output, and the notice about omitted output needs some room too.
+    # JSON needs up to six bytes for one byte of output, and the notice about omitted output takes some space too.
     return min(MAX_OUTPUT_BYTES, (run.options.max_result_bytes - 50) // 6) if run else MAX_OUTPUT_BYTES
 
 
@@ -116,5 +118,5 @@ def _call(name: str, args: tuple[Any, ...], options: dict[str, Any], output: Out
         if error.code:
             raise CommandError(f"{name} exited with code {error.code:d}.", returncode=error.code) from error
     except EOFError as error:
-        error.add_note("A command that runs as a task cannot ask for input, because its stdin is empty.")
+        error.add_note("A command that runs as a task cannot prompt for input, because its stdin is empty.")
         raise

@@ -66,7 +66,7 @@ def redirect(output: TextIO) -> Iterator[None]:
 
 
 class _Proxy:
-    """Stands for the command's stream while a command runs in this context, and for the original stream otherwise."""
+    """Forwards to the command's stream while a command runs in this context, and to the original stream otherwise."""
 
     def __init__(self, name: str, original: TextIO) -> None:
         self._name, self._original = name, original

@@ -1,7 +1,7 @@
-"""Converts plain JSON arguments to the types that a function's annotations ask for.
+"""Converts plain JSON arguments to the types in a function's annotations.
 
-This is for callers that cannot pass Python objects and have opted in, such as a request or a form. The values that it
-returns are then encoded like those of any other call.
+This opt-in conversion is for callers that cannot pass Python objects, such as API requests and forms. The converted
+values are then encoded like those of any other call.
 """
 
 from __future__ import annotations
@@ -35,51 +35,57 @@ def from_json(
             that has not changed keeps its types, even those that the annotations do not determine.
 
     Raises:
-        PayloadError: a value does not fit. The message starts with its path, such as `kwargs.lines[2].price`.
+        PayloadError: a value does not match its annotation. The message starts with its path, such as
+            `kwargs.lines[2].price`.
     """
-    given, annotations = payload.encode(args, kwargs, max_bytes=max_bytes), annotations_of(task)
+    encoded_call, annotations = payload.encode(args, kwargs, max_bytes=max_bytes), annotations_of(task)
 
     def convert(argument: int | str, value: Any) -> Any:
         root = f"args[{argument}]" if isinstance(argument, int) else f"kwargs{key_path(argument)}"
-        stored, note = _find_previous(argument, annotations, previous)
+        stored_value, note = _find_previous(argument, annotations, previous)
         if note:
-            return _convert_edited(value, stored, note, annotations[argument], root)
-        if stored is not MISSING and _are_identical(value, stored):
+            return _convert_edited(value, stored_value, note, annotations[argument], root)
+        if stored_value is not MISSING and _are_identical(value, stored_value):
             return value
         return convert_value(value, annotations[argument], root)
 
-    converted_args = [convert(position, value) for position, value in enumerate(given.args)]
-    return converted_args, {name: convert(name, value) for name, value in given.kwargs.items()}
+    converted_args = [convert(position, value) for position, value in enumerate(encoded_call.args)]
+    return converted_args, {name: convert(name, value) for name, value in encoded_call.kwargs.items()}
 
 
 def _find_previous(
     argument: int | str, annotations: FunctionAnnotations, previous: payload.Encoded | None
 ) -> typed.Converted:
-    """Return the stored value and the note of the same parameter, whether that was passed by position or by name."""
+    """Return a parameter's previously stored value and type note, whether it was passed by position or by name."""
     if previous is None or previous.types is None:
         return MISSING, None
-    stored: dict[Any, Any] = {**dict(enumerate(previous.args)), **previous.kwargs}
+    stored_values: dict[Any, Any] = {**dict(enumerate(previous.args)), **previous.kwargs}
     notes: dict[Any, Any] = {**dict(enumerate(previous.types.args)), **previous.types.kwargs}
-    moved = (key for key in notes if type(key) is not type(argument) and annotations[key] is annotations[argument])
-    key = argument if argument in stored else next(moved, None)
-    return stored.get(key, MISSING), notes.get(key)
+    alternative_keys = (
+        key for key in notes if type(key) is not type(argument) and annotations[key] is annotations[argument]
+    )
+    key = argument if argument in stored_values else next(alternative_keys, None)
+    return stored_values.get(key, MISSING), notes.get(key)
 
 
-def _convert_edited(value: Any, stored: Any, note: typed.Note, annotation: Annotation, root: str) -> Any:
-    """Convert a value that replaces a typed one. It must not lose its types because the annotation omits them."""
+def _convert_edited(value: Any, stored_value: Any, note: typed.Note, annotation: Annotation, root: str) -> Any:
+    """Convert an edited argument. Raise PayloadError if the annotation is too vague to preserve the stored types."""
     try:
-        before = restore(stored, note, annotation, load=False)
-    except PayloadError:  # the function has changed, so only its annotation counts
+        previous_value = restore(stored_value, note, annotation, load=False)
+    except PayloadError:  # the function has changed, so rely on its current annotation
         return convert_value(value, annotation, root)
-    if _are_identical(value, stored):
-        return before
+    if _are_identical(value, stored_value):
+        return previous_value
     try:
-        by_annotation = convert_value(stored, annotation, root)
-    except PayloadError:  # the annotation asks for other types than the stored value has
+        converted_previous = convert_value(stored_value, annotation, root)
+    except PayloadError:  # the stored value does not match the annotation
         return convert_value(value, annotation, root)
-    _, new_note = typed.convert(by_annotation, annotation, root, Walk(2**31)) or (None, None)
-    # A list may become a tuple, and equal values can differ in the name of a time zone.
-    if _with_lists(new_note) != _with_lists(note) and by_annotation != before:
+    _, new_note = typed.convert(converted_previous, annotation, root, Walk(2**31)) or (None, None)
+    # Tolerate harmless differences: a list that becomes a tuple, or equal values with different time zone names.
+    if (
+        _note_with_tuples_as_lists(new_note) != _note_with_tuples_as_lists(note)
+        and converted_previous != previous_value
+    ):
         raise PayloadError(
             f"{root}: the current value has types that the annotation of {annotation.label} does not determine, so a "
             "new value would lose them; make the annotation more specific, or turn off the conversion"
@@ -87,10 +93,10 @@ def _convert_edited(value: Any, stored: Any, note: typed.Note, annotation: Annot
     return convert_value(value, annotation, root)
 
 
-def _with_lists(note: typed.Note) -> str:
+def _note_with_tuples_as_lists(note: typed.Note) -> str:
     return json.dumps(note, sort_keys=True).replace('["tuple"', '["list"')
 
 
 def _are_identical(first: Any, second: Any) -> bool:
-    """Compare two JSON values. Unlike `==`, this tells 1 from true."""
+    """Compare two JSON values. Unlike `==`, this distinguishes 1 from true."""
     return json.dumps(first, sort_keys=True) == json.dumps(second, sort_keys=True)

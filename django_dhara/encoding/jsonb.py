@@ -64,7 +64,7 @@ UNSTORABLE_CHARACTERS = re.compile("[\0\ud800-\udfff]")
 def storable(text: str) -> str:
     """Replace characters that PostgreSQL cannot store: NUL with U+FFFD, and a lone surrogate with its escape.
 
-    Python uses lone surrogates in names of files that are not UTF-8. The escape still identifies the file.
+    Python uses lone surrogates for file names that are not valid UTF-8. The escape still identifies the file.
     """
     return text.replace("\0", "\ufffd").encode("utf-8", "backslashreplace").decode()
 
@@ -160,7 +160,7 @@ class Refused(Exception):
 
 
 def normalise_leaf(value: Any, walk: Walk, depth: int) -> Any:
-    """Like `normalised`, for a part of a larger value. It raises `Refused`, to which the caller adds the path."""
+    """Like `normalised`, but for part of a larger value. Raises `Refused`, and the caller adds the path."""
     return _any(value, walk, depth)
 
 
@@ -207,7 +207,7 @@ def _key(key: Any, walk: Walk, depth: int) -> str:
     # Use a separate size budget, because 1e300 has 301 digits as a value, but stays the text "1e+300" as a key.
     plain = _any(key, Walk(sys.maxsize, strict=walk.strict, mend=walk.mend), depth)
     if type(plain) is not str:
-        walk.converts(f"a key of type {class_name(cls)} comes back as a str")
+        walk.converts(f"a key of type {class_name(cls)} would be stored as a str")
         plain = compact(None if plain is None else key)
     walk.charge(len(plain))
     return plain
@@ -264,19 +264,19 @@ def _special_float(value: float, walk: Walk) -> Any:
     if value:
         return _large_float(value, walk)
     if copysign(1.0, value) < 0:
-        walk.converts("-0.0 comes back as 0.0")
+        walk.converts("-0.0 would be read back as 0.0")
     return 0.0
 
 
 def _large_float(value: float, walk: Walk) -> int:
     plain = int(Decimal(repr(value)))
-    walk.converts(f"{value} (float) comes back as an int")
+    walk.converts(f"{value} (float) would be read back as an int")
     walk.charge(len(str(abs(plain))) - 1)
     return plain
 
 
 def _bytes(value: bytes, walk: Walk, depth: int) -> Any:
-    walk.converts("bytes come back as a str")
+    walk.converts("bytes would be stored as a str")
     try:
         text = bytes.decode(value, "utf-8")
     except UnicodeDecodeError:
@@ -286,7 +286,7 @@ def _bytes(value: bytes, walk: Walk, depth: int) -> Any:
 
 
 def _tuple(value: tuple[Any, ...], walk: Walk, depth: int) -> list[Any]:
-    walk.converts("a tuple comes back as a list")
+    walk.converts("a tuple would be stored as a list")
     return _list(value, walk, depth)
 
 
@@ -301,7 +301,7 @@ def _other(value: Any, walk: Walk, depth: int) -> Any:
     if not issubclass(cls, Enum):
         for base, plain, rule in _BY_BASE:
             if issubclass(cls, base):
-                walk.converts(f"{class_name(cls)} comes back as a plain JSON type")
+                walk.converts(f"{class_name(cls)} would be stored as a plain JSON type")
                 return rule(_read(plain, value, walk), walk, depth)
     raise Refused(f"{class_name(cls)} is not a JSON type; {_remedy(cls)}", PayloadTypeError)
 
@@ -358,7 +358,7 @@ _REMEDIES = {
     "django.db.models.query.QuerySet": "use a list of primary keys and fetch the objects in the task",
     "django.utils.functional.Promise": "use str(value)",
     "django.utils.functional.LazyObject": "use the object's primary key, or the value that it wraps",
-    "django_dhara.results.TaskResult": "use its id; a result can only be an argument itself, or in a list or dict",
+    "django_dhara.results.TaskResult": "use its id; a result can only be passed directly or inside a list or dict",
     "builtins.object": "use str, int, float, bool, None, or lists and dicts of them",
 }
 
@@ -369,7 +369,7 @@ def _remedy(cls: type) -> str:
 
 
 def class_name(cls: type) -> str:
-    """Return the name of a class, as error messages show it."""
+    """Return the name of a class for use in error messages."""
     return cls.__qualname__ if cls.__module__ == "builtins" else f"{cls.__module__}.{cls.__qualname__}"
 
 

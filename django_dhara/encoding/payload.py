@@ -44,7 +44,7 @@ NEEDS_NEWER_WORKER = "This task has typed arguments, which need a newer django_d
 
 
 class Types(NamedTuple):
-    """The type notes of a call's arguments; see `typed.py`."""
+    """The type notes of a call's arguments, which record their original Python types; see `typed.py`."""
 
     args: list[Any]
     kwargs: dict[str, Any]
@@ -93,12 +93,14 @@ def encode(args: Sequence[Any], kwargs: Mapping[str, Any], *, max_bytes: int, st
 
 
 def _encode_scalars(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
-    """Encode a call whose arguments are all small scalars, as most are. Returns None for any other call."""
+    """Encode the common kind of call in which every argument is a small scalar. Returns None for any other call."""
     texts: list[Any] = [*map(scalar, args)]
-    named = [(type(name) is str and scalar(name), scalar(value)) for name, value in kwargs.items()] if kwargs else ()
-    if None in texts or (named and not all(map(all, named))):
+    keyword_pairs = (
+        [(type(name) is str and scalar(name), scalar(value)) for name, value in kwargs.items()] if kwargs else ()
+    )
+    if None in texts or (keyword_pairs and not all(map(all, keyword_pairs))):
         return None
-    pairs = ",".join([f"{name}:{value}" for name, value in named]) if named else ""
+    pairs = ",".join([f"{name}:{value}" for name, value in keyword_pairs]) if keyword_pairs else ""
     return f'{{"args":[{",".join(texts)}],"kwargs":{{{pairs}}}}}'
 
 
@@ -109,7 +111,7 @@ def decode(text: str) -> tuple[list[Any], dict[str, Any]]:
         text: the JSON text, as PostgreSQL prints it.
 
     Raises:
-        PayloadError: the text is not JSON or has another structure, an integer has too many digits for Python, or the
+        PayloadError: the text is not JSON or has the wrong structure, an integer has too many digits for Python, or the
             nesting exceeds `MAX_DEPTH`. No other exception is raised.
     """
     try:
@@ -119,35 +121,36 @@ def decode(text: str) -> tuple[list[Any], dict[str, Any]]:
     except (TypeError, ValueError) as error:
         raise PayloadError(f"the arguments cannot be read: {error}") from error
     args, kwargs = _parts(row)
-    # Counting brackets is much faster than measuring the depth, and almost every text has fewer than the limit.
+    # Counting brackets is much faster than measuring the depth, and almost every payload has fewer brackets than the
+    # limit.
     if len(text) > MAX_DEPTH and text.count("[") + text.count("{") > MAX_DEPTH and _depth(args, kwargs) > MAX_DEPTH:
         raise PayloadError(f"the arguments are nested more than {MAX_DEPTH} levels deep")
     return args, kwargs
 
 
 def followed(text: str) -> str | None:
-    """Return the id of the task whose end triggered this one through `@on(task)`, or None for any other task."""
-    ended = _DECODER.decode(text).get("ended") if '"ended"' in text else None
-    return None if ended == NEEDS_NEWER_WORKER else ended
+    """For a task that was enqueued by `@on(task)`, return the id of the triggering task. Otherwise, return None."""
+    task_id = _DECODER.decode(text).get("ended") if '"ended"' in text else None
+    return None if task_id == NEEDS_NEWER_WORKER else task_id
 
 
 def types_of(text: str) -> Types | None:
     """Return the type notes of a payload that `decode` accepts, or None if it has none.
 
     Raises:
-        PayloadError: the notes have another structure.
+        PayloadError: the notes are malformed.
     """
     row = _DECODER.decode(text) if NEEDS_NEWER_WORKER in text else {}
     return Types(*_parts(row.get("types"))) if row.get("ended") == NEEDS_NEWER_WORKER else None
 
 
 def is_typed(stored: Any) -> bool:
-    """Whether a payload that Django has parsed has type notes."""
+    """Return whether an already parsed payload contains type notes."""
     return isinstance(stored, dict) and stored.get("ended") == NEEDS_NEWER_WORKER
 
 
 def without_types(stored: Any) -> Any:
-    """Return a payload that Django has parsed, without the keys that only a typed call has."""
+    """Return an already parsed payload without the extra keys that are stored for typed arguments."""
     return {key: stored[key] for key in stored if key not in ("ended", "types")} if is_typed(stored) else stored
 
 
@@ -230,7 +233,7 @@ def storable_result(value: object, *, max_bytes: int) -> tuple[str, str | None]:
 
 
 def not_stored_warning(error: BaseException) -> str:
-    """Return the warning for a return value that `error` has prevented from being stored."""
+    """Return the warning for a return value that could not be stored because of `error`."""
     return _one_line(STORED_AS_NULL + message_of(error))
 
 
@@ -286,16 +289,16 @@ def _loaded(text: str) -> Any:
 
 def _parts(row: Any) -> tuple[list[Any], dict[str, Any]]:
     if type(row) is not dict:
-        raise PayloadError(f"the arguments must be a JSON object, not {_json_name(row)}")
+        raise PayloadError(f"the arguments must be a JSON object, not {_json_type_name(row)}")
     args, kwargs = row.get("args"), row.get("kwargs")
     if type(args) is not list:
-        raise PayloadError(f"args must be a list, not {_json_name(args)}")
+        raise PayloadError(f"args must be a list, not {_json_type_name(args)}")
     if type(kwargs) is not dict:
-        raise PayloadError(f"kwargs must be an object, not {_json_name(kwargs)}")
+        raise PayloadError(f"kwargs must be an object, not {_json_type_name(kwargs)}")
     return args, kwargs
 
 
-def _json_name(value: object) -> str:
+def _json_type_name(value: object) -> str:
     names = {list: "a list", dict: "an object", str: "a string", bool: "a boolean", type(None): "null or missing"}
     return names.get(type(value), "a number")
 
@@ -305,7 +308,9 @@ def _depth(*level: Any) -> int:
     depth = 0
     while containers:
         depth += 1
-        children = (item for each in containers for item in (each.values() if type(each) is dict else each))
+        children = (
+            item for container in containers for item in (container.values() if type(container) is dict else container)
+        )
         containers = [item for item in children if type(item) in (list, dict)]
     return depth
 

@@ -11,7 +11,7 @@ from django_dhara.encoding.payload import OPTIONS_KEY
 #: The task's own retention in seconds, and whether its data is erased once it has COMPLETED.
 KEEP, ERASE = "keep", "erase"
 NAMES = ("max_lost", "soft_timeout", KEEP, ERASE)
-#: Takes the place of `ERASE` once the data is erased.
+#: This key replaces `ERASE` once the task's data has been erased.
 IS_ERASED = "erased"
 ERASED_PAYLOAD = '{"args": [], "kwargs": {}}'
 #: The unique key of a task with `Unique(replace=True)`, in hexadecimal.
@@ -72,7 +72,7 @@ def result_type(metadata: Any) -> Any:
 
 
 class Retention(NamedTuple):
-    """A task's `keep` and `erase`, and whether its data has been erased."""
+    """A task's `keep` and `erase` options, and whether its data has been erased."""
 
     keep: float | None
     erase: bool
@@ -80,7 +80,7 @@ class Retention(NamedTuple):
 
 
 def retention(metadata: Any) -> Retention:
-    """Read the options from a row's metadata (already parsed). Invalid values count as missing, as in the index."""
+    """Read the options from a row's metadata (already parsed). Like the index, this ignores invalid values."""
     keep, erased = _get(metadata, KEEP), _get(metadata, IS_ERASED) is True
     is_valid = type(keep) in (int, float) and 0 <= keep <= 36_500 * 86_400
     return Retention(keep if is_valid else None, erased or _get(metadata, ERASE) is True, erased)
@@ -92,7 +92,7 @@ def _get(metadata: Any, name: str) -> Any:
 
 
 def with_option_sql(metadata: str, name: str, value: str) -> str:
-    """SQL: `metadata` with an option set to the jsonb `value`. Anything that is not a JSON object is replaced."""
+    """Return SQL that sets an option in `metadata` to the jsonb `value`. Metadata that is not an object is replaced."""
 
     def as_object(json_: str) -> str:
         return f"CASE jsonb_typeof({json_}) WHEN 'object' THEN {json_} ELSE '{{}}' END"

@@ -1,7 +1,8 @@
 """Reads single values, such as a date, an enum member or a primary key, from JSON that a person or a program wrote.
 
 Each `read` function takes the JSON value and `exact`. With `exact=True`, it accepts only the form in which such a value
-is stored; that is how a union chooses between its members. It raises an exception if the value does not fit.
+is stored; this mode is used to choose between the members of a union. The function raises an exception if the value is
+invalid.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ from django_dhara.encoding.jsonb import MAX_DIGITS
 from django_dhara.encoding.restore import deferred_instance
 from django_dhara.encoding.typed import to_plain
 
-#: Longer text is not a date, a duration or the like, and is rejected before it is parsed.
+#: The maximum length of the text for a date, a duration or a similar value. Longer text is rejected without being
+#: parsed.
 MAX_TEXT = 200
 _SECONDS = {"w": 604_800, "d": 86_400, "h": 3600, "m": 60, "s": 1}
 _BOOLEANS = {"true": True, "false": False, "1": True, "0": False}
@@ -37,7 +39,7 @@ _T = TypeVar("_T")
 
 
 class Scalar(NamedTuple):
-    """How to read the values of one class."""
+    """Describes how to parse the values of one class from JSON."""
 
     #: Completes the sentence "expected …" in an error message.
     expected: str
@@ -46,17 +48,17 @@ class Scalar(NamedTuple):
 
 def _require(condition: object) -> None:
     if not condition:
-        raise ValueError("the value does not fit")
+        raise ValueError("the value is invalid")
 
 
 def _found(value: _T | None) -> _T:
     if value is None:
-        raise ValueError("the value does not fit")
+        raise ValueError("the value is invalid")
     return value
 
 
 def _text(value: Any, exact: bool = False, stored_form: str = "") -> str:
-    """Return short text without surrounding spaces. If `exact`, it must start with the pattern `stored_form`."""
+    """Check that the value is a short string, and strip it. If `exact` is true, it must also match `stored_form`."""
     _require(type(value) is str and len(value) <= MAX_TEXT and (not exact or re.match(stored_form, value)))
     return str(value).strip()
 
@@ -153,19 +155,21 @@ SCALARS: dict[type, Scalar] = {
 
 def choice_of(options: tuple[Any, ...]) -> Scalar:
     """Return a reader for one of several values, such as those of a `Literal`. An enum member may be given by name."""
-    stored = {_to_json(to_plain(option)): option for option in reversed(options)}
-    others = {text.lower(): option for text, option in stored.items()}
-    others |= {option.name.lower(): option for option in options if isinstance(option, Enum) and option.name}
+    options_by_json = {_to_json(to_plain(option)): option for option in reversed(options)}
+    options_by_lowercase = {text.lower(): option for text, option in options_by_json.items()}
+    options_by_lowercase |= {
+        option.name.lower(): option for option in options if isinstance(option, Enum) and option.name
+    }
 
     def read(value: Any, exact: bool) -> Any:
         text = _to_json(value)
-        if exact or text in stored:
-            return stored[text]
-        named = [option for option in options if isinstance(option, Enum) and option.name == value]
-        return named[0] if named else others[_text(value).lower()]
+        if exact or text in options_by_json:
+            return options_by_json[text]
+        name_matches = [option for option in options if isinstance(option, Enum) and option.name == value]
+        return name_matches[0] if name_matches else options_by_lowercase[_text(value).lower()]
 
-    shown = [*reversed(stored)]
-    return Scalar(f"one of {', '.join(shown[:10])}{', …' * (len(shown) > 10)}", read)
+    labels = [*reversed(options_by_json)]
+    return Scalar(f"one of {', '.join(labels[:10])}{', …' * (len(labels) > 10)}", read)
 
 
 def _to_json(value: Any) -> str:
@@ -188,7 +192,7 @@ def member_of(cls: type[Enum]) -> Scalar:
 
 
 def instance_of(cls: type[Model]) -> Scalar:
-    """Return a reader for a primary key. It runs no query, and gives an instance whose other fields are deferred."""
+    """Return a reader for a primary key. It builds an instance with all other fields deferred, without a query."""
     meta = cls._meta
     is_composite = len(meta.pk_fields) > 1
 
@@ -203,5 +207,5 @@ def instance_of(cls: type[Model]) -> Scalar:
             _require(not exact or (type(key) is int) == (type(part) is int))
         return instance
 
-    parts_shown = f" as [{', '.join(field.name for field in meta.pk_fields)}]" if is_composite else ""
-    return Scalar(f"a primary key of {meta.label}{parts_shown}", read)
+    expected_parts = f" as [{', '.join(field.name for field in meta.pk_fields)}]" if is_composite else ""
+    return Scalar(f"a primary key of {meta.label}{expected_parts}", read)

@@ -1,4 +1,4 @@
-"""Describes exceptions as text that PostgreSQL can store, whatever the exception's class does."""
+"""Describes exceptions as text that PostgreSQL can store, even if the exception class misbehaves."""
 
 import os
 from collections.abc import Callable
@@ -34,7 +34,7 @@ _class_name = type.__dict__["__name__"].__get__
 
 
 def clean_text(text: str, *, max_bytes: int) -> str:
-    """Return the text in a form that PostgreSQL can store, cut in the middle if it is too long.
+    """Return the text in a form that PostgreSQL can store, truncated in the middle if it is too long.
 
     NUL characters become U+FFFD, and lone surrogates become escapes (`\\udcff`). A longer text keeps both ends, and a
     line between them says how many bytes were left out.
@@ -174,11 +174,13 @@ def _members(exc: BaseException, budget: _Budget) -> str:
     if not isinstance(exc, BaseExceptionGroup):
         return ""
     members = list(exc.exceptions)
-    shown = [
+    member_reports = [
         f"--- {number} of {len(members)}:\n{_report(member, budget)}"
         for number, member in enumerate(members[: budget.left], 1)
     ]
-    return indent("".join(shown), "  ") + ("" if len(shown) == len(members) else "  [more members left out]\n")
+    return indent("".join(member_reports), "  ") + (
+        "" if len(member_reports) == len(members) else "  [more members left out]\n"
+    )
 
 
 def _fingerprint(exc: BaseException, class_path: str) -> str:

@@ -51,7 +51,7 @@ CHUNK = 1000
 
 
 class AliasWarning(RuntimeWarning):
-    """Warns that the only open transaction is on another database, so a rollback will not undo the enqueue."""
+    """Warns that the only open transaction is on another database, so a rollback will not remove the task."""
 
 
 class Enqueued(Sequence[TaskResult]):
@@ -97,7 +97,7 @@ def enqueue(backend: DharaBackend, calls: Sequence[Call]) -> Sequence[TaskResult
 
     Raises:
         InvalidTask, ArgumentsError, PayloadError: a call is invalid; no SQL has run.
-        IdempotencyConflict: a task with other arguments has the key; none of the calls is enqueued.
+        IdempotencyConflict: the key is in use with different arguments; no calls are enqueued.
         IsolationError: the transaction is stricter than READ COMMITTED and conflicts with a concurrent one.
         TaskResultDoesNotExist: a task to wait for is missing; none of the calls is enqueued.
     """
@@ -125,13 +125,13 @@ def _insert_all(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: li
         _insert_rows(connection, backend, rows)
         return
     with explain_isolation_errors(), transaction.atomic(using=connection.alias):
-        new = rows_to_insert(connection.alias, rows)
-        if new:
-            _insert_rows(connection, backend, new)
+        new_rows = rows_to_insert(connection.alias, rows)
+        if new_rows:
+            _insert_rows(connection, backend, new_rows)
             extend_new_expiries(sql.on(connection.alias), rows)
-        if waiting := [row for row in new if row.awaits and row.enqueued_at]:
-            link_new_tasks(connection.alias, waiting)
-    first = {row.twin_key: row for row in new}
+        if waiting_rows := [row for row in new_rows if row.awaits and row.enqueued_at]:
+            link_new_tasks(connection.alias, waiting_rows)
+    first = {row.twin_key: row for row in new_rows}
     for row in rows:
         if row.enqueued_at is None and row.result is None:  # a duplicate of another call in this bulk enqueue
             row.result = copy_as_duplicate(_build_result(backend, first[row.twin_key]))
@@ -160,24 +160,25 @@ def explain_bulk_conflict(error: IdempotencyConflict, rows: Sequence[Row]) -> Id
     position = next((number for number, row in enumerate(rows) if row.id == str(error.task_id)), None)
     if position is None:
         return error
-    conflicting = rows[position]
+    conflicting_row = rows[position]
     [other, *_] = [
         row
         for row in rows
-        if (row.function, row.key) == (conflicting.function, conflicting.key) and row.hash != conflicting.hash
+        if (row.function, row.key) == (conflicting_row.function, conflicting_row.key)
+        and row.hash != conflicting_row.hash
     ]
     return IdempotencyConflict(
-        f"idempotency_key {conflicting.key!r} of {conflicting.function} appears twice in this bulk enqueue, "
-        f"with different arguments: {_truncate(conflicting.encoded.text)}, "
-        f"and {_truncate(other.encoded.text)}. {_ADVICE}",
-        function=conflicting.function,
-        key=conflicting.key or "",
+        f"idempotency_key {conflicting_row.key!r} of {conflicting_row.function} appears twice in this bulk enqueue, "
+        f"with different arguments: {_truncate(conflicting_row.encoded.text)}, "
+        f"and {_truncate(other.encoded.text)}. {_KEY_HINT}",
+        function=conflicting_row.function,
+        key=conflicting_row.key or "",
         position=position,
     )
 
 
 #: The advice that is appended to the message of an `IdempotencyConflict`.
-_ADVICE = (
+_KEY_HINT = (
     "Use another key, or pass the same arguments in the same way (positional and keyword arguments are not equal)."
 )
 
@@ -189,7 +190,7 @@ def warn_if_other_transaction(connection: BaseDatabaseWrapper) -> None:
         if other.in_atomic_block:
             warnings.warn(
                 f"A transaction is open on {other.alias!r}, but this task is enqueued on {connection.alias!r}: "
-                f"a rollback will not undo the enqueue. Use atomic(using={connection.alias!r}).",
+                f"a rollback will not remove the task. Use atomic(using={connection.alias!r}).",
                 AliasWarning,
                 stacklevel=_caller_stacklevel(),
             )
@@ -211,7 +212,7 @@ def _caller_stacklevel() -> int:
 
 
 #: How many times a bulk enqueue with idempotency keys is retried after a deadlock. It can deadlock with a transaction
-#: that inserts the same keys in several separate enqueues.
+#: that inserts the same keys in several separate calls.
 MAX_DEADLOCKS = 5
 
 
@@ -224,28 +225,28 @@ class _ExistingTaskPruned(Exception):
 
 def _insert_many(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
     # Always insert keys in sorted order. Otherwise two bulk enqueues with keys in common could deadlock.
-    keyed = any(row.key is not None for row in rows)
-    ordered = sorted(rows, key=lambda row: (row.function, row.key) if row.key else ()) if keyed else rows
-    if len(ordered) <= CHUNK and not keyed:
-        _insert(connection, backend, ordered)
+    has_keys = any(row.key is not None for row in rows)
+    ordered_rows = sorted(rows, key=lambda row: (row.function, row.key) if row.key else ()) if has_keys else rows
+    if len(ordered_rows) <= CHUNK and not has_keys:
+        _insert(connection, backend, ordered_rows)
         return
     deadlocks = 0
     while True:
         try:
-            with suppress(_ExistingTaskPruned), transaction.atomic(using=connection.alias, savepoint=keyed):
-                _insert_chunks(connection, backend, ordered, is_sorted=keyed)
+            with suppress(_ExistingTaskPruned), transaction.atomic(using=connection.alias, savepoint=has_keys):
+                _insert_chunks(connection, backend, ordered_rows, is_sorted=has_keys)
                 return
         except OperationalError as error:
             deadlocks += 1
-            if not keyed or getattr(error.__cause__, "sqlstate", None) != "40P01" or deadlocks > MAX_DEADLOCKS:
+            if not has_keys or getattr(error.__cause__, "sqlstate", None) != "40P01" or deadlocks > MAX_DEADLOCKS:
                 raise
 
 
 def _insert_chunks(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row], *, is_sorted: bool) -> None:
     """Insert the rows in chunks.
 
-    Rows that were sorted by key all get the same enqueue time, so that their ids, which are in call order, decide the
-    order in which they run.
+    Rows that were sorted by key all get the same enqueue time, so that they run in the order of their ids, which is the
+    order of the calls.
     """
     now = None
     for start in range(0, len(rows), CHUNK):
@@ -265,11 +266,11 @@ def _insert(
         # a second statement, because the INSERT may have waited for one of them to commit, and cannot see that row in
         # its own snapshot. If the row is pruned between the two statements, the second finds nothing and the INSERT is
         # retried.
-        taken = [row for row in missing if row.enqueued_at is None]
-        if not taken:
+        skipped_rows = [row for row in missing if row.enqueued_at is None]
+        if not skipped_rows:
             return
-        _read_existing_tasks(connection, taken)
-        missing = [row for row in taken if row.result is None]
+        _read_existing_tasks(connection, skipped_rows)
+        missing = [row for row in skipped_rows if row.result is None]
         if missing and len(rows) > 1:
             raise _ExistingTaskPruned
 
@@ -306,10 +307,12 @@ def _read_existing_tasks(connection: BaseDatabaseWrapper, rows: list[Row]) -> No
         keys[row.function].append(row.key)
     if not keys:
         return
-    condition = reduce(or_, (Q(function=path, idempotency_key__in=taken) for path, taken in keys.items()))
+    condition = reduce(
+        or_, (Q(function=path, idempotency_key__in=function_keys) for path, function_keys in keys.items())
+    )
     with explain_isolation_errors():
-        found = list(read_results(TaskRow.objects.using(connection.alias).filter(condition)))
-    existing = {(row.function, row.idempotency_key): (row, result) for row, result in found}
+        rows_and_results = list(read_results(TaskRow.objects.using(connection.alias).filter(condition)))
+    existing = {(row.function, row.idempotency_key): (row, result) for row, result in rows_and_results}
     for row in rows:
         if (row.function, row.key) in existing:
             row.result = as_duplicate(row, *existing[row.function, row.key])
@@ -324,7 +327,7 @@ def as_duplicate(row: Row, existing: Any, result: TaskResult) -> TaskResult:
     if not result.erased and bytes(existing.payload_hash or b"") != row.hash:
         raise IdempotencyConflict(
             f"idempotency_key {row.key!r} of {row.function} belongs to task {existing.id} with different arguments: "
-            f"that task has {_truncate(existing.text)}, but this call has {_truncate(row.encoded.text)}. {_ADVICE}",
+            f"that task has {_truncate(existing.text)}, but this call has {_truncate(row.encoded.text)}. {_KEY_HINT}",
             task_id=existing.id,
             function=row.function,
             key=row.key or "",
@@ -361,7 +364,7 @@ _COUNT_ATTRIBUTE = "dhara_enqueued"
 def on_commit(connection: BaseDatabaseWrapper, tasks: int, committed: Callable[[bool], None]) -> None:
     """Call `committed` after the transaction commits. Its argument is True if the transaction enqueued only one task.
 
-    `tasks` is the number of tasks in the current enqueue.
+    `tasks` is the number of tasks that are being enqueued.
     """
     if not connection.in_atomic_block and not connection.autocommit:
         # Django runs no `on_commit` callbacks when the caller commits manually. The result's `committed` stays False,
@@ -384,17 +387,17 @@ def _after_commit(backend: DharaBackend, rows: list[Row], is_alone: bool) -> Non
         row.committed = True
         if row.result is not None:
             object.__setattr__(row.result, "committed", True)
-    new = [row for row in rows if row.enqueued_at is not None]
-    for (queue, function), group in groupby(new, _QUEUE_AND_FUNCTION):
+    inserted_rows = [row for row in rows if row.enqueued_at is not None]
+    for (queue, function), group in groupby(inserted_rows, _QUEUE_AND_FUNCTION):
         counters.ENQUEUED.add(backend.alias, queue, function, amount=len(list(group)))
     if task_committed.receivers:
-        for result in Enqueued(backend, new):
+        for result in Enqueued(backend, inserted_rows):
             send_signal(task_committed, type(backend), task_result=result)
-    if new and backend.settings.notify:
+    if inserted_rows and backend.settings.notify:
         notify.send(
             backend.settings.database,
             backend.alias,
-            {row.queue for row in new},
+            {row.queue for row in inserted_rows},
             prepare=backend.settings.prepared_enqueues,
-            only_task=new[0].id if is_alone and new[0].state is State.PENDING else "",
+            only_task=inserted_rows[0].id if is_alone and inserted_rows[0].state is State.PENDING else "",
         )

@@ -1,4 +1,4 @@
-"""The fast path for the most common enqueue: a single call without a key, a start time, metadata or dependencies.
+"""The fast path for the most common case: a single call without a key, a start time, metadata or dependencies.
 
 `general.py` handles all other calls, and bulk enqueues.
 """

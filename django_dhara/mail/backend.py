@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from django_dhara.mail.reports import Report
     from django_dhara.tasks import Call, Task
 
-#: The recipients and the subject are shown in the admin up to this size.
+#: The maximum size of the recipient list and of the subject, as shown in the admin.
 MAX_SHOWN_BYTES = 1000
 
 
@@ -38,26 +38,26 @@ class EmailBackend(BaseEmailBackend):
 
     Raises:
         ImproperlyConfigured: an option is unknown.
-        TypeError: the caller has passed settings of the connection, such as a password.
+        TypeError: the caller passed connection settings, such as a password.
     """
 
     uses_dhara = True
 
-    def __init__(self, fail_silently: bool = False, *, alias: str | None = None, **given: Any) -> None:
+    def __init__(self, fail_silently: bool = False, *, alias: str | None = None, **kwargs: Any) -> None:
         super().__init__()
         self.alias, self.fail_silently = alias, fail_silently
         # Django 6.1 mixes the arguments of `get_connection()` with the OPTIONS, and lists the former under this key.
-        from_caller = given.pop("_ignore_unknown_kwargs", ()) if alias else list(given)
-        if names := [name for name in from_caller if given.pop(name, None) is not None]:
+        from_caller = kwargs.pop("_ignore_unknown_kwargs", ()) if alias else list(kwargs)
+        if names := [name for name in from_caller if kwargs.pop(name, None) is not None]:
             raise TypeError(
                 f"Dhara's email backend does not accept {', '.join(sorted(names))}, because the worker connects with "
                 "its own settings. To use other settings for a message, send it with the wrapped backend."
             )
-        self.options = options.read(alias, given)
+        self.options = options.read(alias, kwargs)
         self.mailer: str | None = self.options.get("using")
 
     def send_messages(self, email_messages: Iterable[EmailMessage]) -> int:
-        """Enqueue the messages that have recipients, and return their number. If one is invalid, none is enqueued."""
+        """Enqueue the messages that have recipients, and return the count. If any is invalid, none are enqueued."""
         from django_dhara.mail import reports, tasks
 
         messages = [message for message in email_messages or () if message.recipients()]
@@ -87,8 +87,8 @@ class EmailBackend(BaseEmailBackend):
             for address in (message.from_email, *message.recipients()):
                 _reject_newlines(address)
                 check_address(address)
-            shown = {"to": ", ".join(map(str, message.recipients())), "subject": str(message.subject)}
-            kwargs = {name: clean_text(value, max_bytes=MAX_SHOWN_BYTES) for name, value in shown.items()}
+            summary = {"to": ", ".join(map(str, message.recipients())), "subject": str(message.subject)}
+            kwargs = {name: clean_text(value, max_bytes=MAX_SHOWN_BYTES) for name, value in summary.items()}
             calls.append(Call(task, (), {**kwargs, "mailer": self.mailer}, private=text))
         return calls
 
@@ -100,7 +100,8 @@ class EmailBackend(BaseEmailBackend):
         backend = backend_of(calls[0].task)
         # With `fail_silently`, the savepoint keeps the caller's transaction usable after an error.
         with backend.atomic() if len(calls) > 1 or self.fail_silently else nullcontext():
-            for call in calls:  # one statement for each, since many attachments could exceed the size of a statement
+            # Use one statement per message, because attachments could make a combined statement too large.
+            for call in calls:
                 backend.enqueue_many([call])
         return len(calls)
 

@@ -29,32 +29,38 @@ def install() -> None:
 
 @cache
 def _load_tasks() -> None:
-    """Import the tasks, so that a worker knows their queue and limits before it has claimed one of them."""
-    with suppress(Exception):  # the checks report invalid settings, which must not keep other tasks from running
+    """Import the tasks, so that their queue and limits are registered before a worker claims any of them."""
+    with suppress(Exception):  # invalid settings must not block other tasks; the checks report them
         if any(options.queueing_mailers()):
             import_module("django_dhara.mail.tasks")
 
 
 def check_email(app_configs: object = None, **kwargs: object) -> Iterator[CheckMessage]:
     """Check each mailer that uses the queue. An error that several mailers share is reported once."""
-    errors = [error for alias, given in options.queueing_mailers() for error in _check_mailer(alias, given)]
+    errors = [
+        error for alias, mailer_options in options.queueing_mailers() for error in _check_mailer(alias, mailer_options)
+    ]
     yield from {error.msg: error for error in errors}.values()
-    shared = getattr(settings, "DHARA_EMAIL", None)
-    if options.mailer_settings() is not None and isinstance(shared, Mapping) and "email_backend" in shared:
+    shared_options = getattr(settings, "DHARA_EMAIL", None)
+    if (
+        options.mailer_settings() is not None
+        and isinstance(shared_options, Mapping)
+        and "email_backend" in shared_options
+    ):
         yield Warning(
             "DHARA_EMAIL['email_backend'] is ignored, because the project has a MAILERS setting.",
-            hint="Remove it. The option 'using' of a mailer names the alias that delivers its messages.",
+            hint="Remove it. A mailer's 'using' option specifies the alias that delivers its messages.",
             id="dhara.W021",
         )
 
 
-def _check_mailer(alias: str | None, given: Mapping[str, Any]) -> Iterator[CheckMessage]:
+def _check_mailer(alias: str | None, mailer_options: Mapping[str, Any]) -> Iterator[CheckMessage]:
     from django_dhara.compat import InvalidTask
     from django_dhara.tasks.backends import backend_of
 
     try:
-        options.read(alias, given)
-        backend = EmailBackend(alias=alias, **given)
+        options.read(alias, mailer_options)
+        backend = EmailBackend(alias=alias, **mailer_options)
         backend_of(backend.configure(import_module("django_dhara.mail.tasks").send_email))
     except (ImproperlyConfigured, InvalidTask) as error:
         yield Error(f"The options of the email backend are invalid: {error}", hint=_HINT, id="dhara.E021")

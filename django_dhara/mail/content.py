@@ -1,6 +1,6 @@
-"""Converts an email message to text that a task can store, and back. Nothing is pickled, and no class is named.
+"""Serializes email messages to text for storage in a task, and restores them. No pickles or class paths are stored.
 
-The worker gets the message's attributes, since backends for HTTP services read those. If a subclass has its own way of
+The worker gets the message's attributes, because backends for HTTP services read them. If a subclass has its own way of
 building the MIME message, the result is stored as well, because the worker cannot repeat that step.
 """
 
@@ -25,21 +25,23 @@ from django.utils.functional import Promise
 
 from django_dhara.errors import PayloadTooLarge, PayloadTypeError
 
-#: The largest stored message. It has room for about 35 MB of attachments, which is more than most servers accept.
+#: The maximum size of a stored message. This allows for about 35 MB of attachments, which is more than most servers
+#: accept.
 MAX_BYTES = 50_000_000
 
 _FIELDS = ("subject", "body", "from_email", "to", "cc", "bcc", "reply_to", "extra_headers", "attachments")
-#: Attributes that django-anymail reads. They must not be left out, whereas an unknown attribute that cannot be stored
-#: is most likely something that a subclass has used to write the message, such as a request.
+#: Attributes that django-anymail reads. It is an error if one of these cannot be stored. Any other attribute that
+#: cannot be stored is skipped, because it is most likely something that a subclass used to compose the message, such as
+#: a request.
 _SERVICE_ATTRIBUTES = (
     *("envelope_sender", "esp_extra", "metadata", "send_at", "tags", "template_id", "track_clicks", "track_opens"),
     *("merge_data", "merge_global_data", "merge_headers", "merge_metadata"),
 )
-#: The headers that Django generates anew each time it builds a message.
+#: The headers that Django regenerates each time it builds a message.
 _GENERATED_HEADERS = ("Message-ID", "Date")
 _DJANGO_CLASSES = EmailMultiAlternatives.__mro__
 #: The methods that build the MIME message. The private ones differ between versions of Django.
-_BUILDERS = frozenset(
+_MIME_BUILDER_METHODS = frozenset(
     ["message", *(name for cls in _DJANGO_CLASSES for name in vars(cls) if re.match("_(add|create|set|idna)_", name))]
 )
 
@@ -58,17 +60,17 @@ def dump(message: EmailMessage) -> str:
         *vars(message),
         *(name for cls in type(message).__mro__ if cls not in _DJANGO_CLASSES for name in vars(cls)),
     }
-    stored = {
+    data = {
         "attributes": {name: _encode(value, str) for name, value in fields.items()}
         | dict(_extra_attributes(message, names - fields.keys())),
         "headers": {name: str(mime[name]) for name in _GENERATED_HEADERS if name in mime},
-        "rendered": _encode(rendered, str) if names & _BUILDERS else None,
+        "rendered": _encode(rendered, str) if names & _MIME_BUILDER_METHODS else None,
         "envelope": _encode(message.recipients(), str) if "recipients" in names else None,
     }
-    text = b64encode(zlib.compress(json.dumps(stored).encode(), 1)).decode()
+    text = b64encode(zlib.compress(json.dumps(data).encode(), 1)).decode()
     if len(text) > MAX_BYTES:
         raise PayloadTooLarge(
-            f"The email message takes {len(text):,} bytes, but at most {MAX_BYTES:,} can be queued. "
+            f"The email message is {len(text):,} bytes long, but at most {MAX_BYTES:,} can be queued. "
             "Send a link instead of a large attachment."
         )
     return text
@@ -97,7 +99,7 @@ def _reject(value: object) -> str:
 
 
 def _encode(value: Any, convert_other: Callable[[object], str]) -> Any:
-    """Return a JSON scalar, or a pair of a key of `_DECODERS` and a JSON value."""
+    """Encode a value as a JSON scalar, or as a (type, JSON value) pair in which the type is a key of `_DECODERS`."""
     if value is None or issubclass(type(value), str | int | float):
         return value
     if isinstance(value, Promise):
@@ -147,17 +149,20 @@ def _to_attachment(filename: Any, content: Any, mimetype: Any = None) -> Any:
 
 
 class QueuedMessage(EmailMultiAlternatives):
-    """A message that is restored from the text that `dump()` has returned."""
+    """An email message restored from the output of `dump()`."""
 
     def __init__(self, text: str) -> None:
         super().__init__()
-        stored = json.loads(zlib.decompress(b64decode(text)))
-        vars(self).update({name: _decode(value) for name, value in stored["attributes"].items()})
-        self.alternatives = [mail.EmailAlternative(*each) for each in self.alternatives]
-        self.attachments = [each if isinstance(each, Message) else _to_attachment(*each) for each in self.attachments]
-        self._generated_headers: dict[str, str] = stored["headers"]
-        self._rendered: bytes | None = _decode(stored["rendered"])
-        self._envelope: list[str] | None = _decode(stored["envelope"])
+        data = json.loads(zlib.decompress(b64decode(text)))
+        vars(self).update({name: _decode(value) for name, value in data["attributes"].items()})
+        self.alternatives = [mail.EmailAlternative(*alternative) for alternative in self.alternatives]
+        self.attachments = [
+            attachment if isinstance(attachment, Message) else _to_attachment(*attachment)
+            for attachment in self.attachments
+        ]
+        self._generated_headers: dict[str, str] = data["headers"]
+        self._rendered: bytes | None = _decode(data["rendered"])
+        self._envelope: list[str] | None = _decode(data["envelope"])
 
     def get_message_id(self) -> str:
         return self._generated_headers.get("Message-ID", "")
@@ -166,7 +171,7 @@ class QueuedMessage(EmailMultiAlternatives):
         return super().recipients() if self._envelope is None else self._envelope
 
     def message(self, **options: Any) -> Any:
-        """Build the MIME message, with the Message-ID and the Date that it got when it was enqueued.
+        """Build the MIME message, with the Message-ID and Date headers that were assigned when it was enqueued.
 
         These are not in `extra_headers`, because some HTTP services reject them there.
         """
@@ -191,6 +196,6 @@ class _RenderedMessage(MIMEPart):
 
     def as_bytes(self, unixfrom: bool = False, policy: Any = None, *, linesep: str = "") -> bytes:
         """Return the original bytes. Django 5.2 passes the line ending as `linesep`; later versions use a policy."""
-        if self._source is None:  # a part of the message
+        if self._source is None:  # this object is a MIME subpart, not the whole message
             return super().as_bytes(unixfrom, policy)
         return re.sub(rb"\r?\n", (linesep or (policy or self.policy).linesep).encode(), self._source)

@@ -21,9 +21,10 @@ from django_dhara.telemetry import log_lines
 if TYPE_CHECKING:
     from django_dhara.run.context import Context
 
-#: The timeout of an SMTP backend that has none. Django's default is to wait forever, which would block a thread.
+#: The timeout for SMTP backends that do not configure one. Django's default is to wait forever, which would block a
+#: thread.
 SMTP_TIMEOUT_SECONDS = 60
-#: The HTTP statuses below 500 that ask the client to try again.
+#: The HTTP status codes below 500 that indicate a temporary failure.
 _TEMPORARY_STATUSES = (408, 409, 423, 425, 429)
 
 #: Maps each refused address to the server's reply code and text.
@@ -35,15 +36,15 @@ class MessageRefused(Discard):
 
 
 class MessageDeferred(DharaError):
-    """The message was refused for the time being, for some or all of its recipients."""
+    """The message was refused temporarily, for some or all of its recipients."""
 
 
 def deliver(context: Context, mailer: str | None, text: str) -> None:
-    """Send a stored message to the recipients who do not have it yet.
+    """Send a stored message to the recipients who have not received it yet.
 
     Raises:
         MessageRefused: the failure is permanent.
-        Cancel: the backend has chosen not to send the message.
+        Cancel: the backend did not send the message.
         Exception: any other failure, which is retried.
     """
     message = QueuedMessage(text)
@@ -85,7 +86,7 @@ class _Envelope:
     """Tracks the recipients of a message across attempts.
 
     An SMTP server accepts or refuses each recipient separately, and Django ignores the refusals unless all are refused.
-    The task's checkpoint lists the recipients who need no further attempt. It has hashes instead of their addresses,
+    The task's checkpoint lists the recipients who need no further attempt. It stores hashes instead of their addresses,
     because checkpoints are not redacted.
     """
 
@@ -97,7 +98,7 @@ class _Envelope:
     def send(
         self, sendmail: Callable[..., Refusals], sender: str, recipients: Sequence[str], *args: Any, **kwargs: Any
     ) -> Refusals:
-        """Take the place of `SMTP.sendmail()`."""
+        """Send the message to the remaining recipients. This method replaces `SMTP.sendmail()`."""
         addresses = [recipients] if isinstance(recipients, str) else recipients
         pending = [address for address in addresses if self._hash(address) not in self._finished]
         try:
@@ -106,13 +107,15 @@ class _Envelope:
             if not self._finished or not _are_permanent(error.recipients):
                 raise
             refusals = error.recipients  # the other recipients got the message in an earlier attempt
-        refused = {address: reply for address, reply in refusals.items() if _is_permanent(reply[0])}
-        self.deferred |= {address: reply for address, reply in refusals.items() if address not in refused}
+        permanent_refusals = {address: reply for address, reply in refusals.items() if _is_permanent(reply[0])}
+        self.deferred |= {address: reply for address, reply in refusals.items() if address not in permanent_refusals}
         self._finished |= {self._hash(address) for address in pending if address not in self.deferred}
         if self.deferred:
             self._context.save_checkpoint(sorted(self._finished))
-        if refused:
-            log_lines.MAIL_PARTLY_REFUSED.log(task_id=self._context.task_result.id, reason=_describe_refusals(refused))
+        if permanent_refusals:
+            log_lines.MAIL_PARTLY_REFUSED.log(
+                task_id=self._context.task_result.id, reason=_describe_refusals(permanent_refusals)
+            )
         return refusals
 
     def _hash(self, address: str) -> str:
@@ -121,7 +124,7 @@ class _Envelope:
 
 @contextmanager
 def _classified_errors(*, is_sending: bool = True) -> Iterator[None]:
-    """Turn a server's refusal into `MessageRefused` or `MessageDeferred`. Other errors pass, and are retried."""
+    """Turn a server's refusal into `MessageRefused` or `MessageDeferred`. Other errors propagate and are retried."""
     try:
         yield
     except SMTPRecipientsRefused as error:
@@ -131,7 +134,7 @@ def _classified_errors(*, is_sending: bool = True) -> Iterator[None]:
         raise _refusal(_is_permanent(error.smtp_code), f"{type(error).__name__}: {reply}") from None
     except Exception as error:
         name, status = type(error).__name__, getattr(error, "status_code", None)
-        # A ValueError means an invalid message, unless it is also an OSError, as a bad TLS certificate is.
+        # A ValueError means an invalid message, unless it is also an OSError, such as a TLS certificate error.
         is_invalid = is_sending and isinstance(error, ValueError) and not isinstance(error, OSError)
         if isinstance(status, int) and status >= 400:
             is_permanent = status < 500 and status not in _TEMPORARY_STATUSES

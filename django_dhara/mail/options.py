@@ -23,7 +23,7 @@ _SETTING_KEYS = ("email_backend", *CALL_OPTIONS, *FUNCTION_OPTIONS)
 
 
 def mailer_settings() -> Mapping[str, Any] | None:
-    """Return `MAILERS`, or None if the project does not use that setting. Django reads it since version 6.1."""
+    """Return `MAILERS`, or None if the project does not use that setting. The setting is new in Django 6.1."""
     return getattr(settings, "MAILERS", None) if hasattr(mail, "mailers") else None
 
 
@@ -54,26 +54,26 @@ def read(alias: str | None = None, given: Mapping[str, Any] | None = None) -> di
     """Return `DHARA_EMAIL`, updated with the OPTIONS of a mailer.
 
     Raises:
-        ImproperlyConfigured: one of them has an unknown key.
+        ImproperlyConfigured: the setting or the OPTIONS contain an unknown key.
     """
-    shared = getattr(settings, "DHARA_EMAIL", {})
-    _check_keys("DHARA_EMAIL", shared, _SETTING_KEYS)
+    shared_options = getattr(settings, "DHARA_EMAIL", {})
+    _check_keys("DHARA_EMAIL", shared_options, _SETTING_KEYS)
     _check_keys(f"MAILERS[{alias!r}]['OPTIONS']", given or {}, _MAILER_KEYS)
-    return {**shared, **(given or {})}
+    return {**shared_options, **(given or {})}
 
 
-def _check_keys(where: str, options: object, known: tuple[str, ...]) -> None:
+def _check_keys(where: str, options: object, valid_keys: tuple[str, ...]) -> None:
     if not isinstance(options, Mapping):
         raise ImproperlyConfigured(f"{where} must be a dict, not {type(options).__name__}.")
     for key in options:
-        if key in known:
+        if key in valid_keys:
             continue
         if key in FUNCTION_OPTIONS:
             remedy = "It applies to all mailers, so set it in DHARA_EMAIL."
-        elif matches := get_close_matches(str(key).lower(), known, 1):
+        elif matches := get_close_matches(str(key).lower(), valid_keys, 1):
             remedy = f"Did you mean {matches[0]!r}?"
         else:
-            remedy = f"The options are: {', '.join(known)}."
+            remedy = f"The options are: {', '.join(valid_keys)}."
         raise ImproperlyConfigured(f"{where} has the unknown option {key!r}. {remedy}")
 
 
@@ -92,15 +92,15 @@ def wrapped_class(mailer: str | None) -> type:
     """
     where, path = _wrapped_path(mailer)
     try:
-        found: type = import_string(path)
+        backend_class: type = import_string(path)
     except (ImportError, AttributeError) as error:
         raise ImproperlyConfigured(f"{where} is {path!r}, which cannot be imported: {error}") from error
-    if _is_queueing(found):
+    if _is_queueing(backend_class):
         raise ImproperlyConfigured(
             f"{where} is {path!r}, so each message would be enqueued again instead of being delivered. "
             f"Wrap a backend that delivers mail, such as {SMTP_BACKEND!r}."
         )
-    return found
+    return backend_class
 
 
 def _wrapped_path(mailer: str | None) -> tuple[str, str]:
@@ -118,7 +118,7 @@ def _wrapped_path(mailer: str | None) -> tuple[str, str]:
 def wrapped_backend(mailer: str | None) -> Any:
     """Return a new instance of the backend that delivers the messages; see `wrapped_class()`."""
     wrapped_class(mailer)
-    django_mail: Any = mail  # its functions depend on the version of Django
+    django_mail: Any = mail  # the available functions depend on the Django version
     if mailer_settings() is None:
         return django_mail.get_connection(_wrapped_path(mailer)[1])
     return django_mail.mailers[mailer]

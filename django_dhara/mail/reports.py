@@ -1,8 +1,8 @@
 """Recognizes error reports: messages from `mail_admins()` or a log handler, and messages about a mail task.
 
-A report must not share the fate of the caller's transaction, which is often about to be rolled back, and the database
-itself may be the problem. So a report is sent at once, and is enqueued only if that fails. Its task has a function of
-its own, and a report about that function is never enqueued. Otherwise each dead report could cause another one.
+A report must not depend on the caller's transaction, which is often about to be rolled back, and the database itself
+may be the problem. So a report is sent immediately, and is enqueued only if that fails. Reports use a separate task
+function, and a report about that function is never enqueued. Otherwise, each failed report could cause another one.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Report(NamedTuple):
 def current_report() -> Report | None:
     """Return the error report that the calling code is sending, or None for ordinary mail.
 
-    Django does not mark such messages, so the stack is the only place to look.
+    Django does not mark such messages, so the only way to detect them is to inspect the call stack.
     """
     function = str(current_log_fields.get().get("function", ""))  # set while the receivers of a task's signals run
     is_report = function.startswith(_MAIL_TASKS)
@@ -38,7 +38,7 @@ def current_report() -> Report | None:
     while frame := frame and frame.f_back:
         name = frame.f_globals.get("__name__"), frame.f_code.co_name
         if frame.f_code is logging.Handler.handle.__code__:
-            record = frame.f_locals["record"]  # behind a QueueHandler, only the record knows its task
+            record = frame.f_locals["record"]  # with a QueueHandler, only the record identifies the task
             return Report(function or getattr(record, "dhara_function", ""), getattr(record, "dhara_event", ""))
         is_report |= name == ("django.core.mail", "mail_admins")
     return Report(function) if is_report else None

@@ -20,12 +20,12 @@ _DEFAULTS: dict[str, Any] = {"max_attempts": 100, "backoff": exponential(base=30
 
 def _mail_task(**overrides: Any) -> Callable[[Callable[..., None]], Task]:
     """Like `@task`, with the options from the settings. The backend applies the remaining ones to each call."""
-    configured = options.read()
-    declared = _DEFAULTS | options.select(configured, (*options.FUNCTION_OPTIONS, "queue_name"))
-    queues = [given.get("queue_name") for _, given in options.queueing_mailers()]
+    email_settings = options.read()
+    task_options = _DEFAULTS | options.select(email_settings, (*options.FUNCTION_OPTIONS, "queue_name"))
+    queues = [mailer_options.get("queue_name") for _, mailer_options in options.queueing_mailers()]
     if queues and all(queues):  # the project may have no queue called "default"
-        declared.setdefault("queue_name", queues[0])
-    decorator: Callable[[Callable[..., None]], Task] = task(takes_context=True, erase=True, **declared | overrides)
+        task_options.setdefault("queue_name", queues[0])
+    decorator: Callable[[Callable[..., None]], Task] = task(takes_context=True, erase=True, **task_options | overrides)
     return decorator
 
 

@@ -1,4 +1,4 @@
-"""`@task`, and everything about a task before it is stored. Importing this package loads no models.
+"""Defines `@task` and handles tasks up to the point where they are stored. Importing this package loads no models.
 
 definition.py    `@task`, `Task` and `Call`
 static_types.py  the types of `@task` and `@on` for mypy and pyright
@@ -7,7 +7,7 @@ arguments.py     checks the arguments of a call against the function
 after.py         the value of `using(after=..., when=...)`
 calls.py         `enqueue_many()`
 rows.py          builds the row of a new task, however it is created
-registry.py      the tasks that this process knows
+registry.py      the tasks that are registered in this process
 discovery.py     imports the modules that declare tasks
 backends.py      the backends in TASKS
 celery_hints.py  error messages that explain what to use instead of Celery's names

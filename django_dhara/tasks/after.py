@@ -12,7 +12,7 @@ from django_dhara.compat import InvalidTask, TaskResult
 When = Literal["succeeded", "dead", "ended"]
 WHEN = ("succeeded", "dead", "ended")
 
-#: A task can depend directly on at most this many tasks. More than that are grouped into a `TaskSet`.
+#: A task can depend directly on at most this many tasks. Larger numbers of tasks are grouped into a `TaskSet`.
 MAX_DIRECT = 10
 
 
@@ -34,8 +34,8 @@ class After:
     def ids(self) -> Iterator[str]:
         """Yield the id of every upstream task, including the members of sets."""
         yield from self.tasks
-        for each in self.sets:
-            yield from each.members
+        for task_set in self.sets:
+            yield from task_set.members
 
 
 #: A placeholder (an empty set) for tasks that are inserted as HELD and linked later in the same transaction.
@@ -51,16 +51,16 @@ class EmptyStage(list[Any]):
 
 
 def to_after(given: object) -> After:
-    """Convert results, ids, return values of `enqueue_many`, or lists of these, to an `After`.
+    """Build an `After` from a task result, a task id, the return value of `enqueue_many`, or a list of these.
 
     Raises:
         InvalidTask: (Django's) `given` is none of these.
     """
     if isinstance(given, After):
         return given
-    found = dict.fromkeys(_flatten_upstreams(given))
-    single = after_from_ids(each for each in found if isinstance(each, str))
-    return After(single.tasks, (*single.sets, *(each for each in found if isinstance(each, TaskSet))))
+    upstreams = dict.fromkeys(_flatten_upstreams(given))
+    from_ids = after_from_ids(item for item in upstreams if isinstance(item, str))
+    return After(from_ids.tasks, (*from_ids.sets, *(item for item in upstreams if isinstance(item, TaskSet))))
 
 
 def after_from_ids(ids: Iterable[str]) -> After:
@@ -75,8 +75,8 @@ def _flatten_upstreams(value: Any) -> Iterator[str | TaskSet]:
         yield from after.tasks
         yield from after.sets
     elif isinstance(value, Iterable):
-        for each in value:
-            yield from _flatten_upstreams(each)
+        for item in value:
+            yield from _flatten_upstreams(item)
     else:
         hint = " Enqueue it first, and pass the result." if type(value).__name__ in ("Task", "Call") else ""
         raise InvalidTask(
@@ -91,5 +91,5 @@ def _parse_upstream_id(value: object) -> str:
         raise InvalidTask(f"after: {value!r} is not a django_dhara task id.") from None
 
 
-#: The key of the placeholder `{"result of": id}`, which stands for another task's result in stored arguments.
+#: The key of the placeholder `{"result of": id}`, which represents another task's result in stored arguments.
 MARK = "result of"

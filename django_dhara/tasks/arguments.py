@@ -24,7 +24,8 @@ class _CachedSignature(NamedTuple):
 
 
 _signature_cache: WeakKeyDictionary[Callable[..., Any], _CachedSignature] = WeakKeyDictionary()
-#: Further checks for functions whose signature does not say which arguments they accept, such as those of `command()`.
+#: Extra validators for functions whose signature does not specify the accepted arguments, such as the functions that
+#: `command()` creates.
 value_checks: WeakKeyDictionary[Callable[..., Any], Callable[[tuple[Any, ...], Mapping[str, Any]], None]] = (
     WeakKeyDictionary()
 )
@@ -49,9 +50,9 @@ def bind_arguments(task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str,
     try:
         cached.signature.bind(*context, *args, **kwargs)
     except TypeError as error:
-        shown = _without_context(cached.signature) if task.takes_context else cached.signature
-        hint = " Pass options to using(), before enqueue()." if _has_options(kwargs, shown) else ""
-        raise ArgumentsError(f"{task.module_path}{shown}: {error}.{hint}") from None
+        displayed_signature = _without_context(cached.signature) if task.takes_context else cached.signature
+        hint = " Pass options to using(), before enqueue()." if _has_options(kwargs, displayed_signature) else ""
+        raise ArgumentsError(f"{task.module_path}{displayed_signature}: {error}.{hint}") from None
     if check := value_checks.get(task.func):
         if values:
             check(args, kwargs)
@@ -60,11 +61,11 @@ def bind_arguments(task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str,
 
 
 #: Options of django_dhara and Celery that are often passed to `enqueue()` by mistake.
-_OPTIONS = {"countdown", "eta", "idempotency_key", "priority", "queue", "queue_name", "run_after"}
+_MISPLACED_OPTIONS = {"countdown", "eta", "idempotency_key", "priority", "queue", "queue_name", "run_after"}
 
 
 def _has_options(kwargs: Mapping[str, Any], function: Signature) -> bool:
-    return not _OPTIONS.isdisjoint(kwargs.keys() - function.parameters.keys())
+    return not _MISPLACED_OPTIONS.isdisjoint(kwargs.keys() - function.parameters.keys())
 
 
 def _without_context(full: Signature) -> Signature:

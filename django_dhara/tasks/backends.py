@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 
 def database_aliases() -> list[str]:
     """Return the database aliases that the DharaBackends in TASKS use, in order and without duplicates."""
-    found = dict.fromkeys(alias for alias in _configured_databases() if alias in connections)
-    return list(found) or [DEFAULT_DB_ALIAS]
+    aliases = dict.fromkeys(alias for alias in _configured_databases() if alias in connections)
+    return list(aliases) or [DEFAULT_DB_ALIAS]
 
 
 def _configured_databases() -> Iterator[str]:
@@ -85,6 +85,6 @@ def backend_class() -> type[DharaBackend]:
 
 def wake(database: str, alias: str, queue: str) -> None:
     """Wake the workers of a queue, if this project has the backend `alias`."""
-    backend = next((each for each in task_backends.all() if each.alias == alias), None)
+    backend = next((candidate for candidate in task_backends.all() if candidate.alias == alias), None)
     if isinstance(backend, backend_class()) and backend.settings.notify:
         notify.send(database, alias, [queue])

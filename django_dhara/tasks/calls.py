@@ -1,4 +1,4 @@
-"""`enqueue_many()`, and helpers that validate the calls and ids that callers pass."""
+"""Provides `enqueue_many()`, and functions that validate the calls and task ids passed by user code."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 def enqueue_many(calls: Iterable[Call[R]], *, after: Any = None, when: When | None = None) -> Sequence[TaskResult[R]]:
     """Enqueue many calls, of one or several functions, with one SQL statement per thousand calls.
 
-    Either all of them are enqueued or none: they share a transaction, the caller's if one is open.
+    Either all calls are enqueued or none are. They share one transaction, which is the caller's if one is open.
 
     Args:
         calls: from `task.bind(...)` or `Call(task, args, kwargs)`, all for the same backend.

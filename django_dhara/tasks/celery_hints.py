@@ -16,7 +16,7 @@ BUILT_IN_TASKS = ("celery.errback", "celery.map", "celery.starmap")
 _CONTEXT = "Use @task(takes_context=True): the function's first parameter, context, has {}."
 
 #: Hints for Celery's attributes, keyed by the name of our class and then by the attribute.
-_ATTRIBUTES = {
+_ATTRIBUTE_HINTS = {
     "Task": {
         "apply_async": "Pass the arguments to enqueue(...) and any options to using(...), for example: "
         "using(run_after=timedelta(seconds=10)).enqueue(1).",
@@ -49,32 +49,32 @@ _ATTRIBUTES = {
     },
 }
 
-_FOR_ONE_CALL = "Pass it to using() when you enqueue the task."
-_RUN_AFTER = "Call using(run_after=...) with a timedelta or an aware datetime."
-_LEAVE_OUT = "Leave it out: {}."
-_BACKOFF = "Use backoff, with a policy from django_dhara.retry."
+_PASS_TO_USING_HINT = "Pass it to using() when you enqueue the task."
+_RUN_AFTER_HINT = "Call using(run_after=...) with a timedelta or an aware datetime."
+_OMIT_HINT = "Leave it out: {}."
+_BACKOFF_HINT = "Use backoff, with a policy from django_dhara.retry."
 
-_OPTIONS = {
-    **dict.fromkeys(("run_after", "idempotency_key", "metadata", "after", "when", "expires"), _FOR_ONE_CALL),
-    **dict.fromkeys(("countdown", "eta"), _RUN_AFTER),
+_OPTION_HINTS = {
+    **dict.fromkeys(("run_after", "idempotency_key", "metadata", "after", "when", "expires"), _PASS_TO_USING_HINT),
+    **dict.fromkeys(("countdown", "eta"), _RUN_AFTER_HINT),
     "time_limit": "Use timeout, in seconds.",
     "soft_time_limit": "Use soft_timeout, in seconds.",
-    **dict.fromkeys(("default_retry_delay", "retry_backoff", "retry_backoff_max", "retry_jitter"), _BACKOFF),
+    **dict.fromkeys(("default_retry_delay", "retry_backoff", "retry_backoff_max", "retry_jitter"), _BACKOFF_HINT),
     **dict.fromkeys(("link", "link_error"), "Enqueue the next task with using(after=result, when=...)."),
     "bind": "Use takes_context=True: the function's first parameter must then be called context.",
     "queue": "Use queue_name.",
     "max_retries": "Use max_attempts, which includes the first run: max_retries=3 is max_attempts=4.",
     "retry_kwargs": "Use max_attempts and backoff.",
-    "autoretry_for": _LEAVE_OUT.format(
+    "autoretry_for": _OMIT_HINT.format(
         "every exception is retried except Discard and those for which backoff returns None"
     ),
-    "acks_late": _LEAVE_OUT.format("a task is run again automatically if its worker dies"),
+    "acks_late": _OMIT_HINT.format("a task is run again automatically if its worker dies"),
     "name": "Pass it to django_dhara's @task decorator.",
-    "task_id": _LEAVE_OUT.format(
+    "task_id": _OMIT_HINT.format(
         "the id is generated and is available as result.id. To enqueue only once, use idempotency_key"
     ),
-    "serializer": _LEAVE_OUT.format("arguments are JSON"),
-    **dict.fromkeys(("ignore_result", "track_started"), _LEAVE_OUT.format("results and states are always stored")),
+    "serializer": _OMIT_HINT.format("arguments are JSON"),
+    **dict.fromkeys(("ignore_result", "track_started"), _OMIT_HINT.format("results and states are always stored")),
     "headers": "Call using(metadata=...) instead.",
     "rate_limit": "Use @task(limits=Rate(10, seconds=60)), which applies across all workers.",
     "base": "Move the base class's code into a function or a decorator.",
@@ -88,7 +88,7 @@ def missing_attribute(thing: object, name: str) -> Never:
         AttributeError: always. For one of Celery's names, the message says what to use instead.
     """
     class_name = type(thing).__name__
-    hint = _ATTRIBUTES.get(class_name, {}).get(name)
+    hint = _ATTRIBUTE_HINTS.get(class_name, {}).get(name)
     message = f"{class_name!r} object has no attribute {name!r}"
     if hint is not None:
         raise AttributeError(f"{message}. {hint}")
@@ -108,7 +108,7 @@ def refuse_call(task: Any, /, *args: object, **kwargs: object) -> Never:
     )
 
 
-# A mock with `autospec` accepts every call that fits the signature. No call fits this one, so the mock raises, too.
+# Set a signature that no call matches, so that calling a task mocked with `autospec` also raises an error.
 refuse_call.__signature__ = signature(lambda task, /, *, use_enqueue_or_call: None)  # type: ignore[attr-defined]
 
 
@@ -123,17 +123,17 @@ def refuse_options(place: str, given: Iterable[str], known: Container[str]) -> N
         TypeError: `given` contains a Celery option that is not in `known`.
     """
     for name in given:
-        if name in _OPTIONS and name not in known:
-            raise TypeError(f"{place} has no option {name!r}. {_OPTIONS[name]}")
+        if name in _OPTION_HINTS and name not in known:
+            raise TypeError(f"{place} has no option {name!r}. {_OPTION_HINTS[name]}")
 
 
 def reject_celery_options(function: Callable[P, R]) -> Callable[P, R]:
     """Decorate a function so that it rejects Celery's options as keyword arguments, with a hint on what to use."""
-    known = signature(function).parameters
+    parameters = signature(function).parameters
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> R:
-        refuse_options(f"{function.__name__}()", kwargs, known)
+        refuse_options(f"{function.__name__}()", kwargs, parameters)
         return function(*args, **kwargs)
 
     return call

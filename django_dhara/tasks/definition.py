@@ -1,4 +1,4 @@
-"""`@task`, which turns a function into a task, and `Task`, which adds options to Django's task class."""
+"""Defines `@task`, which turns a function into a task, and `Task`, which adds options to Django's task class."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Task(DjangoTask, Generic[P, R]):
     timeout: float | None = field(default=None, compare=False)
     #: Seconds after which `SoftTimeout` is raised in the function. None disables it.
     soft_timeout: float | None = field(default=None, compare=False)
-    #: Number of lost runs after which the task is DEAD. With 1, an interrupted run is not repeated either.
+    #: Number of lost runs after which the task is DEAD. If it is 1, an interrupted run is not repeated either.
     max_lost: int | None = field(default=None, compare=False)
     #: Run the function and settle the task in one transaction on the queue's database.
     atomic: bool = field(default=False, compare=False)
@@ -66,7 +66,7 @@ class Task(DjangoTask, Generic[P, R]):
     metadata: Mapping[str, Any] | None = field(default=None, compare=False)
     #: If this function already has a task with this key, even a finished one, `enqueue()` returns that task instead.
     idempotency_key: str | None = field(default=None, compare=False)
-    #: The time from the enqueue to the earliest start, if `run_after` was relative. It is measured by the database's
+    #: The time between enqueuing and the earliest start, if `run_after` was relative. It is measured by the database's
     #: clock.
     delay: timedelta | None = field(default=None, compare=False)
     #: Recurring schedules, from `cron()` or `every()`. If there are several, each needs a name.
@@ -79,7 +79,7 @@ class Task(DjangoTask, Generic[P, R]):
     after: After | None = field(default=None, compare=False)
     #: How the tasks in `after` must end: "succeeded" (the same as None), "dead" or "ended".
     when: When | None = field(default=None, compare=False)
-    #: The task is CANCELED if it has not started by this time. A timedelta counts from the enqueue.
+    #: The task is CANCELED if it has not started by this time. A timedelta is measured from when the task is enqueued.
     expires: datetime | timedelta | None = field(default=None, compare=False)
     #: Seconds for which the task is kept once it has COMPLETED. A DEAD or CANCELED task is kept at least this long.
     keep: float | None = field(default=None, compare=False)
@@ -87,7 +87,7 @@ class Task(DjangoTask, Generic[P, R]):
     erase: bool = field(default=False, compare=False)
     #: The `name` given to `@task`, which is stored in rows instead of the function's path.
     stored_name: str | None = field(default=None, compare=False)
-    #: Earlier names or paths of the function. Tasks that were enqueued under those names still run it.
+    #: Earlier names or paths of the function. Tasks that were enqueued under those names still run this function.
     aliases: Sequence[str] = field(default=(), compare=False)
     # True once `ROUTES` has been applied. Copies inherit it, so that routing does not override `using()`.
     _is_routed: bool = field(default=False, compare=False, repr=False)
@@ -161,7 +161,7 @@ class Task(DjangoTask, Generic[P, R]):
         """Return a copy with other options. None leaves an option unchanged.
 
         Args:
-            run_after: the earliest time to run, as an aware datetime, or as seconds or a timedelta from the enqueue.
+            run_after: the earliest time to run, as an aware datetime, or as a delay in seconds or a timedelta.
             idempotency_key: up to 255 characters, unique for the function. While a task with this key exists, the same
                 call returns that task instead of adding a new one. A finished task exists for at least
                 RETAIN_KEYED_SECONDS. Arguments are compared as they are written: `enqueue(7)` and `enqueue(order_id=7)`
@@ -171,8 +171,8 @@ class Task(DjangoTask, Generic[P, R]):
             after: the tasks to wait for: a result, its id, the return value of `enqueue_many`, or a list of these.
             when: the condition on the tasks in `after`. "succeeded" (the default): all have succeeded. "ended": all
                 have ended, in any state. "dead": at least one is DEAD.
-            expires: the task is CANCELED if it has not started by then: an aware datetime, or seconds or a
-                timedelta from the enqueue.
+            expires: the task is CANCELED if it has not started by then: an aware datetime, or seconds or a timedelta
+                measured from when it is enqueued.
             keep, erase: see `task`.
 
         Raises:
@@ -356,10 +356,10 @@ def _clean_schedules(task: Task) -> tuple[Recurrence, ...]:
         schedules = tuple(map(to_recurrence, option if is_list else [option]))
     except ScheduleError as error:
         raise InvalidTask(f"{task.module_path}: {error}") from None
-    for each in schedules:
-        bind_arguments(task, tuple(each.args), each.kwargs, values=False)  # the task's module is still being imported
-        encode_call(task, each.args, each.kwargs, max_bytes=MAX_SCHEDULED_BYTES)
-    names = [each.name for each in schedules]
+    for schedule in schedules:
+        bind_arguments(task, tuple(schedule.args), schedule.kwargs, values=False)  # its module is still being imported
+        encode_call(task, schedule.args, schedule.kwargs, max_bytes=MAX_SCHEDULED_BYTES)
+    names = [schedule.name for schedule in schedules]
     if len(schedules) > 1 and ("" in names or len({*names}) < len(names)):
         raise InvalidTask(
             f"{task.module_path} has several schedules: give each one a different name with cron(..., name=...)."
@@ -369,9 +369,11 @@ def _clean_schedules(task: Task) -> tuple[Recurrence, ...]:
 
 def _clean_limits(task: Task) -> TaskLimits:
     limits: list[Any] = list(task.limits) if isinstance(task.limits, (list, tuple)) else [task.limits]
-    for each in limits:
-        if not isinstance(each, LimitOption):
-            raise InvalidTask(f"{task.module_path}: limits must be created with Limit(...) or Rate(...), not {each!r}.")
+    for limit in limits:
+        if not isinstance(limit, LimitOption):
+            raise InvalidTask(
+                f"{task.module_path}: limits must be created with Limit(...) or Rate(...), not {limit!r}."
+            )
     first: AnyLimit = limits[0]
     try:
         return first.of_task(task, limits)

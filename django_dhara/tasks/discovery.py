@@ -17,7 +17,7 @@ DEFAULT_MODULES = ("*.tasks", "*.topics")
 #: Modules that are known to be imported by Django's setup or by discovery. A module that this process happened to
 #: import before discovery, for example from a view, can be missing; `checks/undiscovered.py` allows for that.
 always_imported: set[str] = set()
-#: The modules that discovery has asked for by name.
+#: The modules that discovery imported explicitly, by name.
 roots: set[str] = set()
 
 
@@ -46,7 +46,7 @@ def _import_with_submodules(name: str) -> None:
 
 
 def is_excluded(name: str) -> bool:
-    """Whether a module or package with this name, without dots, is a test, a script or a migration."""
+    """Return whether this unqualified module or package name denotes a test, a script or a migration."""
     return (
         name in ("test", "tests", "conftest", "migrations", "__main__")
         or name.startswith(("test_", "tests_"))
@@ -56,14 +56,14 @@ def is_excluded(name: str) -> bool:
 
 
 def import_root(name: str) -> None:
-    """Import a module as a part of discovery."""
+    """Import a module as part of task discovery."""
     if name in roots and name in sys.modules:
         import_module(name)  # waits if another thread is still importing the module
         return
-    before = set(sys.modules)
+    modules_before = set(sys.modules)
     import_module(name)
     roots.add(name)
-    always_imported.update(set(sys.modules) - before, [name])
+    always_imported.update(set(sys.modules) - modules_before, [name])
 
 
 def record_setup() -> None:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 #: The maximum length of a key. Keys are indexed, and PostgreSQL limits an index entry to about 2,700 bytes.
 MAX_KEY_LENGTH = 255
-#: A longer delay is probably a mistake, and dates near the year 9999 break the code that reads them.
+#: The maximum delay. A longer one is probably a mistake, and dates near the year 9999 break the code that reads them.
 MAX_DELAY = timedelta(days=36_500)
 
 
@@ -53,7 +53,7 @@ class Delay(timedelta):
 
 
 class NoDelay(Delay):
-    """The value of `Task.delay` if `run_after` was omitted or is a datetime."""
+    """The placeholder for `Task.delay` when `run_after` was omitted or is a datetime."""
 
 
 def convert_options(task: Task) -> None:
@@ -173,7 +173,7 @@ def _check_after_and_expires(task: Task) -> None:
     if isinstance(value, datetime) and settings.USE_TZ and value.utcoffset() is None:
         raise InvalidTask(f"expires must be an aware datetime, not {value!r}.")
     if isinstance(value, timedelta) and task.delay and value <= task.delay:
-        raise InvalidTask(f"expires ({value}) must exceed run_after ({task.delay}); both count from the enqueue.")
+        raise InvalidTask(f"expires ({value}) must exceed run_after ({task.delay}); both are measured from enqueuing.")
 
 
 def _check_priority(priority: object) -> None:

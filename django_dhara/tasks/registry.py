@@ -45,8 +45,8 @@ def register(task: Task) -> None:
         InvalidTask: (Django's) another function has its name or one of its aliases.
     """
     path = task.module_path
-    known = _tasks.get(path)
-    if known is None or known.func is not task.func:
+    registered_task = _tasks.get(path)
+    if registered_task is None or registered_task.func is not task.func:
         _check_names_are_free(task)
         discovery.record_setup()
         _remember(path, task)
@@ -71,15 +71,17 @@ def _check_names_are_free(task: Task) -> None:
         other = known(name)
         if other is not None and name in names_of(other) and path_of(other) != path_of(task):
             raise InvalidTask(
-                f"{path_of(other)} and {path_of(task)} both have the name {name!r}. Give one another `name`."
+                f"{path_of(other)} and {path_of(task)} both have the name {name!r}. Rename one with `name=`."
             )
 
 
 def _remember(path: str, task: DjangoTask) -> None:
     _tasks[path] = task
-    matching, other = (async_paths, plain_paths) if iscoroutinefunction(task.func) else (plain_paths, async_paths)
-    matching.update([path, *names_of(task)])
-    other.difference_update([path, *names_of(task)])
+    matching_paths, other_paths = (
+        (async_paths, plain_paths) if iscoroutinefunction(task.func) else (plain_paths, async_paths)
+    )
+    matching_paths.update([path, *names_of(task)])
+    other_paths.difference_update([path, *names_of(task)])
 
 
 def paths() -> Iterator[str]:
@@ -95,12 +97,12 @@ def known(path: str) -> DjangoTask | None:
 
 
 def _get_module_level_task(task: DjangoTask) -> DjangoTask:
-    """Return the task that the function's name currently refers to in its module.
+    """Return the task that is currently bound to the function's name in its module.
 
     After `report = report.using(priority=5)`, this is the copy that `using()` returned.
     """
-    found = getattr(sys.modules.get(task.func.__module__), task.func.__qualname__, None)
-    return found if isinstance(found, DjangoTask) and found.func is task.func else task  # type: ignore[misc]
+    attribute = getattr(sys.modules.get(task.func.__module__), task.func.__qualname__, None)
+    return attribute if isinstance(attribute, DjangoTask) and attribute.func is task.func else task  # type: ignore[misc]
 
 
 def queues(backend: str) -> set[str]:
@@ -197,8 +199,8 @@ def _imported(path: str) -> DjangoTask:
     _load()
     if (task := known(path)) is not None:
         return task
-    found = getattr(module, name, None)
-    if not isinstance(found, DjangoTask):  # type: ignore[misc]  # a plain class at run time
+    attribute = getattr(module, name, None)
+    if not isinstance(attribute, DjangoTask):  # type: ignore[misc]  # a plain class at run time
         raise UnknownFunction(f"{path}: {module_name} has no task {name!r} in this process.")
-    _remember(path, found)
-    return found
+    _remember(path, attribute)
+    return attribute

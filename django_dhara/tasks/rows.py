@@ -1,6 +1,6 @@
 """Builds the row of a new task from its options. All ways of creating a task use `RowBuilder`.
 
-Tasks are created by calls (`enqueue/rows.py`), by schedules (`schedules/tick.py`) and as followers
+Tasks are created by calls (`enqueue/rows.py`), by schedules (`schedules/tick.py`) and by `@on`
 (`lifecycle/followers.py`). Two shortcuts produce the same rows: `enqueue/plain.py` inserts calls that have none of the
 rarer options, and copying a task reuses the columns of a row that was built here. `tests/enqueue/test_origins.py`
 compares them all.
@@ -66,7 +66,7 @@ class Row:
 
     @property
     def replaces(self) -> bool:
-        """Whether this call takes the place of earlier ones with the same unique key."""
+        """Whether this call replaces earlier calls with the same unique key."""
         return self.unique is not None and self.unique.replace
 
 

@@ -1,4 +1,4 @@
-"""The types that tell mypy and pyright which arguments a task takes, and what it returns."""
+"""Type definitions that let mypy and pyright check a task's arguments and return type."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Concatenate, Protocol, TypedDict, overload
 
 if TYPE_CHECKING:
-    # The defaults make a bare `Task` mean `Task[..., Any]`. `typing` has none before Python 3.13, but every type
-    # checker knows `typing_extensions`, even if it is not installed.
+    # The defaults make a bare `Task` mean `Task[..., Any]`. `typing` does not support such defaults before Python 3.13,
+    # but every type checker recognizes `typing_extensions`, even if it is not installed.
     from typing_extensions import ParamSpec, TypeVar
 
     from django_dhara.limits.options import AnyLimit
@@ -60,7 +60,7 @@ if TYPE_CHECKING:
         async def acall(self, context: Context, /, *args: P.args, **kwargs: P.kwargs) -> R: ...  # type: ignore[override]
 
     class TaskDecorator(Protocol):
-        """The return value of `task(...)`."""
+        """The type of the decorator that `task(...)` returns."""
 
         @overload
         def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> Task[P, R]: ...
@@ -68,7 +68,7 @@ if TYPE_CHECKING:
         def __call__(self, function: Callable[P, R], /) -> Task[P, R]: ...
 
     class ContextTaskDecorator(Protocol):
-        """The return value of `task(takes_context=True, ...)`."""
+        """The type of the decorator that `task(takes_context=True, ...)` returns."""
 
         @overload
         def __call__(
@@ -78,7 +78,7 @@ if TYPE_CHECKING:
         def __call__(self, function: Callable[Concatenate[Context, P], R], /) -> ContextTask[P, R]: ...
 
     class SubscriberDecorator(Protocol):
-        """The return value of `on(...)`."""
+        """The type of the decorator that `on(...)` returns."""
 
         @overload
         def __call__(self, function: _TaskT, /) -> _TaskT: ...

@@ -148,9 +148,9 @@ def _format_enqueued(task: DjangoTask | str | None, backend: str | None) -> str:
     results = enqueued(backend=alias)
     if not results:
         return f"Nothing was enqueued on backend {alias!r}."
-    shown = [f"  {_format_call(r.task.module_path, r.args, r.kwargs, r.task.queue_name)}: {r.state}" for r in results]
-    more = [f"  ... and {len(shown) - MAX_SHOWN} more"] if len(shown) > MAX_SHOWN else []
-    return "\n".join([f"Enqueued on backend {alias!r}:", *shown[:MAX_SHOWN], *more])
+    lines = [f"  {_format_call(r.task.module_path, r.args, r.kwargs, r.task.queue_name)}: {r.state}" for r in results]
+    overflow_lines = [f"  ... and {len(lines) - MAX_SHOWN} more"] if len(lines) > MAX_SHOWN else []
+    return "\n".join([f"Enqueued on backend {alias!r}:", *lines[:MAX_SHOWN], *overflow_lines])
 
 
 def _format_call(path: str | None, args: Any, kwargs: Any, queue: str | None) -> str:

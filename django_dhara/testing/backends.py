@@ -4,8 +4,8 @@
 
 Both accept the options of the real backend and use its Task class, so modules with `@task(max_attempts=5)` can be
 imported. They need no database. `publish()` enqueues the subscribers, `@on(task, "dead")` is triggered when a task
-dies, and dependencies and expiry work. Cancel, revive, pause, resume, `limits.set()` and `schedules.set()` change rows,
-so they need the real backend.
+dies, and dependencies and expiry work. Canceling, reviving, pausing and resuming all change database rows, as do
+`limits.set()` and `schedules.set()`, so they need the real backend.
 """
 
 from __future__ import annotations
@@ -52,8 +52,8 @@ if TYPE_CHECKING:
     from django_dhara.tasks.rows import Row
     from django_dhara.unique import Unique
 
-#: The enqueued calls, the published events (topic and arguments) and the end of each limit key's throttle, by alias.
-#: They are global because Django creates a separate backend instance for each thread and context.
+#: The enqueued calls, the published events (topic and arguments) and the time at which each limit key's throttle ends,
+#: by backend alias. They are global because Django creates a separate backend instance for each thread and context.
 _entries: dict[str, list[Entry]] = {}
 _events: dict[str, list[tuple[str, dict[str, Any]]]] = {}
 _throttles: dict[str, dict[str, datetime]] = {}
@@ -110,7 +110,7 @@ class MemoryBackend(QueueBackend):
 
     @property
     def throttled_until(self) -> dict[str, datetime]:
-        """The end of the throttle of each limit key. Only `run_all(leave_waiting=True)` respects throttles."""
+        """The time at which each limit key's throttle ends. Only `run_all(leave_waiting=True)` respects throttles."""
         return _throttles.setdefault(self.alias, {})
 
     def keep_throttle(self, keys: Sequence[str], seconds: float) -> None:
@@ -145,15 +145,17 @@ class MemoryBackend(QueueBackend):
         """Store validated calls in order."""
         with self.atomic() as block:
             try:
-                stored = [self._store_call(row, block) for row in rows]
+                stored_calls = [self._store_call(row, block) for row in rows]
             except IdempotencyConflict as error:
                 raise explain_bulk_conflict(error, rows) from None
-            block.results = [entry.result if is_new else _duplicate_result(row, entry) for row, entry, is_new in stored]
+            block.results = [
+                entry.result if is_new else _duplicate_result(row, entry) for row, entry, is_new in stored_calls
+            ]
         return block.results
 
     @contextmanager
     def atomic(self) -> Iterator[_AtomicBlock]:
-        """Defer signals and runs until the outermost block ends, and undo the block's enqueues on an exception."""
+        """Defer signals and runs until the outermost block ends, and remove the block's tasks if it raises."""
         outer, block = _block.get(), _AtomicBlock()
         with block.undo:
             token = _block.set(block)
@@ -180,20 +182,20 @@ class MemoryBackend(QueueBackend):
         if entry.state is not State.RUNNING or entry.claim.lease != lease:
             raise LeaseLost(f"this run of task {step} has lost its lease, so no subtasks were added")
         with self.atomic():
-            added = self.enqueue_many(calls)
-            parts = _find_upstreams([result.id for result in added])
+            results = self.enqueue_many(calls)
+            parts = _find_upstreams([result.id for result in results])
             if graph.would_form_cycle(parts, entry):
                 raise InvalidTask(CYCLE)
             entry.parts += parts
-        return added
+        return results
 
     def read_inputs(self, task: UUID) -> dict[str, TaskResult | None]:
         entry = self.memory.find(task)
-        return {str(each.id): each.result for each in entry.after if str(each.id) in entry.inputs}
+        return {str(upstream.id): upstream.result for upstream in entry.after if str(upstream.id) in entry.inputs}
 
     def start_unique(self, task: UUID, key: bytes) -> bool:
-        equal = [entry for entry in self.memory.entries if entry.twin_key == key and entry.claim.lease]
-        return equal[-1].id == task
+        started_duplicates = [entry for entry in self.memory.entries if entry.twin_key == key and entry.claim.lease]
+        return started_duplicates[-1].id == task
 
     def count_flow(self, member: UUID) -> dict[str, int]:
         return graph.count_flow(_combined_memory().find(member), _combined_memory().entries)
@@ -204,9 +206,11 @@ class MemoryBackend(QueueBackend):
             return None
         if entry.awaits:
             upstreams = graph.upstreams(entry)
-            dead = [each.claim.function for each in upstreams if each.state is State.DEAD]
-            done = sum(each.state is State.COMPLETED for each in upstreams)
-            return describe_progress(len(upstreams), done, len(dead), min(dead, default=""))
+            dead_functions = [upstream.claim.function for upstream in upstreams if upstream.state is State.DEAD]
+            completed_count = sum(upstream.state is State.COMPLETED for upstream in upstreams)
+            return describe_progress(
+                len(upstreams), completed_count, len(dead_functions), min(dead_functions, default="")
+            )
         seconds = (entry.run_at - timezone.now()).total_seconds()
         return (
             _("due in %(time)s") % {"time": format_duration(seconds)}
@@ -250,17 +254,17 @@ class ManualBackend(MemoryBackend):
         super().follow(ended)
         release_and_run()
 
-    def run_all(self, **named: Any) -> list[TaskResult]:
+    def run_all(self, **options: Any) -> list[TaskResult]:
         """Run all ready tasks. Takes the arguments of `django_dhara.testing.run_all`."""
         from django_dhara.testing.drain import run_all  # avoid a circular import
 
-        return run_all(backend=self.alias, **named)
+        return run_all(backend=self.alias, **options)
 
-    def run_one(self, **named: Any) -> TaskResult | None:
+    def run_one(self, **options: Any) -> TaskResult | None:
         """Run the next task. Takes the arguments of `django_dhara.testing.run_one`."""
         from django_dhara.testing.drain import run_one  # avoid a circular import
 
-        return run_one(backend=self.alias, **named)
+        return run_one(backend=self.alias, **options)
 
 
 class InlineBackend(MemoryBackend):
@@ -288,7 +292,7 @@ class _Watch:
     def wait(self) -> None:
         part = self.find_incomplete_part() if self.entry.state is State.COMPLETED else None
         if (part or self.entry).state not in FINAL:
-            status = f"has completed, but its part {part.id} is {part.state}" if part else f"is {self.entry.state}"
+            status = f"has completed, but its subtask {part.id} is {part.state}" if part else f"is {self.entry.state}"
             raise WaitTimeout(
                 f"Task {self.entry.id} {status}, and in-memory backends have no workers. "
                 "Call run_all() first, or use waits_for() to find out why it is waiting."
@@ -312,13 +316,13 @@ def release_and_run(new: Iterable[Entry] = ()) -> None:
 
 
 def _release_tasks() -> list[Entry]:
-    decided = graph.release_or_cancel(_combined_memory().entries)
-    for entry in [entry for entry in decided if entry.reason]:
+    changed_entries = graph.release_or_cancel(_combined_memory().entries)
+    for entry in [entry for entry in changed_entries if entry.reason]:
         backend = cast("MemoryBackend", task_backends[entry.backend])
         if entry.reason != NOT_NEEDED:
             send_signal(task_canceled, type(backend), task_result=entry.result)
         backend.follow(entry)
-    return [entry for entry in decided if entry.is_released]
+    return [entry for entry in changed_entries if entry.is_released]
 
 
 def _combined_memory() -> Memory:
@@ -326,9 +330,9 @@ def _combined_memory() -> Memory:
 
 
 def _find_upstreams(ids: Sequence[str]) -> list[Entry]:
-    known = {entry.id: entry for entry in _combined_memory().entries} if ids else {}
+    entries_by_id = {entry.id: entry for entry in _combined_memory().entries} if ids else {}
     try:
-        return [known[UUID(id_)] for id_ in ids]
+        return [entries_by_id[UUID(id_)] for id_ in ids]
     except KeyError as error:
         raise TaskResultDoesNotExist(
             f"Cannot wait for task {error.args[0]}, because it is not in any in-memory backend. Nothing was enqueued."
@@ -339,14 +343,14 @@ def _duplicate_result(row: Row, entry: Entry) -> TaskResult:
     return copy_as_duplicate(entry.result) if row.key is None else as_duplicate(row, entry, entry.result)
 
 
-def _merge_duplicate(existing: Entry, new: Entry, unique: Unique) -> None:
+def _merge_duplicate(existing: Entry, duplicate: Entry, unique: Unique) -> None:
     """Merge a duplicate call into the waiting task.
 
     The task gets the later of the two expiry times. With `replace`, it also gets the new call's arguments and due time.
     """
-    expires_at = existing.expires_at and new.expires_at and max(existing.expires_at, new.expires_at)
+    expires_at = existing.expires_at and duplicate.expires_at and max(existing.expires_at, duplicate.expires_at)
     if unique.replace:
-        _copy_call_values(existing, new)
+        _copy_call_values(existing, duplicate)
     if unique.max_wait is not None:
         existing.run_at = min(existing.run_at, existing.claim.enqueued_at + timedelta(seconds=unique.max_wait))
     existing.expires_at = expires_at

@@ -47,12 +47,12 @@ def clear_failures() -> None:
 
 def format_failures() -> str:
     """Return the recorded tracebacks, one paragraph each, or an empty string if no task has failed."""
-    shown = [
+    paragraphs = [
         f"{function} failed{f' {runs} times' if runs > 1 else ''}:\n{traceback}"
         for (function, traceback), runs in [*_causes.items()][:MAX_SHOWN]
     ]
-    more = [f"... and {len(_causes) - MAX_SHOWN} more"] if len(_causes) > MAX_SHOWN else []
-    return "\n\n".join(shown + more)
+    overflow_lines = [f"... and {len(_causes) - MAX_SHOWN} more"] if len(_causes) > MAX_SHOWN else []
+    return "\n\n".join(paragraphs + overflow_lines)
 
 
 def _current_test_case() -> tuple[SimpleTestCase | None, TestResult | None]:

@@ -53,21 +53,23 @@ def make_context(
             needs the arguments in `context.task_result`, or if the test checks the key of a throttle.
 
     Raises:
-        TypeError, ValueError: a real context could not have one of the values.
+        TypeError, ValueError: one of the values is not valid for a real context.
     """
     _check_values({"attempt": attempt, "lease": attempt if lease is None else lease}, slot, previous_slot)
     run = _new_run(results.missing_task("tests.task") if task is None else task)
     claim, options = run.claim, run.options
     claim.failures, claim.lease, run.at_risk = attempt - 1, lease or attempt, lease_at_risk
     claim.checkpoint = payload.encode_value(checkpoint, "checkpoint", max_bytes=options.max_result_bytes)
-    given = (getattr(run.task, "metadata", None) or {}) if metadata is None else metadata
-    stored = json.loads(payload.encode_metadata(given, max_bytes=options.max_payload_bytes))
-    claim.metadata = json.dumps(stored | (as_metadata(TaskSlot(claim.function, slot, previous_slot)) if slot else {}))
+    raw_metadata = (getattr(run.task, "metadata", None) or {}) if metadata is None else metadata
+    stored_metadata = json.loads(payload.encode_metadata(raw_metadata, max_bytes=options.max_payload_bytes))
+    claim.metadata = json.dumps(
+        stored_metadata | (as_metadata(TaskSlot(claim.function, slot, previous_slot)) if slot else {})
+    )
     return RecordingContext(run)
 
 
 class RecordingContext(Context):
-    """The context that `make_context()` returns. It has four more attributes, which show what the function has done."""
+    """The context that `make_context()` returns. Four extra attributes record what the function did."""
 
     __slots__ = ("_records",)
     _records: _Records
@@ -84,7 +86,9 @@ class RecordingContext(Context):
     @property
     def saved_checkpoints(self) -> list[Any]:
         """The values that were passed to `save_checkpoint()`, except those that were rolled back."""
-        return [json.loads(each.text) for each in self._records.checkpoints if not each.is_rolled_back]
+        return [
+            json.loads(checkpoint.text) for checkpoint in self._records.checkpoints if not checkpoint.is_rolled_back
+        ]
 
     @property
     def added_parts(self) -> list[Call]:
@@ -93,13 +97,15 @@ class RecordingContext(Context):
 
     @property
     def throttles(self) -> list[float]:
-        """The number of seconds of each call of `throttle()`. No task is held back."""
+        """The durations, in seconds, that were passed to `throttle()`. No task is actually throttled."""
         return list(self._records.throttles)
 
     @property
     def checkpoint(self) -> Any:
-        kept = (each.text for each in reversed(self._records.checkpoints) if not each.is_rolled_back)
-        return json.loads(next(kept, self._run.claim.checkpoint or "null"))
+        checkpoint_texts = (
+            checkpoint.text for checkpoint in reversed(self._records.checkpoints) if not checkpoint.is_rolled_back
+        )
+        return json.loads(next(checkpoint_texts, self._run.claim.checkpoint or "null"))
 
     def _store_checkpoint(self, text: str) -> None:
         self._records.checkpoint(self._run, text)
@@ -168,15 +174,15 @@ def _check_values(numbers: Mapping[str, object], slot: object, previous_slot: ob
         raise ValueError("previous_slot requires a slot. Pass slot= too.")
 
 
-def _new_run(given: Any) -> SimulatedRun:
-    task = given.task if isinstance(given, Call) else given
+def _new_run(task_or_call: Any) -> SimulatedRun:
+    task = task_or_call.task if isinstance(task_or_call, Call) else task_or_call
     if not isinstance(task, DjangoTask):  # type: ignore[misc]  # a plain class at run time
-        raise TypeError(f"make_context() takes a task or task.bind(...), not {given!r}.")
+        raise TypeError(f"make_context() takes a task or task.bind(...), not {task_or_call!r}.")
     backend = backend_of(task)
     claim = _new_claim(task, backend.settings)
     run = SimulatedRun(claim, uuid4(), type(backend), backend.alias, backend.settings, _Records(), inf, task=task)
-    if isinstance(given, Call):
-        row = build_row(backend, given)
+    if isinstance(task_or_call, Call):
+        row = build_row(backend, task_or_call)
         claim.payload, claim.line = row.encoded.text, row.line
         decode(run)
     return run

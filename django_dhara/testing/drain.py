@@ -2,8 +2,8 @@
 
 It uses the statements of `lifecycle` and the functions of `run.execution`. It differs from a worker in these ways:
 
-- Tasks run one at a time, in the order of claiming, in this thread. Leases are not renewed, nothing is rescued, and no
-  worker rows or statistics are written.
+- Tasks run one at a time, in the order they are claimed, in this thread. Leases are not renewed, nothing is rescued,
+  and no worker rows or statistics are written.
 - In a TestCase, functions run inside the test's transaction. As in a worker, changes that a function made before
   raising an exception are kept, and its `on_commit` callbacks are called when its outermost `atomic()` block ends (see
   `shield`). But after a failed query outside `atomic()`, in the function or in a receiver of `task_started`, its later
@@ -12,7 +12,7 @@ It uses the statements of `lifecycle` and the functions of `run.execution`. It d
   function gets a CancelledError at its timeout.
 - `context.lease_at_risk` is always False, and so are `canceled` and `stopping` unless the test uses `simulate`.
   Progress and checkpoints are stored when the function ends.
-- Limits, their ordering and paused queues are respected. Rates do not delay anything, and throttles only do with
+- Limits, their ordering and paused queues are respected. Rates never delay a task, and throttles delay tasks only with
   `leave_waiting`.
 - Ctrl-C and pytest's own exceptions (`pytest.fail()`, a timeout) count as a failure and are then raised in the test.
 """
@@ -67,10 +67,10 @@ class Store(Protocol):
         """Record the outcome of a run, and return the new state. Returns None if the run no longer owns the task."""
 
     def request_cancel(self, run: Run) -> None:
-        """Record that the running task was asked to stop, as `cancel()` does."""
+        """Record a cancellation request for the running task, as `cancel()` does."""
 
     def set_aside(self, id_: UUID) -> None:
-        """Keep a waiting task from being claimed, and from counting in `next_due`."""
+        """Exclude a waiting task from claims and from `next_due`."""
 
     def put_back(self) -> None:
         """Undo `set_aside` for all tasks."""
@@ -86,7 +86,7 @@ class Store(Protocol):
     def now(self) -> datetime: ...
 
     def next_due(self, after: datetime, unknown: Collection[str]) -> timedelta | None:
-        """Return the time until the next task is due, considering only due times later than `after`, or None."""
+        """Return the time until the next task is due, or None if there is none. Only times after `after` count."""
 
     def shift(self, back: timedelta) -> None:
         """Move the due times of all waiting tasks back by this amount, to simulate the passing of time."""
@@ -154,9 +154,9 @@ def run_one(
     return next(iter(drain.results()), None)
 
 
-async def arun_all(**named: Any) -> list[TaskResult]:
+async def arun_all(**options: Any) -> list[TaskResult]:
     """Like `run_all`, for `async def` tests in a TestCase."""
-    return await sync_to_async(run_all, thread_sensitive=True)(**named)
+    return await sync_to_async(run_all, thread_sensitive=True)(**options)
 
 
 def _make_drain(alias: str, queues: Iterable[str] | None, *, horizon: timedelta, leave_waiting: bool) -> Drain:
@@ -233,7 +233,7 @@ class Drain:
         run = self._new_run(claim)
         with keeping_throttles() if self._leave_waiting else nullcontext():
             state = contextvars.copy_context().run(self._run_and_settle, run)
-        # An expired task, or one that was sent back to wait under its limits, did not actually run.
+        # A task that had expired, or that was requeued to wait for its limits, did not actually run.
         if not (claim.is_expired or getattr(run.outcome, "line", None) is not None):
             self.ran[claim.id], self.paths[claim.id] = self.ran.get(claim.id, 0) + 1, claim.function
             self._runs += 1
@@ -318,7 +318,7 @@ class Drain:
                 if shield.will_roll_back:
                     run.claim.checkpoint = checkpoint
             self._store_reports(run)
-            if run.claim.cancel_requested:  # written only now, because the function could have rolled it back
+            if run.claim.cancel_requested:  # store the request after the run, so that the function cannot roll it back
                 self._store.request_cancel(run)
         return run.settled or self._store.settle(run, _get_outcome(run))
 

@@ -1,4 +1,4 @@
-"""The option `erase` for the in-memory backends. The rules are the same as in `lifecycle/retention.py`."""
+"""Implements the `erase` option for the in-memory backends. The rules are the same as in `lifecycle/retention.py`."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ if TYPE_CHECKING:
 
 def erase_unneeded(entries: list[Entry]) -> None:
     """Erase the COMPLETED tasks that have `erase`, except those whose result an unfinished task will receive."""
-    due = [
+    erasable_entries = [
         entry
         for entry in entries
         if entry.state is State.COMPLETED and not entry.is_erased and getattr(entry.task, "erase", False)
     ]
-    if not due:
+    if not erasable_entries:
         return
     unfinished = [entry for entry in entries if entry.state is not State.COMPLETED]
-    needed = {id_ for entry in unfinished for id_ in (*entry.inputs, payload.followed(entry.claim.payload))}
-    for entry in due:
-        if entry.is_followed and str(entry.id) not in needed:
+    needed_ids = {id_ for entry in unfinished for id_ in (*entry.inputs, payload.followed(entry.claim.payload))}
+    for entry in erasable_entries:
+        if entry.is_followed and str(entry.id) not in needed_ids:
             _erase(entry)
 
 

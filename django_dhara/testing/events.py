@@ -89,8 +89,10 @@ def _database_events(backend: DharaBackend) -> list[tuple[str, dict[str, Any]]]:
 
 
 def _event_arguments(event: Event, payloads: dict[str, Any]) -> dict[str, Any]:
-    stored = (event.payload, *(payloads.get(id_) for id_ in event.tasks.values()))
-    return next((each["kwargs"] for each in stored if each), {})  # empty if the test has deleted the tasks
+    candidates = (event.payload, *(payloads.get(id_) for id_ in event.tasks.values()))
+    return next(
+        (candidate["kwargs"] for candidate in candidates if candidate), {}
+    )  # empty if the test has deleted the tasks
 
 
 def _format_event(name: str, arguments: dict[str, Any]) -> str:
@@ -102,5 +104,5 @@ def _format_published(topic: str | Topic) -> str:
     events = _all_events(topic)
     if not events:
         return "Nothing was published."
-    more = [f"  ... and {len(events) - MAX_SHOWN} more"] if len(events) > MAX_SHOWN else []
-    return "\n".join(["Published:", *(f"  {_format_event(*each)}" for each in events[:MAX_SHOWN]), *more])
+    overflow_lines = [f"  ... and {len(events) - MAX_SHOWN} more"] if len(events) > MAX_SHOWN else []
+    return "\n".join(["Published:", *(f"  {_format_event(*event)}" for event in events[:MAX_SHOWN]), *overflow_lines])

@@ -16,28 +16,28 @@ if TYPE_CHECKING:
 
 def release_or_cancel(entries: list[Entry]) -> list[Entry]:
     """Release or cancel the tasks whose dependencies have ended, and cancel expired ones. Returns the changed tasks."""
-    decided: list[Entry] = []
-    while changed := [entry for entry in entries if entry.state in QUEUED and _release_or_cancel_entry(entry)]:
-        decided += changed
-    return decided
+    all_changes: list[Entry] = []
+    while changes := [entry for entry in entries if entry.state in QUEUED and _release_or_cancel_entry(entry)]:
+        all_changes += changes
+    return all_changes
 
 
 def _release_or_cancel_entry(entry: Entry) -> bool:
     if entry.expires_at and entry.expires_at <= timezone.now() and not entry.claim.lease:
-        starts, reason = False, EXPIRED
+        can_start, reason = False, EXPIRED
     else:
-        starts, reason = _check_dependencies(entry) if entry.awaits else (False, "")
-    if starts:
+        can_start, reason = _check_dependencies(entry) if entry.awaits else (False, "")
+    if can_start:
         entry.awaits = None
         entry.state, entry.run_at = entry.waits_as, max(entry.run_at, timezone.now())
     elif reason:
         entry.state, entry.reason, entry.finished_at = State.CANCELED, reason, timezone.now()
-    return starts or bool(reason)
+    return can_start or bool(reason)
 
 
 def _check_dependencies(entry: Entry) -> tuple[bool, str]:
     """Return whether the task may start and, if it never can, the reason for canceling it."""
-    by_state = {each.state: each for each in reversed(upstreams(entry))}
+    by_state = {upstream.state: upstream for upstream in reversed(upstreams(entry))}
     have_ended = all(state in FINAL for state in by_state)
     if entry.awaits == "ended":
         return have_ended, ""
@@ -55,10 +55,10 @@ def upstreams(entry: Entry) -> list[Entry]:
 
 def find_incomplete_part(step: Entry) -> Entry | None:
     """Return a dead or canceled subtask, or else an unfinished one. Returns None if all subtasks have completed."""
-    incomplete = [
+    incomplete_parts = [
         part for part in _find_reachable(_needed_parts(step), _needed_parts) if part.state is not State.COMPLETED
     ]
-    return min(incomplete, key=lambda part: part.state not in FINAL, default=None)
+    return min(incomplete_parts, key=lambda part: part.state not in FINAL, default=None)
 
 
 def _needed_parts(step: Entry) -> list[Entry]:
@@ -67,7 +67,7 @@ def _needed_parts(step: Entry) -> list[Entry]:
 
 def would_form_cycle(parts: list[Entry], step: Entry) -> bool:
     """Return whether any of the new subtasks waits, directly or indirectly, for the task that is adding them."""
-    return step in _find_reachable(parts, lambda each: [*each.after, *each.parts])
+    return step in _find_reachable(parts, lambda entry: [*entry.after, *entry.parts])
 
 
 def count_flow(member: Entry, entries: list[Entry]) -> dict[str, int]:
@@ -76,13 +76,20 @@ def count_flow(member: Entry, entries: list[Entry]) -> dict[str, int]:
     for entry in entries:
         for upstream in (*entry.after, *entry.parts):
             owners[upstream].append(entry)
-    members = _find_reachable([member], lambda each: [*each.after, *each.parts, *owners[each]])
-    return Counter(each.state.value for each in members)
+    members = _find_reachable([member], lambda node: [*node.after, *node.parts, *owners[node]])
+    return Counter(node.state.value for node in members)
 
 
 def _find_reachable(frontier: list[Entry], neighbours: Callable[[Entry], Iterable[Entry]]) -> list[Entry]:
-    reached: dict[Entry, None] = {}
+    visited_entries: dict[Entry, None] = {}
     while frontier:
-        reached |= dict.fromkeys(frontier)
-        frontier = list({other: None for each in frontier for other in neighbours(each) if other not in reached})
-    return list(reached)
+        visited_entries |= dict.fromkeys(frontier)
+        frontier = list(
+            {
+                neighbour: None
+                for entry in frontier
+                for neighbour in neighbours(entry)
+                if neighbour not in visited_entries
+            }
+        )
+    return list(visited_entries)

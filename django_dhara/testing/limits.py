@@ -18,7 +18,7 @@ from django_dhara.results import TaskResult
 from django_dhara.tasks import Call, registry
 from django_dhara.tasks.backends import backend_of
 
-#: The throttled keys and their seconds, for each open `assert_throttles()` block.
+#: The throttled keys and their durations in seconds, for each open `assert_throttles()` block.
 _recordings: dict[object, list[tuple[str, float]]] = {}
 
 
@@ -39,7 +39,7 @@ def assert_limited(call: Call | TaskResult, limit: AnyLimit | str | None = None,
         raise TypeError(f"assert_limited() takes task.bind(...) or the result of enqueue(), not {type(call).__name__}.")
     task = registry.resolve(call.task.module_path)
     keys = split_line(build_row(backend_of(task), Call(task, tuple(call.args), call.kwargs)).line or "")
-    if not any(_matches(each, limit, key) for each in keys):
+    if not any(_matches(limit_key, limit, key) for limit_key in keys):
         actual = ", ".join(map(_format_key, keys)) or "none"
         raise AssertionError(
             f"This call of {task.module_path} should be subject to {_format_limit(limit, key)}. "
@@ -61,12 +61,15 @@ def assert_throttles(
         AssertionError: the assertion fails. The message lists what was throttled.
     """
     __tracebackhide__ = True
-    with _recording_throttles() as throttled:
+    with _recording_throttles() as throttles:
         yield
     expected = None if seconds is None else rate_tokens.throttle_seconds(seconds)
-    if not any(_matches(each, limit, key) and expected in (None, delay) for each, delay in throttled):
+    if not any(_matches(throttled_key, limit, key) and expected in (None, delay) for throttled_key, delay in throttles):
         duration = "" if expected is None else f" for {expected:g} s"
-        actual = ", ".join(f"{_format_key(each)} for {delay:g} s" for each, delay in throttled) or "nothing"
+        actual = (
+            ", ".join(f"{_format_key(throttled_key)} for {delay:g} s" for throttled_key, delay in throttles)
+            or "nothing"
+        )
         raise AssertionError(
             f"The block should have throttled {_format_limit(limit, key)}{duration}. It throttled {actual}."
         )
@@ -75,19 +78,19 @@ def assert_throttles(
 @contextmanager
 def _recording_throttles() -> Iterator[list[tuple[str, float]]]:
     throttle = rate_tokens.throttle
-    throttled: list[tuple[str, float]] = []
+    throttles: list[tuple[str, float]] = []
 
     def record(alias: str, keys: Sequence[str], delay: Any) -> None:
         throttle(alias, keys, delay)
-        throttled.extend((each, rate_tokens.throttle_seconds(delay)) for each in keys)
+        throttles.extend((key, rate_tokens.throttle_seconds(delay)) for key in keys)
 
-    with mock.patch.object(rate_tokens, "throttle", record), mock.patch.dict(_recordings, {record: throttled}):
-        yield throttled
+    with mock.patch.object(rate_tokens, "throttle", record), mock.patch.dict(_recordings, {record: throttles}):
+        yield throttles
 
 
 @contextmanager
 def keeping_throttles() -> Iterator[None]:
-    """Repeat the block's throttles at its end. In a worker they survive a rollback, but in a TestCase they do not."""
+    """Reapply the block's throttles when it exits, so that they survive a rollback in a TestCase, as in a worker."""
     with mock.patch.object(rate_tokens, "throttle", wraps=rate_tokens.throttle) as throttle:
         yield
     for call in throttle.call_args_list:
@@ -96,9 +99,9 @@ def keeping_throttles() -> Iterator[None]:
 
 
 def record_throttle(keys: Sequence[str], delay: Any) -> None:
-    """Let the open `assert_throttles()` blocks see a throttle that is not passed to a backend."""
-    for throttled in _recordings.values():
-        throttled.extend((each, rate_tokens.throttle_seconds(delay)) for each in keys)
+    """Report a throttle to the open `assert_throttles()` blocks. This is for throttles that never reach a backend."""
+    for throttles in _recordings.values():
+        throttles.extend((key, rate_tokens.throttle_seconds(delay)) for key in keys)
 
 
 def _matches(limit_key: str, limit: AnyLimit | str | None, key: object) -> bool:
@@ -107,8 +110,8 @@ def _matches(limit_key: str, limit: AnyLimit | str | None, key: object) -> bool:
         return False
     if not isinstance(limit, AnyLimit):
         return limit in (None, name)
-    if declared := _find_declared_limit(name):
-        return limit.name in ("", name) and make_rule(limit) == make_rule(declared)
+    if declared_limit := _find_declared_limit(name):
+        return limit.name in ("", name) and make_rule(limit) == make_rule(declared_limit)
     return limit.name == name
 
 

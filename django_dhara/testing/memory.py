@@ -63,7 +63,8 @@ class Entry:
     awaits: str | None = None
     expires_at: datetime | None = None
     reason: str | None = None
-    #: Whether the task has ended and its followers have been enqueued, and whether its data has been erased since.
+    #: Whether the task has ended and the `@on` tasks that it triggers have been enqueued, and whether its data has been
+    #: erased since.
     is_followed: bool = False
     is_erased: bool = False
     #: `after` holds the tasks that this one waits for, `inputs` the ids of those whose results it receives, and `parts`
@@ -173,8 +174,8 @@ class Memory:
         release_and_run()  # tasks may have expired
         now = timezone.now()
         oldest = {entry.fifo_key: entry for entry in reversed(self.entries) if entry.is_released}
-        due = [entry for entry in self._pending_entries(unknown) if entry.run_at <= now]
-        ready = [entry for entry in due if entry.fifo_key is None or oldest[entry.fifo_key] is entry]
+        due_entries = [entry for entry in self._pending_entries(unknown) if entry.run_at <= now]
+        ready = [entry for entry in due_entries if entry.fifo_key is None or oldest[entry.fifo_key] is entry]
         # The sort is stable, so ties stay in the order they were enqueued.
         ready.sort(key=lambda entry: (-entry.claim.priority, entry.state is State.HELD, entry.run_at))
         return mark_running(ready[0], worker) if ready else None
@@ -230,8 +231,10 @@ class Memory:
         return timezone.now()
 
     def next_due(self, after: datetime, unknown: Collection[str]) -> timedelta | None:
-        due = min((entry.run_at for entry in self._pending_entries(unknown) if entry.run_at > after), default=None)
-        return None if due is None else max(due - timezone.now(), timedelta(0))
+        next_run_at = min(
+            (entry.run_at for entry in self._pending_entries(unknown) if entry.run_at > after), default=None
+        )
+        return None if next_run_at is None else max(next_run_at - timezone.now(), timedelta(0))
 
     def shift(self, back: timedelta) -> None:
         for entry in self.entries:

@@ -32,12 +32,13 @@ from django_dhara.states import QUEUED, Outcome, State
 
 #: Tasks claimed in a test get a long lease, because nothing renews it.
 LEASE_SECONDS = 86_400.0
-#: A task is set aside by postponing it for this long, since the claim statements cannot skip a single task.
+#: How long `set_aside()` postpones a task. Postponing is needed because the claim statements cannot skip a specific
+#: task.
 ASIDE = timedelta(days=365_000)
 
 
 class _ClaimerWithoutRates(LimitClaimer):
-    """Ignores rates, and by default throttles, so that a test's outcome does not depend on how fast it runs."""
+    """A claimer that ignores rates and, by default, throttles, so that test results do not depend on timing."""
 
     respects_throttles = False
 
@@ -103,10 +104,10 @@ class DatabaseStore:
 
     def _sweep(self) -> bool:
         """Expire overdue tasks and resolve finished dependencies. Returns whether any task changed."""
-        decided = expire(self._execute, self._backend.alias, limit=MAX_COUNT) + sweep_all(self._execute)
-        announce_decided(self._database, decided)
+        changes = expire(self._execute, self._backend.alias, limit=MAX_COUNT) + sweep_all(self._execute)
+        announce_decided(self._database, changes)
         erase_all(self._execute, self._backend.alias)
-        return bool(decided)
+        return bool(changes)
 
     def settle(self, run: Run, outcome: Outcome) -> State | None:
         ending = Ending(run.claim.id, run.claim.lease, outcome, run.seconds)
@@ -127,7 +128,7 @@ class DatabaseStore:
             Task.objects.using(self._database).filter(self._is_set_aside()).update(run_at=F("run_at") - ASIDE)
 
     def _is_set_aside(self) -> Q:
-        """Another task may have called `run_now()` for a task that was set aside, which gives it a new due time."""
+        """Return a condition for the tasks that are still set aside. `run_now()` may have rescheduled some of them."""
         return Q(id__in=self._set_aside, run_at__gt=Now() + ASIDE / 2)
 
     def follow(self, run: Run) -> None:
@@ -146,10 +147,12 @@ class DatabaseStore:
 
     def next_due(self, after: datetime, unknown: Collection[str]) -> timedelta | None:
         paused_queues = Queue.objects.using(self._database).filter(backend=self._backend.alias, paused_at__isnull=False)
-        waiting = self._queued_tasks().filter(run_at__gt=after).on_queues(self._queues or ())
-        waiting = waiting.exclude(function__in=unknown).exclude(queue__in=paused_queues.values("name"))
-        waiting = waiting.exclude(self._is_set_aside())
-        wait = waiting.order_by("run_at").annotate(wait=F("run_at") - Now()).values_list("wait", flat=True).first()
+        waiting_tasks = self._queued_tasks().filter(run_at__gt=after).on_queues(self._queues or ())
+        waiting_tasks = waiting_tasks.exclude(function__in=unknown).exclude(queue__in=paused_queues.values("name"))
+        waiting_tasks = waiting_tasks.exclude(self._is_set_aside())
+        wait = (
+            waiting_tasks.order_by("run_at").annotate(wait=F("run_at") - Now()).values_list("wait", flat=True).first()
+        )
         return None if wait is None else max(wait, timedelta(0))
 
     def shift(self, back: timedelta) -> None:

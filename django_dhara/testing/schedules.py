@@ -26,7 +26,7 @@ MAX_SLOTS = 10_000
 
 
 def fire(schedule: DjangoTask | str, /, *, backend: str | None = None) -> TaskResult:
-    """Enqueue the task of a schedule's next slot, as a worker does when the slot is due.
+    """Enqueue the task for a schedule's next slot (its next scheduled time), as a worker does when the slot is due.
 
     The function can read this slot from `context.slot`, and the previously fired one from `context.previous_slot`.
     Calling this again fires the following slot, even if the task has not finished.
@@ -44,7 +44,7 @@ def fire(schedule: DjangoTask | str, /, *, backend: str | None = None) -> TaskRe
     all_schedules = fireable_schedules(_backend_alias(schedule, backend))
     matches = _filter_schedules(all_schedules, schedule)
     if len(matches) != 1:
-        names = ", ".join(repr(each.name) for each in matches or all_schedules) or "none"
+        names = ", ".join(repr(candidate.name) for candidate in matches or all_schedules) or "none"
         problem = (
             "has several schedules; pass one of these names" if matches else "has no schedule; the known schedules are"
         )
@@ -86,10 +86,13 @@ def fire_all(
         else to_utc(since or timezone.now()) + parse_duration(until, "until")
     )
     if since is not None:
-        for each in matches:
-            each.go_to(to_utc(since))
-    slots = [(each, _slots_until(each, end)) for each in matches]
-    return sorted((fired for each, due in slots if due for fired in each.take(due)), key=lambda fired: fired[0])
+        for fireable in matches:
+            fireable.go_to(to_utc(since))
+    slots = [(match, _slots_until(match, end)) for match in matches]
+    return sorted(
+        (fired for match, due_slots in slots if due_slots for fired in match.take(due_slots)),
+        key=lambda fired: fired[0],
+    )
 
 
 def assert_scheduled(
@@ -106,13 +109,15 @@ def assert_scheduled(
     """
     __tracebackhide__ = True
     matches = [
-        each for each in fireable_schedules(_backend_alias(task, backend)) if each.function == _function_path(task)
+        schedule
+        for schedule in fireable_schedules(_backend_alias(task, backend))
+        if schedule.function == _function_path(task)
     ]
     if when is not None:
         args, kwargs = args or tuple(when.args), kwargs or dict(when.kwargs)
     encoded = encode_call(None, args, kwargs, max_bytes=50_000_000)
     arguments = {"args": encoded.args, "kwargs": encoded.kwargs} if args or kwargs else None
-    if not any(_schedule_matches(each, when, arguments) for each in matches):
+    if not any(_schedule_matches(schedule, when, arguments) for schedule in matches):
         expected = (
             _format_recurrence(when, arguments)
             if when
@@ -120,9 +125,12 @@ def assert_scheduled(
             if arguments
             else "a schedule"
         )
-        shown = "".join(f"\n  {each.name}: {_format_recurrence(each.recurrence, each.arguments)}" for each in matches)
+        listing = "".join(
+            f"\n  {schedule.name}: {_format_recurrence(schedule.recurrence, schedule.arguments)}"
+            for schedule in matches
+        )
         raise AssertionError(
-            f"{_function_path(task)} should have {expected}. It has {f'these:{shown}' if matches else 'none.'}"
+            f"{_function_path(task)} should have {expected}. It has {f'these:{listing}' if matches else 'none.'}"
         )
 
 
@@ -144,8 +152,8 @@ def _filter_schedules(schedules: Sequence[FireableSchedule], target: DjangoTask 
     if target is None:
         return list(schedules)
     if isinstance(target, str):
-        return [each for each in schedules if each.name == target]
-    return [each for each in schedules if each.function == target.module_path]
+        return [schedule for schedule in schedules if schedule.name == target]
+    return [schedule for schedule in schedules if schedule.function == target.module_path]
 
 
 def _slots_until(schedule: FireableSchedule, end: datetime) -> list[datetime]:
@@ -154,24 +162,24 @@ def _slots_until(schedule: FireableSchedule, end: datetime) -> list[datetime]:
     if first is None:
         return []
     slots = takewhile(lambda slot: slot <= end, chain([first], schedule.recurrence.upcoming(first)))
-    due = list(islice(slots, MAX_SLOTS + 1))
-    if len(due) > MAX_SLOTS:
+    due_slots = list(islice(slots, MAX_SLOTS + 1))
+    if len(due_slots) > MAX_SLOTS:
         raise ScheduleError(
             f"the schedule {schedule.name!r} has more than {MAX_SLOTS:,} slots up to {end}: use an earlier `until`."
         )
-    return due
+    return due_slots
 
 
 def _normalize_recurrence(when: Recurrence) -> Recurrence:
     """Normalize a recurrence for comparison, and drop its name and arguments."""
-    start, end = (None if each is None else to_utc(each) for each in (when.start, when.end))
+    start, end = (None if moment is None else to_utc(moment) for moment in (when.start, when.end))
     line, tz = when.line and validate_cron_line(when.line), when.tz or settings.TIME_ZONE
     return replace(when, line=line, tz=tz, start=start, end=end, name="", args=(), kwargs={})
 
 
 def _format_recurrence(when: Recurrence, arguments: dict[str, Any] | None) -> str:
     """Describe a recurrence in one line, with the options that differ from their defaults."""
-    values = {each.name: getattr(when, each.name) for each in fields(when) if each.name in _OPTION_DEFAULTS}
+    values = {field.name: getattr(when, field.name) for field in fields(when) if field.name in _OPTION_DEFAULTS}
     options = [f", {name}={value}" for name, value in values.items() if value != _OPTION_DEFAULTS[name]]
     rule = f"cron {when.line!r}" if when.line else f"every {when.interval}"
     return "".join([rule, *options, f" with {arguments}" if arguments and any(arguments.values()) else ""])

@@ -22,7 +22,7 @@ from django_dhara.run import isolation
 
 logger = logging.getLogger("django_dhara.testing")
 
-_METHODS = ("close", "on_commit", "savepoint_commit")
+_PATCHED_METHODS = ("close", "on_commit", "savepoint_commit")
 
 
 class TransactionGone(RuntimeError):
@@ -33,7 +33,7 @@ class TransactionGone(RuntimeError):
 
 
 class Shield:
-    """Wraps one call of user code, so that transactions that were open before it are still open and usable after it.
+    """Wraps one call to user code, and makes sure that any open transactions are still open and usable afterward.
 
     Without an open transaction (in a TransactionTestCase) it only does the cleanup that a worker does.
 
@@ -54,13 +54,13 @@ class Shield:
     @property
     def will_roll_back(self) -> bool:
         """Whether the function's changes will be rolled back in at least one database."""
-        return any(saved.is_broken or saved.is_left_open for saved in self._saved)
+        return any(saved_transaction.is_broken or saved_transaction.is_left_open for saved_transaction in self._saved)
 
     def call_hooks(self) -> None:
         """Call the remaining `on_commit` callbacks, which were registered in `atomic(savepoint=False)` blocks."""
-        for saved in self._saved:
-            if not saved.is_broken and not saved.is_left_open:
-                saved.call_hooks()
+        for saved_transaction in self._saved:
+            if not saved_transaction.is_broken and not saved_transaction.is_left_open:
+                saved_transaction.call_hooks()
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
         lost_aliases = [saved.connection.alias for saved in reversed(self._saved) if not saved.restore(self._function)]
@@ -89,19 +89,19 @@ class _SavedTransaction:
 
     @classmethod
     def of(cls, connection: BaseDatabaseWrapper) -> _SavedTransaction:
-        saved = cls(
+        saved_transaction = cls(
             connection,
             connection.savepoint(),  # an atomic() block here would make atomic(durable=True) fail
             len(connection.savepoint_ids),
             len(connection.atomic_blocks),
             len(connection.run_on_commit),
-            {name: connection.__dict__[name] for name in _METHODS if name in connection.__dict__},
+            {name: connection.__dict__[name] for name in _PATCHED_METHODS if name in connection.__dict__},
         )
         # Long-running tasks call close_old_connections(), which would close this connection because autocommit is off.
         connection.__dict__["close"] = lambda: None
-        connection.__dict__["on_commit"] = saved.on_commit
-        connection.__dict__["savepoint_commit"] = saved.savepoint_commit
-        return saved
+        connection.__dict__["on_commit"] = saved_transaction.on_commit
+        connection.__dict__["savepoint_commit"] = saved_transaction.savepoint_commit
+        return saved_transaction
 
     @property
     def is_dead(self) -> bool:
@@ -144,7 +144,7 @@ class _SavedTransaction:
     def restore(self, function: str) -> bool:
         """Restore the transaction as it was before the call. Returns False if it no longer exists."""
         connection = self.connection
-        for name in _METHODS:
+        for name in _PATCHED_METHODS:
             del connection.__dict__[name]
         connection.__dict__.update(self.methods)
         if self.is_dead:

@@ -1,4 +1,4 @@
-"""Simulates a worker's shutdown or a cancel in the middle of a run. `worker/claimed_runs.py` has the real ones."""
+"""Simulates a worker shutdown or a cancellation during a run. See `worker/claimed_runs.py` for the real behavior."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from django_dhara.run.execution import Run
 
 @dataclass(slots=True, eq=False)
 class SimulatedRun(Run):
-    """A run in a test."""
+    """The state of a task run that is simulated in a test."""
 
     #: True if the simulated worker has stopped without waiting for the function.
     is_interrupted: bool = False
@@ -21,7 +21,8 @@ class SimulatedRun(Run):
     cancel_coroutine: Callable[[], object] | None = None
 
 
-#: The runs in progress, which nest on `InlineBackend`. A context variable would not reach a function's own threads.
+#: The runs in progress. With `InlineBackend`, runs can be nested. This is not a context variable, because it must be
+#: visible in threads that the function starts.
 _runs: list[SimulatedRun] = []
 
 
@@ -61,7 +62,7 @@ def simulate_cancel(context: Context | None = None, /) -> None:
         RuntimeError: no task is running, and no context was given.
     """
     run = _find_run(context, "simulate_cancel")
-    if not run.claim.cancel_requested:  # a worker is told only about the first request
+    if not run.claim.cancel_requested:  # a worker is notified only of the first cancellation request
         run.canceled = run.claim.cancel_requested = True
         if run.cancel_coroutine is not None:
             run.cancel_coroutine()
@@ -69,7 +70,7 @@ def simulate_cancel(context: Context | None = None, /) -> None:
 
 @contextmanager
 def running(run: SimulatedRun) -> Iterator[None]:
-    """Make `run` the one that the simulations affect by default."""
+    """Make `run` the default target of `simulate_shutdown()` and `simulate_cancel()`."""
     _runs.append(run)
     try:
         yield

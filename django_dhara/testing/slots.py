@@ -52,7 +52,7 @@ def fireable_schedules(alias: str) -> Sequence[FireableSchedule]:
     backend = task_backends[alias]
     registry.discover()
     if isinstance(backend, MemoryBackend):
-        return [MemorySchedule(backend, each) for _, each in sorted(define.declared_schedules(alias).items())]
+        return [MemorySchedule(backend, schedule) for _, schedule in sorted(define.declared_schedules(alias).items())]
     if isinstance(backend, DharaBackend):
         return _database_schedules(backend)
     raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a django_dhara backend.")
@@ -86,14 +86,16 @@ class DatabaseSchedule:
         may_overlap = self._row.may_overlap
         self._set_next_slot(slots[0], may_overlap=True)  # fire even if the previous task has not ended
         execute, alias, now = sql.on(self._database), self._backend.alias, slots[-1]
-        due = tick.due_schedules(execute, alias, slots[0], limit=MAX_SCHEDULES)
-        matching = [each._replace(makes_up=len(slots)) for each in due if each.id == self._row.id]
-        started = tick.tick(execute, alias, self._backend.settings, now, matching)
+        due_schedules = tick.due_schedules(execute, alias, slots[0], limit=MAX_SCHEDULES)
+        matching_schedules = [
+            schedule._replace(makes_up=len(slots)) for schedule in due_schedules if schedule.id == self._row.id
+        ]
+        tick_result = tick.tick(execute, alias, self._backend.settings, now, matching_schedules)
         self._row.may_overlap = may_overlap
         self._row.save(using=self._database, update_fields=["may_overlap"])
-        for call in announcements.scheduled_task_signals(type(self._backend), self._database, started):
+        for call in announcements.scheduled_task_signals(type(self._backend), self._database, tick_result):
             call()
-        return self._read_fired_slots([task.id for task in started])
+        return self._read_fired_slots([task.id for task in tick_result])
 
     def _set_next_slot(self, slot: datetime | None, **columns: Any) -> None:
         """Set the row's next slot, without jitter, and any other columns."""
@@ -113,7 +115,7 @@ class DatabaseSchedule:
 
 
 class MemorySchedule:
-    """A schedule declared in code, on an in-memory backend. Its enqueued tasks determine its next slot."""
+    """A schedule declared in code, on an in-memory backend. Its next slot is derived from the tasks enqueued so far."""
 
     def __init__(self, backend: MemoryBackend, definition: define.Definition) -> None:
         self._backend, self._definition = backend, definition
@@ -142,5 +144,5 @@ class MemorySchedule:
     def _last_fired_slot(self, before: datetime | None = None) -> datetime | None:
         """Return the last slot for which a task was enqueued."""
         parsed = (parse_slot(json.loads(entry.claim.metadata or "{}")) for entry in self._backend.memory.entries)
-        slots = [each.slot for each in parsed if each is not None and each.schedule == self.name]
+        slots = [info.slot for info in parsed if info is not None and info.schedule == self.name]
         return max((slot for slot in slots if before is None or slot < before), default=None)

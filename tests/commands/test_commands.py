@@ -92,7 +92,7 @@ def test_any_other_exit_is_a_failure_with_the_output(then, code, message):
 
 def test_only_the_command_has_an_empty_stdin(monkeypatch):
     monkeypatch.setattr(sys, "stdin", io.StringIO("yes\nno\n"))
-    with pytest.raises(EOFError, match="cannot ask for input"):
+    with pytest.raises(EOFError, match="cannot prompt for input"):
         rehearse.call("a", then="ask")
     assert [input(), *sys.stdin] == ["yes", "no\n"]
 

@@ -228,7 +228,7 @@ def test_choices_arrive_as_their_values_unless_the_annotation_mentions_them():
 
 def test_strict_mode_accepts_whatever_comes_back_unchanged():
     assert receive(encode((ID, {1: b"a"}), strict=True).text) == (ID, {1: b"a"})
-    with pytest.raises(PayloadError, match="tuple comes back as"):
+    with pytest.raises(PayloadError, match="tuple would be stored as"):
         encode((1, 2), strict=True)
 
 

@@ -80,4 +80,4 @@ def test_options_among_the_arguments_belong_to_using(dhara_manual):
 
 def test_no_remedy_is_given_for_a_name_that_exists():
     for thing in (type(add), TaskResult, Context):
-        assert not set(celery_hints._ATTRIBUTES[thing.__name__]) & {*dir(thing)}
+        assert not set(celery_hints._ATTRIBUTE_HINTS[thing.__name__]) & {*dir(thing)}
