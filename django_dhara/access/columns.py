@@ -1,7 +1,7 @@
-"""Reads JSON columns as text for display, without their type notes or the private part of a payload.
+"""Reads JSON columns as text for display, leaving out type information and the private part of a payload.
 
-Notes mean nothing to a reader, and they can contain dictionary keys that `REDACT` would hide. PostgreSQL removes them,
-so that the text may be truncated, and does not have to be parsed.
+Type information is of no use to a reader, and can contain dictionary keys that `REDACT` would hide. It is removed in
+SQL, so that the text can be truncated and does not have to be parsed in Python.
 """
 
 from __future__ import annotations

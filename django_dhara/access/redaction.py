@@ -42,7 +42,7 @@ def redact_arguments(function: str, text: str) -> DisplayedArguments:
 
     Args:
         function: the dotted path of the task's function.
-        text: the payload as JSON text. It may be truncated only if redaction is off.
+        text: the payload as JSON text. If redaction is on, the text must not be truncated.
     """
     if not is_redacting():
         return DisplayedArguments(text)
@@ -60,13 +60,13 @@ def redact_event_arguments(subscribers: Iterable[str], text: str) -> DisplayedAr
     """
     if not is_redacting():
         return DisplayedArguments(text)
-    redacted = DisplayedArguments("", is_redacted=True, is_hidden=True)
+    result = DisplayedArguments("", is_redacted=True, is_hidden=True)
     for function in subscribers:
-        redacted = redact_arguments(function, text)
-        if redacted.is_hidden:
+        result = redact_arguments(function, text)
+        if result.is_hidden:
             break
-        text = redacted.text
-    return redacted
+        text = result.text
+    return result
 
 
 def _apply_redaction(function: str, text: str) -> Any:
@@ -85,7 +85,7 @@ def _function_names(function: str) -> list[str]:
     """Return all names of a function. After a rename, the stored name may differ from the one `REDACT` expects.
 
     Raises:
-        ImportError: the function is not known, and a `tasks` module that may declare its name cannot be imported.
+        ImportError: the function is not registered, and a `tasks` module that might define it failed to import.
     """
     if registry.known(function) is None:
         registry.discover_all()

@@ -61,7 +61,7 @@ def create(
         The `Token` row and the secret. The secret is not stored, so it cannot be retrieved later.
 
     Raises:
-        ValueError: a name, a scope or a queue is not valid.
+        ValueError: the name, a scope or a queue is invalid.
     """
     check_text(name, "name", max_length=MAX_NAME_LENGTH)
     if not scopes or not set(scopes) <= set(SCOPES):
@@ -130,8 +130,8 @@ def _record_use(row: Token) -> None:
     is_due = Q(used_at__isnull=True) | Q(used_at__lt=Now() - Value(_USED_AT_INTERVAL))
     rows = Token.objects.using(alias())
     with transaction.atomic(using=alias()):
-        unlocked = rows.filter(is_due, pk=row.pk).select_for_update(skip_locked=True)
-        rows.filter(pk__in=unlocked.values("pk")).update(used_at=Now())
+        unlocked_rows = rows.filter(is_due, pk=row.pk).select_for_update(skip_locked=True)
+        rows.filter(pk__in=unlocked_rows.values("pk")).update(used_at=Now())
 
 
 def revoke(pk: int) -> bool:

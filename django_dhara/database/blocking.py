@@ -1,4 +1,4 @@
-"""Makes the error for a blocking call in async code name the call's asynchronous form.
+"""Improves the error raised by a blocking call in async code, so that it suggests the async alternative.
 
 Django raises `SynchronousOnlyOperation` when a query runs on an event loop. Only its message is changed here, so calls
 that need no database, such as those of the test backends, keep working in async code.
@@ -17,10 +17,11 @@ R = TypeVar("R")
 
 
 def blocking(async_name: str | None = None) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """Decorate a public function that queries the database. If such calls are nested, the error names the outermost.
+    """Decorate a public function that queries the database. If such calls are nested, the error message names the
+    outermost function.
 
     Args:
-        async_name: the name of the function's asynchronous form, if it has one.
+        async_name: the name of the function's async version, if it has one.
     """
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
@@ -41,5 +42,5 @@ def blocking(async_name: str | None = None) -> Callable[[Callable[P, R]], Callab
 
 
 def explain(error: SynchronousOnlyOperation, call: str, remedy: str) -> None:
-    """Replace the error's message. Hot paths call this from their own `except` clause, which costs them nothing."""
+    """Rewrite the error's message. Hot paths call this from an `except` clause, to avoid the decorator's overhead."""
     error.args = (f"You cannot use {call} in an async context, because it blocks. Use `{remedy}` instead.",)

@@ -17,8 +17,8 @@ def has_link(owner: str, kind: str, status: int) -> str:
                  ORDER BY upstream_id DESC LIMIT 1) IS NOT NULL)"""
 
 
-#: Whether a failure handler is still waiting for a set or step that the row `link` belongs to. This is evaluated for
-#: each dead member of a set, so it checks only a limited number of the tasks that wait for the set.
+#: SQL condition: a failure handler is still waiting for the set or workflow step that the row `link` belongs to. This
+#: is evaluated for each dead member of a set, so it checks only a limited number of the tasks that wait for the set.
 _HAS_HELD_HANDLER = """EXISTS (
             WITH RECURSIVE ancestor(id) AS (
                 SELECT link.owner_id
@@ -33,7 +33,7 @@ _HAS_HELD_HANDLER = """EXISTS (
               AND (SELECT state = 'HELD' AND awaits = 'dead' FROM dhara_task WHERE id = up.owner_id))"""
 #: Whether a finished task must be kept. Pruning, discarding and deleting all check this. A task is kept while:
 #:
-#: - A link to it does not record its outcome yet, or its parts are unfinished. A missing row would count as canceled.
+#: - Its outcome is not recorded in a link yet, or it has unfinished subtasks. (A missing row would count as canceled.)
 #: - It is DEAD, and a failure handler that waits for it, directly or through a set or step, has not been released.
 #: - Its result is an argument of a task that has not completed, and so may still run or be revived. This does not apply
 #:   if it has failed and that failure prevents the other task from starting.
@@ -57,13 +57,14 @@ IS_NEEDED = f"""(EXISTS (
       AND CASE WHEN child.state <> 'COMPLETED' AND pg_column_size(child.payload) < 500
                THEN child.payload ? 'ended' AND NOT child.payload ? 'types' END
     OFFSET 0))"""
-#: The links that are deleted with a task: those that it owns and, if it has succeeded, those that make it a member of a
-#: set or a part of another task.
+#: Selects the links to delete along with a task. These are the links that the task owns and, if it has succeeded, the
+#: links that make it a member of a set or a subtask of another task.
 OWN_LINKS = f"""SELECT ctid FROM dhara_link WHERE {ANY_STATUS} AND owner_id = dhara_task.id
     UNION ALL
     SELECT ctid FROM dhara_link WHERE upstream_id = dhara_task.id AND kind = 'PART' AND status + 0 = {COMPLETED}
     OFFSET 0"""
-#: A CTE that deletes those links. The statement must define the CTEs `deleted` and `own` (each task's `OWN_LINKS`).
+#: A CTE that deletes the links of deleted tasks. The statement must define the CTEs `deleted` and `own` (each task's
+#: `OWN_LINKS`).
 UNLINK = """, unlinked AS (
     DELETE FROM dhara_link WHERE ctid = ANY (ARRAY(SELECT place FROM own WHERE id IN (SELECT id FROM deleted)))
 )"""

@@ -1,7 +1,7 @@
 """Locks many tasks for one transaction, without the risk of a deadlock.
 
 A transaction that waits for one row while it holds others can deadlock with a transaction that locks them in another
-order, such as a bulk change or a user's enqueue. So this module waits for a row only while it holds no locks. If a
+order, such as a bulk change or a call to `enqueue()`. So this module waits for a row only while it holds no locks. If a
 later row stays locked, it releases all of its locks and starts again.
 """
 
@@ -19,8 +19,8 @@ from django_dhara.database import sql
 
 Strength = Literal["UPDATE", "NO KEY UPDATE"]
 
-#: The pause, in seconds, before each attempt to lock the remaining rows. Workers lock a row for only one statement, so
-#: these pauses are long enough to wait for them.
+#: The pause, in seconds, before each attempt to lock the remaining rows. A worker holds a row lock for only one
+#: statement, so short pauses are enough.
 PAUSES = (0.0, 0.0, 0.005, 0.02, 0.05, 0.1)
 
 _LOCK_ONE = "/* dhara:lock_one */ SELECT true FROM dhara_task WHERE id = %(id)s FOR {}"
@@ -61,7 +61,7 @@ def lock_more(database: str, ids: list[UUID], strength: Strength) -> None:
 
 
 def _lock_available_rows(execute: sql.Execute, ids: list[UUID], strength: Strength) -> list[UUID]:
-    """Lock the rows that are free, and return the ids of those that other transactions still hold."""
+    """Lock the available rows, and return the ids of the rows that are still locked by other transactions."""
     for seconds in PAUSES:
         if ids:
             sleep(seconds)

@@ -43,7 +43,8 @@ _NOTIFY = "SELECT pg_notify(%(channel)s, queue) FROM unnest(%(queues)s::text[]) 
 _NOTIFY_ONE = "SELECT pg_notify(%(channel)s, %(queue)s)"
 _NOTIFY_TASK = f"{_NOTIFY_ONE}, pg_notify(%(channel)s, %(task)s)"
 _TOKEN_PREFIX = "\x01"
-#: Workers of the first release ignore this notification, because it looks like another worker's test token.
+#: Workers that run Dhara's first release ignore this notification, because they mistake it for another worker's test
+#: token.
 _TASK_PREFIX = f"{_TOKEN_PREFIX}task "
 
 _last_sent_at: dict[tuple[str, str], float] = {}
@@ -66,19 +67,19 @@ def send(database: str, alias: str, queues: Iterable[str], *, prepare: bool = Fa
         only_task: the task's id, if the transaction enqueued only one task.
     """
     now = monotonic()
-    due = [queue for queue in queues if now - _last_sent_at.get((alias, queue), -1.0) >= QUIET_SECONDS]
-    if not due:
+    due_queues = [queue for queue in queues if now - _last_sent_at.get((alias, queue), -1.0) >= QUIET_SECONDS]
+    if not due_queues:
         return
-    if now - _last_sent_at.get((alias, due[0]), -1.0) < 1.5 * QUIET_SECONDS:
+    if now - _last_sent_at.get((alias, due_queues[0]), -1.0) < 1.5 * QUIET_SECONDS:
         only_task = ""  # tasks are arriving steadily, so this is unlikely to be the only one waiting
     if len(_last_sent_at) > 10_000:
         _last_sent_at.clear()
-    _last_sent_at.update({(alias, queue): now for queue in due})
-    send_on(sql.on(database, prepare=prepare), alias, due, only_task)
+    _last_sent_at.update({(alias, queue): now for queue in due_queues})
+    send_on(sql.on(database, prepare=prepare), alias, due_queues, only_task)
 
 
 def send_on(execute: Execute, alias: str, queues: Iterable[str], only_task: str = "") -> None:
-    """Wake the workers of these queues through `execute`, which may belong to a worker's own session."""
+    """Wake the workers of these queues by sending NOTIFY with `execute`, which may use a worker's session."""
     match list(queues):
         case [queue] if only_task:
             execute(_NOTIFY_TASK, {"channel": channel(alias), "queue": queue, "task": _TASK_PREFIX + only_task})

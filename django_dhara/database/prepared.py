@@ -1,4 +1,4 @@
-"""Runs enqueues, and no other queries, as prepared statements on Django's connection; see `PREPARED_ENQUEUES`."""
+"""Runs the queries that enqueue tasks as prepared statements on Django's connection; see `PREPARED_ENQUEUES`."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def run(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[
 def number_parameters(statement: str) -> tuple[str, list[str]]:
     """Convert named parameters to $1, $2, ..., and return the new statement and the names in order.
 
-    psycopg can do this itself, but it parses a statement of more than 4 kB again on every call.
+    psycopg can do this itself, but it does not cache the result for statements longer than 4 kB.
     """
     names = list(dict.fromkeys(filter(None, re.findall(r"%%|%\((\w+)\)s", statement))))
     return statement % {name: f"${number}" for number, name in enumerate(names, 1)}, names

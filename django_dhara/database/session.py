@@ -211,12 +211,12 @@ class _Connection(psycopg.Connection[Any]):
 
 
 def _enforce_deadline(session: Session, gen: Any) -> Any:
-    """Wrap psycopg's generator and end it at the deadline. psycopg resumes it every 0.1 s while nothing arrives."""
-    since = monotonic()
+    """Wrap psycopg's generator to enforce the deadline. While it waits, psycopg resumes the generator every 0.1 s."""
+    started_at = monotonic()
     try:
         ready = yield next(gen)
         while True:
-            if not ready and session.is_overdue(since):
+            if not ready and session.is_overdue(started_at):
                 raise _DeadlineExceeded(f"no response within {session.deadline_seconds:g} s")
             ready = yield gen.send(ready)
     except StopIteration as end:
@@ -229,19 +229,19 @@ def _connect(session: Session) -> _Connection:
         parameters: dict[str, Any] = connections[session.alias].get_connection_params()
     except ImproperlyConfigured:
         raise
-    except Exception as error:  # the service's client may raise anything
+    except Exception as error:  # the service's client library may raise any exception
         raise Disconnected(_one_line(error)) from error
     parameters |= {"cursor_factory": psycopg.Cursor, "prepare_threshold": 5, "application_name": session.name}
     if session.dsn:
         parameters = {"conninfo": session.dsn, "application_name": session.name, "context": parameters["context"]}
     try:
-        configured = conninfo_to_dict(session.dsn) if session.dsn else parameters
-        parameters |= _timeout_parameters(configured, session.deadline_seconds)
+        user_parameters = conninfo_to_dict(session.dsn) if session.dsn else parameters
+        parameters |= _timeout_parameters(user_parameters, session.deadline_seconds)
         connection = _Connection.connect(autocommit=True, **parameters)
     except (psycopg.Error, OSError) as error:
         raise Disconnected(_one_line(error)) from error
     connection.session = session
-    # Django's own loader is written in Python and would take most of the time of a claim; see
+    # Django's own timestamp loader is written in Python and would account for most of the time that a claim takes; see
     # `results.to_django_datetime`.
     connection.adapters.register_loader("timestamptz", TimestamptzLoader)
     return connection
@@ -256,12 +256,12 @@ def serializable_parameters(alias: str, seconds: float) -> dict[str, str | int]:
         seconds: the connection timeout.
     """
     try:
-        configured = connections[alias].get_connection_params()
+        user_parameters = connections[alias].get_connection_params()
     except Exception:  # noqa: BLE001 - a custom database engine may raise any exception
         return {}
     return {
         name: value
-        for name, value in {**configured, **_timeout_parameters(configured, seconds)}.items()
+        for name, value in {**user_parameters, **_timeout_parameters(user_parameters, seconds)}.items()
         if type(value) in (str, int)
     }
 
@@ -274,12 +274,12 @@ def _timeout_parameters(configured: Mapping[str, Any], seconds: float) -> dict[s
     """
     hosts = str(configured.get("host") or configured.get("hostaddr") or "").count(",") + 1
     max_timeout, configured_timeout = max(2, int(seconds / hosts)), str(configured.get("connect_timeout") or 0)
-    extra: dict[str, Any] = {name: value for name, value in _KEEPALIVES.items() if name not in configured}
+    extra_parameters: dict[str, Any] = {name: value for name, value in _KEEPALIVES.items() if name not in configured}
     if configured_timeout.isdecimal():  # otherwise psycopg reports the invalid value
-        extra["connect_timeout"] = min(int(configured_timeout) or max_timeout, max_timeout)
+        extra_parameters["connect_timeout"] = min(int(configured_timeout) or max_timeout, max_timeout)
     if hosts > 1 and not configured.get("target_session_attrs"):
-        extra["target_session_attrs"] = "read-write"
-    return extra
+        extra_parameters["target_session_attrs"] = "read-write"
+    return extra_parameters
 
 
 def _configure_session(connection: _Connection) -> None:
@@ -294,8 +294,8 @@ def _configure_session(connection: _Connection) -> None:
         raise psycopg.OperationalError("the server is a read-only standby")
     session.is_pooled = pid != connection.info.backend_pid  # a pooler reports a different process id than the server
     if session.is_pooled:
-        # A pooler would leak our settings to other clients, so change none. If its sessions use an isolation level
-        # stricter than READ COMMITTED, statements will need more retries.
+        # Leave the settings unchanged, because a pooler would leak them to other clients. If the pooler's sessions use
+        # an isolation level stricter than READ COMMITTED, statements will need more retries.
         session.prepares = False
         return
     if isolation != "read committed":

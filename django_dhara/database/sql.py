@@ -1,8 +1,9 @@
 """Compiles querysets to SQL text, so that the ORM and hand-written statements share one definition of a condition.
 
-A claim is `Task.objects.ready()...select_for_update(skip_locked=True)` inside a materialized CTE under `UPDATE ...
-RETURNING`. The queryset is compiled once. Values that change from call to call are `Placeholder`s. All others become
-literals, because the planner uses a partial index only if literals match its condition.
+For example, the claim statement is `Task.objects.ready()...select_for_update(skip_locked=True)` inside a materialized
+CTE under `UPDATE ... RETURNING`. The queryset is compiled once. Values that change from call to call are
+`Placeholder`s. All others become literals, because the planner uses a partial index only if literals match its
+condition.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ def compile_queryset(queryset: models.QuerySet[Any], alias: str, *, limit: str |
     """
     if limit is not None:
         queryset = queryset[:_LIMIT]
-    # select_for_update() requires an open transaction. The final statement is a transaction of its own.
+    # select_for_update() requires an open transaction. The compiled statement later runs in its own transaction.
     connection: Any = connections[alias].copy()
     connection.get_autocommit = lambda: False
     statement, values = queryset.query.get_compiler(connection=connection).as_sql()
@@ -82,7 +83,7 @@ def array(values: Sequence[object]) -> str:
         values: None, strings, numbers, UUIDs, datetimes or bytes.
     """
     types = set(map(type, values))
-    if types <= {type(None)}:  # most columns have no values, or values of one type that need no escapes
+    if types <= {type(None)}:  # most columns are all NULL, or have one type that needs no escaping
         return "{" + ",".join(["NULL"] * len(values)) + "}"
     if types == {UUID}:  # faster than calling str() on each UUID
         return "{" + b"".join([id_.int.to_bytes(16) for id_ in cast("Sequence[UUID]", values)]).hex(",", 16) + "}"
@@ -179,12 +180,12 @@ def time_limit(alias: str, seconds: float, **settings: str) -> Iterator[None]:
     is_nested = connections[alias].in_atomic_block
     try:
         with transaction.atomic(using=alias):
-            previous = _set_local(
+            previous_values = _set_local(
                 alias, {"statement_timeout": f"{round(seconds * 1000)}ms", **settings}, _SHORTER_TIMEOUT
             )
             yield
             if is_nested:  # otherwise the settings are reset when the transaction ends
-                _set_local(alias, previous, "%(statement_timeout)s::text")
+                _set_local(alias, previous_values, "%(statement_timeout)s::text")
     except OperationalError as error:
         if getattr(error.__cause__, "sqlstate", None) != "57014":
             raise

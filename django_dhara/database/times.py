@@ -9,5 +9,5 @@ from django.utils import timezone
 
 def to_utc(when: datetime) -> datetime:
     """Convert a datetime to UTC. A naive datetime, as used without USE_TZ, is interpreted in TIME_ZONE."""
-    aware = timezone.make_aware(when, timezone.get_default_timezone()) if timezone.is_naive(when) else when
-    return aware.astimezone(UTC)
+    aware_time = timezone.make_aware(when, timezone.get_default_timezone()) if timezone.is_naive(when) else when
+    return aware_time.astimezone(UTC)

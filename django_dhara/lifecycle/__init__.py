@@ -1,4 +1,4 @@
-"""The statements that change a task. Each change of state in `states.py` has one function.
+"""The statements that change a task. There is one function for each state transition in `states.py`.
 
 Only this package, `limits/claim.py` (held -> running) and `flows/release.py` (the end of a wait) change a task's state.
 
@@ -16,7 +16,7 @@ Only this package, `limits/claim.py` (held -> running) and `flows/release.py` (t
     remove.py      deletes finished tasks
     retention.py   erases and deletes the tasks that have `erase` or `keep`
     prune_cursor.py  lets the pruner skip the tasks that have a long `keep`
-    pins.py        protects the dependencies of a new task from deletion until the enqueue commits
+    pins.py        protects the dependencies of a new task from deletion until the new task is committed
     followers.py   enqueues the `@on` followers when any of the above ends a task
     held.py        shared definitions for HELD tasks
     contents.py    reads the large columns of claimed tasks

@@ -96,8 +96,8 @@ FROM held WHERE task.id = held.id AND task.state IN ('PENDING', 'HELD')
 RETURNING task.id, 'hastened', task.backend, task.queue
 """
 
-#: The SQL template for changing a pending or held task. The condition `applies` excludes tasks that already have the
-#: new value.
+#: The SQL template for changing a pending or held task. The placeholder `applies` is a condition that excludes tasks
+#: that already have the new value.
 _MOVE = """/* dhara:{verb} */
 WITH held AS MATERIALIZED (
     SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND {applies}
@@ -205,8 +205,8 @@ def revive_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
     worker claims the task in between.
     """
     tally = _apply_change(execute, _REVIVE, list(ids), "state IN ('DEAD', 'CANCELED')", wait=wait)
-    if len(revived := tally.changed.get("revived", ())) > 1 and supports_held_tasks(execute):
-        wait_for_revived(execute, revived)
+    if len(revived_ids := tally.changed.get("revived", ())) > 1 and supports_held_tasks(execute):
+        wait_for_revived(execute, revived_ids)
     return tally
 
 
@@ -243,28 +243,34 @@ def snooze_all(execute: Execute, ids: Iterable[UUID], *, seconds: float, wait: b
 def delete_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
     """Delete finished tasks with their attempts, unless other tasks still need them. See `cancel_all` for `wait`.
 
-    A DEAD task that is still needed is "discarded": its row stays, but nothing waits for its success any longer.
+    A DEAD task that is still needed is "discarded": its row is kept, but other tasks stop waiting for it to succeed.
     """
-    has_links, remaining = supports_held_tasks(execute), set(ids)
-    applies = f"{_IS_FINISHED} AND {IS_REMOVABLE}" if has_links else _IS_FINISHED
-    lock_query = _TO_DELETE.format(applies=applies, skip_locked="" if wait else "SKIP LOCKED")
-    deleted, discarded, *_ = remove(execute, "delete", lock_query, {"id": list(remaining)}, has_links=has_links)
-    if deleted and (kept := remaining.difference(deleted)):  # only the deleted tasks may have needed these
-        second_pass = remove(execute, "delete", lock_query, {"id": list(kept)}, has_links=has_links)
-        deleted, discarded = (
-            deleted + second_pass.deleted,
-            list({*discarded, *second_pass.discarded}.difference(second_pass.deleted)),
+    has_links, candidate_ids = supports_held_tasks(execute), set(ids)
+    deletable_condition = f"{_IS_FINISHED} AND {IS_REMOVABLE}" if has_links else _IS_FINISHED
+    lock_query = _TO_DELETE.format(applies=deletable_condition, skip_locked="" if wait else "SKIP LOCKED")
+    deleted_ids, discarded_ids, *_ = remove(
+        execute, "delete", lock_query, {"id": list(candidate_ids)}, has_links=has_links
+    )
+    if deleted_ids and (kept_ids := candidate_ids.difference(deleted_ids)):  # these may be deletable now
+        second_pass = remove(execute, "delete", lock_query, {"id": list(kept_ids)}, has_links=has_links)
+        deleted_ids, discarded_ids = (
+            deleted_ids + second_pass.deleted,
+            list({*discarded_ids, *second_pass.discarded}.difference(second_pass.deleted)),
         )
     tally = Tally(
-        {action: changed_ids for action, changed_ids in (("deleted", deleted), ("discarded", discarded)) if changed_ids}
+        {
+            action: changed_ids
+            for action, changed_ids in (("deleted", deleted_ids), ("discarded", discarded_ids))
+            if changed_ids
+        }
     )
-    if remaining := remaining.difference(deleted, discarded):
-        _count_unchanged(execute, tally, applies, {"id": list(remaining)})
+    if candidate_ids := candidate_ids.difference(deleted_ids, discarded_ids):
+        _count_unchanged(execute, tally, deletable_condition, {"id": list(candidate_ids)})
     return tally
 
 
 def copy_all(execute: Execute, copies: Mapping[UUID, UUID], *, wait: bool = False) -> Tally:
-    """Enqueue the calls of dead or canceled tasks again, as new tasks. The old task is the parent of its copy.
+    """Enqueue copies of dead or canceled tasks. The original task becomes the parent of its copy.
 
     The idempotency key of the copy consists of the id of the old task and the number of its last lease. So concurrent
     requests create only one copy. While that copy exists, the task can be copied again only after another run.
@@ -296,8 +302,8 @@ def _apply_change(
         changed_ids.add(id_)
         if queue is not None:
             tally.wake.add((backend, queue))
-    if unchanged := [id_ for id_ in ids if id_ not in changed_ids]:
-        _count_unchanged(execute, tally, applies.format(**fragments), {**parameters, "id": unchanged})
+    if unchanged_ids := [id_ for id_ in ids if id_ not in changed_ids]:
+        _count_unchanged(execute, tally, applies.format(**fragments), {**parameters, "id": unchanged_ids})
     return tally
 
 

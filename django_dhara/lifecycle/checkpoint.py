@@ -21,7 +21,7 @@ def can_write_checkpoint(execute: Execute) -> bool:
     return bool(is_possible)
 
 
-#: COMPLETED is accepted too, because an atomic run may have settled its task earlier in this transaction.
+#: The task may also be COMPLETED, because an atomic run may have settled its task earlier in this transaction.
 _WRITE = """/* dhara:checkpoint */
 UPDATE dhara_task SET checkpoint = %(checkpoint)s::text::jsonb
 WHERE id = %(id)s AND lease = %(lease)s AND worker_id = %(worker)s AND state IN ('RUNNING', 'COMPLETED')

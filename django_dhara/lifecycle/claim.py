@@ -37,7 +37,7 @@ class Claim:
     function: str
     queue: str
     priority: int
-    payload: str = field(repr=False)  # error reports show local variables, and this may have a private part
+    payload: str = field(repr=False)  # may contain private data, which must not appear in error reports
     failures: int
     lost: int
     interrupted: int
@@ -52,7 +52,7 @@ class Claim:
     run_at: datetime
     started_at: datetime
     attempted_at: datetime
-    #: The seconds between the task becoming due and being claimed.
+    #: How long the task was due before it was claimed, in seconds.
     waited: float
     #: Earlier failed and lost runs, as JSON: [[error class, traceback, worker], ...], or None if there are none. Older
     #: tracebacks are left empty if the total size exceeds `TRACEBACK_BYTES`.
@@ -113,7 +113,7 @@ class ClaimResult(NamedTuple):
 
     `claims` are the claimed tasks, in the order in which to start them. `orders` are the commands for this worker.
     `due_in` is the number of seconds until the next task is due. `view` should be passed to the worker's next claim,
-    which then skips the part of the index in which no task was pending.
+    which can then skip the part of the index that had no pending tasks.
     """
 
     claims: list[Claim]
@@ -130,8 +130,11 @@ class QueueSelection:
     queues: tuple[str, ...] = ()
     exclude: tuple[str, ...] = ()
 
-    def takes(self, queue: str) -> bool:
+    def includes(self, queue: str) -> bool:
         return (not self.queues or queue in self.queues) and queue not in self.exclude
+
+    # Old names, kept for backward compatibility.
+    takes = includes
 
 
 def claim(
@@ -155,7 +158,7 @@ def claim(
 
     Args:
         limit: if 0, only the commands are read.
-        suspects: the maximum number of claimed tasks that have had a lost run, and so may have killed a worker.
+        suspects: the maximum number of suspects (tasks that may have crashed a worker) to claim.
         lease_seconds: the length of the new leases.
         unknown: paths of functions that this process does not have. Their tasks are left for other workers.
         view: the `view` of an earlier claim. It keeps the scan cheap while PostgreSQL cannot remove the index entries
@@ -177,8 +180,8 @@ def claim(
     if notes:
         parameters["lowest"] = notes.lowest_priority
     rows = execute(statement, {**parameters, "worker": worker, "lease": lease_seconds, "max_lost": max_lost})
-    claimed = _parse_claim_rows(rows, notes)
-    return claimed if limit else claimed._replace(view=view)
+    result = _parse_claim_rows(rows, notes)
+    return result if limit else result._replace(view=view)
 
 
 class DueTask(NamedTuple):
@@ -221,8 +224,8 @@ def _parse_claim_rows(rows: Sequence[tuple[Any, ...]], notes: ClaimNotes | None)
     """Parse the rows of a claim: one for each claimed task, plus a summary row with commands and scan positions."""
     [(summary_json, since, places, now)] = [row[:4] for row in rows if row[0] is not None]
     claims: list[Any] = [Claim(*row[4:]) for row in rows if row[0] is None]
-    for each in claims:
-        each.run_at, each.started_at, each.attempted_at = each.run_at or each.enqueued_at, each.started_at or now, now
+    for task in claims:
+        task.run_at, task.started_at, task.attempted_at = task.run_at or task.enqueued_at, task.started_at or now, now
     claims.sort(key=lambda claim: (-claim.priority, claim.run_at, claim.id.int))
     summary = json.loads(summary_json)
     if notes:
@@ -373,8 +376,8 @@ SELECT jsonb_build_object(
 _STATEMENT = f"/* dhara:claim */ {_CHOSEN},\n{_CLAIMED}"
 _DUE = f"/* dhara:due */ {_CHOSEN} SELECT id, function, queue FROM dhara_task JOIN chosen USING (id)"
 
-#: Expired and paused tasks are claimed like any others, because skipping them would slow down every later claim. The
-#: run then cancels or holds the task instead of starting it.
+#: Expired and paused tasks are claimed like any other task, because skipping them would slow down every later claim.
+#: The worker then cancels the task or puts it on hold instead of starting it.
 MUST_NOT_START = {
     "is_expired": """(task.expires_at <= statement_timestamp()
                       AND coalesce(task.started_at = statement_timestamp(), true)) IS TRUE""",
@@ -424,18 +427,20 @@ def _build_due_statement(alias: str, *, has_queue_list: bool) -> str:
 
 
 def _ready_queryset() -> Any:
-    ready = Task.objects.ready().filter(
+    ready_tasks = Task.objects.ready().filter(
         _opaque_exclude("function = ANY (%(unknown)s::text[])"), backend=text("%(backend)s")
     )
-    return ready.values_list("id", "queue", "priority", "run_at")
+    return ready_tasks.values_list("id", "queue", "priority", "run_at")
 
 
 def _build_sql_fragments(ready: Any, alias: str, *, has_queue_list: bool) -> dict[str, str]:
-    suspect = ready.suspects().filter(condition(f"coalesce({IS_OPEN.format(queue='queue')}, true)"))
+    suspect_tasks = ready.suspects().filter(condition(f"coalesce({IS_OPEN.format(queue='queue')}, true)"))
     suspicion = suspicion_level_sql("dhara_task")
-    suspect = suspect.annotate(suspicion=number(suspicion)).filter(_opaque_exclude(f"{suspicion} > %(suspicion)s::int"))
+    suspect_tasks = suspect_tasks.annotate(suspicion=number(suspicion)).filter(
+        _opaque_exclude(f"{suspicion} > %(suspicion)s::int")
+    )
     if has_queue_list:
-        suspect = suspect.filter(condition("queue = ANY (%(queues)s::text[])"))
+        suspect_tasks = suspect_tasks.filter(condition("queue = ANY (%(queues)s::text[])"))
     return {
         "lanes": NAMED_QUEUE_LANES if has_queue_list else ALL_QUEUE_LANES,
         "in_ready_index": IN_READY_INDEX,
@@ -444,7 +449,7 @@ def _build_sql_fragments(ready: Any, alias: str, *, has_queue_list: bool) -> dic
         "tasks_of_full_share": _lane_tasks_sql(
             ready, alias, "full_share", "(run_at, id) > (full_share.run_at, full_share.id)", limit="full_share.room"
         ),
-        "suspect": compile_queryset(suspect, alias, limit="%(suspects)s"),
+        "suspect": compile_queryset(suspect_tasks, alias, limit="%(suspects)s"),
         "suspects": at_most_one_repeated_sql("suspect", "id, priority, run_at, false"),
     }
 
@@ -459,7 +464,8 @@ def _opaque_exclude(text_: str) -> Any:
 
 
 def _lane_tasks_sql(ready: Any, alias: str, lane: str, start_condition: str, *, limit: str) -> str:
-    """Return SQL that selects the ready tasks for the current row of the CTE `lane`, from `start_condition` on."""
+    """Return SQL that selects the ready tasks of one queue and priority (a row of the CTE `lane`). `start_condition`
+    sets where the scan starts."""
     tasks = ready.trusted().filter(
         condition(start_condition), queue=text(f"{lane}.queue"), priority=number(f"{lane}.priority")
     )

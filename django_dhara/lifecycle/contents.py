@@ -19,7 +19,7 @@ CASE WHEN task.failures + task.lost > 0 THEN (
                                      worker_id) ORDER BY id)::text
     FROM (SELECT id, error_class, traceback, worker_id, sum(octet_length(traceback)) OVER (ORDER BY id DESC) AS size
           FROM dhara_attempt WHERE task_id = task.id) AS attempt) END"""
-#: Columns whose values can be large, or impossible to convert to text.
+#: The columns whose values may be large, or may fail to convert to text.
 CONTENTS = {
     "payload": "task.payload::text",
     "metadata": "task.metadata::text",
@@ -32,7 +32,7 @@ SELECT id, {", ".join(CONTENTS.values())} FROM dhara_task AS task WHERE id = ANY
 
 
 def read_contents(execute: Execute, *claims: Claim) -> None:
-    """Read the large columns of claimed tasks. They are omitted for held tasks and when `with_contents=False`."""
+    """Read the large columns of claimed tasks. A claim omits them for held tasks and when `with_contents=False`."""
     by_id = {claim.id: claim for claim in claims}
     for id_, *contents in execute(_READ, {"id": array(list(by_id))}):
         for name, value in zip(CONTENTS, contents, strict=True):

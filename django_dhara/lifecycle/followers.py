@@ -63,11 +63,11 @@ def with_followers(statement: str, ended: str) -> tuple[str, dict[str, Any]]:
     if not registry.followers:
         return statement, {}
     subscriptions = tuple(
-        _Subscription(path, state, id(each), each, options)
+        _Subscription(path, state, id(follower), follower, options)
         for (path, state), followers in registry.followers.items()
-        for each in followers.values()
-        # Skip other backends, which a system check reports.
-        if (options := getattr(each.get_backend(), "settings", None))
+        for follower in followers.values()
+        # Skip followers that use a non-Dhara backend. A system check reports them.
+        if (options := getattr(follower.get_backend(), "settings", None))
     )
     return (
         (_add_followers_cte(statement, ended), _follower_parameters(subscriptions))
@@ -94,10 +94,10 @@ class _Subscription:
 def _follower_parameters(subscriptions: tuple[_Subscription, ...]) -> dict[str, Any]:
     """Return the SQL parameters for `@on` tasks. They are cached, since every statement that ends tasks needs them."""
     return {
-        "followed": array([each.path for each in subscriptions]),
-        "at": array([each.state for each in subscriptions]),
-        "follower_backend": array([each.follower.backend for each in subscriptions]),
-        **column_parameters([new_task(follower_row(each.follower)) for each in subscriptions], "follower_"),
+        "followed": array([item.path for item in subscriptions]),
+        "at": array([item.state for item in subscriptions]),
+        "follower_backend": array([item.follower.backend for item in subscriptions]),
+        **column_parameters([new_task(follower_row(item.follower)) for item in subscriptions], "follower_"),
     }
 
 

@@ -1,7 +1,8 @@
 """Definitions for HELD tasks that are shared by the statements in this package.
 
-A task is HELD while it waits for other tasks (`awaits`), and whenever it waits under a limit (`line`, which stores its
-limit keys). The tables of the first release have neither column, and this version has to work on them, too.
+A task is HELD while it waits for other tasks (the `awaits` column), or while it is waiting and has limits (the `line`
+column, which stores its limit keys). The first release's schema has neither column, and this version must still work
+with that schema.
 """
 
 from __future__ import annotations

@@ -79,7 +79,7 @@ def insert_from_sql(source: str, now: str = "statement_timestamp()") -> str:
 
     Args:
         source: a query with the columns `backend` and `parent`, and one for each field of `NewTask`.
-        now: SQL for the time of the enqueue.
+        now: an SQL expression for the enqueue time.
     """
     return f"""{_INSERT_INTO.replace("enqueued_at", "enqueued_at, line, awaits, expires_at")}
 SELECT backend, parent, id, function, queue, priority,
@@ -107,19 +107,19 @@ def insert(
     """Insert pending or held tasks. Return their enqueue times by id, omitting those with a duplicate idempotency key.
 
     Args:
-        parent: the task whose run enqueues them.
+        parent: the id of the running task that is enqueuing these tasks.
         now: the enqueue time, according to the database's clock. It defaults to the time of the statement.
     """
-    common = {"backend": backend, "parent": parent}
+    shared_parameters = {"backend": backend, "parent": parent}
     if now is None and len(tasks) == 1 and _OPTIONAL_FIELDS(task := tasks[0]) == _ALL_NONE:
-        return {task.id: execute(INSERT_PLAIN, common | task._asdict())[0][0]}
+        return {task.id: execute(INSERT_PLAIN, shared_parameters | task._asdict())[0][0]}
     if now is not None or any(task[-4:] != (None, None, None, None) for task in tasks):
-        return dict(execute(_INSERT_ANY, {**common, **column_parameters(tasks), "now": now}))
+        return dict(execute(_INSERT_ANY, {**shared_parameters, **column_parameters(tasks), "now": now}))
     if len(tasks) == 1:
-        return dict(execute(_INSERT_ONE, common | tasks[0]._asdict()))
+        return dict(execute(_INSERT_ONE, shared_parameters | tasks[0]._asdict()))
     if any(task.key is not None for task in tasks):
-        return dict(execute(_INSERT_KEYED, {**common, **column_parameters(tasks)}))
-    [[inserted_at]] = execute(_INSERT_KEYLESS, {**common, **column_parameters(tasks)})
+        return dict(execute(_INSERT_KEYED, {**shared_parameters, **column_parameters(tasks)}))
+    [[inserted_at]] = execute(_INSERT_KEYLESS, {**shared_parameters, **column_parameters(tasks)})
     return {task.id: inserted_at for task in tasks}
 
 

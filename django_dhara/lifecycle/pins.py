@@ -1,4 +1,4 @@
-"""Protects ("pins") the tasks that a new task depends on from deletion until the enqueue commits.
+"""Protects ("pins") the tasks that a new task depends on from deletion until the new task is committed.
 
 Until the commit, other transactions cannot see the links to those upstream tasks. Locking the row of an unfinished
 upstream would keep workers from claiming it. So a pin is a shared advisory lock, which nothing ever waits for: a
@@ -49,8 +49,8 @@ IS_PINNED = f"""ARRAY[{_TASK_PIN_KEY}, {_MINUTE_PIN_KEY}] && ARRAY(
 
 def pin(database: str, ids: Sequence[str]) -> None:
     """Protect tasks from deletion until the transaction ends. The caller must then check that they still exist."""
-    # Use the number of on-commit callbacks to estimate how many enqueues this transaction has made. Each enqueue
-    # registers one, and Django empties the list at the end of the transaction.
+    # Use the number of on-commit callbacks to estimate how often this transaction has called `enqueue()`. Each call
+    # registers one callback, and Django empties the list at the end of the transaction.
     max_single = MAX_INDIVIDUAL_PINS if len(connections[database].run_on_commit) <= MAX_INDIVIDUAL_PINS else 0
     if ids:
         sql.on(database)(_PIN, {"id": sql.array(ids), "max_single": max_single})

@@ -1,8 +1,9 @@
-"""Keeps the pruner from reading the tasks with a long `keep` again in every round.
+"""Stops the pruner from rereading tasks with a long `keep` option on every pass.
 
-The pruner reads the oldest finished tasks first, and these tasks stay at the front. Once there are many of them, a
-cursor moves past them, since `retention.py` finds them through an index of their own. The few other tasks among them,
-which are still needed, are listed with the cursor. The cursor is stored, so that it also serves short-lived processes.
+The pruner reads the oldest finished tasks first, so tasks with a long `keep` accumulate at the start of its scan. Once
+there are many of them, a cursor is moved past them. That is safe because `retention.py` finds them through a separate
+index. The cursor may also pass a few tasks without `keep` that are still needed, so their ids are stored with it. The
+cursor is saved in the database, so that short-lived processes can use it too.
 """
 
 from __future__ import annotations
@@ -14,21 +15,23 @@ from django_dhara.database.sql import Execute
 from django_dhara.models.retention import KEEP_SECONDS
 from django_dhara.states import State
 
-#: The cursor moves only if that skips at least this many tasks.
+#: The cursor is only advanced if doing so skips at least this many tasks.
 MIN_SKIPPED = 1000
-#: The most tasks that one move reads, and the most tasks that the cursor may leave behind.
+#: The maximum number of tasks to read when advancing the cursor, and the maximum number of ids stored with the cursor.
 MAX_TASKS = 10_000
 
 
 class Cursor(NamedTuple):
-    """The time at which the pruner's scan starts, as a Unix timestamp, and the ids of earlier tasks without `keep`."""
+    """The `finished_at` at which the pruner's scan starts, as a Unix timestamp, and the ids of any older tasks that
+    have no `keep` and so must still be checked."""
 
     passed_until: float = -inf
     left_behind: list[str] | None = None
 
 
 _IS_THIS_CURSOR = "backend = %(backend)s AND state = %(state)s"
-#: A cursor in the future means that the server's clock was set back. New tasks could finish behind it.
+#: Reads the cursor. If its time is in the future, the server's clock was set back. Such a cursor is deleted, because
+#: the pruner would otherwise skip tasks that finish before that time.
 _READ = f"""/* dhara:prune_cursor */
 WITH dropped AS (DELETE FROM dhara_prune_cursor WHERE {_IS_THIS_CURSOR} AND passed_until > statement_timestamp())
 SELECT date_part('epoch', passed_until), ARRAY(SELECT jsonb_array_elements_text(left_behind))
@@ -41,9 +44,10 @@ def read(execute: Execute, backend: str, state: State) -> Cursor:
     return Cursor(*rows[0]) if rows else Cursor()
 
 
-#: The cursor stays an hour behind the retention, so that the other tasks have been deleted by then. It also stays a day
-#: behind the clock, because an outcome that is written after an outage has an earlier `finished_at`. Concurrent moves
-#: overwrite each other, which is harmless: each writes a time together with its own list.
+#: The cursor only passes tasks whose retention period ended over an hour ago, so that tasks without `keep` have
+#: normally been deleted already. It also stays at least a day in the past, because an outcome that is written after an
+#: outage has an earlier `finished_at`. Concurrent updates overwrite each other. That is harmless, because each one
+#: writes both the time and the matching list of ids.
 _ADVANCE = f"""/* dhara:advance_prune_cursor */
 WITH slice AS MATERIALIZED (
     SELECT id, finished_at, backend = %(backend)s AND {KEEP_SECONDS} IS NULL AS is_left FROM dhara_task
@@ -66,7 +70,7 @@ RETURNING true
 
 
 def advance(execute: Execute, backend: str, state: State, cursor: Cursor, *, older_than: float) -> bool:
-    """Move the cursor past the next tasks if that is worthwhile, and return whether it has moved."""
+    """Advance the cursor if that would skip enough tasks, and return whether it was advanced."""
     parameters = {"backend": backend, "state": state.value, "age": older_than, "since": cursor.passed_until}
     limits = {"min_skipped": MIN_SKIPPED, "max_tasks": MAX_TASKS}
     return bool(execute(_ADVANCE, {**parameters, **limits, "id": cursor.left_behind or []}))

@@ -12,9 +12,10 @@ from uuid import UUID
 from django_dhara.database.sql import Execute, array
 from django_dhara.lifecycle.claim import start_run_sql
 
-#: Unique tasks are not reclaimed: an enqueue may have been deduplicated against the task meanwhile, and relies on it
-#: starting after that enqueue commits. Tasks that were postponed are not reclaimed either. In both cases the old
-#: run's lease number is skipped, because the same worker may claim the task next.
+#: Unique tasks are not reclaimed: a new call may have been deduplicated against the task in the meantime, and its
+#: caller expects the task to start only after the caller's transaction commits. Tasks that were postponed are not
+#: reclaimed either. In both cases the old run's lease number is skipped, because the same worker may claim the task
+#: next.
 #:
 #: If a task is waiting again after a run with this lease number, its row does not show which worker ran it. The
 #: statement assumes that another worker did.

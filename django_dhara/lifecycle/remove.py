@@ -1,13 +1,13 @@
 """Deletes finished tasks, for both the pruner and operators. `link_sql.IS_NEEDED` defines which ones must stay.
 
 Deleting takes two statements. A single statement would use a snapshot from before it got its locks, and miss the links
-of an enqueue that committed in between. So the first statement locks the rows, and the second one checks and deletes
+of a task that was enqueued in between. So the first statement locks the rows, and the second one checks and deletes
 them.
 
 An operator's transaction holds the locks across both statements. A worker opens no transaction, because it could freeze
 while holding locks. So the first statement also returns each row's `xmax`, which identifies the last transaction that
-locked it. An enqueue locks the finished tasks that it links to, and the second statement skips rows whose `xmax` has
-changed.
+locked it. Enqueuing a task locks the finished tasks that it depends on, and the second statement skips rows whose
+`xmax` has changed.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ IS_REMOVABLE = f"((dhara_task.state = 'DEAD' AND dhara_task.reason IS NULL) OR N
 
 
 class RemovalResult(NamedTuple):
-    """The result of a removal: the deleted tasks, and the DEAD tasks that were only discarded as others need them."""
+    """The ids of the deleted tasks, and of the DEAD tasks that were discarded instead because they are still needed."""
 
     deleted: list[UUID]
     discarded: list[UUID]
@@ -43,7 +43,8 @@ WITH held(id, finished_at) AS MATERIALIZED ({{locked}})
 SELECT id, (SELECT xmax::text FROM dhara_task WHERE id = held.id), date_part('epoch', finished_at)
 FROM held WHERE NOT {IS_PINNED}
 """
-#: The start of the second statement. Its parameters come from `lock()`.
+#: The start of the statement that deletes or erases tasks. It locks them again, unless another transaction has locked
+#: them in the meantime. Its parameters come from `lock()`.
 LOCK_IF_UNCHANGED = """/* dhara:{verb} */
 WITH held AS MATERIALIZED (
     SELECT task.* FROM unnest(%(id)s::uuid[], %(locker)s::text[]) AS given(id, locker) CROSS JOIN LATERAL (
@@ -82,21 +83,22 @@ def remove(
 
     Args:
         verb: the name of the statement in the server's log.
-        locked: a query that returns `id` and `finished_at` of finished tasks, and locks their rows FOR UPDATE.
+        locked: a query that returns the `id` and `finished_at` of finished tasks, and locks their rows FOR UPDATE.
         has_links: whether the table `dhara_link` exists. The first release's schema does not have it.
     """
-    tasks, finish_times = lock(execute, verb, locked, parameters)
+    lock_parameters, finish_times = lock(execute, verb, locked, parameters)
     if not finish_times:
         return RemovalResult([], [])
-    rows = execute(_REMOVE if has_links else _REMOVE_WITHOUT_LINKS, tasks)
-    deleted, discarded = (
+    rows = execute(_REMOVE if has_links else _REMOVE_WITHOUT_LINKS, lock_parameters)
+    deleted_ids, discarded_ids = (
         [id_ for id_, is_deleted in rows if is_deleted],
         [id_ for id_, is_deleted in rows if not is_deleted],
     )
-    return RemovalResult(deleted, discarded, len(finish_times), max(finish_times))
+    return RemovalResult(deleted_ids, discarded_ids, len(finish_times), max(finish_times))
 
 
 def lock(execute: Execute, verb: str, locked: str, parameters: Mapping[str, Any]) -> tuple[dict[str, str], list[float]]:
-    """Run the first statement. Return the parameters of the second one, and the time that `locked` gave each task."""
+    """Lock the tasks that the query `locked` selects. Return the parameters for `LOCK_IF_UNCHANGED`, and the timestamp
+    that the query returned for each task."""
     rows = execute(_LOCK.format(verb=verb, locked=locked), parameters)
     return {"id": array([row[0] for row in rows]), "locker": array([row[1] for row in rows])}, [row[2] for row in rows]

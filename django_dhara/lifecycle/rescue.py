@@ -195,8 +195,8 @@ def rescue(
     ]
 
 
-#: Used after a database outage. Workers could not renew their leases during the outage, so an expired lease does not
-#: prove that its worker is dead.
+#: Extends expired leases after a database outage. Workers could not renew their leases during the outage, so an expired
+#: lease does not prove that its worker is dead.
 _EXTEND_EXPIRED_LEASES = """/* dhara:spare */
 WITH held AS MATERIALIZED ({abandoned})
 UPDATE dhara_task AS task SET lease_until = statement_timestamp() + make_interval(secs => %(seconds)s)
@@ -236,13 +236,15 @@ NOT EXISTS (
 
 @cache
 def _build_rescue_statement(alias: str) -> str:
-    up_long_enough = condition("statement_timestamp() - pg_postmaster_start_time() > make_interval(secs => %(grace)s)")
+    startup_grace_over = condition(
+        "statement_timestamp() - pg_postmaster_start_time() > make_interval(secs => %(grace)s)"
+    )
     before_deadline = condition("statement_timestamp() < to_timestamp(%(until)s::float8)")
-    tasks = Task.objects.abandoned().filter(up_long_enough, before_deadline, condition(_HAS_NO_HEARTBEAT))
+    tasks = Task.objects.abandoned().filter(startup_grace_over, before_deadline, condition(_HAS_NO_HEARTBEAT))
     columns = ("cancel_requested_at", "lost", "interrupted", "max_attempts", "attempted_at", "metadata")
-    abandoned = _lock_abandoned_sql(alias, tasks, *columns)
+    lock_query = _lock_abandoned_sql(alias, tasks, *columns)
     return _RESCUE.format(
-        abandoned=abandoned,
+        abandoned=lock_query,
         is_last=is_last_loss("held"),
         max_unstarted=MAX_UNSTARTED,
         metadata=METADATA_AFTER_LOSS,
@@ -270,8 +272,8 @@ def prune(
 ) -> int:
     """Delete at most `limit` tasks that ended in `state` at least `older_than` seconds ago, and return the count.
 
-    Tasks that others still need are kept. DEAD ones among them are discarded, as by `delete_all`. A task's own `keep`
-    must have passed too. `retention.py` deletes the tasks whose `keep` is shorter.
+    Tasks that other tasks still need are kept, and are discarded if they are DEAD, as in `delete_all`. If a task has
+    the `keep` option, that period must have passed too. Tasks with a shorter `keep` are deleted by `retention.py`.
 
     Args:
         keyed_older_than: replaces `older_than` for tasks with an idempotency key, if it is longer.
@@ -300,17 +302,17 @@ def prune_batch(
     """
     parameters = {**_retention_parameters(backend, older_than, keyed_older_than), "limit": limit, "since": since}
     has_links = supports_held_tasks(execute)
-    locked = _lock_prunable_sql(alias, state, has_links=has_links, by_id=among is not None)
-    return remove(execute, "prune", locked, {**parameters, "id": among}, has_links=has_links)
+    lock_query = _lock_prunable_sql(alias, state, has_links=has_links, by_id=among is not None)
+    return remove(execute, "prune", lock_query, {**parameters, "id": among}, has_links=has_links)
 
 
 def count_expired(
     execute: Execute, alias: str, backend: str, state: State, *, older_than: float, keyed_older_than: float
 ) -> int:
-    """Count the tasks that pruning would delete now, including those that have `keep`."""
+    """Count the tasks that pruning would delete now, including tasks with the `keep` option."""
     is_unneeded = f"NOT {IS_NEEDED}" if supports_held_tasks(execute) else "true"
-    expired = _tasks_past_retention(state, f"{KEEP_SECONDS} IS NULL AND {is_unneeded}")
-    statement = f"SELECT count(*) FROM ({compile_queryset(expired.values_list('id'), alias)}) AS expired"
+    expired_tasks = _tasks_past_retention(state, f"{KEEP_SECONDS} IS NULL AND {is_unneeded}")
+    statement = f"SELECT count(*) FROM ({compile_queryset(expired_tasks.values_list('id'), alias)}) AS expired"
     [[count]] = execute(statement, _retention_parameters(backend, older_than, keyed_older_than))
     sections = keep_sections(backend, state, older_than=older_than, keyed_older_than=keyed_older_than)
     return int(count) + sum(count_unneeded(execute, section) for section in sections)
@@ -326,18 +328,24 @@ def _lock_prunable_sql(alias: str, state: State, *, has_links: bool = True, by_i
 
     Tasks that are protected by `pins.py` are excluded before the limit is applied, or they could fill every batch.
     """
-    expired = _tasks_past_retention(state, f"NOT {IS_PINNED} AND {IS_REMOVABLE}" if has_links else "true")
-    if by_id:  # adding 0 keeps the planner from using the index of finished tasks for the order
-        expired = expired.filter(condition("id = ANY (%(id)s::uuid[])")).order_by(text("finished_at + interval '0'"))
-    rows = expired.filter(condition("finished_at >= to_timestamp(%(since)s::float8)")).values_list("id", "finished_at")
+    expired_tasks = _tasks_past_retention(state, f"NOT {IS_PINNED} AND {IS_REMOVABLE}" if has_links else "true")
+    if by_id:  # adding 0 stops the planner from sorting with the index of finished tasks
+        expired_tasks = expired_tasks.filter(condition("id = ANY (%(id)s::uuid[])")).order_by(
+            text("finished_at + interval '0'")
+        )
+    rows = expired_tasks.filter(condition("finished_at >= to_timestamp(%(since)s::float8)")).values_list(
+        "id", "finished_at"
+    )
     return compile_queryset(rows.select_for_update(skip_locked=True), alias, limit="%(limit)s")
 
 
 def _tasks_past_retention(state: State, extra_condition: str) -> TaskQuerySet:
     """Select a backend's tasks in `state` that are past their retention. Parameters: `backend`, `age`, `keyed_age`."""
-    old = condition("finished_at < statement_timestamp() - make_interval(secs => %(age)s)")
-    unkeyed_or_older = condition(
+    age_condition = condition("finished_at < statement_timestamp() - make_interval(secs => %(age)s)")
+    keyed_age_condition = condition(
         "(idempotency_key IS NULL OR finished_at < statement_timestamp() - make_interval(secs => %(keyed_age)s))"
     )
-    ended = Task.objects.finished().filter(old, unkeyed_or_older, state=state, backend=text("%(backend)s"))
-    return ended.filter(condition(IS_PAST_KEEP), condition(extra_condition)).order_by("finished_at")
+    finished_tasks = Task.objects.finished().filter(
+        age_condition, keyed_age_condition, state=state, backend=text("%(backend)s")
+    )
+    return finished_tasks.filter(condition(IS_PAST_KEEP), condition(extra_condition)).order_by("finished_at")

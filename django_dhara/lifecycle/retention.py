@@ -1,8 +1,8 @@
-"""Erases and deletes the finished tasks that have the options `erase` and `keep`.
+"""Erases finished tasks that have the `erase` option, and deletes finished tasks that have the `keep` option.
 
-The index `dhara_task_retention` contains only these tasks, ordered by the end of their `keep`. So a task is not read
-before its time has come, and other tasks are not read at all. Erasing takes the same two statements as deleting, for
-the same reason; see `remove.py`.
+The index `dhara_task_retention` contains only these tasks, ordered by when their `keep` period ends. So a task is not
+read before it is due, and other tasks are not read at all. Erasing takes the same two statements as deleting, for the
+same reason; see `remove.py`.
 """
 
 from __future__ import annotations
@@ -21,20 +21,22 @@ from django_dhara.lifecycle.remove import IS_REMOVABLE, LOCK_IF_UNCHANGED, Remov
 from django_dhara.models.retention import HAS_OWN_RETENTION, KEEP_SECONDS, KEPT_UNTIL, SECTION
 from django_dhara.states import ERASED, State
 
-#: A worker leaves a task alone for this long after its end, so that a caller in `wait()` can still read the result.
+#: Workers wait this many seconds after a task finishes before they erase or delete it, so that a caller in `wait()` can
+#: still read the result.
 GRACE_SECONDS = 2.0
-#: Until the index exists, finding the tasks means reading all others too. Workers then only read this far back.
+#: Until the index `dhara_task_retention` exists, finding these tasks requires reading all other finished tasks too. To
+#: limit the cost, workers only check tasks that finished within this many seconds.
 UNINDEXED_SECONDS = 120.0
 
-#: SQL condition: the task has no `keep`, or that time has passed.
+#: SQL condition: the task has no `keep` option, or its `keep` period has ended.
 IS_PAST_KEEP = f"({KEEP_SECONDS} IS NULL OR {KEPT_UNTIL} < timezone('UTC', statement_timestamp()))"
 
 
 class Section(NamedTuple):
-    """The tasks in one section of the index (see `SECTION`) that finished between two times.
+    """Selects the tasks in one section of the retention index (see `SECTION`) that finished within a time range.
 
     Attributes:
-        older_than, newer_than: those times, in seconds before now.
+        older_than, newer_than: the minimum and maximum number of seconds since the task finished.
     """
 
     backend: str
@@ -45,16 +47,19 @@ class Section(NamedTuple):
 
     @property
     def condition(self) -> str:
-        """SQL for these tasks. The state and the name are literals, so that the planner can use the index."""
+        """The SQL condition for the section's tasks that are due to be erased or deleted. The state and the section
+        name are inlined, so that the planner can use the index."""
         is_due = "true" if self.name == "erase" else f"{KEPT_UNTIL} < timezone('UTC', statement_timestamp())"
         return f"{self.membership} AND {is_due} AND finished_at < statement_timestamp() - {_seconds('older_than')}"
 
     @property
     def membership(self) -> str:
-        """Like `condition`, but it includes the tasks whose time has not come."""
-        is_new = "true" if self.newer_than == inf else f"finished_at > statement_timestamp() - {_seconds('newer_than')}"
-        in_section = f"backend = %(backend)s AND state = '{self.state}' AND {SECTION} = '{self.name}'"
-        return f"{HAS_OWN_RETENTION} AND {in_section} AND {is_new}"
+        """Like `condition`, but also matches tasks that are not due to be erased or deleted yet."""
+        age_condition = (
+            "true" if self.newer_than == inf else f"finished_at > statement_timestamp() - {_seconds('newer_than')}"
+        )
+        section_condition = f"backend = %(backend)s AND state = '{self.state}' AND {SECTION} = '{self.name}'"
+        return f"{HAS_OWN_RETENTION} AND {section_condition} AND {age_condition}"
 
     @property
     def parameters(self) -> Mapping[str, Any]:
@@ -66,31 +71,31 @@ def _seconds(parameter: str) -> str:
 
 
 def keep_sections(backend: str, state: State, *, older_than: float, keyed_older_than: float) -> list[Section]:
-    """Return the sections with the tasks that have `keep`, given the backend's retention.
+    """Return the index sections for tasks with the `keep` option, given the backend's retention periods.
 
-    Only a COMPLETED task can go sooner than the backend says. Other tasks must remain available for a retry, and an
-    idempotency key must go on preventing duplicates.
+    Only a COMPLETED task without an idempotency key may be deleted before the backend's retention period ends. Dead and
+    canceled tasks must remain available for a retry, and an idempotency key must continue to prevent duplicates.
     """
     minimum = 0.0 if state is State.COMPLETED else older_than
     return [Section(backend, state, "keep", minimum), Section(backend, state, "keyed", max(minimum, keyed_older_than))]
 
 
 def has_index(execute: Execute) -> bool:
-    """Return whether the index is complete. The table that this function looks for is created after the index."""
+    """Return whether the retention index has been built, by checking for a table that is created after it."""
     [[exists]] = execute("/* dhara:has_prune_cursor */ SELECT to_regclass('dhara_prune_cursor') IS NOT NULL", {})
     return bool(exists)
 
 
 def has_tasks(execute: Execute, section: Section) -> bool:
-    """Return whether the section has any task. This is much cheaper than planning the statements below."""
+    """Return whether the section contains any tasks. This check is much cheaper than trying to delete or erase them."""
     statement = f"/* dhara:own_retention */ SELECT true FROM dhara_task WHERE {section.membership}"
     return bool(execute(f"{statement} ORDER BY {KEPT_UNTIL} LIMIT 1", section.parameters))
 
 
 def count_unneeded(execute: Execute, section: Section) -> int:
     """Count the tasks that `prune_batch` or `erase_batch` would change without a limit."""
-    is_unneeded = f"NOT {IS_NEEDED}" if supports_held_tasks(execute) else "true"
-    statement = f"SELECT count(*) FROM dhara_task WHERE {section.condition} AND {is_unneeded}"
+    unneeded_condition = f"NOT {IS_NEEDED}" if supports_held_tasks(execute) else "true"
+    statement = f"SELECT count(*) FROM dhara_task WHERE {section.condition} AND {unneeded_condition}"
     return int(execute(statement, section.parameters)[0][0])
 
 
@@ -104,20 +109,24 @@ def _lock_sql(section: Section, condition: str) -> str:
 
 
 def prune_batch(execute: Execute, section: Section, *, limit: int, since: float = -inf) -> RemovalResult:
-    """Delete tasks whose `keep` has passed, unless other tasks need them.
+    """Delete tasks whose `keep` period has ended, unless other tasks need them.
 
     Args:
-        since: `last_ended` of the previous batch, which here is the end of a task's `keep`.
+        since: the previous batch's `last_ended`, which is the time at which its last task's `keep` period ended.
     """
     has_links = supports_held_tasks(execute)
-    locked = _lock_sql(section, f"NOT {IS_PINNED} AND {IS_REMOVABLE}" if has_links else "true")
-    return remove(execute, "prune", locked, {**section.parameters, "limit": limit, "since": since}, has_links=has_links)
+    lock_query = _lock_sql(section, f"NOT {IS_PINNED} AND {IS_REMOVABLE}" if has_links else "true")
+    return remove(
+        execute, "prune", lock_query, {**section.parameters, "limit": limit, "since": since}, has_links=has_links
+    )
 
 
-#: The options that go with the data. Without `erase`, the task also leaves its section of the index.
+#: The options that are removed when a task is erased. Removing `erase` also takes the task out of the index's "erase"
+#: section.
 _ERASED_OPTIONS = f"{rare_options.ERASE},{rare_options.RESULT_TYPE},{rare_options.REPLACE_KEY}"
-#: The hash is erased because short arguments can be guessed from it. Error messages often quote the arguments. A task
-#: that returned None gets no `reason`, since that value can still be read.
+#: Erases the data of tasks. The payload hash is erased because short arguments could be guessed from it, and error
+#: messages because they often quote the arguments. `reason` is not set for a task that returned None, since that result
+#: can still be read.
 _ERASE = f"""{LOCK_IF_UNCHANGED.format(verb="erase")},
 erased AS (
     UPDATE dhara_task
@@ -141,20 +150,22 @@ def erase_batch(execute: Execute, section: Section, *, limit: int, since: float 
     """Erase the data of COMPLETED tasks that have `erase`, unless other tasks need them.
 
     Returns:
-        The number of erased tasks, and `since` for the next batch, or None if there are no more tasks.
+        The number of erased tasks, and the `since` value for the next batch (None if this was the last batch).
     """
     if not (has_tasks(execute, section) and supports_held_tasks(execute)):
         return 0, None
-    locked = _lock_sql(section, f"NOT {IS_PINNED} AND NOT {IS_NEEDED}")
-    tasks, times = lock(execute, "erase", locked, {**section.parameters, "limit": limit, "since": since})
-    if not times:
+    lock_query = _lock_sql(section, f"NOT {IS_PINNED} AND NOT {IS_NEEDED}")
+    lock_parameters, expiry_times = lock(
+        execute, "erase", lock_query, {**section.parameters, "limit": limit, "since": since}
+    )
+    if not expiry_times:
         return 0, None
-    [[count]] = execute(_ERASE, tasks)
-    return count, max(times) if len(times) >= limit and (count or max(times) > since) else None
+    [[count]] = execute(_ERASE, lock_parameters)
+    return count, max(expiry_times) if len(expiry_times) >= limit and (count or max(expiry_times) > since) else None
 
 
 def erase_all(execute: Execute, backend: str, *, limit: int = 1000) -> int:
-    """Erase all tasks that can be erased now, in batches of `limit`, and return their number."""
+    """Erase all tasks that can be erased now, in batches of `limit`, and return how many were erased."""
     section, total = Section(backend, State.COMPLETED, "erase"), 0
     since: float | None = -inf
     while since is not None:

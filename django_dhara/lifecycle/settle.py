@@ -48,9 +48,9 @@ class Ending(NamedTuple):
     ended: float | None = None
 
     def minimal(self) -> Ending:
-        """Return a copy of this ending without the result or error details, which the database may have rejected.
+        """Return a copy without the result or error details, which the database may have rejected.
 
-        Without this fallback, the task would run again although its work is done.
+        Without this fallback, the task would run again even though its work is done.
         """
         outcome: Outcome
         match self.outcome:
@@ -86,7 +86,8 @@ _WITH_NEW_COLUMNS = """state = CASE WHEN held.next <> 'PENDING' THEN held.next
         line = CASE held.verb WHEN 'hold' THEN coalesce(nullif(held.message, ''), task.line, '') ELSE task.line END,
         reason = CASE WHEN held.verb IN ('call off', 'complete') THEN held.message END"""
 
-#: The task's new metadata. For a completed run, `fingerprint` carries the type note of the result, if it has one.
+#: SQL for the task's new metadata. For a completed run, the `fingerprint` column is reused to pass the result's type
+#: information, if any.
 _METADATA = f"""CASE WHEN held.is_woken THEN {WITHOUT_FLAG}
     WHEN held.verb = 'complete' AND held.fingerprint IS NOT NULL
     THEN {rare_options.with_option_sql("task.metadata", rare_options.RESULT_TYPE, "held.fingerprint::jsonb")}
@@ -159,7 +160,7 @@ history AS (
 {FOLLOWERS_PLACEHOLDER}
 SELECT nr, state FROM settled
 """
-#: A cheaper version of `_SETTLE` for the common case that all runs have succeeded.
+#: A cheaper version of `_SETTLE` for the common case in which all runs have succeeded.
 _COMPLETE = f"""/* dhara:settle */
 WITH ending AS MATERIALIZED (
     SELECT id, lease, result, nr, 'RUNNING' AS state,
@@ -207,13 +208,13 @@ def settle(execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_int
 
 
 def _statement_for_successes(endings: Sequence[Ending]) -> tuple[str, dict[str, Any]] | None:
-    """Return the fast statement and its parameters, or None unless all runs have returned plain JSON."""
+    """Return the fast statement and its parameters, or None if any run did not return a plain JSON value."""
     now = monotonic()
     ids, leases, outcomes, durations, ends = zip(*endings, strict=True)
     if (
         {*map(type, outcomes)} != {Completed}
         or None in durations
-        or any(each.warning or each.type_note for each in outcomes)
+        or any(outcome.warning or outcome.type_note for outcome in outcomes)
     ):
         return None
     return _COMPLETE, {
@@ -229,7 +230,7 @@ def _statement_for_any_outcomes(execute: Execute, endings: Sequence[Ending]) -> 
     now = monotonic()
     columns = zip(*[_ending_to_row(ending, now) for ending in endings], strict=True)
     parameters: dict[str, Any] = dict(zip(_COLUMNS, map(array, columns), strict=True))
-    lacks_result = any(isinstance(each.outcome, Completed) and each.outcome.reason for each in endings)
+    lacks_result = any(isinstance(ending.outcome, Completed) and ending.outcome.reason for ending in endings)
     if lacks_result or "hold" in parameters["verb"] or "call off" in parameters["verb"]:
         if supports_held_tasks(execute):
             return _SETTLE.replace(_NEXT_STATE, _WITH_NEW_COLUMNS), parameters
@@ -238,7 +239,8 @@ def _statement_for_any_outcomes(execute: Execute, endings: Sequence[Ending]) -> 
     return _SETTLE, parameters
 
 
-#: A task with limits cannot run until the migrations have been applied, so it is retried after this many seconds.
+#: A task with limits cannot be put on hold until the migrations have been applied, so it is retried after this many
+#: seconds.
 UNMIGRATED_SECONDS = 5.0
 
 
@@ -252,9 +254,9 @@ _COLUMNS = ("id", "lease", "verb", "seconds", "ago", "delay", "result", "class",
 
 
 def _ending_to_row(ending: Ending, now: float) -> tuple[Any, ...]:
-    outcome, ago = ending.outcome, 0.0 if ending.ended is None else now - ending.ended
+    outcome, seconds_ago = ending.outcome, 0.0 if ending.ended is None else now - ending.ended
     if isinstance(outcome, Completed):  # fast path for the most common outcome
-        times = None if ending.seconds is None else f"{ending.seconds:f}", f"{ago:f}"  # faster than `repr()`
+        times = None if ending.seconds is None else f"{ending.seconds:f}", f"{seconds_ago:f}"  # faster than `repr()`
         return (
             ending.id,
             ending.lease,
@@ -276,13 +278,13 @@ def _ending_to_row(ending: Ending, now: float) -> tuple[Any, ...]:
             error = outcome.error
         case CalledOff(reason=message) | HandedBack(line=str(message)):
             verb = "hold" if isinstance(outcome, HandedBack) else outcome.verb
-            return ending.id, ending.lease, verb, ending.seconds, ago, None, None, None, message, None, None
+            return ending.id, ending.lease, verb, ending.seconds, seconds_ago, None, None, None, message, None, None
         case HandedBack():
             delay = outcome.delay or None
         case _:
             delay = outcome.delay
     error_columns = (error.class_path, error.message, error.traceback, error.fingerprint) if error else (None,) * 4
-    return ending.id, ending.lease, outcome.verb, ending.seconds, ago, delay, None, *error_columns
+    return ending.id, ending.lease, outcome.verb, ending.seconds, seconds_ago, delay, None, *error_columns
 
 
 def settle_in_transaction(execute: Execute, worker: UUID, ending: Ending) -> State:
@@ -322,14 +324,18 @@ def _resolve_unsettled(
     Either another transaction has the row locked, or an earlier statement has settled the run, or the run has lost its
     lease.
     """
-    missing = [ending for ending, result in zip(endings, results, strict=True) if result is None]
-    parameters = {"id": [e.id for e in missing], "lease": [e.lease for e in missing], "worker": worker}
-    read_back = {
+    unsettled_endings = [ending for ending, result in zip(endings, results, strict=True) if result is None]
+    parameters = {
+        "id": [e.id for e in unsettled_endings],
+        "lease": [e.lease for e in unsettled_endings],
+        "worker": worker,
+    }
+    stored_results = {
         (id_, lease): SettleResult(None if state == State.RUNNING else State(state))
         for id_, lease, state in execute(_READ_BACK, parameters)
     }
     return [
-        result or read_back.get((ending.id, ending.lease), SettleResult(None, refused=True))
+        result or stored_results.get((ending.id, ending.lease), SettleResult(None, refused=True))
         for ending, result in zip(endings, results, strict=True)
     ]
 
@@ -360,12 +366,12 @@ def record_starts(execute: Execute, leases: Sequence[tuple[UUID, int]]) -> set[t
 
 
 class Renewal(NamedTuple):
-    """The result of a renewal: the renewed leases, the refused ones, and whether the worker's row exists.
+    """The result of a renewal: which leases were renewed, which were refused, and whether the worker's row exists.
 
     A lease can be in neither set for two reasons. Another transaction may have been locking or changing the row, in
-    which case the lease is renewed next time. Or the task is completed. Since the lease number is unchanged, this run
-    must have completed it, either by the COMMIT of an atomic function or by a `settle()` whose response has not arrived
-    yet.
+    which case the lease is renewed next time. The other reason is that the task is already completed. Since the lease
+    number is unchanged, this run must have completed it, either by the COMMIT of an atomic function or by a `settle()`
+    whose response has not arrived yet.
     """
 
     renewed: set[tuple[UUID, int]]

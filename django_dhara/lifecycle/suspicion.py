@@ -19,10 +19,10 @@ _PATH = f"ARRAY['{OPTIONS_KEY}', '{_NAME}']"
 
 def get_suspicion_level(lost: int, metadata: str | None, *, is_last_loss: bool) -> int:
     """Return a task's suspicion level, given the JSON text of its metadata."""
-    cleared = rare_options.read(metadata, _NAME) if lost else 0
-    if lost == cleared:
+    cleared_losses = rare_options.read(metadata, _NAME) if lost else 0
+    if lost == cleared_losses:
         return CLEARED
-    return REPEATED if is_last_loss or (lost > 1 and lost - 1 != cleared) else FIRST
+    return REPEATED if is_last_loss or (lost > 1 and lost - 1 != cleared_losses) else FIRST
 
 
 def suspicion_level_sql(row: str) -> str:
@@ -50,8 +50,8 @@ def at_most_one_repeated_sql(rows: str, columns: str) -> str:
 def metadata_after_run_sql(metadata: str) -> str:
     """Return SQL for the task's new `metadata`, which clears the task of suspicion if its run ended normally.
 
-    A run ends normally if its function snoozes or raises an exception of its own. Other programs may have written
-    metadata that is not an object. Such a task stays a suspect.
+    A run ends normally if its function snoozes or raises an exception itself. Other programs may have written
+    metadata that is not an object. In that case the task remains a suspect.
     """
     return f"""CASE
         WHEN task.lost > 0 AND held.next = 'PENDING'

@@ -12,9 +12,9 @@ from django_dhara.encoding.payload import OPTIONS_KEY
 
 IS_HANDLER = f"""coalesce(metadata -> '{OPTIONS_KEY}' ->> 'when' = 'dead', false)"""
 
-#: Only a task with `when="ended"` or `"dead"` can have been released while one of its links is not COMPLETED. A failure
-#: handler (`when="dead"`) is released while other upstreams still run, so it waits again only for a task that has just
-#: been revived.
+#: A task can be released before all its dependencies have completed only if it has `when="ended"` or `when="dead"`. A
+#: failure handler (`when="dead"`) is released even while other dependencies are still running, so it is put back on
+#: hold only if one of them has just been revived.
 _WAIT_AGAIN = f"""/* dhara:wait_again */
 WITH RECURSIVE unfinished(id, is_revived, is_waiter) AS (
     SELECT *, false FROM unnest(%(id)s::uuid[], %(is_revived)s::bool[])

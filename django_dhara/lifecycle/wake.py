@@ -1,7 +1,7 @@
 """Ensures that `run_now()` still has an effect if the task is already due or running.
 
-The task may read the caller's data before the caller has committed, and then snooze for a long time. So the task gets
-a flag in its metadata, which makes its next snooze or retry due at once. The flag is removed when it takes effect.
+The task may read the caller's data before the caller has committed, and then snooze for a long time. So a flag is set
+in the task's metadata, which cancels the delay of its next snooze or retry. The flag is removed when it takes effect.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from django_dhara.encoding.rare_options import RUN_NOW
 IS_FLAGGED = f"coalesce(task.metadata #> ARRAY['{OPTIONS_KEY}', '{RUN_NOW}'] = 'true', false)"
 WITHOUT_FLAG = f"task.metadata #- ARRAY['{OPTIONS_KEY}', '{RUN_NOW}']"
 
-#: A task that is not due yet needs no flag. Its row is still locked, because it may become due before the caller
+#: A task that is not due yet needs no flag. Its row is locked anyway, because the task may become due before the caller
 #: commits.
 _SET_FLAG = f"""/* dhara:wake */
 WITH held AS MATERIALIZED (
@@ -32,5 +32,5 @@ FROM held WHERE task.id = held.id AND jsonb_typeof(held.metadata) = 'object'
 
 
 def set_run_now_flag(execute: Execute, id_: UUID) -> None:
-    """Make the next snooze or retry of a task due at once, if the task is due or running."""
+    """If the task is due or running, flag it so that it runs again immediately after its next snooze or retry."""
     execute(_SET_FLAG, {"id": id_})

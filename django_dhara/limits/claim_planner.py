@@ -159,7 +159,7 @@ class LimitClaimer:
                 rotation.add(line)
 
     def _serves(self, lane: Lane) -> bool:
-        return self._selection.takes(lane.queue)
+        return self._selection.includes(lane.queue)
 
     def next_lane(self, left_out: Collection[str]) -> Lane | None:
         """Return the lane (queue, function and priority) to try next, ignoring the functions in `left_out`."""

@@ -22,7 +22,7 @@ MAX_COUNT, MAX_LEASE = 10**9, 10**18
 
 def readable(name: str, *times: str) -> models.CheckConstraint:
     """Return a constraint that rejects timestamps outside Python's range, which would make the row fail to load."""
-    return models.CheckConstraint(name=name, condition=Q(**{f"{time}__range": READABLE for time in times}))
+    return models.CheckConstraint(name=name, condition=Q(**{f"{column}__range": READABLE for column in times}))
 
 
 def all_within(bounds: tuple[object, object], *columns: str) -> Q:

@@ -1,4 +1,4 @@
-"""The index of finished tasks that have `keep` or `erase`, and the pruner's position among them.
+"""The index expressions for finished tasks with the `keep` or `erase` option, and the model for the pruner's cursor.
 
 Both options are stored in the metadata. Other programs may write that column too, so the expressions accept any JSON.
 Statements must use the same expressions as the index.
@@ -15,20 +15,22 @@ from django_dhara.models.bounds import readable
 _KEEP = "(metadata #> '{dhara.options,keep}')"
 #: SQL for a task's `keep` in seconds. It is NULL if the option is missing or invalid.
 KEEP_SECONDS = f"(CASE WHEN {_KEEP} BETWEEN '0' AND '3153600000' THEN {_KEEP}::numeric(13, 3)::float8 END)"
-#: SQL condition: the task is in the index.
+#: SQL condition: the task is finished and has the `keep` or `erase` option, so it is in the retention index.
 HAS_OWN_RETENTION = "(finished_at IS NOT NULL AND (metadata -> 'dhara.options') ?| '{keep,erase}')"
-#: SQL for the task's section of the index: 'erase' until it is erased, and then 'keep', or 'keyed' if it also has an
-#: idempotency key.
+#: SQL for the task's section of the retention index. It is 'erase' if the task still has to be erased. Otherwise it is
+#: 'keyed' if the task has an idempotency key, and 'keep' if it does not.
 SECTION = (
     "(CASE WHEN state = 'COMPLETED' AND metadata #> '{dhara.options,erase}' = 'true' THEN 'erase' "
     f"WHEN {KEEP_SECONDS} IS NULL THEN NULL WHEN idempotency_key IS NULL THEN 'keep' ELSE 'keyed' END)"
 )
-#: SQL for the end of a task's `keep`, in UTC. An index cannot add an interval to a time that has a time zone.
+#: SQL for the time at which a task's `keep` period ends. It is a UTC timestamp without a time zone, because PostgreSQL
+#: does not allow an index expression to add an interval to a `timestamptz`.
 KEPT_UNTIL = f"(timezone('UTC', finished_at) + coalesce({KEEP_SECONDS}, 0) * interval '1 second')"
 
 
 class PostgresExpression(models.Func):
-    """SQL in an index. Projects that use a test backend migrate other databases too, which get a placeholder."""
+    """A raw SQL index expression. On databases other than PostgreSQL, which a project may migrate if it uses a test
+    backend, a placeholder is used instead."""
 
     def __init__(self, sql: str, output_field: models.Field[Any, Any] | None = None) -> None:
         super().__init__(output_field=output_field or models.CharField())

@@ -1,4 +1,4 @@
-"""Schedules, and the outcome of each of their slots.
+"""Schedules, and a record of what happened at each scheduled time (slot).
 
 A slot is a time at which a schedule is due, such as 3:00 on a particular day.
 """

@@ -100,7 +100,7 @@ _Manager = models.Manager.from_queryset(TaskQuerySet)
 
 
 class TaskManager(_Manager["Task"]):
-    if TYPE_CHECKING:  # the manual uses this method, and pyright does not follow `from_queryset()`
+    if TYPE_CHECKING:  # the docs use this method, and pyright does not follow `from_queryset()`
 
         def cancelable(self) -> TaskQuerySet: ...
 
@@ -259,7 +259,7 @@ class Task(models.Model):
             models.Index(
                 name="dhara_task_finished", fields=("state", "finished_at"), condition=Q(finished_at__isnull=False)
             ),
-            # Covers every column that dead letters are grouped by, so counting 50,000 of them is an index-only scan.
+            # Covers every column that dead tasks are grouped by, so counting 50,000 of them is an index-only scan.
             models.Index(
                 name="dhara_task_dead",
                 fields=("backend", "function", "error_class", "error_fingerprint", "finished_at"),

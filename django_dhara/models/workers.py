@@ -1,4 +1,4 @@
-"""The models for workers, the commands sent to them, and queues."""
+"""The models for workers, queues and worker commands."""
 
 from __future__ import annotations
 

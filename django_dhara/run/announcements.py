@@ -81,8 +81,8 @@ def clear_locals(exception: BaseException) -> None:
                 _clear_frame(traceback.tb_frame)
                 traceback = traceback.tb_next
             group = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-            related = [each for each in (error.__cause__, error.__context__, *group) if each is not None]
-            chain += [each for each in related if each not in chain][: MAX_CHAINED_EXCEPTIONS - len(chain)]
+            causes = [cause for cause in (error.__cause__, error.__context__, *group) if cause is not None]
+            chain += [cause for cause in causes if cause not in chain][: MAX_CHAINED_EXCEPTIONS - len(chain)]
 
 
 def _clear_frame(frame: FrameType) -> None:
@@ -118,7 +118,7 @@ def _build_signal_calls(run: Run, outcome: Outcome, state: State, source: Run | 
         )
     calls: list[Call] = []
     match outcome:
-        # Send no failure signal for the run if its task was canceled.
+        # Do not send a failure signal if the task was canceled.
         case Failed() | TimedOut() | Discarded() if state is not State.CANCELED and has_active_receivers(
             signals.attempt_failed, logging.INFO
         ):
@@ -238,7 +238,7 @@ def _send_rescued_signals(backend: type, database: str, task: RescuedTask) -> No
                 send_signal(signal, backend, task_result=task_result)
 
 
-#: The signals for a task that ended without a run, and the level at which each is logged.
+#: The signals to send when a task ends outside of a run, and the level at which each is logged.
 _FINAL_STATE_SIGNALS = {
     State.DEAD: ((signals.task_dead, logging.ERROR), (task_finished, logging.ERROR)),
     State.CANCELED: ((signals.task_canceled, logging.INFO),),
@@ -277,7 +277,7 @@ def summary_signals(backend: type, worker: str, settled: int, failed: int) -> li
 
     Args:
         worker: the worker's name.
-        settled, failed: the numbers of runs since the last summary.
+        settled, failed: how many runs were settled, and how many failed, since the last summary.
     """
     if not has_active_receivers(signals.summed_up, logging.INFO):
         return []

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True, eq=False)
 class _Checkpoint:
-    """A checkpoint that is not stored yet, and the connections whose transactions still have to commit."""
+    """An unsaved checkpoint, and the connections that must commit before it can be stored."""
 
     run: Run
     text: str
@@ -42,7 +42,8 @@ class _Checkpoint:
     @property
     def is_rolled_back(self) -> bool:
         return not all(
-            any(each.checkpoint is self for each in _pending_callbacks(connection)) for connection in self.waits_for
+            any(callback.checkpoint is self for callback in _pending_callbacks(connection))
+            for connection in self.waits_for
         )
 
 
@@ -64,7 +65,7 @@ class _Callback:
 
 
 def save(run: Run, text: str) -> None:
-    """Store a checkpoint now, or with the commit of the transactions that are open on this thread.
+    """Store a checkpoint immediately or, if this thread has open transactions, when they commit.
 
     Raises:
         LeaseLost: the run has lost its lease.
@@ -73,7 +74,7 @@ def save(run: Run, text: str) -> None:
         run.resumed_at = run.claim.checkpoint
     run.last_saved = text
     pending_connections = [
-        each for each in _connections_in_transaction() if each.alias == run.options.database or not _has_no_writes(each)
+        conn for conn in _connections_in_transaction() if conn.alias == run.options.database or not _has_no_writes(conn)
     ]
     if not pending_connections:
         _store(run, text)
@@ -113,8 +114,8 @@ def _store(run: Run, text: str) -> None:
 
 
 def _connections_in_transaction() -> list[Any]:
-    initialized = connections.all(initialized_only=True)
-    return [connection for connection in initialized if connection.connection is not None and not connection.autocommit]
+    candidates = connections.all(initialized_only=True)
+    return [connection for connection in candidates if connection.connection is not None and not connection.autocommit]
 
 
 def _has_no_writes(connection: Any) -> bool:
@@ -137,11 +138,11 @@ def _store_on_commit(checkpoint: _Checkpoint, connection: Any) -> None:
     callback = _Callback(checkpoint, connection, connection.savepoint_state)
     # A loop may save thousands of checkpoints in one transaction. A checkpoint replaces the previous one unless a
     # savepoint was created between them.
-    last = connection.run_on_commit[-1][1] if connection.run_on_commit else None
-    is_only_connection = isinstance(last, _Callback) and checkpoint.waits_for == last.checkpoint.waits_for == [
-        connection
-    ]
-    if is_only_connection and last and last.savepoints == callback.savepoints:
+    last_callback = connection.run_on_commit[-1][1] if connection.run_on_commit else None
+    is_only_connection = isinstance(
+        last_callback, _Callback
+    ) and checkpoint.waits_for == last_callback.checkpoint.waits_for == [connection]
+    if is_only_connection and last_callback and last_callback.savepoints == callback.savepoints:
         connection.run_on_commit.pop()
     if connection.in_atomic_block:
         connection.on_commit(callback)

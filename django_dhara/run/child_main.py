@@ -1,4 +1,4 @@
-"""The code of a child process, which runs one function at a time and can be killed even if that function is stuck.
+"""The code that runs in a child process. A child runs one function at a time, and can be killed if it gets stuck.
 
 The child is a fresh interpreter with the project's settings and tasks. `child_process.py` starts it with one end of a
 socket pair, over which both sides send tuples. The parent sends runs and changes to their state; the child sends
@@ -97,7 +97,7 @@ class Child:
         self._checkpoint_replies: SimpleQueue[tuple[int, bool]] = SimpleQueue()
         self._checkpoint_number = 0
         self._checkpoint_lock = threading.Lock()
-        #: The run whose function is being called, and the run that should be stopped.
+        #: The run that is currently executing, and the run that the parent has asked to stop.
         self._current: Run | None = None
         self._run_to_stop: Run | None = None
         #: The asyncio task of the run, if its function is `async def`.
@@ -176,7 +176,7 @@ class Child:
         return outcome
 
     def _call_stoppable(self, run: Run) -> Outcome:
-        """Call the function. The parent can stop it until this returns."""
+        """Call the function. While it runs, the parent can interrupt it."""
         run.started = monotonic()
         try:
             self._current = run

@@ -116,12 +116,13 @@ class ChildProcess:
         return self._process.poll() is None
 
     def wait_until_ready(self) -> str:
-        """Wait until the child is ready and return "". If it fails to start, kill it and return the reason."""
+        """Wait until the child is ready, then return an empty string. If it fails to start, kill it and return the
+        reason."""
         if self._wait_for_first_message() == ("ready", __version__):
             return ""
         if self.is_alive:
             self.end(0.0)
-            return f"the child did not start with django_dhara {__version__}. Restart this worker if the code changed."
+            return f"the child is not running django_dhara {__version__}. Restart this worker if the code has changed."
         return f"{describe_exit_code(self.end(0.0))}. See their output above."
 
     def _wait_for_first_message(self) -> Any:
@@ -244,12 +245,12 @@ class ChildProcess:
             self._connection.send(("stack", self._request_number))
 
     def _close_stack_requests(self) -> None:
-        """Report to the callbacks of all pending stack requests that the run has ended."""
+        """Respond to all pending stack requests, reporting that the run has ended."""
         with self._lock:
             self._run = None
-            waiting = [*self._stack_requests, *self._sent_requests.values()]
+            callbacks = [*self._stack_requests, *self._sent_requests.values()]
             self._stack_requests, self._sent_requests = [], {}
-        for callback in waiting:
+        for callback in callbacks:
             callback(stacks.ENDED)
 
     def kill(self, run: Run) -> None:
@@ -292,7 +293,7 @@ def _save_stack(run: Run, response: dict[str, str]) -> None:
 
 
 def describe_exit_code(code: int) -> str:
-    """Describe the return code of a subprocess in words."""
+    """Return a human-readable description of a subprocess's exit code."""
     if code >= 0:
         return f"exit code {code}"
     try:

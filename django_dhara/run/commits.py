@@ -1,7 +1,7 @@
 """Lets a run execute code just before a Django connection commits. Django's own hook runs only after the commit.
 
-The methods are replaced on the connection object, and stay replaced. The replacements keep no state of their own, so
-they do nothing in later runs that do not need them.
+The methods are patched on the connection object, and are never restored. The replacements keep no state of their own,
+so they do nothing in later runs that do not need them.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 def intercept(connection: BaseDatabaseWrapper, name: str, replacement: Callable[..., None]) -> None:
     """Patch the method `name` to call `replacement(connection, method, *arguments)`. Patching twice has no effect."""
-    installed = vars(connection).setdefault("dhara_intercepted", set())
-    if replacement not in installed:
-        installed.add(replacement)
+    patched_names = vars(connection).setdefault("dhara_intercepted", set())
+    if replacement not in patched_names:
+        patched_names.add(replacement)
         setattr(connection, name, partial(replacement, connection, getattr(connection, name)))
 
 

@@ -57,7 +57,7 @@ class Context(TaskContext):
 
     @property
     def is_last_attempt(self) -> bool:
-        """True if no attempt is left: if this run fails, the task is DEAD."""
+        """True if this is the last attempt, so the task becomes DEAD if this run fails."""
         return self.failures + 1 >= self._run.claim.max_attempts
 
     @property
@@ -168,14 +168,14 @@ class Context(TaskContext):
 
         Raises:
             LeaseLost, TaskCanceled: this run should stop. Nothing was added.
-            InvalidTask: one of the calls waits for this task, which would be a cycle. This is Django's exception.
+            InvalidTask: (Django's exception) one of the calls waits for this task, which would create a cycle.
         """
         parts = validate_calls([calls] if isinstance(calls, Call) else calls, "context.add")
         if other_backends := {call.task.backend for call in parts} - {self._run.alias}:
             raise ValueError(
                 f"context.add() only accepts calls for the backend {self._run.alias!r}, not {min(other_backends)!r}."
             )
-        if parts and self._run.claim.cancel_requested:  # the backend detects a request that this run has not seen
+        if parts and self._run.claim.cancel_requested:  # the backend checks for more recent cancellations
             raise TaskCanceled(f"task {self._run.claim.id} was canceled, so no subtasks were added")
         return self._add_parts(parts)
 
@@ -200,7 +200,7 @@ class Context(TaskContext):
             seconds: a number, a timedelta, or the value of a Retry-After header, which may be a date.
 
         Raises:
-            ValueError: the function has no limits, or `seconds` is none of these.
+            ValueError: the function has no limits, or `seconds` is invalid.
         """
         from django_dhara.limits import rate_tokens
 

@@ -104,8 +104,8 @@ class Run:
     alias: str
     options: Options
     reporter: Reporter
-    #: When the lease ends, by the monotonic clock of this process. It is counted from before the claim or renewal was
-    #: sent, so the lease never ends earlier in the database.
+    #: When the lease ends, by the monotonic clock of this process. It is measured from just before the claim or renewal
+    #: was sent, so it is never later than the expiry time in the database.
     lease_ends: float
     #: A callback that is called just before the task function.
     on_begin: Callable[[Run], None] = lambda run: None
@@ -121,9 +121,11 @@ class Run:
     task: DjangoTask | None = None
     args: list[Any] = field(default_factory=list)
     kwargs: dict[str, Any] = field(default_factory=dict)
-    #: The type notes of `args` and `kwargs`, for as long as those are in their stored form. Most tasks have none.
+    #: The type information needed to restore `args` and `kwargs` from JSON. It is None once they are restored, and for
+    #: most tasks.
     types: payload.Types | None = None
-    #: The results among the arguments, if some have typed values. They are filled in when the arguments are restored.
+    #: The results of other tasks that are passed as arguments, if any of them has type information. They are inserted
+    #: when the arguments are restored.
     typed_inputs: dict[str, Any] | None = None
     #: For `@on(task)`: the id and result of the task that triggered this one.
     follows: str | None = None
@@ -137,7 +139,7 @@ class Run:
     exception: BaseException | None = None
     #: The task's new state, if the function's own transaction has settled it (`atomic=True`).
     settled: State | None = None
-    #: When to try again to write this run's outcome, after the database has rejected even its simplest form.
+    #: When to try again to write this run's outcome, if the database has rejected even a minimal version of it.
     refused_until: float = 0.0
     #: True if the database rejected the outcome because of its data, rather than because of a missing table. The worker
     #: then stops renewing the lease.
@@ -152,7 +154,7 @@ class Run:
     is_superseded: bool = False
     #: True once an exception has been raised in the function to stop a superseded run; see `overdue.py`.
     was_stopped: bool = False
-    #: For an `async def` function: asgiref's key for the thread of its `sync_to_async` calls.
+    #: For an `async def` function: the key by which asgiref identifies the thread for its `sync_to_async` calls.
     sync_context: Any = None
     #: True if the run has lost its lease: the database rejected a renewal or another write.
     lost: bool = False
@@ -229,7 +231,7 @@ def decode(run: Run) -> Outcome | None:
     try:
         run.args, run.kwargs = payload.decode(run.claim.payload)
         run.inputs = inputs.form_of(run.claim.payload)
-        if '"ended"' in run.claim.payload:  # followers and typed calls both have this key
+        if '"ended"' in run.claim.payload:  # both `@on` tasks and calls with type information have this key
             run.follows, run.types = payload.followed(run.claim.payload), payload.types_of(run.claim.payload)
     except PayloadError as error:
         run.exception = error
@@ -309,7 +311,7 @@ def _execute_atomic(run: Run) -> Outcome:
         state = lifecycle.settle_in_transaction(sql.on(alias), run.worker, ending)
         transaction.on_commit(lambda: setattr(run, "settled", state), using=alias)
     if run.settled is None:
-        raise DharaError(f"the transaction of {run.claim.function} was not committed")
+        raise DharaError(f"the transaction for atomic task {run.claim.function} was not committed")
     return outcome
 
 
@@ -370,9 +372,9 @@ def _read_results(run: Run) -> None:
 
 
 def _restore_arguments(run: Run) -> None:
-    """Give the arguments their original types, and load model instances.
+    """Restore the arguments to their original types, and load model instances.
 
-    This happens inside the hooks and the transaction of an atomic task, since a hook may choose the tenant's schema.
+    This runs inside the hooks, since a hook may select a tenant's schema, and inside an atomic task's transaction.
     """
     if run.typed_inputs:
         run.args, run.kwargs = inputs.filled([run.args, run.kwargs], run.typed_inputs, "values")
@@ -451,13 +453,13 @@ def outcome_for_exception(run: Run, error: BaseException) -> Outcome:
         return interrupt(run)
     if isinstance(error, CancelledError) and run.canceled:
         error = run.exception = TaskCanceled("the run was stopped before it finished")
-    described = describe(run, error)
+    error_info = describe(run, error)
     if isinstance(error, Cancel):
-        return CalledOff(described.message or "The function raised Cancel.")
+        return CalledOff(error_info.message or "The function raised Cancel.")
     if isinstance(error, Discard):
-        return Discarded(described)
-    delay = backoff.get_retry_delay(run, error, described)
-    return Discarded(described) if delay is None else Failed(described, delay)
+        return Discarded(error_info)
+    delay = backoff.get_retry_delay(run, error, error_info)
+    return Discarded(error_info) if delay is None else Failed(error_info, delay)
 
 
 def time_out(run: Run, place: TracebackType | None = None) -> tuple[Outcome, TaskTimeout]:
@@ -469,12 +471,12 @@ def time_out(run: Run, place: TracebackType | None = None) -> tuple[Outcome, Tas
         place: a traceback that shows where the function was at the timeout.
     """
     error = TaskTimeout(f"the task did not finish within {run.timeout:g} s").with_traceback(place)
-    described = describe(run, error)
+    error_info = describe(run, error)
     if run.seen:
         stack = payload.clean_text(TRACEBACK + run.seen, max_bytes=run.options.max_traceback_bytes * 3 // 4)
-        described = replace(described, traceback=stack + described.traceback)
-    delay = backoff.get_retry_delay(run, error, described)
-    return (Discarded(described) if delay is None else TimedOut(described, delay)), error
+        error_info = replace(error_info, traceback=stack + error_info.traceback)
+    delay = backoff.get_retry_delay(run, error, error_info)
+    return (Discarded(error_info) if delay is None else TimedOut(error_info, delay)), error
 
 
 def interrupt(run: Run) -> Outcome:

@@ -57,7 +57,7 @@ def start_thread(name: str, serve: Callable[[], None], fail: FailCallback) -> th
 class Executor:
     """Queues runs until a slot is free, and then executes them."""
 
-    #: A label for where the functions run. It is shown next to a stack trace.
+    #: A label that says where this executor runs functions. It is shown next to a stack trace.
     ground = "thread"
 
     def __init__(self) -> None:
@@ -151,7 +151,7 @@ class PlainExecutor(Executor):
 
     def submit(self, run: Run) -> None:
         self._waiting.append(run)
-        self._wakeups.put(True)  # only wake a thread, without passing it the run, which `take_back()` may still remove
+        self._wakeups.put(True)  # wake a thread, but leave the run in the queue so `take_back()` can remove it
 
     def close(self) -> None:
         """Stop idle threads immediately, and busy threads after their current run."""
@@ -169,7 +169,8 @@ class PlainExecutor(Executor):
             self._done(run)
 
     def _start(self, call: Callable[[Run], Outcome], run: Run) -> Outcome | None:
-        """Call the function, unless the run must not start anymore. Return None if it has to run on the event loop."""
+        """Call the function, unless the run is no longer allowed to start. Return None if it has to run on the event
+        loop."""
         if run.is_async and self._pass_on is not None:
             return None
         return call(run) if _record_start(run) and _try_mark_started(run) else HandedBack()
@@ -178,9 +179,10 @@ class PlainExecutor(Executor):
 class ThreadExecutor(PlainExecutor):
     """Runs each synchronous function on one of a fixed number of threads.
 
-    Threads that compete for the GIL slow down each other and especially the control loop: twenty threads run short
-    functions half as fast as three. So threads are woken one at a time, each by the previous one. While functions are
-    very short, threads beyond `BRIEF_THREADS` are woken only if no run has started for `MAX_WAIT_SECONDS`.
+    Threads that compete for the GIL slow each other down, and slow the control loop most of all. With short functions,
+    twenty threads achieve half the throughput of three. So threads are woken one at a time, each by the previous one.
+    While functions are very short, threads beyond `BRIEF_THREADS` are woken only if no run has started for
+    `MAX_WAIT_SECONDS`.
     """
 
     def __init__(self, size: int, done: DoneCallback, pass_on: DoneCallback, fail: FailCallback) -> None:
@@ -214,7 +216,7 @@ class ThreadExecutor(PlainExecutor):
     def _serve(self) -> None:
         keep_running, context = True, isolation.make_thread_context(self._context)
         while keep_running and self._wait_for_wakeup():
-            self._is_waking = False  # reset before checking for a run, so that later submits wake a thread again
+            self._is_waking = False  # reset before checking for a run, so the next `submit()` wakes a thread
             self._wait_until_needed()
             self._active.add(threading.get_ident())
             keep_running = self._work(context)
@@ -343,9 +345,9 @@ class AsyncExecutor(Executor):
         blocked_seconds = monotonic() - self._last_tick - BLOCKED_SECONDS / 2
         if self._loop is None or not self._tasks or blocked_seconds < BLOCKED_SECONDS:
             return None
-        current = asyncio.current_task(self._loop)
+        current_task = asyncio.current_task(self._loop)
         for run, task in list(self._tasks.items()):
-            if task is current:
+            if task is current_task:
                 return run, blocked_seconds
         return None
 

@@ -121,10 +121,13 @@ def after_run(function: str) -> None:
         return
     for connection in connections.all(initialized_only=True):
         with _discard_on_error(connection):
-            leftover = _describe_leftover_state(connection)
-            if leftover:
+            leftover_state = _describe_leftover_state(connection)
+            if leftover_state:
                 log_lines.CONNECTION_LEFT.log_throttled(
-                    (function, leftover, connection.alias), function=function, what=leftover, database=connection.alias
+                    (function, leftover_state, connection.alias),
+                    function=function,
+                    what=leftover_state,
+                    database=connection.alias,
                 )
                 _force_close(connection)
             elif _is_altered(connection):
@@ -141,7 +144,8 @@ def close_all() -> None:
 
 @contextmanager
 def _discard_on_error(connection: BaseDatabaseWrapper) -> Iterator[None]:
-    """Log any error in the block and discard the connection, since a task can leave it unable to close."""
+    """If the block raises an error, log it and discard the connection. A task can break a connection so badly that
+    closing it fails."""
     try:
         yield
     except Exception:  # depending on the driver and on what the task did, closing can raise any exception

@@ -5,7 +5,7 @@ threads in an arbitrary state. For each child, a thread in the worker sends it o
 outcome. So the control loop works the same way as with threads, and never waits for a child.
 
 A function that times out is killed along with its child. A canceled function gets a CancelledError, and is killed if it
-is still running after CANCEL_SECONDS. If a child crashes, only the task that it was running loses an attempt.
+is still running after CANCEL_SECONDS. If a child crashes, only the task that it was running uses up an attempt.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class ProcessExecutor(PlainExecutor):
             self._working_directory = str(Path.cwd())
         self._closed = False
         self._children: set[ChildProcess] = set()
-        #: For each thread that is currently starting a child: the time at which it began.
+        #: Maps each thread that is currently starting a child to the time at which it began.
         self._starting_since: dict[int, float] = {}
         #: Runs whose functions are being imported, and runs that were abandoned because the import took too long.
         self._importing: set[Run] = set()
@@ -94,7 +94,7 @@ class ProcessExecutor(PlainExecutor):
     def slots(self) -> int:
         """The number of child processes, including any that are being replaced, unless the replacement is overdue."""
         cutoff = monotonic() - LATE_SECONDS
-        return max(self.size - sum(since < cutoff for since in list(self._starting_since.values())), 0)
+        return max(self.size - sum(started_at < cutoff for started_at in list(self._starting_since.values())), 0)
 
     @property
     def children(self) -> list[int]:

@@ -6,7 +6,7 @@ from asyncio import CancelledError
 from traceback import walk_stack
 from types import FrameType
 
-#: An exception in these packages would leave a query or a transaction half done.
+#: Raising an exception inside these packages would leave a query or a transaction unfinished.
 _DATABASE_PACKAGES = ("psycopg.", "django.db.backends.", "django.db.transaction.")
 
 
@@ -29,7 +29,7 @@ def exception_for(frame: FrameType | None) -> type[CancelledError] | None:
         return QueryInterrupted
     return (
         None
-        if any(_module_prefix(each).startswith(_DATABASE_PACKAGES) for each, _ in walk_stack(frame))
+        if any(_module_prefix(caller).startswith(_DATABASE_PACKAGES) for caller, _ in walk_stack(frame))
         else CancelledError
     )
 

@@ -39,7 +39,7 @@ class SignalThread:
         return self.waiting > self.FULL
 
     @property
-    def lives(self) -> bool:
+    def is_alive(self) -> bool:
         return self._thread.is_alive()
 
     def close(self, timeout: float) -> None:
@@ -62,3 +62,6 @@ class SignalThread:
         except BaseException:
             with suppress(BaseException):  # logging may fail too, if the original error came from a broken log handler
                 log_lines.ANNOUNCEMENT_FAILED.log_throttled("", exc_info=True)
+
+    # Old names, kept for backward compatibility.
+    lives = is_alive

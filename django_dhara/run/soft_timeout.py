@@ -61,7 +61,8 @@ def call(seconds: float, function: Callable[[], Any]) -> Any:
             _set_alarm(seconds)
             return function()
         finally:
-            # A pending SoftTimeout from the watcher thread is raised here at the latest, never in the next run.
+            # Any SoftTimeout that the watcher thread has scheduled is raised by this point, so it cannot hit the next
+            # run.
             with _lock:
                 _alarms.pop(threading.get_ident(), None)
     finally:
@@ -153,10 +154,10 @@ def _on_signal(number: int, frame: FrameType | None) -> None:
 
 def _can_raise_in(frame: FrameType | None) -> bool:
     """Whether this frame is inside the task function, and not inside code that must not be interrupted."""
-    for depth, (each, _) in enumerate(walk_stack(frame) if frame else ()):
-        if each.f_globals is globals():
-            return each.f_code is call.__code__ and depth > 0
-        if _is_in_package(each, *_UNINTERRUPTIBLE) or each.f_code.co_name in _CALLBACKS:
+    for depth, (stack_frame, _) in enumerate(walk_stack(frame) if frame else ()):
+        if stack_frame.f_globals is globals():
+            return stack_frame.f_code is call.__code__ and depth > 0
+        if _is_in_package(stack_frame, *_UNINTERRUPTIBLE) or stack_frame.f_code.co_name in _CALLBACKS:
             break
     return False
 
@@ -168,12 +169,12 @@ def _is_in_package(frame: FrameType, *packages: str) -> bool:
 
 async def acall(seconds: float, coroutine: Coroutine[Any, Any, Any]) -> Any:
     """Await a coroutine with a soft timeout."""
-    timed = _TimedCoroutine(coroutine)
-    timer = asyncio.get_running_loop().call_later(seconds, timed.expire)
+    timed_coroutine = _TimedCoroutine(coroutine)
+    timer = asyncio.get_running_loop().call_later(seconds, timed_coroutine.expire)
     try:
-        return await timed
+        return await timed_coroutine
     except asyncio.CancelledError as error:
-        if timed.consume_cancellation():
+        if timed_coroutine.consume_cancellation():
             raise SoftTimeout from error
         raise
     finally:

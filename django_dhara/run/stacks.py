@@ -85,22 +85,22 @@ def _strip_outer_frames(frames: Frames) -> Frames:
 def _collect_frames(frame: FrameType) -> Frames:
     """Return the frames of a stack, outermost first."""
     frames: Frames = []
-    current: FrameType | None = frame
-    while current is not None and len(frames) < MAX_FRAMES:
-        frames.append((current, current.f_lineno or current.f_code.co_firstlineno))
-        current = current.f_back
+    current_frame: FrameType | None = frame
+    while current_frame is not None and len(frames) < MAX_FRAMES:
+        frames.append((current_frame, current_frame.f_lineno or current_frame.f_code.co_firstlineno))
+        current_frame = current_frame.f_back
     return frames[::-1]
 
 
 def _walk_await_chain(coroutine: Any) -> Iterator[tuple[FrameType, int]]:
     """Yield the frames of a coroutine and of everything it awaits, outermost first, as far as Python exposes them."""
-    inner = coroutine
-    while inner is not None:
-        for prefix, awaited in (("cr", "cr_await"), ("gi", "gi_yieldfrom"), ("ag", "ag_await")):
-            frame = getattr(inner, f"{prefix}_frame", None)
+    awaitable = coroutine
+    while awaitable is not None:
+        for prefix, await_attribute in (("cr", "cr_await"), ("gi", "gi_yieldfrom"), ("ag", "ag_await")):
+            frame = getattr(awaitable, f"{prefix}_frame", None)
             if frame is not None:
                 yield frame, frame.f_lineno or frame.f_code.co_firstlineno
-                inner = getattr(inner, awaited)
+                awaitable = getattr(awaitable, await_attribute)
                 break
         else:
             return

@@ -28,7 +28,7 @@ FALLBACK_SECONDS = 60.0
 class SuspectProcess:
     """Runs one suspect (a task that may have killed a worker) at a time, in a child process started on demand.
 
-    A worker has several of these slots.
+    A worker has several instances of this class.
 
     Args:
         done: called with each finished run, on the thread that ran it.
@@ -41,14 +41,14 @@ class SuspectProcess:
         self._done, self._wake_loop, self._fail, self._max_tasks = done, ring, fail, max_tasks
         #: The executor that owns the child, or None if there is no child.
         self.ground: ProcessExecutor | None = None
-        #: When this slot last ran a task.
+        #: When a task last ran here.
         self._last_used = 0.0
         self._fallback_until = 0.0
         self._failure_reason = ""
 
     @property
     def children(self) -> list[int]:
-        """The id of the child process, as a list that is empty if there is no child."""
+        """A list containing the child's process id, or an empty list if there is no child."""
         return [] if self.ground is None else self.ground.children
 
     def open(self) -> bool:

@@ -23,11 +23,11 @@
     registration.py          the worker's row in the database
     summary.py               statistics and the summary in the log; log_queue.py passes log records to the signal thread
     heartbeat_file.py        a second heartbeat, as a file for probes; health.py has the checks of dhara_health
-    burst.py                 when a burst is over
+    burst.py                 when a `--burst` worker exits
     drain.py                 how the worker stops
     maintenance.py           the reaper and the pruner
-    retention.py             the maintenance for tasks that have `keep` or `erase`
-    scheduler.py             starts the tasks of schedules
+    retention.py             prunes and erases tasks with the `keep` or `erase` option
+    scheduler.py             enqueues scheduled tasks
 
 Functions run in the executors of `django_dhara.run`.
 """

@@ -55,7 +55,7 @@ class Burst:
         if self._claimed.is_busy or self._claimed.endings:
             self._deadline = inf
             return False
-        if self._coordinator.has_settled:  # the last runs may have enqueued held tasks, or freed their slots
+        if self._coordinator.has_settled:  # recent runs may have enqueued or unblocked held tasks
             self._coordinator.has_settled = False
             self._coordinator.wake()
         if not self._claimed.is_ready or not demand.kinds <= self._claim_scope.exhausted_kinds:
@@ -81,5 +81,5 @@ class Burst:
 
 
 def _format_tasks(due_tasks: list[DueTask]) -> str:
-    listed = ", ".join(f"{task.id} ({task.function})" for task in due_tasks)
-    return f"{listed} and possibly more" if len(due_tasks) == MAX_LISTED_TASKS else listed
+    task_list = ", ".join(f"{task.id} ({task.function})" for task in due_tasks)
+    return f"{task_list} and possibly more" if len(due_tasks) == MAX_LISTED_TASKS else task_list

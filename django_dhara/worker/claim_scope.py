@@ -25,8 +25,8 @@ from django_dhara.tasks import registry
 if TYPE_CHECKING:
     from django_dhara.worker.prefetch import Demand
 
-#: After a full scan, or an empty claim that excluded functions, the worker waits this many times as long as the query
-#: took before it runs another one of that kind.
+#: The pause before an expensive claim is repeated, as a multiple of the time that it took. This applies to full scans,
+#: and to claims that excluded some functions and found nothing.
 PAUSE_RATIO = 10.0
 #: The maximum pause between scans. Without this cap, a worker that was frozen during a claim would pause for a very
 #: long time afterward.
@@ -46,7 +46,7 @@ class ClaimScope:
         self.full_scan_at = self.exclusions_paused_until = 0.0
         #: Whether the last claim was a full scan.
         self._was_full_scan = False
-        #: Maps each kind of task (see `Demand`) that a claim did not find to the time at which to check again. After a
+        #: When to check again for each kind of task (see `Demand`) that a claim did not find. After a
         #: partial scan, that is the time of the next full scan. After a full scan it is infinity, and the worker waits
         #: for a wake-up or a poll.
         self._empty_until: dict[str, float] = {}
@@ -95,7 +95,9 @@ class ClaimScope:
     @property
     def retry_at(self) -> float:
         """When to claim again after a partial scan that found nothing."""
-        return min((until for until in self._empty_until.values() if until > self._claimed_at), default=inf)
+        return min(
+            (retry_time for retry_time in self._empty_until.values() if retry_time > self._claimed_at), default=inf
+        )
 
     # Old names, kept for backward compatibility.
     forget = reset

@@ -82,8 +82,8 @@ class ClaimCoordinator:
         #: The list is cleared when a claim reports that no task is waiting for a dependency.
         self.ended: list[UUID] = []
         self._claim_at = self._paused_until = self._held_paused_until = self._check_tables_at = 0.0
-        #: Whether the last tasks claimed were pending rather than held, and whether the last search for held tasks was
-        #: slow and found nothing.
+        #: Whether the most recently claimed tasks were pending rather than held, and whether the last search for held
+        #: tasks was slow and found nothing.
         self._last_claimed_pending = self._was_slow_and_empty = False
         #: Notifications are throttled. Until this time, the process that sent the last one may enqueue more tasks
         #: without sending another.
@@ -156,11 +156,11 @@ class ClaimCoordinator:
             raise
 
     def _read_notifications(self, session: Session) -> UUID | None:
-        """Read notifications. If exactly one task was announced since the queue was last empty, return its id."""
+        """Read notifications. If they report exactly one new task since the queue was last empty, return its id."""
         only_task = None
         if self._listening.open(session):
             self.wake()  # notifications sent before LISTEN are lost
-        if any(self.wanted.takes(queue) for queue in self._listening.read_notified_queues()):
+        if any(self.wanted.includes(queue) for queue in self._listening.read_notified_queues()):
             if self._has_caught_up and monotonic() < self._claim_at:
                 only_task = self._listening.only_task
             self.wake()
@@ -203,22 +203,22 @@ class ClaimCoordinator:
             demand = demand._replace(limit=0)
         if self.notes:
             self.notes.lowest_priority = self._lowest_priority(held_priority)
-        claimed = self._safe_claimer.claim(execute, demand, self.scope.next_view(), self.notes)
+        result = self._safe_claimer.claim(execute, demand, self.scope.next_view(), self.notes)
         counters.CLAIM_SECONDS.observe(monotonic() - sent_at)
         if demand.limit:
-            counters.CLAIM_TASKS.observe(len(claimed.claims))
-            self.scope.record_claim(demand, claimed, has_left_some=bool(self.notes and self.notes.has_lower))
+            counters.CLAIM_TASKS.observe(len(result.claims))
+            self.scope.record_claim(demand, result, has_left_some=bool(self.notes and self.notes.has_lower))
         if not (self.notes and self.notes.has_links):
             self.ended.clear()
-        self._start_runs(claimed.claims, sent_at)
-        self._last_claimed_pending |= bool(claimed.claims)
+        self._start_runs(result.claims, sent_at)
+        self._last_claimed_pending |= bool(result.claims)
         self._was_slow_and_empty = False
-        self._has_caught_up = bool(demand.limit and not claimed.claims) and sent_at > self._quiet_period_ends
-        is_partial_batch = self.rechecks_left and 0 < len(claimed.claims) < demand.limit
+        self._has_caught_up = bool(demand.limit and not result.claims) and sent_at > self._quiet_period_ends
+        is_partial_batch = self.rechecks_left and 0 < len(result.claims) < demand.limit
         self._paused_until = monotonic() + START_SECONDS if is_partial_batch else 0.0
         retry_at = self.scope.exclusions_paused_until if must_wait else self.scope.retry_at
-        self._claim_at = min(self._next_poll_at(claimed.due_in), retry_at, self._paused_until or inf)
-        self._commands.execute_commands(execute, claimed.orders)
+        self._claim_at = min(self._next_poll_at(result.due_in), retry_at, self._paused_until or inf)
+        self._commands.execute_commands(execute, result.orders)
 
     def _lowest_priority(self, held_priority: int | None) -> int:
         """Return the lowest priority at which to claim pending tasks. Held tasks take precedence over pending tasks
@@ -243,7 +243,7 @@ class ClaimCoordinator:
 
     def _pause_held_claims(self, seconds: float) -> None:
         self._held_paused_until, self.may_have_unconfirmed_claims = monotonic() + seconds, True
-        self.limit_claimer.wake()  # rescan, because the failed claim removed its tasks from the rotation
+        self.limit_claimer.wake()  # rescan, because the failed claim dropped its tasks from the candidates
 
     def _next_held_claim_at(self) -> float:
         if not (self.limit_claimer.is_needed and self.notes and (demand := self._runs.demand(self._claim_limit)).limit):

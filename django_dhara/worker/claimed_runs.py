@@ -94,13 +94,15 @@ class ClaimedRuns:
         self._suspects = HeldSuspects(options.max_suspects, new_process)
 
     def _create_plain_executor(self, fail: Callable[[str], None]) -> PlainExecutor:
-        options, done, submit_async = self._options, self._on_ended, self._loop.submit
+        options, on_ended, submit_async = self._options, self._on_ended, self._loop.submit
         if not options.processes:
-            return ThreadExecutor(options.concurrency, done, submit_async, fail)
+            return ThreadExecutor(options.concurrency, on_ended, submit_async, fail)
         from django_dhara.run.process_executor import ProcessExecutor
 
         max_tasks = options.max_tasks_per_child
-        return ProcessExecutor(options.processes, done, submit_async, ring=self._wake, fail=fail, max_tasks=max_tasks)
+        return ProcessExecutor(
+            options.processes, on_ended, submit_async, ring=self._wake, fail=fail, max_tasks=max_tasks
+        )
 
     # -------------------------------------------------------------------------------------------------------- state
 
@@ -145,15 +147,15 @@ class ClaimedRuns:
 
     @property
     def is_urgent(self) -> bool:
-        """Whether a run has ended that the control loop should process before its next scheduled write of outcomes.
+        """Whether the control loop should process ended runs now, rather than when it next writes outcomes.
 
         This is the case if no write is scheduled, or if there is capacity for another claim. Waking the loop for every
         run would make the loop and the executor threads wait for each other after each task.
         """
-        ended = len(self._ended_runs)
+        ended_count = len(self._ended_runs)
         threshold = self._prefetch.refill_threshold
         threshold += self._async_prefetch.refill_threshold if self._active_async else 0
-        return ended > 0 and (not self.endings or len(self._active) - ended <= threshold)
+        return ended_count > 0 and (not self.endings or len(self._active) - ended_count <= threshold)
 
     @property
     def running(self) -> int:
@@ -166,10 +168,10 @@ class ClaimedRuns:
 
     def load(self) -> Load:
         """Return the worker's current run counts, for the metrics. Safe to call from any thread."""
-        active = list(self._active)
+        active_runs = list(self._active)
         return Load(
-            running=sum(run.started is not None for run in active),
-            waiting=sum(run.started is None for run in active),
+            running=sum(run.started is not None for run in active_runs),
+            waiting=sum(run.started is None for run in active_runs),
             ended=len(self.endings),
             abandoned=len(self._abandoned),
             receivers=self._signal_thread.waiting,
@@ -190,16 +192,18 @@ class ClaimedRuns:
         If there is capacity for only one kind of function (plain or async), the other kind is excluded. Such a claim
         has to scan past all excluded tasks, so it is skipped if a slot for the excluded kind will soon be free.
         """
-        plain = self._prefetch.free_capacity(len(self._active) - len(self._active_async)) if self._plain.is_ready else 0
-        coroutines = self._async_prefetch.free_capacity(len(self._active_async))
-        limit, excluded, kinds = self._claim_sizer.choose(plain, coroutines)
-        wait_for_plain = not plain and self._prefetch.has_capacity_soon
-        wait_for_async = not coroutines and self._async_prefetch.has_capacity_soon
+        plain_capacity = (
+            self._prefetch.free_capacity(len(self._active) - len(self._active_async)) if self._plain.is_ready else 0
+        )
+        async_capacity = self._async_prefetch.free_capacity(len(self._active_async))
+        limit, excluded_paths, kinds = self._claim_sizer.choose(plain_capacity, async_capacity)
+        wait_for_plain = not plain_capacity and self._prefetch.has_capacity_soon
+        wait_for_async = not async_capacity and self._async_prefetch.has_capacity_soon
         if wait_for_plain or wait_for_async or self._signal_thread.is_full or len(self.endings) >= MAX_ENDINGS:
             limit = 0
         if at_most is not None:
             limit = min(limit, at_most)
-        return self._suspects.demand(limit, [*self._unknown.paths(), *excluded], kinds)
+        return self._suspects.demand(limit, [*self._unknown.paths(), *excluded_paths], kinds)
 
     def take(self, claims: Iterable[Claim], lease_ends: float) -> None:
         """Add claimed tasks and start them as soon as an executor has a free slot."""
@@ -237,9 +241,9 @@ class ClaimedRuns:
     # ------------------------------------------------------------------------------------------------ ending
 
     def _on_ended(self, run: Run) -> None:
-        raised = None if run.exception is None else announcements.HeldException(run.exception)
+        exception = None if run.exception is None else announcements.HeldException(run.exception)
         run.exception = None
-        self._ended_runs.append((run, run.outcome, raised, False))
+        self._ended_runs.append((run, run.outcome, exception, False))
         if self._waker.is_asleep and self.is_urgent:
             self._wake()
 
@@ -247,14 +251,14 @@ class ClaimedRuns:
         """Process the runs that have ended since the last call."""
         self._lease_backup.record_iteration()
         while self._ended_runs:
-            run, outcome, raised, is_timeout = self._ended_runs.popleft()
+            run, outcome, exception, is_timeout = self._ended_runs.popleft()
             if not is_timeout:
                 self._abandoned.discard(run)
             is_accepted = not run.lost and run in self._active and (is_timeout or not run.abandoned)
-            if is_accepted and raised is not None:
-                self._exceptions[run] = raised
-            elif raised is not None:
-                self.run_on_signal_thread(raised.forget)
+            if is_accepted and exception is not None:
+                self._exceptions[run] = exception
+            elif exception is not None:
+                self.run_on_signal_thread(exception.forget)
             if run.lost:
                 self._close_run(run)
                 self._lease_backup.drop(run)  # the function may have started just as the lease was lost
@@ -289,7 +293,7 @@ class ClaimedRuns:
         self._suspects.drop(run)
         self._lease_backup.drop(run)
 
-    def take_raised(self, run: Run) -> announcements.HeldException | None:
+    def pop_exception(self, run: Run) -> announcements.HeldException | None:
         """Remove and return the run's exception. The caller must schedule its `forget()` on the signal thread."""
         return self._exceptions.pop(run, None)
 
@@ -339,8 +343,8 @@ class ClaimedRuns:
             self._lease_backup.start()
 
     def _check_waiting(self, executor: Executor, prefetch: Prefetch, now: float) -> None:
-        oldest = executor.oldest()
-        if oldest is not None and now - oldest.taken > STALE_SECONDS:
+        oldest_run = executor.oldest()
+        if oldest_run is not None and now - oldest_run.taken > STALE_SECONDS:
             prefetch.stalled()
             self._requeue(executor.take_back())
 
@@ -372,10 +376,10 @@ class ClaimedRuns:
         self._logged_slow_receivers = self._signal_thread.is_full
 
     def _check_event_loop(self) -> None:
-        blocked = self._loop.blocked_by()
-        if blocked is None:
+        blocker = self._loop.blocked_by()
+        if blocker is None:
             return
-        run, seconds = blocked
+        run, seconds = blocker
         self.is_stuck = run.abandoned
         if run not in self._logged_blocking_runs:
             self._logged_blocking_runs.add(run)
@@ -396,15 +400,15 @@ class ClaimedRuns:
 
     def resume(self) -> None:
         """Start the runs that were suspended during an outage. The leases must have been renewed first."""
-        suspended, self._suspended = self._suspended, []
-        for run in suspended:
+        runs, self._suspended = self._suspended, []
+        for run in runs:
             run.taken = monotonic()
             self._submit(run)
 
     def drain(self) -> None:
         """Requeue the tasks that have not started, and notify running functions that the worker is stopping."""
-        suspended, self._suspended = self._suspended, []
-        self._requeue([*suspended, *self._take_unstarted_runs()])
+        suspended_runs, self._suspended = self._suspended, []
+        self._requeue([*suspended_runs, *self._take_unstarted_runs()])
         for run in self._active:
             run.stopping = True
 
@@ -427,7 +431,7 @@ class ClaimedRuns:
 
     def is_signal_thread_alive(self) -> bool:
         """Return whether the thread that runs signal receivers is alive."""
-        return self._signal_thread.lives
+        return self._signal_thread.is_alive
 
     def close(self) -> None:
         """Stop the executors' threads, except those that are stuck in a function."""
@@ -442,3 +446,4 @@ class ClaimedRuns:
     gather = collect_ended_runs
     tell = run_on_signal_thread
     is_heard = is_signal_thread_alive
+    take_raised = pop_exception

@@ -21,7 +21,7 @@ from django_dhara.models import Command
 from django_dhara.run import stacks
 from django_dhara.worker.claimed_runs import ClaimedRuns
 
-#: If collecting a stack takes longer than this, the worker responds with "silent" instead of the stack.
+#: If collecting a stack takes longer than this, the worker responds with the error "silent" instead.
 STACK_TIMEOUT_SECONDS = 1.5
 
 _WRITE_RESPONSES = """/* dhara:answer */
@@ -72,7 +72,7 @@ class Commands:
 
     def _expire_unanswered(self) -> None:
         now = monotonic()
-        for id_ in [id_ for id_, until in self._deadlines.items() if until < now]:
+        for id_ in [id_ for id_, deadline in self._deadlines.items() if deadline < now]:
             del self._deadlines[id_]
             self._responses[id_] = json.dumps(stacks.SILENT)
 
@@ -107,8 +107,7 @@ class Commands:
         return "told"
 
     def _collect_stacks(self, command: WorkerCommand) -> Any:
-        """Collect the stack of one run, if the argument names a task and a lease, and otherwise the stacks of all
-        threads."""
+        """Collect the stacks of all threads or, if the argument specifies a task and a lease, the stack of that run."""
         if command.argument is not None:
             run = self._find_run(command.argument)
             if run is None:

@@ -21,7 +21,7 @@ class Drain:
 
     Args:
         worker: the `Registration` that updates the worker's database row.
-        seconds: how long functions have to finish.
+        seconds: how long running functions are given to finish.
     """
 
     def __init__(self, worker: Registration, seconds: float) -> None:

@@ -55,9 +55,9 @@ def database(execute: Execute, alias: str) -> Iterator[CheckResult]:
     [(is_standby,)] = execute(_IS_IN_RECOVERY, {})
     reason = f"database '{alias}' is a read-only standby" if is_standby else f"database '{alias}' is reachable"
     yield CheckResult("database", not is_standby, reason)
-    missing = registration.missing_migrations(execute)
-    reason = f"missing: {', '.join(missing)}" if missing else "all required migrations are applied"
-    yield CheckResult("migrations", not missing, f"migrations of database '{alias}': {reason}")
+    missing_names = registration.missing_migrations(execute)
+    reason = f"missing: {', '.join(missing_names)}" if missing_names else "all required migrations are applied"
+    yield CheckResult("migrations", not missing_names, f"migrations of database '{alias}': {reason}")
 
 
 def unreachable_result(alias: str, error: BaseException) -> CheckResult:
@@ -137,7 +137,7 @@ LIMIT 1
 
 
 def check_reaper(execute: Execute, backend: DharaBackend) -> CheckResult:
-    """Check that the tasks of lost workers are rescued."""
+    """Check that tasks with expired leases are being rescued."""
     seconds = 2 * (backend.settings.lease_seconds + backend.settings.sweep_seconds)
     if execute(_OVERDUE, {"backend": backend.alias, "seconds": seconds}):
         reason = (
@@ -145,7 +145,7 @@ def check_reaper(execute: Execute, backend: DharaBackend) -> CheckResult:
             "dhara_reaper is running"
         )
         return CheckResult("reaper", False, reason)
-    return CheckResult("reaper", True, f"no lease on backend '{backend.alias}' has been expired for over {seconds:g} s")
+    return CheckResult("reaper", True, f"no lease on backend '{backend.alias}' is more than {seconds:g} s overdue")
 
 
 def run_health_checks(
@@ -154,7 +154,8 @@ def run_health_checks(
     """Run all checks.
 
     Args:
-        connect: returns a function that runs statements on a database. Either function may raise any exception.
+        connect: a callable that returns a function for running statements on a database. Either function may raise any
+            exception.
         chosen: the backends to check.
         wanted: the worker to check for, or None to skip the worker and reaper checks.
     """

@@ -1,6 +1,6 @@
 """Tracks a worker's suspect tasks and the child processes that run them, and limits how many more it may claim.
 
-A suspect is a task whose run was lost with its worker, and which may have caused the crash. Usually a worker dies
+A suspect is a task that was running when its worker died, and so may have caused the crash. Usually a worker dies
 because its machine has failed, and none of its tasks is to blame. So after a first loss, suspects run concurrently. But
 a task can kill its worker even from a child process, for example by using up a container's memory. A worker therefore
 runs only one repeatedly lost task at a time. As a result, a task that crashes workers can interrupt a harmless task at
@@ -82,8 +82,8 @@ class HeldSuspects:
 
     def check(self, now: float) -> list[Run]:
         """Stop idle child processes. Return the runs that must run elsewhere because their process failed to start."""
-        busy = set(self._isolated.values())
-        runs = [run for process in self._processes for run in process.check(now, is_busy=process in busy)]
+        busy_processes = set(self._isolated.values())
+        runs = [run for process in self._processes for run in process.check(now, is_busy=process in busy_processes)]
         for run in runs:
             self.end(run)
         return runs
@@ -100,5 +100,9 @@ class HeldSuspects:
 def _max_children_in_memory(default: int) -> int:
     """Return how many child processes fit in memory. If too many were started, this worker would run out of memory, and
     so would the next worker to claim the same tasks."""
-    available, worker_memory = memory.available(), memory.resident()
-    return default if available is None or not worker_memory else int(available / (worker_memory * CHILD_MEMORY_FACTOR))
+    free_memory, worker_memory = memory.available(), memory.resident()
+    return (
+        default
+        if free_memory is None or not worker_memory
+        else int(free_memory / (worker_memory * CHILD_MEMORY_FACTOR))
+    )

@@ -71,8 +71,8 @@ class Releaser:
         #: was triggered there.
         self._to_wake: set[tuple[str, str]] = set()
         self._sweep_at = self._declare_at = 0.0
-        #: How many functions had limits when the limits were last saved. The number can grow, because a worker imports
-        #: some functions only when it claims their tasks.
+        #: The number of functions with limits at the time the limits were last saved. The number can grow, because a
+        #: worker imports some functions only when it claims their tasks.
         self._declared_count = 0
         #: True until this worker has finished its first sweep.
         self._is_starting = True
@@ -100,10 +100,10 @@ class Releaser:
         elif state is not State.PENDING:
             self._coordinator.ended.append(claim.id)
             if registry.followers and (followers := registry.followers.get((claim.function, state))):
-                self._to_wake |= {(each.backend, each.queue_name) for each in followers.values()}
+                self._to_wake |= {(follower.backend, follower.queue_name) for follower in followers.values()}
 
     def tick(self, execute: Execute) -> None:
-        """Do a small part of the work that is due: wake workers, declare limits, release tasks and sweep."""
+        """Do one step of the work that is due: wake workers, declare limits, release tasks and sweep."""
         self._wake_workers(execute)
         if self._coordinator.notes is None:
             return
@@ -122,11 +122,11 @@ class Releaser:
             self._advance.ended.update(self._coordinator.ended)
             self._coordinator.ended.clear()
         while self._thread_results:
-            ended, remaining = self._thread_results.popleft()
-            self._advance.ended = self._advance.ended.difference(ended) | remaining.ended
-            self._advance.progressed |= remaining.progressed
-            self._advance.waiters |= remaining.waiters
-            self._advance.decided += remaining.decided
+            ended_ids, remaining_work = self._thread_results.popleft()
+            self._advance.ended = self._advance.ended.difference(ended_ids) | remaining_work.ended
+            self._advance.progressed |= remaining_work.progressed
+            self._advance.waiters |= remaining_work.waiters
+            self._advance.decided += remaining_work.decided
         if self._advance:
             self._announce_decisions(execute, self._advance.run(execute, STEP_SECONDS))
 
@@ -147,11 +147,11 @@ class Releaser:
         held_count = hold_again(execute, self._backend, limit=BATCH) if has_pending_limited else 0
         if held_count or (has_limited and not self._coordinator.limit_claimer.has_waiting_tasks):
             self._coordinator.expect_held_tasks()
-        expired = expire(execute, self._backend, limit=BATCH) if has_overdue else []
-        self._advance.ended.update(task.id for task in expired)
-        self._announce_decisions(execute, expired)
+        expired_tasks = expire(execute, self._backend, limit=BATCH) if has_overdue else []
+        self._advance.ended.update(task.id for task in expired_tasks)
+        self._announce_decisions(execute, expired_tasks)
         has_more = has_waiting and self._sweep_links(execute)
-        if BATCH in (held_count, len(expired)):
+        if BATCH in (held_count, len(expired_tasks)):
             self._sweep_at, has_more = monotonic() + STEP_SECONDS, True
         self._is_starting = is_starting and has_more
 
@@ -170,9 +170,9 @@ class Releaser:
 
     def _announce_decisions(self, execute: Execute, decided: list[DecidedTask]) -> None:
         """Record statistics and send signals for the canceled tasks, and wake workers for the released tasks."""
-        if canceled := [task for task in decided if task.reason]:
-            self._run_on_signal_thread(partial(announce_decided, self._options.database, canceled))
-        for task in canceled:
+        if canceled_tasks := [task for task in decided if task.reason]:
+            self._run_on_signal_thread(partial(announce_decided, self._options.database, canceled_tasks))
+        for task in canceled_tasks:
             self._recorder.add(stats.Event(task.backend, task.queue, task.function, "canceled"))
         if any(task.state == State.HELD for task in decided):
             self._coordinator.expect_held_tasks()

@@ -6,8 +6,8 @@ process sends the worker a signal, which a live process can respond to without t
 renewing the lease of each started run until that run times out. A frozen or dead process does not respond, and its
 tasks are rescued.
 
-The process (`lease_backup_process.py`) is a bare interpreter that connects to the database only when needed. It starts
-with the first task.
+The process (`lease_backup_process.py`) is a bare interpreter that connects to the database only when needed. It is
+started when the worker claims its first task.
 """
 
 from __future__ import annotations

@@ -66,9 +66,9 @@ class Renewer:
     def _is_worker_alive(self) -> bool:
         """Return whether the worker responds to a signal. Python's C handler writes to the worker's pipe no matter
         which thread holds the GIL. A stopped process runs no handler."""
-        initial_count, until = self._count_unread_bytes(), monotonic() + RESPONSE_SECONDS
+        initial_count, deadline = self._count_unread_bytes(), monotonic() + RESPONSE_SECONDS
         os.kill(self._config["worker"], SIGNAL)
-        while self._count_unread_bytes() == initial_count and monotonic() < until:
+        while self._count_unread_bytes() == initial_count and monotonic() < deadline:
             sleep(0.01)
         return self._count_unread_bytes() != initial_count
 

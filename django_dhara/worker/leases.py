@@ -58,9 +58,9 @@ class Leases:
         if now < self.due_at:
             return
         self.due_at = now + self._options.renew_seconds / 2
-        due = self._claimed.to_renew(now + self._options.lease_seconds * 2 / 3)
-        if due or self.is_late or now >= self._heartbeat_at:
-            self._renew(execute, due)
+        due_runs = self._claimed.to_renew(now + self._options.lease_seconds * 2 / 3)
+        if due_runs or self.is_late or now >= self._heartbeat_at:
+            self._renew(execute, due_runs)
 
     def renew_all(self, execute: Execute) -> None:
         """Renew all leases after an outage, even expired ones."""
@@ -74,21 +74,24 @@ class Leases:
         if not runs or options.durable_claims or not supports_held_tasks(execute):
             return
         leases, endings = [run.key for run in runs], self._claimed.endings
-        refused = reclaim(execute, self._worker, leases, lease_seconds=options.lease_seconds, max_lost=options.max_lost)
-        self._mark_refused_as_lost(runs, refused)
+        refused_keys = reclaim(
+            execute, self._worker, leases, lease_seconds=options.lease_seconds, max_lost=options.max_lost
+        )
+        self._mark_refused_as_lost(runs, refused_keys)
         for run, ending in endings.items():
-            if run.key in refused:  # a new claim of this task could reuse the lease number
+            if run.key in refused_keys:  # a new claim of this task could reuse the lease number
                 endings[run] = ending._replace(lease=NO_LEASE)
 
     def _mark_refused_as_lost(self, runs: Iterable[Run], refused: set[tuple[UUID, int]]) -> None:
-        # An ended run may have been settled by a statement that got no response. The next settle will detect that.
+        # An ended run may have been settled by a statement that got no response. The next write detects that.
         for run in runs:
             if run.key in refused and run not in self._claimed.endings:
                 self._claimed.lose(run)
                 self._on_lost(run)
 
     def _renew(self, execute: Execute, runs: Iterable[Run]) -> None:
-        """Renew in one statement if the server is fast enough. Otherwise, start with the leases that expire first."""
+        """Renew the leases in one statement or, if the server is slow, in batches that start with the earliest
+        expiry."""
         try:
             if self.is_late:
                 lifecycle.write_heartbeat(execute, self._worker)  # reapers allow extra time after a heartbeat

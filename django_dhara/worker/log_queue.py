@@ -1,4 +1,4 @@
-"""Passes log records of the control loop to the signal thread, which writes them.
+"""Passes the control loop's log records to the signal thread, which writes them.
 
 A project's log handler may block (on a mail server, for example) or raise an exception. On the control loop's thread,
 that could delay lease renewals or crash the loop.
@@ -17,7 +17,7 @@ logger = logging.getLogger("django_dhara.worker")
 
 
 class _RedirectFilter(logging.Filter):
-    """Forwards log records from the thread that created this filter to another thread, as long as the latter is
+    """Forwards the log records of the thread that created this filter to a second thread, while that thread is
     alive."""
 
     def __init__(self, submit: Callable[[Callable[[], Any]], None], is_alive: Callable[[], bool]) -> None:

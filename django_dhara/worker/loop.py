@@ -1,9 +1,9 @@
 """The control loop of a worker: claim tasks, pass them to the executors, collect ended runs, settle them, wait.
 
 The loop runs on one thread and runs no user code: functions run in the executors, and signal receivers run on the
-signal thread. The loop has its own database session, on which every statement has a timeout. Under load a second thread
-settles on another session. While the database is unavailable, the loop starts nothing and keeps the outcomes of ended
-runs; it continues when the database is back.
+signal thread. The loop has its own database session, on which every statement has a timeout. Under load, a second
+thread writes outcomes on a separate session. While the database is unavailable, the loop starts nothing and keeps the
+outcomes of ended runs; it continues when the database is back.
 """
 
 from __future__ import annotations
@@ -240,17 +240,17 @@ class Worker:
             )
 
     def _next_due_at(self) -> float:
-        due = [self.pulse.due_at, *([self._check_at] if self._claimed.is_busy else [])]
+        due_times = [self.pulse.due_at, *([self._check_at] if self._claimed.is_busy else [])]
         if not self._session.is_open:
-            return min([self._connector.due_at, *due])
-        due.append(self._leases.due_at)
+            return min([self._connector.due_at, *due_times])
+        due_times.append(self._leases.due_at)
         if self._claimed.endings:
-            due.append(self._settler.due_at(at_once=self._drain.is_requested))
+            due_times.append(self._settler.due_at(at_once=self._drain.is_requested))
         if self._leases.is_late:
-            return min(due)
-        due += [self._coordinator.due_at, self._releaser.due_at, self._summary.due_at]
-        due += [service.due_at for service in self.services]
-        return min([*due, *self._requeue_times[:1], *([self._report_at] if self._reports else [])])
+            return min(due_times)
+        due_times += [self._coordinator.due_at, self._releaser.due_at, self._summary.due_at]
+        due_times += [service.due_at for service in self.services]
+        return min([*due_times, *self._requeue_times[:1], *([self._report_at] if self._reports else [])])
 
     # ------------------------------------------------------------------------------------------- claiming and settling
 
@@ -413,9 +413,9 @@ class Worker:
                 self._settle()
             with suppress(Busy, Disconnected):  # these errors come from the settle thread's separate session
                 self._settler.process_finished_job()
-            until = min(self._settler.due_at(at_once=True), deadline)
+            wake_at = min(self._settler.due_at(at_once=True), deadline)
             self._waker.wait(
-                until - monotonic(), None, lambda: not self._claimed.endings or self._settler.has_finished_job
+                wake_at - monotonic(), None, lambda: not self._claimed.endings or self._settler.has_finished_job
             )
         self._releaser.follow_up(self._session.execute)
         self._recorder.flush(self._session.execute)

@@ -35,7 +35,7 @@ class Service(Protocol):
     is_waiting: bool
 
     def tick(self, execute: Execute) -> None:
-        """Do a small part of the work and set `due_at`. Database errors are raised to the caller."""
+        """Do one step of the work and set `due_at`. Database errors are raised to the caller."""
 
     def on_shortage(self) -> None:
         """Called when the server refuses a statement for lack of disk space, memory or connections. Other processes are
@@ -62,9 +62,9 @@ class Reaper:
     each rescue statement carries an expiry time, after which it does nothing: the last contact plus the longest gap
     that does not count as an outage.
 
-    While the disk is full, reads and some writes succeed. So for one lease period after such a shortage the reaper
-    renews the expired leases of all workers instead of rescuing their tasks. This gives the workers time to renew their
-    leases themselves once writes succeed again.
+    While the disk is full, reads and some writes succeed. So for one lease period after the server has run out of
+    space, the reaper renews the expired leases of all workers instead of rescuing their tasks. This gives the workers
+    time to renew their leases themselves once writes succeed again.
 
     Args:
         told: a callback that receives each batch of rescued tasks.
@@ -136,7 +136,7 @@ class Reaper:
         self._extend_leases_until = monotonic() + self._options.lease_seconds
 
     def finish(self, execute: Execute) -> None:
-        """Do nothing. The reapers of other processes continue the work."""
+        """Do nothing. Reapers in other processes will continue the work."""
 
     def _renew_expired(self, execute: Execute) -> None:
         started_at = monotonic()
@@ -211,7 +211,7 @@ class Pruner:
 
 
 class TaskPruningJob:
-    """Prunes the tasks in one final state once they have been finished for `seconds`.
+    """Prunes tasks that reached the given final state more than `seconds` seconds ago.
 
     Tasks that are still needed stay at the front of the index. So each batch begins where the previous one ended, and
     those tasks are examined once per round instead of once per batch.
@@ -221,7 +221,7 @@ class TaskPruningJob:
         self, alias: str, backend: str, options: Options, state: State, seconds: float, *, is_worker: bool = False
     ) -> None:
         self.planner = ScanPlanner(alias, backend, options, state, seconds, is_worker=is_worker)
-        #: The scans that remain in this round.
+        #: The scans that have not finished yet in this round of pruning.
         self._scans: list[Scan] = []
         #: How many tasks have been deleted and discarded so far.
         self.deleted = self.discarded = 0
@@ -232,12 +232,12 @@ class TaskPruningJob:
         if not self._scans:
             return Pruner.BATCH
         prune_next, since = self._scans[0]
-        removed = prune_next(execute, limit=Pruner.BATCH, since=since)
-        self.deleted += len(removed.deleted)
-        self.discarded += len(removed.discarded)
-        has_advanced = removed.deleted or removed.discarded or removed.last_ended > since
-        has_more = removed.found >= Pruner.BATCH and has_advanced
-        self._scans[:1] = [(prune_next, removed.last_ended)] if has_more else []
+        result = prune_next(execute, limit=Pruner.BATCH, since=since)
+        self.deleted += len(result.deleted)
+        self.discarded += len(result.discarded)
+        has_advanced = result.deleted or result.discarded or result.last_ended > since
+        has_more = result.found >= Pruner.BATCH and has_advanced
+        self._scans[:1] = [(prune_next, result.last_ended)] if has_more else []
         return Pruner.BATCH if self._scans else 0
 
 
@@ -284,8 +284,7 @@ def get_retention_periods(options: Options) -> Iterable[tuple[State, float]]:
 
 
 def get_record_pruning_jobs(options: Options) -> list[Callable[[Execute], int]]:
-    """Return the jobs that prune everything except tasks. Each call of a job does one batch and returns its row
-    count."""
+    """Return the jobs that prune everything except tasks. Each job deletes one batch per call and returns the count."""
     bulk_changes = partial(prune_bulk_changes, options=options)
     return [stats.roll_up, prune_records, bulk_changes, prune_events, prune_keys, prune_limits]
 
@@ -413,4 +412,4 @@ def prune_limits(execute: Execute) -> int:
     """Delete unused limit keys, limits that were removed from the code, and obsolete overrides, one batch per table.
     Return the largest count."""
     tables = {"dhara_limit_key": "kept_until", "dhara_limit": "kept_until", "dhara_override": _OBSOLETE_SINCE}
-    return max(_prune_by_time(execute, table, "ctid", time) for table, time in tables.items())
+    return max(_prune_by_time(execute, table, "ctid", time_sql) for table, time_sql in tables.items())

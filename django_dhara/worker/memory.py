@@ -37,14 +37,14 @@ def available() -> int | None:
         _get_cgroup_free_bytes(group, "memory.max", "anon"),
         _get_cgroup_free_bytes(_CGROUP / "memory", "memory.limit_in_bytes", "total_rss"),  # cgroup v1
     ]
-    return min((each for each in candidates if each is not None), default=None)
+    return min((size for size in candidates if size is not None), default=None)
 
 
 def _get_cgroup_free_bytes(group: Path, limit_file: str, field: str) -> int | None:
     """Return the bytes left under a cgroup's limit. Cached files do not count as used, since the kernel drops them
     before it kills a process."""
-    limit, used = _search_file(group / limit_file, r"(\d+)"), _search_file(group / "memory.stat", rf"{field} (\d+)")
-    return int(limit) - int(used) if limit and used else None
+    limit, usage = _search_file(group / limit_file, r"(\d+)"), _search_file(group / "memory.stat", rf"{field} (\d+)")
+    return int(limit) - int(usage) if limit and usage else None
 
 
 def _search_file(file: Path, pattern: str) -> str | None:

@@ -19,7 +19,7 @@ PREFETCH_BYTES = 32_000_000
 BRIEF_SECONDS = 0.001
 #: The weight of the newest run in the moving average of run durations.
 _WEIGHT = 0.05
-#: Caps how much the runs from a single claim can affect the average duration. A few runs in each claim appear slow only
+#: The maximum weight of a single claim's runs in the average duration. A few runs in each claim appear slow only
 #: because the control loop delays them, and they would otherwise make the next claim too small.
 _CLAIM_WEIGHT = 4.0
 #: The duration assumed before any run has been measured, in seconds. It is long, so that the first claim only takes as
@@ -42,8 +42,8 @@ class Demand(NamedTuple):
 
 
 class Load(NamedTuple):
-    """A worker's counts of running functions, tasks waiting for a thread, ended runs that are not settled yet,
-    timed-out functions that are still running, and signals waiting for their receivers."""
+    """A worker's current load. It counts running functions, tasks waiting for a thread, ended runs that are not settled
+    yet, timed-out functions that are still running, and signals waiting to be sent."""
 
     running: int
     waiting: int
@@ -98,8 +98,8 @@ class Prefetch:
 
     @property
     def refill_threshold(self) -> int:
-        """The worker claims again once it holds at most this many tasks, that is, once half of the prefetched tasks
-        have started."""
+        """The number of running and waiting tasks at or below which the worker claims again. It is reached when half of
+        the prefetched tasks have started."""
         return self.slots + self.prefetch // 2
 
     def free_capacity(self, held: int) -> int:

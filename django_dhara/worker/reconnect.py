@@ -71,13 +71,15 @@ class Connector:
         return True
 
     def _is_migrated(self) -> bool:
-        missing = registration.missing_migrations(self._session.execute)
-        if missing:
+        missing_migrations = registration.missing_migrations(self._session.execute)
+        if missing_migrations:
             self._session.close()
             if not self._logged_migrations:
-                log_lines.MIGRATIONS_MISSING.log(worker=self._registration.name, migrations=", ".join(missing))
+                log_lines.MIGRATIONS_MISSING.log(
+                    worker=self._registration.name, migrations=", ".join(missing_migrations)
+                )
             self._logged_migrations = True
-        return not missing
+        return not missing_migrations
 
     def lost(self, error: Disconnected) -> None:
         """Close the session and log the lost connection. The message is throttled, because this is called after every

@@ -102,9 +102,9 @@ class Registration:
         if not configured_queues:
             return
         backend = self._selection.backend
-        known = {*task_backends[backend].queues, *registry.queues(backend)}
+        known_queues = {*task_backends[backend].queues, *registry.queues(backend)}
         with suppress(Busy, psycopg.Error):  # the warning is optional, and the query may fail on an older schema
-            for queue in sorted(configured_queues - known):
+            for queue in sorted(configured_queues - known_queues):
                 if not fleet.is_in_tables(execute, backend, queue, workers=False):
                     log_lines.QUEUE_UNKNOWN.log(worker=self.name, queue=queue)
 
@@ -129,9 +129,9 @@ class Registration:
         if not self._has_memory_column and now >= self._check_column_at:
             self._check_column_at = now + COLUMN_CHECK_SECONDS
             self._has_memory_column = bool(execute(_HAS_MEMORY_COLUMN, {}))
-        resident = memory.resident(children) if self._has_memory_column else None
-        if resident is not None and abs(resident - self._memory) > resident * MEMORY_STEP:
-            self._write_memory(execute, resident)
+        memory_bytes = memory.resident(children) if self._has_memory_column else None
+        if memory_bytes is not None and abs(memory_bytes - self._memory) > memory_bytes * MEMORY_STEP:
+            self._write_memory(execute, memory_bytes)
 
     def _write_memory(self, execute: Execute, resident: int) -> None:
         try:
@@ -156,9 +156,11 @@ class Registration:
 
 def missing_migrations(execute: Execute) -> list[str]:
     """Return the required migrations that are not applied yet, in order. Newer migrations are ignored."""
-    known = [module.name for module in pkgutil.iter_modules(migrations.__path__) if module.name <= REQUIRED_MIGRATION]
+    required_names = [
+        module.name for module in pkgutil.iter_modules(migrations.__path__) if module.name <= REQUIRED_MIGRATION
+    ]
     try:
-        applied = {name for (name,) in execute(_APPLIED_MIGRATIONS, {})}
+        applied_names = {name for (name,) in execute(_APPLIED_MIGRATIONS, {})}
     except psycopg.errors.UndefinedTable:
-        applied = set()
-    return sorted(set(known) - applied)
+        applied_names = set()
+    return sorted(set(required_names) - applied_names)

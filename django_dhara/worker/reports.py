@@ -44,21 +44,21 @@ class Reports:
         self._starts: deque[_PendingReport] = deque()
 
     def start(self, run: Run) -> bool:
-        pending = _PendingReport(run)
-        self._starts.append(pending)
+        report = _PendingReport(run)
+        self._starts.append(report)
         self._wake()
-        pending.done.wait()
-        return pending.accepted
+        report.done.wait()
+        return report.accepted
 
     def progress(self, run: Run, text: str) -> None:
         self._progress[run] = text
 
     def checkpoint(self, run: Run, text: str) -> None:
-        pending = _PendingReport(run, text)
-        self._checkpoints.append(pending)
+        report = _PendingReport(run, text)
+        self._checkpoints.append(report)
         self._wake()
-        pending.done.wait()
-        if not pending.accepted:
+        report.done.wait()
+        if not report.accepted:
             raise lease_lost_error(run)
 
     @property
@@ -77,23 +77,23 @@ class Reports:
         """Write all reports in one statement. If the database is unavailable or busy, they are kept for a retry."""
         self._write_starts(execute)
         progress, checkpoints = dict(self._progress), list(self._checkpoints)
-        latest_checkpoints = {pending.run: pending.text for pending in checkpoints}
+        latest_checkpoints = {request.run: request.text for request in checkpoints}
         reports = {
             run: Report(*run.key, progress.get(run), latest_checkpoints.get(run))
             for run in [*progress, *latest_checkpoints]
         }
         # Skip runs that have lost their lease. If a database crash undid the claim, the task's next run has the same
         # lease number, so the report would be stored for the wrong run.
-        to_store = [report for run, report in reports.items() if not run.lost]
-        stored = self._store_reports(execute, to_store) if to_store else set()
+        valid_reports = [report for run, report in reports.items() if not run.lost]
+        stored_keys = self._store_reports(execute, valid_reports) if valid_reports else set()
         for run, text in progress.items():
             if self._progress.get(run) == text:
                 del self._progress[run]
-        self._unblock_waiters(execute, self._checkpoints, checkpoints, stored)
+        self._unblock_waiters(execute, self._checkpoints, checkpoints, stored_keys)
 
     def _write_starts(self, execute: Execute) -> None:
         if starts := list(self._starts):
-            leases = [pending.run.key for pending in starts if not pending.run.lost]
+            leases = [report.run.key for report in starts if not report.run.lost]
             self._unblock_waiters(execute, self._starts, starts, lifecycle.record_starts(execute, leases))
 
     def _unblock_waiters(
@@ -103,13 +103,13 @@ class Reports:
         attempted: list[_PendingReport],
         stored: set[tuple[UUID, int]],
     ) -> None:
-        missing = [pending.run for pending in attempted if pending.run.key not in stored]
+        unstored_runs = [report.run for report in attempted if report.run.key not in stored]
         # If another transaction has the task's row locked, the run still has its lease, and the report is tried again.
-        locked = lifecycle.get_owned_runs(execute, missing[0].worker) if missing else set()
-        for pending in attempted:
-            if pending.run.lost or pending.run.key in stored or pending.run.key not in locked:
-                queue.remove(pending)
-                pending.resolve(pending.run.key in stored and not pending.run.lost)
+        owned_keys = lifecycle.get_owned_runs(execute, unstored_runs[0].worker) if unstored_runs else set()
+        for report in attempted:
+            if report.run.lost or report.run.key in stored or report.run.key not in owned_keys:
+                queue.remove(report)
+                report.resolve(report.run.key in stored and not report.run.lost)
 
     def _store_reports(self, execute: Execute, reports: list[Report]) -> set[tuple[UUID, int]]:
         try:
@@ -124,9 +124,9 @@ class Reports:
         """Drop all reports of a run that has ended or lost its lease."""
         self._progress.pop(run, None)
         for queue in (self._checkpoints, self._starts):
-            for pending in [pending for pending in list(queue) if pending.run is run]:
-                queue.remove(pending)
-                pending.resolve(False)
+            for report in [report for report in list(queue) if report.run is run]:
+                queue.remove(report)
+                report.resolve(False)
 
     # Old names, kept for backward compatibility.
     concern = has_progress_for

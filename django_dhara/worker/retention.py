@@ -1,4 +1,4 @@
-"""The maintenance for tasks that have `keep` or `erase`: the scans of a round of pruning, and the eraser."""
+"""Periodic maintenance for tasks with the `keep` or `erase` option: plans the pruner's scans, and erases task data."""
 
 from __future__ import annotations
 
@@ -15,29 +15,31 @@ from django_dhara.lifecycle.rescue import prune_batch
 from django_dhara.lifecycle.retention import GRACE_SECONDS, UNINDEXED_SECONDS, Section
 from django_dhara.states import State
 
-#: A function that prunes one batch, and the time at which its first batch starts. The function takes `execute`, `limit`
-#: and `since`.
+#: A pair of a function that prunes one batch, and the `since` value for its first call. The function takes `execute`,
+#: `limit` and `since`.
 Scan = tuple[Callable[..., RemovalResult], float]
 
 
 class ScanPlanner:
-    """Decides where to look for the tasks in one final state that can be pruned.
+    """Plans the scans that find prunable tasks in the given final state.
 
     Args:
-        is_worker: False for `dhara_prune`, which leaves no time for `wait()` and may read the whole table.
+        is_worker: False for the `dhara_prune` command, which allows no grace period for callers of `wait()` and may
+            scan the whole table.
     """
 
     def __init__(self, alias: str, backend: str, options: Options, state: State, seconds: float, *, is_worker: bool):
         self._backend, self._state, self._seconds, self._is_worker = backend, state, seconds, is_worker
         self.grace_seconds = GRACE_SECONDS if is_worker else 0.0
-        keyed = options.retain_keyed_seconds
-        self._sections = retention.keep_sections(backend, state, older_than=seconds, keyed_older_than=keyed)
+        keyed_seconds = options.retain_keyed_seconds
+        self._sections = retention.keep_sections(backend, state, older_than=seconds, keyed_older_than=keyed_seconds)
         self._prune = partial(
-            prune_batch, alias=alias, backend=backend, state=state, older_than=seconds, keyed_older_than=keyed
+            prune_batch, alias=alias, backend=backend, state=state, older_than=seconds, keyed_older_than=keyed_seconds
         )
 
     def plan(self, execute: Execute) -> list[Scan]:
-        """Return the scans of the next round. An empty list means that the cursor has moved, so call this again."""
+        """Return the scans for the next round of pruning. If the list is empty, the cursor was advanced, and the caller
+        should call this method again."""
         has_index = retention.has_index(execute)
         newer_than = UNINDEXED_SECONDS if self._is_worker and not has_index else inf
         sections = [
@@ -60,13 +62,13 @@ class ScanPlanner:
 
 
 class Eraser:
-    """Erases the COMPLETED tasks that have `erase`, whichever worker has run them."""
+    """Erases the data of COMPLETED tasks that have the `erase` option, regardless of which worker ran them."""
 
     #: The maximum number of tasks that one statement erases.
     BATCH = 500
     #: The maximum time that an exiting process spends on erasing.
     FINISH_SECONDS = 5.0
-    #: Always False, because `finish` erases the tasks of a `--burst` worker.
+    #: Always False. A `--burst` worker does not need to wait, because `finish()` erases its tasks when it exits.
     is_waiting = False
 
     def __init__(self, backend: str, options: Options) -> None:
@@ -75,7 +77,8 @@ class Eraser:
         self._has_index, self._since = False, -inf
 
     def tick(self, execute: Execute) -> None:
-        """Erase one batch. Tasks that are still needed are read again in each round, so a slow round is put off."""
+        """Erase one batch. Each round rereads the tasks that are still needed, so the slower the last batch was, the
+        longer the pause before the next round."""
         started_at = monotonic()
         has_more = self._erase(execute, GRACE_SECONDS)
         now = monotonic()
@@ -85,7 +88,7 @@ class Eraser:
         """Do nothing. Erasing continues when the server has recovered."""
 
     def finish(self, execute: Execute) -> None:
-        """Erase the newest tasks too, since this may be the last worker."""
+        """Erase the remaining tasks without the usual grace period, since this may be the last worker to exit."""
         deadline, self._since = monotonic() + self.FINISH_SECONDS, -inf
         while self._erase(execute, 0.0) and monotonic() < deadline:
             pass

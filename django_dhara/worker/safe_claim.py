@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 
 #: Errors raised when the server cannot return a row, such as one with more than 1 GB of text.
 UNREADABLE_ERRORS = (psycopg.DataError, psycopg.InternalError, psycopg.errors.ProgramLimitExceeded)
-#: A task that took too long to load is postponed by this many seconds. It is not failed, because the server may just
-#: have been slow.
+#: A task that took too long to load is postponed by this many seconds. It is not marked as failed, because the server
+#: may just have been slow.
 POSTPONE_SECONDS = 300.0
 
 
@@ -73,11 +73,9 @@ class SafeClaimer:
                 self._one_by_one = demand.limit if error.is_overdue else 0
                 raise
         result = claim(limit=1, with_contents=False)
-        # An empty claim leaves the count unchanged, because the failed claim may still have the bad row locked.
+        # Don't count an empty claim, because the claim that failed may still hold a lock on the unreadable row.
         self._one_by_one -= len(result.claims)
-        return result._replace(
-            claims=[claimed for claimed in result.claims if self._read_or_postpone(execute, claimed)]
-        )
+        return result._replace(claims=[task for task in result.claims if self._read_or_postpone(execute, task)])
 
     def claim_one(self, execute: Execute, task: UUID, demand: Demand) -> list[Claim]:
         """Claim the task named in a notification. If its row cannot be read, it is left to the next `claim()`."""
@@ -104,7 +102,7 @@ class SafeClaimer:
                 self._one_by_one = 0
                 return claims
         self._one_by_one = max(self._one_by_one - len(claims), 0)
-        return [claimed for claimed in claims if self._read_or_postpone(execute, claimed)]
+        return [task for task in claims if self._read_or_postpone(execute, task)]
 
     def _read_or_postpone(self, execute: Execute, claimed: Claim) -> bool:
         """Read the task's contents into the claim. Return False if the task was postponed instead."""

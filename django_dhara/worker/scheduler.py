@@ -29,7 +29,8 @@ BATCH = 500
 #: How often to poll for changed schedules. This does not delay the schedules that are already loaded, because the
 #: worker wakes up when the next one is due.
 SCHEDULE_POLL_SECONDS = 10.0
-#: The pause when no due schedule could be advanced, for example because a user's transaction has locked it.
+#: How long to pause if none of the due schedules could be advanced, for example because another transaction has locked
+#: them.
 LOCKED_SECONDS = 0.5
 #: How long to wait before checking again whether another thread has computed a schedule's limit keys.
 COMPUTING_SECONDS = 0.05
@@ -88,34 +89,36 @@ class Scheduler:
         """Enqueue the tasks for one batch of due schedules, and return the seconds until the next attempt."""
         alias = self._backend.alias
         schedules = tick.due_schedules(execute, alias, now, limit=BATCH, unknown=self._unknown)
-        known = [each for each in schedules if registry.known(each.function) is not None]
-        self._import_functions({each.function for each in schedules} - {each.function for each in known})
-        current = renames.exclude_renamed(execute, alias, known)
-        ready = self._get_ready_schedules(current)
-        started, has_advanced = tick.start_due_slots(execute, alias, self._options, now, ready)
-        if started:
-            self._announce(execute, started)
-        if has_advanced or not schedules or len(known) < len(schedules):
+        known_schedules = [schedule for schedule in schedules if registry.known(schedule.function) is not None]
+        self._import_functions(
+            {schedule.function for schedule in schedules} - {schedule.function for schedule in known_schedules}
+        )
+        current_schedules = renames.exclude_renamed(execute, alias, known_schedules)
+        ready_schedules = self._get_ready_schedules(current_schedules)
+        started_tasks, has_advanced = tick.start_due_slots(execute, alias, self._options, now, ready_schedules)
+        if started_tasks:
+            self._announce(execute, started_tasks)
+        if has_advanced or not schedules or len(known_schedules) < len(schedules):
             return 0.0
-        return COMPUTING_SECONDS if len(ready) < len(current) else LOCKED_SECONDS
+        return COMPUTING_SECONDS if len(ready_schedules) < len(current_schedules) else LOCKED_SECONDS
 
     def _get_ready_schedules(self, schedules: list[DueSchedule]) -> dict[DueSchedule, str | None]:
         """Return the schedules that can be enqueued now, each mapped to its precomputed limit keys or None.
 
-        A limit's callable `per` is user code and must not run on the control loop. Its schedule stays due until another
-        thread has called it.
+        A limit's callable `per` is user code and must not run on the control loop. The schedule stays due until another
+        thread has called `per`.
         """
-        ready: dict[DueSchedule, str | None] = {}
+        ready_schedules: dict[DueSchedule, str | None] = {}
         for schedule in schedules:
             task: Any = registry.known(schedule.function)
             if not any(callable(limit.per) for limit in getattr(task, "limits", ())):
-                ready[schedule] = None
+                ready_schedules[schedule] = None
             elif self._limit_keys.get(schedule) is not None:
-                ready[schedule] = self._limit_keys[schedule]
+                ready_schedules[schedule] = self._limit_keys[schedule]
             elif schedule not in self._limit_keys:
                 self._limit_keys[schedule] = None
                 self._run_on_signal_thread(partial(_compute_limit_keys, self._limit_keys, task, schedule))
-        return ready
+        return ready_schedules
 
     def _announce(self, execute: Execute, started: list[StartedTask]) -> None:
         if self._options.notify:

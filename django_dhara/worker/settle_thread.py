@@ -2,7 +2,7 @@
 
 The thread makes no decisions. The control loop gives it a job, carries on, and processes the results when it is woken.
 Errors are raised in the control loop, as if it had run the statement itself. Without this thread, claiming and settling
-would alternate, and leave two processors idle half the time: see benchmarks/REASONS.md.
+would alternate, so the worker and the database would each be idle half the time; see benchmarks/REASONS.md.
 """
 
 from __future__ import annotations

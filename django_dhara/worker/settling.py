@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 WriteResult = SettleResult | Exception
 _COMPLETED = SettleResult(State.COMPLETED)
 
-#: While other functions are running, an outcome waits this long so that it can be batched with theirs.
+#: While other functions are running, an outcome waits this long so that it can be batched with their outcomes.
 FLUSH_SECONDS = 0.005
 #: How long to wait before a retry: after a failed statement, and after the database has rejected a single outcome.
 RETRY_SECONDS, REFUSED_SECONDS = 0.1, 1.0
@@ -102,10 +102,10 @@ class Settler:
         Args:
             at_once: do not wait for more runs to end.
         """
-        remaining = len(self._claimed.endings) - len(self._in_settle_thread)
-        if self._jobs and not remaining:
+        unwritten_count = len(self._claimed.endings) - len(self._in_settle_thread)
+        if self._jobs and not unwritten_count:
             return inf
-        if self._jobs and not at_once and (remaining < MIN_RUNS_FOR_THREAD or not self._settle_thread.is_free):
+        if self._jobs and not at_once and (unwritten_count < MIN_RUNS_FOR_THREAD or not self._settle_thread.is_free):
             return max(self._settle_at, self._jobs[0][0] + RETRY_SECONDS)  # the settle thread may be waiting for a lock
         should_wait = self._claimed.is_busy and len(self._claimed.endings) < MAX_RUNS and not at_once
         return max(self._settle_at, self._claimed.endings.waiting_since + FLUSH_SECONDS if should_wait else 0.0)
@@ -128,35 +128,35 @@ class Settler:
             self._reports.write(execute)
         for run in [run for run in runs if run.settled is not None]:
             self._on_result(run, SettleResult(run.settled))
-        remaining = [run for run in runs if run in endings]
+        unsettled_runs = [run for run in runs if run in endings]
         job = partial(
             write_outcomes,
             worker=self._worker,
-            endings=[endings[run] for run in remaining],
+            endings=[endings[run] for run in unsettled_runs],
             max_interrupted=self._max_interrupted,
         )
-        if len(remaining) >= MIN_RUNS_FOR_THREAD and not at_once and self._settle_thread.is_free:
-            self._jobs.append((now, remaining))
-            self._in_settle_thread.update(remaining)
-            self._settle_thread.start(partial(self._write_in_thread, job, remaining))
+        if len(unsettled_runs) >= MIN_RUNS_FOR_THREAD and not at_once and self._settle_thread.is_free:
+            self._jobs.append((now, unsettled_runs))
+            self._in_settle_thread.update(unsettled_runs)
+            self._settle_thread.start(partial(self._write_in_thread, job, unsettled_runs))
             self._settle_at = 0.0
             return
         try:
-            for run, result in zip(remaining, job(execute), strict=True):
+            for run, result in zip(unsettled_runs, job(execute), strict=True):
                 self._on_result(run, result)
         except Busy:
-            self._batch_size.failed(len(remaining))
+            self._batch_size.failed(len(unsettled_runs))
             raise
         self._batch_size.succeeded()
-        self._pause_if_none_settled(bool(runs), remaining, now)
+        self._pause_if_none_settled(bool(runs), unsettled_runs, now)
 
     def _write_in_thread(self, job: Job[WriteResult], runs: list[Run], execute: Execute) -> Iterator[WriteResult]:
-        ended = []
+        ended_ids = []
         for run, result in zip(runs, job(execute), strict=True):
             if isinstance(result, SettleResult) and result.state in FINAL:
-                ended.append(run.claim.id)
+                ended_ids.append(run.claim.id)
             yield result
-        self.on_ended_in_thread(execute, ended)
+        self.on_ended_in_thread(execute, ended_ids)
 
     @property
     def has_finished_job(self) -> bool:
@@ -194,11 +194,13 @@ class Settler:
 
     def requeue_unconfirmed_claims(self, execute: Execute) -> None:
         """Requeue tasks that the database has assigned to this worker in a claim whose response never arrived."""
-        held = {run.key for run in self._claimed.runs}
-        unknown = [Ending(*key, HandedBack(), None) for key in lifecycle.get_owned_runs(execute, self._worker) - held]
-        if unknown:
-            log_lines.STRAYS_RETURNED.log(count=len(unknown))
-            lifecycle.settle(execute, self._worker, unknown, max_interrupted=self._max_interrupted)
+        tracked_keys = {run.key for run in self._claimed.runs}
+        endings = [
+            Ending(*key, HandedBack(), None) for key in lifecycle.get_owned_runs(execute, self._worker) - tracked_keys
+        ]
+        if endings:
+            log_lines.STRAYS_RETURNED.log(count=len(endings))
+            lifecycle.settle(execute, self._worker, endings, max_interrupted=self._max_interrupted)
 
     def _on_results(self, runs: Sequence[Run], results: Sequence[WriteResult]) -> None:
         """Process a job's results. Successful runs take a fast path unless they must be logged or a signal must be
@@ -225,7 +227,7 @@ class Settler:
             if self._logs_runs:
                 log_lines.RUN_ENDED.log(**announcements.run_log_fields(run, ending.outcome, result.state))
             self._claimed.run_on_signal_thread(
-                *announcements.settled_run_signals(run, ending.outcome, result.state, self._claimed.take_raised(run))
+                *announcements.settled_run_signals(run, ending.outcome, result.state, self._claimed.pop_exception(run))
             )
         elif result.refused:
             self._claimed.forget(run)
@@ -243,8 +245,8 @@ class Settler:
         self._reports.refuse(run)
         counters.LEASES_LOST.add(run.alias, run.claim.queue)
         self._claimed.run_on_signal_thread(*announcements.lost_lease_signals(run))
-        if raised := self._claimed.take_raised(run):
-            self._claimed.run_on_signal_thread(raised.forget)
+        if exception := self._claimed.pop_exception(run):
+            self._claimed.run_on_signal_thread(exception.forget)
 
     # Old names, kept for backward compatibility.
     has_news = has_finished_job
@@ -312,11 +314,11 @@ def _settle(execute: Execute, worker: UUID, endings: Sequence[Ending], max_inter
 def _write_minimal(
     execute: Execute, worker: UUID, ending: Ending, error: Exception, *, max_interrupted: int
 ) -> SettleResult | Exception:
-    minimal = ending.minimal()
+    minimal_ending = ending.minimal()
     log_lines.OUTCOME_MINIMAL.log_throttled(ending.id, task_id=ending.id, exc_info=error)
-    if minimal == ending:
+    if minimal_ending == ending:
         return error
     try:
-        return lifecycle.settle(execute, worker, [minimal], max_interrupted=max_interrupted)[0]
+        return lifecycle.settle(execute, worker, [minimal_ending], max_interrupted=max_interrupted)[0]
     except UNSTORABLE_ERRORS as second_error:
         return second_error

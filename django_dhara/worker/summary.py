@@ -64,10 +64,12 @@ class Summary:
 
     def log_summary(self) -> None:
         """Log how many runs were settled since the last summary, and send the summary signal."""
-        settled, failed = self._count()
-        if settled:
-            log_lines.WORKER_SUMMARY.log(worker=self._worker, settled=settled, failed=failed)
-        self._run_on_signal_thread(*announcements.summary_signals(self._backend, self._worker, settled, failed))
+        settled_count, failed_count = self._count()
+        if settled_count:
+            log_lines.WORKER_SUMMARY.log(worker=self._worker, settled=settled_count, failed=failed_count)
+        self._run_on_signal_thread(
+            *announcements.summary_signals(self._backend, self._worker, settled_count, failed_count)
+        )
 
     # Old names, kept for backward compatibility.
     sum_up = log_summary

@@ -28,5 +28,5 @@ class UnknownFunctions:
         """Return the paths of the functions that are currently excluded from claims."""
         if self._until:
             now = monotonic()
-            self._until = {path: until for path, until in self._until.items() if until > now}
+            self._until = {path: expiry for path, expiry in self._until.items() if expiry > now}
         return list(self._until)

@@ -35,7 +35,7 @@ class Waker:
             try:
                 os.write(self._writer, b"!")
             except BlockingIOError:
-                return  # a full pipe wakes the loop as well
+                return  # if the pipe is full, the loop will wake up anyway
 
     def wait(self, seconds: float, socket: int | None, anything: Callable[[], bool]) -> None:
         """Sleep for at most `seconds`, unless the callback `anything` reports that there is pending work.
