@@ -869,6 +869,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "MOST_COST_SECONDS": "MAX_COST_SECONDS",
         "MOST_TASKS": "MAX_TASKS",
         "Taker": "LimitClaimer",
+        "WOKEN_RATIO": "WAKE_UP_RATIO",
         "lanes": "waiting_lanes",
     },
     "limiting.tokens": {"LOOK_SECONDS": "POLL_SECONDS"},
@@ -1077,6 +1078,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "readable": "parse_iso_time",
     },
     "search.sources": {
+        "GATHER": "MAX_SMALL_SOURCE_ROWS",
         "MOST_FUNCTIONS": "MAX_FUNCTIONS",
         "PATIENCE": "TIMEOUT_SECONDS",
         "SLACK": "CLOCK_TOLERANCE",
@@ -1107,10 +1109,18 @@ RENAMED: dict[str, dict[str, str]] = {
         "holders": "find_snapshot_holders",
         "in_words": "describe_range",
     },
-    "stats.backlog": {"depths": "count_line_depths", "oldest": "find_oldest_tasks", "total": "sum_depths"},
+    "stats.backlog": {
+        "FEW_LINES": "MAX_SUMMARY_LINES",
+        "MANY_LINES": "MAX_DETAIL_LINES",
+        "depths": "count_line_depths",
+        "oldest": "find_oldest_tasks",
+        "total": "sum_depths",
+    },
     "stats.held": {
         "Held": "HeldSummary",
         "Holdup": "HeldProblem",
+        "LONG_SECONDS": "LONG_WAIT_SECONDS",
+        "OWNERS": "MAX_DEPENDENTS",
         "UNTAKEN_SECONDS": "UNCLAIMED_SECONDS",
         "holdups": "find_held_problems",
         "of_backend": "read_held_summary",
@@ -1150,6 +1160,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "stats.rollup": {
         "HOURS_STAY": "HOURS_RETENTION",
         "MINUTES_STAY": "MINUTES_RETENTION",
+        "MINUTE_IS_OVER": "MINUTE_FINAL_AFTER",
         "QUARTERS_STAY": "QUARTERS_RETENTION",
     },
     "stats.schedules": {
@@ -1209,7 +1220,12 @@ RENAMED: dict[str, dict[str, str]] = {
         "Standing": "FireableSchedule",
         "standing": "fireable_schedules",
     },
-    "timing": {"cron_line": "validate_cron_line", "utc": "database.times.to_utc"},
+    "timing": {
+        "LONGEST_CHANGE": "MAX_DST_SHIFT",
+        "STRIDE": "SEARCH_STEP",
+        "cron_line": "validate_cron_line",
+        "utc": "database.times.to_utc",
+    },
     "tokens": {"shown": "get_bearer_secret"},
     "topics": {"LONGEST": "MAX_RETENTION", "LOOK_SECONDS": "POLL_SECONDS", "SHOWN": "MIN_RETENTION"},
     "tracing": {"carried": "read_carrier"},

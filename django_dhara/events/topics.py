@@ -5,8 +5,8 @@
 
     publish("order.placed", order_id=order.pk)
 
-`publish` enqueues the tasks in the caller's transaction. `@on(charge_card, "dead")` subscribes to the end of a task, no
-matter where it was enqueued.
+`publish` enqueues the tasks in the caller's transaction. `@on(charge_card, "dead")` runs a function whenever a
+`charge_card` task dies, no matter where that task was enqueued.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ _subscribers: dict[str, dict[str, Task]] = {}
 
 
 def on(what: str | Topic | DjangoTask, when: End = "ended") -> SubscriberDecorator:
-    """Subscribe a function to a topic, or to the end of another task.
+    """Subscribe a function to a topic, or run it whenever another task ends.
 
     The decorated function becomes a task. If it is already a task, it keeps its options. It receives either the event's
     arguments as keyword arguments, or the result of the task that has ended.
@@ -122,7 +122,7 @@ def on(what: str | Topic | DjangoTask, when: End = "ended") -> SubscriberDecorat
         if not hasattr(what, "module_path"):
             raise InvalidTask(f"on() takes a topic or a task, not {what!r}.")
         if when not in ENDS:
-            raise InvalidTask(f"on({what.module_path}, …) needs `when` to be one of {', '.join(ENDS)}, not {when!r}.")
+            raise InvalidTask(f"on({what.module_path}, …): `when` must be one of {', '.join(ENDS)}, not {when!r}.")
         if subscriber.module_path == what.module_path:
             raise InvalidTask(f"{what.module_path} cannot subscribe to itself: it would run forever.")
         if any(limit.per for limit in subscriber.limits):
@@ -181,9 +181,9 @@ def _resolve_topic(topic: str | Topic) -> Topic:
     return topic if isinstance(topic, Topic) else _retained_topics.get(topic) or Topic(topic)
 
 
-#: The type notes of an event whose arguments each subscriber converts by its own annotations. The notes of any other
-#: event are missing or not empty.
-_BY_ANNOTATIONS = payload.Types([], {})
+#: Empty type information. It marks an event whose arguments are converted according to each subscriber's type
+#: annotations. For all other events, the type information is either missing or non-empty.
+_CONVERT_BY_ANNOTATIONS = payload.Types([], {})
 
 
 def write_event(
@@ -198,9 +198,9 @@ def write_event(
     backend = get_dhara_backend(alias)
     database = backend.settings.database
     text, max_bytes = None, backend.settings.max_payload_bytes
-    if keep or not calls:  # otherwise only the tasks store the arguments
+    if keep or not calls:  # otherwise the arguments are stored only with the subscribers' tasks
         encoded = encode_call(None, (), arguments, max_bytes=max_bytes)
-        text = (with_types(encoded, _BY_ANNOTATIONS, max_bytes) if is_json else encoded).text
+        text = (with_types(encoded, _CONVERT_BY_ANNOTATIONS, max_bytes) if is_json else encoded).text
     with transaction.atomic(using=database):
         results = [result for batch in _calls_by_backend(calls) for result in enqueue_many(batch)]
         tasks = {result.task.module_path: result.id for result in results}
@@ -251,7 +251,8 @@ def replay(
     end. Run it only after all processes have the code with the new subscription.
 
     Args:
-        since: replay only events published since this datetime. A number of seconds or a timedelta means that long ago.
+        since: replay only events published since this datetime. A number of seconds or a timedelta is counted back from
+            now.
         patience: the longest time to wait for open transactions, as seconds or a timedelta.
 
     Returns:
@@ -272,25 +273,27 @@ def replay(
     _wait_for_open_transactions(sql.on(database), monotonic() + seconds)
     start = timezone.now() - length if (length := to_timedelta(since)) is not None else since
     stored_events = Event.objects.using(database).filter(backend=topic.backend, topic=topic.name, payload__isnull=False)
-    missing = stored_events.filter(published_at__gte=start).exclude(tasks__has_any_keys=registry.names_of(subscriber))
+    missed_events = stored_events.filter(published_at__gte=start).exclude(
+        tasks__has_any_keys=registry.names_of(subscriber)
+    )
     count = 0
-    while missing.exists():  # a batch is empty if a concurrent replay has just enqueued its events
-        count += _replay_batch(missing, subscriber)
+    while missed_events.exists():  # a batch is empty if a concurrent replay has just enqueued its events
+        count += _replay_batch(missed_events, subscriber)
     return count
 
 
 def _wait_for_open_transactions(execute: sql.Execute, until: float) -> None:
-    [[newest]] = execute(_NEW_TRANSACTION_ID, {})
-    while execute(_HAS_OLDER_TRANSACTION, {"newest": newest})[0][0]:
+    [[transaction_id]] = execute(_NEW_TRANSACTION_ID, {})
+    while execute(_HAS_OLDER_TRANSACTION, {"newest": transaction_id})[0][0]:
         if monotonic() > until:
             raise TimeoutError("replay() timed out waiting for an older transaction to end; nothing was enqueued.")
         sleep(POLL_SECONDS)
 
 
-def _replay_batch(missing: QuerySet[Event], subscriber: Task) -> int:
-    with transaction.atomic(using=missing.db):
-        # A concurrent replay waits for this lock, and then sees that the subscriber already has the event.
-        events = list(missing.select_for_update(no_key=True).order_by("published_at", "id")[:BATCH])
+def _replay_batch(missed_events: QuerySet[Event], subscriber: Task) -> int:
+    with transaction.atomic(using=missed_events.db):
+        # A concurrent replay waits for this lock, and then sees that the event has already been delivered.
+        events = list(missed_events.select_for_update(no_key=True).order_by("published_at", "id")[:BATCH])
         results = enqueue_many(subscriber.bind(**_restore_arguments(event, subscriber)) for event in events)
         for event, result in zip(events, results, strict=True):
             event.tasks[subscriber.module_path] = result.id
@@ -299,7 +302,7 @@ def _replay_batch(missing: QuerySet[Event], subscriber: Task) -> int:
 
 
 def _restore_arguments(event: Event, subscriber: Task) -> dict[str, Any]:
-    stored = payload.read(json.dumps(event.payload))
-    if stored.types == _BY_ANNOTATIONS:
-        return from_json(subscriber, [], stored.kwargs, max_bytes=len(stored.text))[1]
-    return restore_call(subscriber, [], stored.kwargs, stored.types)[1]
+    stored_payload = payload.read(json.dumps(event.payload))
+    if stored_payload.types == _CONVERT_BY_ANNOTATIONS:
+        return from_json(subscriber, [], stored_payload.kwargs, max_bytes=len(stored_payload.text))[1]
+    return restore_call(subscriber, [], stored_payload.kwargs, stored_payload.types)[1]

@@ -6,7 +6,7 @@
     link_tasks.py  inserts the links of new tasks
     release.py     the statement that releases or cancels a waiting task
     advance.py     updates links and releases tasks when their upstreams have ended
-    follow_up.py   advances flows after an enqueue or an operator's change has committed
+    follow_up.py   advances flows after a new task or an operator's change has been committed
     sweep.py       periodically advances any flows that were not advanced when a task ended
     cycles.py      finds subtasks that wait for the task that added them
     wait.py        `result.wait()`

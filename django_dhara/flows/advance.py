@@ -18,7 +18,7 @@ BATCH = 1000
 
 
 class Advance:
-    """Tracks the work that remains to advance some flows.
+    """Tracks the remaining work of updating links and releasing or canceling waiting tasks.
 
     The work is done one statement at a time, because a cancellation can spread to any number of tasks. The object is
     truthy while there is more to do.
@@ -30,8 +30,8 @@ class Advance:
 
     def __init__(self, ended: Iterable[UUID] = (), waiters: Iterable[UUID] = ()) -> None:
         self.ended, self.waiters = set(ended), set(waiters)
-        #: The task sets and tasks that have a member or subtask (a *part*) that has just succeeded. Their own status
-        #: changes only if that was their last unfinished part.
+        #: The task sets and tasks in which a member or subtask has just succeeded. Their own status changes only if no
+        #: other member or subtask is unfinished.
         self.progressed: set[UUID] = set()
         #: Released and canceled tasks that `run` has not returned yet, for example because a later statement failed.
         self.decided: list[DecidedTask] = []
@@ -42,9 +42,9 @@ class Advance:
     def step(self, execute: Execute) -> list[DecidedTask]:
         """Run the next SQL statement. If it fails, the periodic sweep does the work later."""
         if self.waiters:
-            decided = release(execute, _pop_batch(self.waiters))
-            self.ended.update(task.id for task in decided if task.reason)
-            return decided
+            decided_tasks = release(execute, _pop_batch(self.waiters))
+            self.ended.update(task.id for task in decided_tasks if task.reason)
+            return decided_tasks
         if self.ended:
             self.mark(execute, _pop_batch(self.ended))
         else:
@@ -53,25 +53,25 @@ class Advance:
 
     def mark(self, execute: Execute, ids: list[UUID], *, just_ended: bool = True, if_done: bool = False) -> None:
         """Call `links.mark`, and queue the resulting work for the next steps."""
-        marked = links.mark(execute, ids, just_ended=just_ended, if_done=if_done)
-        self.ended.update(marked.wholes, ids if marked.has_more else ())
-        self.progressed.update(marked.progressed)
-        self.waiters.update(marked.waiters)
+        result = links.mark(execute, ids, just_ended=just_ended, if_done=if_done)
+        self.ended.update(result.wholes, ids if result.has_more else ())
+        self.progressed.update(result.progressed)
+        self.waiters.update(result.waiters)
 
     def break_cycles(self, execute: Execute, ids: list[UUID]) -> None:
         """Cancel the subtasks in any dependency cycle that these tasks wait for, and queue the follow-up work."""
         if ids and (parts := parts_in_cycles(execute, ids)):
-            canceled = break_cycles(execute, parts)
-            self.decided += canceled
-            self.ended.update(task.id for task in canceled)
+            canceled_tasks = break_cycles(execute, parts)
+            self.decided += canceled_tasks
+            self.ended.update(task.id for task in canceled_tasks)
 
     def run(self, execute: Execute, seconds: float = float("inf")) -> list[DecidedTask]:
         """Run statements until there is no work left or `seconds` have passed."""
         deadline = monotonic() + seconds
         while (self.ended or self.progressed or self.waiters) and monotonic() < deadline:
             self.decided += self.step(execute)
-        decided, self.decided = self.decided, []
-        return decided
+        decided_tasks, self.decided = self.decided, []
+        return decided_tasks
 
 
 def _pop_batch(ids: set[UUID]) -> list[UUID]:

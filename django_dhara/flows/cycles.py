@@ -48,14 +48,14 @@ def parts_in_cycles(execute: Execute, ids: Sequence[UUID]) -> list[UUID]:
 
 
 def _remove_dead_ends(edges: list[tuple[UUID, UUID]]) -> list[tuple[UUID, UUID]]:
-    """Return the edges that are in a cycle or lead to one, by discarding all paths that end without one."""
+    """Return the edges that are part of a cycle or lead to a cycle. All other edges are discarded."""
     sorter: TopologicalSorter[UUID] = TopologicalSorter()
     for start, end in edges:
         sorter.add(start, end)
     with suppress(CycleError):  # the sorter still yields all nodes that do not depend on a cycle
         sorter.prepare()
-    removed: set[UUID] = set()
-    while ready := sorter.get_ready():
-        sorter.done(*ready)
-        removed.update(ready)
-    return [edge for edge in edges if removed.isdisjoint(edge)]
+    removed_nodes: set[UUID] = set()
+    while ready_nodes := sorter.get_ready():
+        sorter.done(*ready_nodes)
+        removed_nodes.update(ready_nodes)
+    return [edge for edge in edges if removed_nodes.isdisjoint(edge)]

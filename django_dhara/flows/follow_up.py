@@ -34,10 +34,10 @@ def follow_up(database: str, ended: Iterable[UUID], waiters: Iterable[UUID] = ()
     advance = Advance(ended, waiters)
     if (advance or parts) and supports_held_tasks(sql.on(database)):
         advance.break_cycles(sql.on(database), list(parts))
-        decided = advance.run(sql.on(database), FOLLOW_SECONDS)
-        for alias, queue in {(task.backend, task.queue) for task in decided if not task.reason}:
+        decided_tasks = advance.run(sql.on(database), FOLLOW_SECONDS)
+        for alias, queue in {(task.backend, task.queue) for task in decided_tasks if not task.reason}:
             wake(database, alias, queue)
-        announce_decided(database, decided)
+        announce_decided(database, decided_tasks)
 
 
 def announce_decided(database: str, decided: Iterable[DecidedTask]) -> None:
@@ -46,7 +46,7 @@ def announce_decided(database: str, decided: Iterable[DecidedTask]) -> None:
 
 
 def announce_canceled(database: str, ids: Sequence[UUID]) -> None:
-    """Send `task_canceled` for tasks that were canceled while waiting, since no worker will send it for them."""
+    """Send `task_canceled` for tasks that were canceled while waiting, since no worker will send the signal."""
     if ids and has_active_receivers(task_canceled, logging.INFO):
         announce_all(task_canceled, database, ids)
 

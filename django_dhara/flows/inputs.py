@@ -36,7 +36,7 @@ def encode(call: Call, options: Options) -> tuple[payload.Encoded, tuple[str, ..
             raise
     encoded = calls.encode_call(call.task, args, kwargs, max_bytes=max_bytes, strict=strict)
     if encoded.types is None and any(map(calls.returns_typed_value, ids.values())):
-        encoded = calls.with_types(encoded, payload.Types([], {}), max_bytes)  # an old worker would pass plain values
+        encoded = calls.with_types(encoded, payload.Types([], {}), max_bytes)  # old workers would not convert types
     form = "values" if getattr(call.task, "when", None) in (None, "succeeded") else "results"
     return replace(encoded, text=f'{encoded.text[:-1]},"inputs":"{form}"}}'), tuple(ids)
 
@@ -51,15 +51,15 @@ def _marked(value: Any, ids: dict[str, DjangoTask], seen: dict[int, Any], depth:
     if id(value) not in seen:
         seen[id(value)] = value
         if isinstance(value, dict):
-            seen[id(value)] = {key: _marked(each, ids, seen, depth - 1) for key, each in value.items()}
+            seen[id(value)] = {key: _marked(item, ids, seen, depth - 1) for key, item in value.items()}
         else:
-            items = [_marked(each, ids, seen, depth - 1) for each in value]
+            items = [_marked(item, ids, seen, depth - 1) for item in value]
             seen[id(value)] = tuple(items) if isinstance(value, tuple) else items
     return seen[id(value)]
 
 
 def form_of(text: str) -> str | None:
-    """Return how the task with this payload receives its inputs: "values", "results", or None if it has none."""
+    """Return how the task with this payload receives its inputs: "values", "results", or None without inputs."""
     return json.loads(text).get("inputs") if '"inputs"' in text else None
 
 
@@ -70,7 +70,7 @@ def filled(arguments: Sequence[Any], results: Mapping[str, Any], form: str) -> A
         results: maps the id in each placeholder to its result, or to None if that task was deleted.
 
     Raises:
-        Discard: an input task was deleted, or a return value is needed that could not be stored.
+        Discard: an input task was deleted, or a required return value could not be stored.
     """
     if deleted_id := next((id_ for id_, result in results.items() if result is None), None):
         raise Discard(f"The result of task {deleted_id} is an argument of this task, but that task was deleted.")
@@ -82,12 +82,12 @@ def filled(arguments: Sequence[Any], results: Mapping[str, Any], form: str) -> A
 
 def _filled(value: Any, results: Mapping[str, Any], convert: Callable[[Any], Any]) -> Any:
     if isinstance(value, list):
-        return [_filled(each, results, convert) for each in value]
+        return [_filled(item, results, convert) for item in value]
     if not isinstance(value, dict):
         return value
     if len(value) == 1 and isinstance(value.get(MARK), str) and value[MARK] in results:
         return convert(results[value[MARK]])
-    return {key: _filled(each, results, convert) for key, each in value.items()}
+    return {key: _filled(item, results, convert) for key, item in value.items()}
 
 
 def read(database: str, task: UUID) -> dict[str, Any]:

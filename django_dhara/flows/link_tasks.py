@@ -50,19 +50,19 @@ def link_new_tasks(database: str, rows: Sequence[Row | Waiter]) -> None:
     """
     execute = sql.on(database)
     new_links: list[NewLink] = []
-    sets = {each: each.id for row in rows if row.after for each in row.after.sets if each.members}
-    for each, id_ in sets.items():
+    sets = {task_set: task_set.id for row in rows if row.after for task_set in row.after.sets if task_set.members}
+    for task_set, id_ in sets.items():
         if not id_ or not execute(_IS_LINKED, {"id": id_}):
-            sets[each] = each.id = str(uuid4())  # use a new id: the sweep may be deleting the old id's links
-            new_links += [NewLink(sets[each], member, "PART") for member in each.members]
+            sets[task_set] = task_set.id = str(uuid4())  # the sweep may be deleting the links of the set's old id
+            new_links += [NewLink(sets[task_set], member, "PART") for member in task_set.members]
     new_links += [link for row in rows for link in _build_links(row, sets)]
     upstreams = list(dict.fromkeys(link.upstream for link in new_links if not link.is_set))
     pin(database, upstreams)
     for chunk in chunks(upstreams):
-        for (missing,) in execute(_MISSING, {"id": sql.array(chunk)}):
+        for (missing_id,) in execute(_MISSING, {"id": sql.array(chunk)}):
             raise TaskResultDoesNotExist(
-                f"Cannot wait for task {missing}, because it is not in the database {database!r}. It was rolled back "
-                "or pruned, or is not committed yet. Nothing was enqueued."
+                f"Cannot wait for task {missing_id}, because it is not in the database {database!r}. It was rolled "
+                "back or pruned, or is not committed yet. Nothing was enqueued."
             )
     links.insert(execute, new_links)
     owners = {link.owner for link in new_links}
@@ -70,11 +70,13 @@ def link_new_tasks(database: str, rows: Sequence[Row | Waiter]) -> None:
 
 
 def _build_links(row: Row | Waiter, sets: dict[TaskSet, str]) -> Iterator[NewLink]:
-    """Yield a task's links. Inputs come first, because only the first of two links to the same task is kept."""
+    """Yield a task's links. Input links come first, because later links to the same task are dropped."""
     yield from (NewLink(row.id, id_, "AFTER", argument=id_) for id_ in row.inputs)
     if row.after:
         yield from (NewLink(row.id, id_, "AFTER") for id_ in row.after.tasks)
-        yield from (NewLink(row.id, sets[each], "AFTER", is_set=True) for each in row.after.sets if each.members)
+        yield from (
+            NewLink(row.id, sets[task_set], "AFTER", is_set=True) for task_set in row.after.sets if task_set.members
+        )
 
 
 #: Checks the lease without locking the row. Claims skip locked rows, so a run that hangs before its commit would
@@ -135,5 +137,5 @@ def _check_upstreams_on_commit(
 def _follow_up_ended_upstreams(
     database: str, owners: list[str], without_links: list[UUID], parts: Sequence[UUID]
 ) -> None:
-    ended = [id_ for (id_,) in sql.on(database)(_ENDED_UPSTREAMS, {"id": sql.array(owners)})]
-    follow_up(database, ended, without_links, parts)
+    ended_ids = [id_ for (id_,) in sql.on(database)(_ENDED_UPSTREAMS, {"id": sql.array(owners)})]
+    follow_up(database, ended_ids, without_links, parts)

@@ -55,11 +55,11 @@ class MarkResult(NamedTuple):
     """The result of `mark`, which lists the tasks and sets to check next.
 
     Attributes:
-        wholes: the sets and tasks with a part (a member or subtask) whose status has changed to something other than
-            success.
+        wholes: the parent sets and tasks in which a member or subtask has changed to a status other than success.
         waiters: the waiting tasks whose dependencies may now be met.
         has_more: whether there were too many links for one statement.
-        progressed: sets and tasks whose changed parts all succeeded. They are not in `wholes`.
+        progressed: the parent sets and tasks in which every member or subtask that changed has succeeded. They are not
+            in `wholes`.
     """
 
     wholes: set[UUID]
@@ -133,8 +133,8 @@ def mark(execute: Execute, ids: Sequence[UUID], *, just_ended: bool = True, if_d
 
     Args:
         just_ended: if False, return only the owners of links that have changed.
-        if_done: skip tasks and sets that still have open parts. This avoids searching a large set for failures after
-            each success.
+        if_done: skip tasks and sets that still have unfinished subtasks or members. This avoids searching a large set
+            for failures after each success.
     """
     rows = execute(_MARK, {"id": array(ids), "limit": CHUNK, "just_ended": just_ended, "if_done": if_done})
     return MarkResult(

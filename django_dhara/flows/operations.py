@@ -35,13 +35,13 @@ __all__ = ["Flow", "batch", "chain"]
 _Step = Call | Iterable[Call]
 
 
-# One signature for any number of steps, `*tuple[*tuple[_Step, ...], Call[R]]`, crashes mypy 2.5.
+# These overloads are needed because mypy 2.5 crashes on the variadic signature `*tuple[*tuple[_Step, ...], Call[R]]`.
 @overload
-def chain(first: _Step, last: Call[R], /) -> TaskResult[R]: ...
+def chain(first: _Step, last_results: Call[R], /) -> TaskResult[R]: ...
 @overload
-def chain(first: _Step, second: _Step, last: Call[R], /) -> TaskResult[R]: ...
+def chain(first: _Step, second: _Step, last_results: Call[R], /) -> TaskResult[R]: ...
 @overload
-def chain(first: _Step, second: _Step, third: _Step, last: Call[R], /) -> TaskResult[R]: ...
+def chain(first: _Step, second: _Step, third: _Step, last_results: Call[R], /) -> TaskResult[R]: ...
 @overload
 def chain(*steps: _Step) -> Any: ...
 
@@ -63,27 +63,29 @@ def chain(*steps: Call | Iterable[Call]) -> Any:
     backend = backend_of(calls[0].task)
     can_bulk_insert = isinstance(backend, backend_class()) and len({call.task.backend for call in calls}) == 1
     with backend.atomic():
-        last = _enqueue_at_once(stages, backend.settings.database) if can_bulk_insert else _enqueue_one_by_one(stages)
-    return last[0] if isinstance(steps[-1], Call) else last
+        last_results = (
+            _enqueue_in_bulk(stages, backend.settings.database) if can_bulk_insert else _enqueue_one_by_one(stages)
+        )
+    return last_results[0] if isinstance(steps[-1], Call) else last_results
 
 
-def _enqueue_at_once(stages: list[list[Call]], database: str) -> Sequence[TaskResult]:
-    """Insert all tasks before their links, because a call with a key may turn out to match an existing task."""
+def _enqueue_in_bulk(stages: list[list[Call]], database: str) -> Sequence[TaskResult]:
+    """Insert all tasks first and link them afterward, because a call may turn out to duplicate an existing task."""
     from django_dhara.flows.link_tasks import Waiter, link_new_tasks
 
-    first, *others = nonempty_stages = [stage for stage in stages if stage]
-    dependent_calls = with_upstreams([call for stage in others for call in stage], LINKED_LATER, None)
-    results = enqueue_many(first + dependent_calls)
-    enqueued = [results[start:end] for start, end in pairwise(accumulate(map(len, nonempty_stages), initial=0))]
+    first_stage, *later_stages = nonempty_stages = [stage for stage in stages if stage]
+    dependent_calls = with_upstreams([call for stage in later_stages for call in stage], LINKED_LATER, None)
+    results = enqueue_many(first_stage + dependent_calls)
+    results_by_stage = [results[start:end] for start, end in pairwise(accumulate(map(len, nonempty_stages), initial=0))]
     waiters = [
         Waiter(result.id, upstreams)
-        for upstreams, stage in zip(map(to_after, enqueued), enqueued[1:], strict=False)
+        for upstreams, stage in zip(map(to_after, results_by_stage), results_by_stage[1:], strict=False)
         for result in stage
         if not result.duplicate
     ]
     if waiters:
         link_new_tasks(database, waiters)
-    return enqueued[-1] if stages[-1] else EmptyStage(to_after(enqueued[-1]))
+    return results_by_stage[-1] if stages[-1] else EmptyStage(to_after(results_by_stage[-1]))
 
 
 def _enqueue_one_by_one(stages: list[list[Call]]) -> Sequence[TaskResult]:
@@ -174,14 +176,14 @@ class Flow:
                 return self._cancel(keeps_locks=True)
 
     def _cancel(self, *, keeps_locks: bool) -> int:
-        seen: set[UUID] = set()
+        seen_ids: set[UUID] = set()
         count = 0
         # Cancel waiting tasks first, so that none starts because its upstream was canceled. Repeat, because a running
         # task may add subtasks in the meantime.
-        while ids := [id_ for id_, state in self._states() if state not in FINAL and id_ not in seen]:
-            if seen and keeps_locks:
+        while ids := [id_ for id_, state in self._states() if state not in FINAL and id_ not in seen_ids]:
+            if seen_ids and keeps_locks:
                 lock_more(self._database, ids, "NO KEY UPDATE")
-            seen.update(ids)
+            seen_ids.update(ids)
             count += len(_change_each("cancel", ids, database=self._database))
         return count
 
@@ -197,11 +199,11 @@ class Flow:
         without_copy = f"SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND {HAS_NO_COPY}"
         with transaction.atomic(using=self._database):
             execute, states = sql.on(self._database), self._states()
-            failed = sql.array([id_ for id_, state in states if state in REVIVABLE])
-            ids = [id_ for (id_,) in execute(without_copy, {"id": failed})]
-            if revived := list(_change_each("revive", ids, database=self._database)):
-                wait_again(execute, revived, [id_ for id_, state in states if state not in FINAL])
-        return len(revived)
+            failed_ids = sql.array([id_ for id_, state in states if state in REVIVABLE])
+            ids = [id_ for (id_,) in execute(without_copy, {"id": failed_ids})]
+            if revived_ids := list(_change_each("revive", ids, database=self._database)):
+                wait_again(execute, revived_ids, [id_ for id_, state in states if state not in FINAL])
+        return len(revived_ids)
 
     @blocking()
     def delete(self) -> int:
@@ -226,14 +228,14 @@ class Flow:
 
     @staticmethod
     def _require_ended(states: dict[UUID, str]) -> list[UUID]:
-        if unfinished := sum(state not in FINAL for state in states.values()):
+        if unfinished_count := sum(state not in FINAL for state in states.values()):
             raise ValueError(
-                f"Cannot delete a flow with unfinished tasks ({unfinished} of {len(states)}): cancel it first."
+                f"Cannot delete a flow with unfinished tasks ({unfinished_count} of {len(states)}): cancel it first."
             )
         return list(states)
 
     def _unlink(self, nodes: list[UUID]) -> bool:
-        """Delete the flow's internal links. Returns False if a new task waits for one of its sets, or is about to."""
+        """Delete the flow's internal links. Returns False if a new task depends on one of the flow's task sets."""
         execute, params = sql.on(self._database), {"id": sql.array(nodes)}
         for seconds in PAUSES:
             sleep(seconds)

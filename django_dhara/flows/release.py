@@ -1,4 +1,4 @@
-"""Releases or cancels a waiting task, depending on how its upstreams ended."""
+"""Releases or cancels a waiting task, depending on the outcomes of the tasks that it waits for."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from django_dhara.states import IN_CYCLE, NOT_NEEDED
 
 
 def _first_match_sql(condition: str, statuses: str, expression: str = "true") -> str:
-    """Return SQL that searches the row `failed` and its failed parts for the first task matching `condition`.
+    """Return SQL that finds the first task matching `condition` in the row `failed` or its failed members and subtasks.
 
     The condition is checked against the current task rows rather than the status stored in the links.
     """

@@ -20,8 +20,8 @@ from django_dhara.models import AWAITING
 #: The number of rows that the sweep checks in one batch.
 SLICE = 2000
 
-#: The sweep's cursor: the status, owner and upstream of the last link checked. Once the links are done, the status is
-#: COMPLETED and the owner is the last task checked.
+#: The sweep's cursor: the status, owner and upstream of the last link checked. After all links have been checked, the
+#: status is COMPLETED and the owner is the last task checked.
 SweepCursor = list[Any]
 _NIL_ID = str(UUID(int=0))
 START: SweepCursor = [0, _NIL_ID, _NIL_ID]
@@ -31,8 +31,8 @@ _AWAITING = f"SELECT id FROM dhara_task WHERE {AWAITING} {{}} ORDER BY id LIMIT"
 #: An SQL condition that is true if there are any links or waiting tasks for the sweep to check.
 HAS_WORK = f"EXISTS (({_UNFINISHED.format('')} 1) OFFSET 0) OR EXISTS (({_AWAITING.format('')} 1) OFFSET 0)"
 
-#: Reads the next slice of links. It also deletes orphaned links, whose owner is neither an existing task nor a set that
-#: something waits for.
+#: Reads the next batch of links. It also deletes orphaned links, whose owner is neither an existing task nor a set that
+#: a task depends on.
 _LINKS = f"""/* dhara:sweep_links */
 WITH slice AS MATERIALIZED (
     {_UNFINISHED.format("AND (status, owner_id, upstream_id) > (%(status)s, %(owner)s::uuid, %(upstream)s::uuid)")}
@@ -55,7 +55,7 @@ _WAITERS = f"/* dhara:sweep_waiters */ {_AWAITING.format('AND id > %(owner)s::uu
 
 
 def sweep_slice(execute: Execute, place: SweepCursor, advance: Advance) -> SweepCursor | None:
-    """Check one slice and add the resulting work to `advance`. Returns the next cursor, or None at the end."""
+    """Check one batch of rows and add the resulting work to `advance`. Returns the next cursor, or None at the end."""
     params = {**dict(zip(("status", "owner", "upstream"), place, strict=True)), "limit": SLICE}
     if params["status"] < COMPLETED:
         rows = execute(_LINKS, params)
@@ -78,8 +78,8 @@ def sweep_all(execute: Execute) -> list[DecidedTask]:
     return advance.run(execute)
 
 
-#: Reserves the next slice if it is due. A `due_at` that is too far in the future means that the clock was set back, so
-#: it also counts as due.
+#: Reserves the sweep's next batch if it is due. A `due_at` that is too far in the future means that the clock was set
+#: back, so it also counts as due.
 _RESERVE_SLICE = """/* dhara:sweep_turn */
 INSERT INTO dhara_sweep AS sweep (id, due_at) VALUES (1, statement_timestamp() + make_interval(secs => %(seconds)s))
 ON CONFLICT (id) DO UPDATE SET due_at = excluded.due_at
@@ -92,7 +92,7 @@ UPDATE dhara_sweep SET place = %(place)s::jsonb, due_at = statement_timestamp() 
 
 
 def reserve_slice(execute: Execute, seconds: float) -> SweepCursor | None:
-    """Reserve the next slice for `seconds`, and return its cursor. Returns None if no slice is due."""
+    """Reserve the sweep's next batch for `seconds`, and return its cursor. Returns None if no batch is due."""
     rows = execute(_RESERVE_SLICE, {"seconds": seconds})
     return json.loads(rows[0][0] or "null") or START if rows else None
 

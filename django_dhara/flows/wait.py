@@ -35,7 +35,7 @@ MIN_STATEMENT_SECONDS = 0.5
 
 _STATE = "/* dhara:wait */ SELECT state, finished_at IS NOT NULL, queue FROM dhara_task WHERE id = %(id)s::uuid"
 
-#: A template that finds the first subtask that matches `states`, following only the links that match `links`.
+#: An SQL template for finding the first subtask in the given `states`. It follows only links that match `links`.
 _FIRST_PART = f"""(
     WITH RECURSIVE part(id) AS (
         SELECT %(id)s::uuid
@@ -96,7 +96,7 @@ class Watch:
             thread.shutdown(wait=False)
 
     def find_incomplete_part(self, execute: sql.Execute | None = None) -> Part | None:
-        """Return a failed subtask if there is one, or else an unfinished one, or None.
+        """Return a failed subtask or, if none has failed, an unfinished subtask. Returns None if there is neither.
 
         By default, the query runs on Django's connection.
         """
@@ -105,8 +105,8 @@ class Watch:
         return Part(*rows[0]) if rows else None
 
     def _has_ended(self) -> bool:
-        remaining = max(self._deadline - monotonic(), MIN_STATEMENT_SECONDS)
-        self._session.deadline_seconds = min(self._options.deadline_seconds, remaining)
+        time_left = max(self._deadline - monotonic(), MIN_STATEMENT_SECONDS)
+        self._session.deadline_seconds = min(self._options.deadline_seconds, time_left)
         try:
             if not self._session.is_open:
                 self._session.open()
@@ -133,7 +133,7 @@ class Watch:
     def _subscribe(self) -> None:
         """Subscribe to the notification that is sent when the task ends.
 
-        This also wakes the workers, because they only detect that links exist when they claim tasks.
+        This also wakes the workers, because a worker only notices new subscriptions when it claims tasks.
         """
         execute = self._session.execute
         has_ended, queue = self._read_status()
@@ -153,5 +153,5 @@ class Watch:
             selector.register(connection.socket, selectors.EVENT_READ)
             while monotonic() < until and selector.select(until - monotonic()):
                 connection.consume_input()
-                if any(each.extra == self._task.encode() for each in iter(connection.notifies, None)):
+                if any(notification.extra == self._task.encode() for notification in iter(connection.notifies, None)):
                     return

@@ -4,7 +4,7 @@ options.py        `Limit` and `Rate`
 operations.py     `set()`, `reset()`, `pause()` and `resume()`
 keys.py           a task's limit keys, and the terms "line" and "lane"
 rules.py          the limits that the code declares, and which of them apply
-overrides.py      the maximums and pauses that are set at run time
+overrides.py      the limit values and pauses that are set at run time
 capacity.py       counts how many more tasks may start under each key
 fairness.py       the round-robin order in which a worker serves the waiting tasks
 claim.py          the SQL statement that claims limited tasks

@@ -43,9 +43,9 @@ OVERRIDES = f"""
         WHERE backend = %(backend)s AND is_function = asked.is_function AND name = asked.name AND value = asked.value
         OFFSET 0) AS override
     WHERE EXISTS (SELECT FROM dhara_override WHERE backend = %(backend)s)"""
-#: Selects the tasks that occupy a limit's slots. A PENDING task counts too, because a worker of the first release could
-#: start it. ORDER BY leads to a plain index scan, which marks the index entries of finished tasks so that the next scan
-#: skips them.
+#: Selects the tasks that occupy a limit's slots. A PENDING task counts too, because a worker running this package's
+#: first release could start it. ORDER BY leads to a plain index scan, which marks the index entries of finished tasks
+#: so that the next scan skips them.
 SLOT_HOLDERS = f"""SELECT id, line FROM dhara_task WHERE {LIMITED} AND backend = %(backend)s AND state > 'HELD'
               ORDER BY state"""
 
@@ -169,14 +169,14 @@ class Capacities(dict[str, KeyCapacity]):
         return numbers, pauses
 
     def _load_bucket(
-        self, key: str, stamp: str | None, tokens: float | None, counted: float, throttled: float | None
+        self, key: str, stamp: str | None, tokens: float | None, counted_at: float, throttled: float | None
     ) -> None:
         state = self[key]
         state.stamp, state.throttled_seconds = stamp, max((throttled or 0.0) - self._now, 0.0)
         if state.per_second and state.capacity:
-            refilled = max(self._now - counted, 0.0) * state.per_second
-            state.tokens = state.capacity if tokens is None else min(state.capacity, tokens + refilled)
-            if counted > self._now:
+            refilled_tokens = max(self._now - counted_at, 0.0) * state.per_second
+            state.tokens = state.capacity if tokens is None else min(state.capacity, tokens + refilled_tokens)
+            if counted_at > self._now:
                 self._future_keys.append(key)
 
     def allocate(self, lines: Sequence[str], most: int) -> dict[str, int]:
@@ -186,16 +186,18 @@ class Capacities(dict[str, KeyCapacity]):
         """
         free = {key: state.free for key, state in self.items()}
         allocation: dict[str, int] = {}
-        waiting = [] if self.pause else [(line, [key for key in split_line(line) if key in free]) for line in lines]
-        for line, keys in waiting:  # a group that gets a task is appended again for the next round
+        waiting_lines = (
+            [] if self.pause else [(line, [key for key in split_line(line) if key in free]) for line in lines]
+        )
+        for line, keys in waiting_lines:  # after each allocation, the line is appended again for the next round
             if most and all(free[key] >= 1 for key in keys):
                 allocation[line], most = allocation.get(line, 0) + 1, most - 1
                 for key in keys:
                     free[key] -= 1
                 if self.is_fifo(line):
-                    free[keys[0]] += 1  # only the group with the key's oldest task will use this slot
+                    free[keys[0]] += 1  # with `fifo`, only the key's oldest task can use the slot
                 else:
-                    waiting.append((line, keys))
+                    waiting_lines.append((line, keys))
         return allocation
 
     def use(self, line: str, count: int) -> None:
@@ -222,10 +224,10 @@ class Capacities(dict[str, KeyCapacity]):
         Args:
             keys: the limit keys. They must be sorted, so that two workers do not deadlock.
         """
-        if missing := [key for key in keys if self[key].stamp is None]:
+        if missing_keys := [key for key in keys if self[key].stamp is None]:
             stamp = uuid4()
-            execute(_CREATE_KEYS, {**self._query_parameters, "key": array(missing), "stamp": stamp})
-            for key in missing:
+            execute(_CREATE_KEYS, {**self._query_parameters, "key": array(missing_keys), "stamp": stamp})
+            for key in missing_keys:
                 self[key].stamp = str(stamp)
 
     def rewind(self, execute: Execute) -> None:
@@ -242,7 +244,7 @@ class Capacities(dict[str, KeyCapacity]):
             "read_at": self._now,
             "new_stamp": uuid4(),
             "key": array(keys),
-            **{name: array([getattr(each, name) for each in states]) for name in ("stamp", "per_second", "capacity")},
+            **{name: array([getattr(state, name) for state in states]) for name in ("stamp", "per_second", "capacity")},
         }
 
     # Old names, kept for backward compatibility.

@@ -26,7 +26,7 @@ from django_dhara.models import FIRST_KEY, IN_LINE, LIMITED
 VALID_SECONDS = 60
 
 #: A task's suspicion level, or NULL if the task is not a suspect.
-_SUSPICION = f"CASE WHEN lost > 0 THEN nullif({suspicion_level_sql('dhara_task')}, {CLEARED}) END"
+_SUSPICION_LEVEL = f"CASE WHEN lost > 0 THEN nullif({suspicion_level_sql('dhara_task')}, {CLEARED}) END"
 _MAY_START = f"""run_at <= statement_timestamp()
         AND (lost = 0 OR (%(suspects)s > 0 AND {suspicion_level_sql("dhara_task")} <= %(suspicion)s::int))
         AND coalesce(started_at IS NOT NULL OR expires_at > statement_timestamp(), true)
@@ -63,7 +63,7 @@ share AS MATERIALIZED (
 ),
 candidate AS MATERIALIZED (
     SELECT task.* FROM share CROSS JOIN LATERAL (
-        SELECT id, line, {_SUSPICION} AS suspicion FROM dhara_task
+        SELECT id, line, {_SUSPICION_LEVEL} AS suspicion FROM dhara_task
         WHERE {IN_LINE} AND {_IN_KEY_GROUP} AND {_MAY_START}
         ORDER BY run_at, id LIMIT share.count FOR UPDATE SKIP LOCKED) AS task
     WHERE NOT share.fifo
@@ -74,7 +74,7 @@ candidate AS MATERIALIZED (
               AND {FIRST_KEY} = split_part(share.line, E'\\n', 1) || E'\\n'
         ORDER BY enqueued_at, id LIMIT 1) AS oldest
     CROSS JOIN LATERAL (
-        SELECT id, line, {_SUSPICION} AS suspicion FROM dhara_task
+        SELECT id, line, {_SUSPICION_LEVEL} AS suspicion FROM dhara_task
         WHERE id = oldest.id AND coalesce({IN_LINE} AND {_IN_KEY_GROUP} AND {_MAY_START}, false)
         FOR UPDATE SKIP LOCKED) AS task
     WHERE share.fifo
@@ -102,8 +102,9 @@ SELECT ARRAY(SELECT unnest(%(line)s::text[]) EXCEPT SELECT line FROM share), {",
 
 
 class ClaimOutcome(NamedTuple):
-    """The claimed tasks, without their contents, and the lines (groups of tasks with the same limit keys) that were
-    skipped because their capacity had changed since it was read."""
+    """The result of a claim. `claims` holds the claimed tasks, without their contents. `missed` holds the lines (groups
+    of tasks with the same limit keys) that were skipped because their capacity changed after it was read.
+    """
 
     claims: list[Claim]
     missed: set[str]
@@ -120,10 +121,10 @@ def claim_limited(
         rooms: the remaining capacity of the lines' keys.
         terms: the claiming worker's id and settings.
     """
-    used = sorted({key for line in shares for key in split_line(line) if rooms.is_counted(key)})
-    rooms.create_missing(execute, used)
+    used_keys = sorted({key for line in shares for key in split_line(line) if rooms.is_counted(key)})
+    rooms.create_missing(execute, used_keys)
     parameters = {
-        **rooms.parameters(used),
+        **rooms.parameters(used_keys),
         **lane._asdict(),
         **terms._asdict(),
         "lease": terms.lease_seconds,
@@ -136,8 +137,8 @@ def claim_limited(
     return ClaimOutcome(claims, {line for row in rows for line in row[0] or ()})
 
 
-#: Selects limited tasks that are PENDING instead of HELD. This happens when a worker running the first release rescues
-#: them.
+#: Selects limited tasks that are PENDING instead of HELD. This happens when a worker running this package's first
+#: release requeues them after a lost run.
 PENDING_LIMITED = f"SELECT id FROM dhara_task WHERE {LIMITED} AND backend = %(backend)s AND state = 'PENDING'"
 _HOLD_AGAIN = f"""/* dhara:hold_again */
 UPDATE dhara_task SET state = 'HELD'

@@ -28,8 +28,9 @@ from django_dhara.tasks import registry
 
 #: The maximum number of tasks per claim, chosen so that the result fits into the socket buffers; see `limits/claim.py`.
 MAX_TASKS = 250
-#: The minimum interval between scans, as a multiple of the last scan's duration: after a wake-up, and when polling.
-WOKEN_RATIO, POLL_RATIO = 4.0, 25.0
+#: The minimum interval between scans, as a multiple of the last scan's duration. The first value applies after a
+#: wake-up, and the second applies when polling.
+WAKE_UP_RATIO, POLL_RATIO = 4.0, 25.0
 #: The upper bound on a scan's measured duration. It is needed because the worker may have been frozen during the scan.
 MAX_COST_SECONDS = 0.2
 #: A search that finds no task stops after this many seconds, so that the worker can do its other work.
@@ -54,7 +55,7 @@ WITH RECURSIVE lane AS (
 )
 SELECT *, queue IN (SELECT name FROM dhara_queue WHERE backend = %(backend)s AND paused_at IS NOT NULL) FROM lane
 """
-#: Selects the limit keys (`line`) of the waiting tasks among the 100 newest. Ids increase over time.
+#: Reads the 100 newest tasks (those with the highest ids), and selects the limit keys (`line`) of the waiting ones.
 _NEWEST_LINES = f"""/* dhara:newest_lines */
 SELECT queue, function, priority, line FROM (SELECT * FROM dhara_task ORDER BY id DESC LIMIT 100) AS task
 WHERE {IN_LINE} AND backend = %(backend)s AND run_at <= statement_timestamp() AND line IS NOT NULL ORDER BY id
@@ -71,7 +72,7 @@ class LimitClaimer:
 
     def __init__(self, wanted: QueueSelection, poll_seconds: float) -> None:
         self._selection, self._poll_seconds = wanted, poll_seconds
-        #: Whether limited tasks were waiting at the last scan, or have been reported since.
+        #: Whether the last scan found waiting tasks with limits, or such tasks have been reported since then.
         self.has_waiting_tasks = False
         self._rotations: dict[Lane, RoundRobin] = {}
         self._rules: Mapping[str, rules.Rule] = {}
@@ -95,17 +96,18 @@ class LimitClaimer:
         if self._checks_newest_first:
             return 0.0
         cost = min(self._scan_seconds, MAX_COST_SECONDS)
-        after_wake_up = max(self._wakes_at, self._scanned_at + cost * WOKEN_RATIO)
+        after_wake_up = max(self._wakes_at, self._scanned_at + cost * WAKE_UP_RATIO)
         return min(after_wake_up, self._scanned_at + max(self._poll_seconds, cost * POLL_RATIO))
 
     def due_at(self, left_out: Collection[str]) -> float:
         """Return when to try claiming a limited task next, ignoring the functions in `left_out`."""
         return min(
-            (each.due_at for lane, each in self._rotations.items() if lane.function not in left_out), default=inf
+            (rotation.due_at for lane, rotation in self._rotations.items() if lane.function not in left_out),
+            default=inf,
         )
 
     def has_work_within(self, left_out: Collection[str], seconds: float) -> bool:
-        """Return whether the worker should not exit yet: a scan is due, or a task may start within `seconds`."""
+        """Return whether a scan is due or a task may start within `seconds`. If so, the worker should keep running."""
         times = [rotation.opens_at for lane, rotation in self._rotations.items() if lane.function not in left_out]
         return self.is_needed and (not self._wakes_at or min(times, default=inf) < monotonic() + seconds)
 
@@ -126,7 +128,7 @@ class LimitClaimer:
             for rotation in self._rotations.values():
                 rotation.free(key)
             if (rule := self._rules.get(split_key(key)[0])) and rule.fifo:
-                self.wake()  # the key's next task may have left the rotation while it was blocked
+                self.wake()  # rescan, because blocked tasks may have been dropped from the rotation
 
     def scan(self, execute: Execute) -> None:
         """Find the queues, functions and priorities that have waiting tasks, and reload the limits' rules."""
@@ -138,7 +140,7 @@ class LimitClaimer:
         lanes = {
             lane: is_paused
             for lane, is_paused in waiting_lanes(execute, self._selection.backend).items()
-            if self._serves(lane)
+            if self._serves_lane(lane)
         }
         kept_rules = self._rules if started_at < self._keep_rules_until else {}
         self._rules = {**(rules.current_rules(execute, self._selection.backend) if lanes else {}), **kept_rules}
@@ -158,26 +160,26 @@ class LimitClaimer:
             if rotation := self._rotations.get(Lane(*lane)):
                 rotation.add(line)
 
-    def _serves(self, lane: Lane) -> bool:
+    def _serves_lane(self, lane: Lane) -> bool:
         return self._selection.includes(lane.queue)
 
     def next_lane(self, left_out: Collection[str]) -> Lane | None:
         """Return the lane (queue, function and priority) to try next, ignoring the functions in `left_out`."""
         now = monotonic()
-        due = [
+        due_lanes = [
             lane
             for lane, rotation in self._rotations.items()
             if rotation.due_at <= now and lane.function not in left_out
         ]
-        return min(due, key=lambda lane: _lane_sort_key(self._rotations[lane]), default=None)
+        return min(due_lanes, key=lambda lane: _lane_sort_key(self._rotations[lane]), default=None)
 
     def claim(self, execute: Execute, terms: ClaimSettings, most: int, left_out: Collection[str] = ()) -> list[Claim]:
         """Claim up to `most` tasks of one function and queue, without loading their contents.
 
         Only the highest priority that has due tasks is tried. The functions in `left_out` are excluded.
         """
-        deadline, first = monotonic() + SEARCH_SECONDS, self.next_lane(left_out)
-        while first and (lane := self.next_lane(left_out)) and lane.priority >= first.priority:
+        deadline, first_lane = monotonic() + SEARCH_SECONDS, self.next_lane(left_out)
+        while first_lane and (lane := self.next_lane(left_out)) and lane.priority >= first_lane.priority:
             claims = self._try_lane(execute, self._rotations[lane], terms, min(most, MAX_TASKS))
             if claims or monotonic() > deadline:
                 return claims
@@ -214,11 +216,11 @@ class LimitClaimer:
             capacities.use(line, count)
         # If a line (tasks with the same limit keys) returned fewer tasks than requested, assume that it is empty and
         # drop it from the rotation.
-        waiting = [line for line in lines if line not in allocation or line in outcome.missed]
-        served = [
+        waiting_lines = [line for line in lines if line not in allocation or line in outcome.missed]
+        served_lines = [
             line for line in rotation.mark_served([*filter(counts.get, allocation)]) if counts[line] == allocation[line]
         ]
-        _requeue_lines(rotation, capacities, waiting + served)
+        _requeue_lines(rotation, capacities, waiting_lines + served_lines)
         if outcome.missed:
             rotation.skip_ahead()
         # A limit is unknown if its module has not been imported yet. Its keys were not checked, so remove them from the
@@ -228,7 +230,7 @@ class LimitClaimer:
         return outcome.claims
 
     def _unblock_higher_lanes(self, rotation: RoundRobin, capacities: Capacities) -> bool:
-        """Unblock any tasks that should run before those in `rotation` and whose limit key has capacity again. Return
+        """Unblock tasks that take precedence over those in `rotation`, if their limit key has capacity again. Return
         whether any were unblocked."""
         higher_lanes = [other for other in self._rotations.values() if _lane_sort_key(other) < _lane_sort_key(rotation)]
         return sum(other.free(key) for other in higher_lanes for key, state in capacities.items() if state.free) > 0
@@ -256,10 +258,10 @@ def _requeue_lines(rotation: RoundRobin, capacities: Capacities, lines: list[str
     if capacities.pause:
         rotation.block_lane("", capacities.pause.seconds)
     for line in lines:
-        full = capacities.full_keys(line)
-        if shared_key := next((key for key in full if not split_key(key)[1]), None):
+        full_keys = capacities.full_keys(line)
+        if shared_key := next((key for key in full_keys if not split_key(key)[1]), None):
             rotation.block_lane(shared_key, capacities[shared_key].opens_in)
-        if full and not shared_key:
-            rotation.block_line(line, full[0], capacities[full[0]].opens_in)
+        if full_keys and not shared_key:
+            rotation.block_line(line, full_keys[0], capacities[full_keys[0]].opens_in)
         else:
             rotation.add(line)

@@ -17,8 +17,8 @@ def blocking_reasons(execute: Execute, backend: str, function: str, line: str) -
     """Return the reasons why tasks with the limit keys in `line` cannot start now. The list is empty if no limit or
     pause blocks them."""
     capacities = Capacities(execute, backend, rules.current_rules(execute, backend), split_line(line), function)
-    paused = [describe_pause(isolate_name(function), capacities.pause)] if capacities.pause else []
-    return [*paused, *(describe_key(key, capacities[key]) for key in capacities.full_keys(line))]
+    pause_reasons = [describe_pause(isolate_name(function), capacities.pause)] if capacities.pause else []
+    return [*pause_reasons, *(describe_key(key, capacities[key]) for key in capacities.full_keys(line))]
 
 
 def describe_key(key: str, room: KeyCapacity) -> str:

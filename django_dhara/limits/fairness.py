@@ -55,7 +55,7 @@ class RoundRobin:
         #: expected to have capacity again.
         self._blocked: dict[str, list[str]] = {}
         self._unblock_times: list[tuple[float, str]] = []
-        #: When to retry the next batch of blocked keys even if nothing indicates that they have capacity.
+        #: The time of the next periodic retry of blocked keys, which happens even if no capacity was reported.
         self._retry_at = inf
         #: The position of each task group in the rotation. Groups that are currently being tried are in `_popped`, and
         #: all others are in `_positions`.
@@ -83,7 +83,7 @@ class RoundRobin:
         return max(self._lane_blocked_until, self._unblock_times[0][0]) if self._unblock_times else inf
 
     def rescan(self) -> None:
-        """Assume that anything may have changed: rescan the lines and retry the blocked keys."""
+        """Scan for waiting tasks again and retry the blocked keys, because their state may have changed."""
         self._lane_blocked_until = 0.0
         self._needs_rescan, self._scan_from = bool(self._scan_from), self._scan_from or ""
         self._retry_at = 0.0 if len(self._blocked) <= SLICE else min(self._retry_at, monotonic() + RETRY_SECONDS)
@@ -93,7 +93,7 @@ class RoundRobin:
         if self._retry_at <= now:
             for key in list(self._blocked)[:SLICE]:
                 self.free(key)
-            self._unblock_times = sorted(each for each in self._unblock_times if each[1] in self._blocked)
+            self._unblock_times = sorted(entry for entry in self._unblock_times if entry[1] in self._blocked)
             self._retry_at = now + RETRY_SECONDS if self._blocked else inf
         while self._unblock_times and self._unblock_times[0][0] <= now:
             self.free(heappop(self._unblock_times)[1])
@@ -111,7 +111,8 @@ class RoundRobin:
     def scan_lines(self, execute: Execute) -> float:
         """Continue the index scan for lines (distinct sets of limit keys), if one is in progress.
 
-        If the scan finds tasks that are not due yet, return the seconds until the first one is. Otherwise, return inf.
+        If the scan finds tasks that are not due yet, return the number of seconds until the earliest one is due.
+        Otherwise, return infinity.
         """
         if self._scan_from is None or len(self._ready) >= MAX_LINES:
             return inf
@@ -122,7 +123,7 @@ class RoundRobin:
             self._scan_from = rows[-1][1]
         else:
             self._scan_from, self._needs_rescan = "" if self._needs_rescan else None, False
-        for _, line in sorted(each for each in rows if each[1] not in self._positions and each[0] <= 0):
+        for _, line in sorted(row for row in rows if row[1] not in self._positions and row[0] <= 0):
             self.add(line)
         return min((due_in for due_in, _ in rows if due_in > 0), default=inf)
 
@@ -143,8 +144,8 @@ class RoundRobin:
         self._popped = {}
         while self._ready and len(self._popped) < most:
             _, line = heappop(self._ready)
-            if self._blocked and (full := next((key for key in split_line(line) if key in self._blocked), None)):
-                self._blocked[full].append(line)
+            if self._blocked and (full_key := next((key for key in split_line(line) if key in self._blocked), None)):
+                self._blocked[full_key].append(line)
             else:
                 self._popped[line] = self._positions.pop(line)
         return list(self._popped)

@@ -55,7 +55,7 @@ def format_key_value(given: object) -> str:
     """Convert a `per` value to the string used in a key. 7 and "7" produce the same string, and the conversion is
     idempotent."""
     if isinstance(given, Model):
-        given = to_plain(given)  # use the primary key, because the text of an instance can change or be ambiguous
+        given = to_plain(given)  # use a model's primary key, because str(instance) can change or be ambiguous
     text = json.dumps(given, sort_keys=True, default=str) if isinstance(given, (list, tuple, dict)) else str(given)
     if not text or not text.isprintable() or text != text.strip():
         text = json.dumps(text)
@@ -73,7 +73,7 @@ def line_of(
     Args:
         before: the task's current `line`. Keys of limits that are not defined in this process are kept, because other
             workers may have those limits and would add the keys again.
-        types: the type notes, if the arguments are in their stored form.
+        types: the stored type information, if the arguments are in their stored form.
     """
     if types and any(callable(limit.per) for limit in task.limits):
         args, kwargs = restore_call(task, list(args), dict(kwargs), types)
@@ -99,6 +99,8 @@ def has_all_limit_keys(line: str | None, limits: Sequence[AnyLimit]) -> bool:
     """Return whether `line` has a key for each limit. The key of a `fifo` limit, always `limits[0]`, must be first."""
     if not line:
         return False
-    actual = [(name, bool(value)) for name, value in map(split_key, split_line(line))]
-    expected = [(limit.name, limit.per is not None) for limit in limits]
-    return all(each in actual for each in expected) and (not limits[0].fifo or actual[0] == expected[0])
+    actual_keys = [(name, bool(value)) for name, value in map(split_key, split_line(line))]
+    expected_keys = [(limit.name, limit.per is not None) for limit in limits]
+    return all(key in actual_keys for key in expected_keys) and (
+        not limits[0].fifo or actual_keys[0] == expected_keys[0]
+    )

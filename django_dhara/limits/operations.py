@@ -102,16 +102,19 @@ def _limit_subject(limit: object, key: object, alias: str) -> Subject:
         name, rule = limit.name, rules.make_rule(limit)
     else:
         registry.discover()
-        known = rules.limits_in_code(alias) | rules.read_declared_limits(sql.on(database), alias)
-        if not isinstance(limit, str) or limit not in known:
+        known_limits = rules.limits_in_code(alias) | rules.read_declared_limits(sql.on(database), alias)
+        if not isinstance(limit, str) or limit not in known_limits:
             label = getattr(limit, "module_path", limit)
             raise ValueError(
-                f"{label!r} is not the name of a limit. Known limits: {', '.join(sorted(known)) or 'none'}."
+                f"{label!r} is not the name of a limit. Known limits: {', '.join(sorted(known_limits)) or 'none'}."
             )
-        name, rule = limit, known[limit].rule
+        name, rule = limit, known_limits[limit].rule
     if key is not None and not rule.per:
         raise ValueError(f"Cannot use key={key!r}, because the limit {name!r} was defined without per=.")
-    declared = [limit, *(each for task in registry.limited.values() for each in task.limits if each.name == name)]
-    if not any(callable(getattr(each, "per", None)) for each in declared):
-        key = to_plain(key)  # the key is an argument, and arguments are compared in their stored form
+    declared_limits = [
+        limit,
+        *(task_limit for task in registry.limited.values() for task_limit in task.limits if task_limit.name == name),
+    ]
+    if not any(callable(getattr(declared_limit, "per", None)) for declared_limit in declared_limits):
+        key = to_plain(key)  # the key is a task argument, so convert it to the form in which it is stored
     return Subject(database, alias, name, "" if key is None else format_key_value(key))

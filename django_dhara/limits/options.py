@@ -60,7 +60,7 @@ class AnyLimit(LimitOption):
 
     @staticmethod
     def of_task(task: DjangoTask, given: Sequence[AnyLimit]) -> TaskLimits:
-        """Validate a task's limits. Tasks call this through their first limit to avoid importing this module."""
+        """Validate a task's limits. It is a method so that `Task` can call it without importing this module."""
         return of_task(task, given)
 
     line_of = staticmethod(line_of)
@@ -189,22 +189,26 @@ def of_task(task: DjangoTask, given: Any) -> TaskLimits:
     Raises:
         ValueError: the limits conflict with each other or with the function's parameters.
     """
-    limits = [_copy_with_name(task, each) for each in (given if isinstance(given, (list, tuple)) else [given])]
+    limits = [_copy_with_name(task, limit) for limit in (given if isinstance(given, (list, tuple)) else [given])]
     names = [limit.name for limit in limits]
-    if duplicate := next((name for name in names if names.count(name) > 1), None):
-        raise ValueError(f"two limits are named {duplicate!r}. Give one of them a different name.")
+    if duplicate_name := next((name for name in names if names.count(name) > 1), None):
+        raise ValueError(f"two limits are named {duplicate_name!r}. Give one of them a different name.")
     if sum(limit.fifo for limit in limits) > 1:
         raise ValueError("only one limit per task can have fifo=True.")
-    if sum(len(each.name.encode()) + 2 + MAX_VALUE_BYTES * bool(each.per) for each in limits) > MAX_LINE_BYTES:
+    if sum(len(limit.name.encode()) + 2 + MAX_VALUE_BYTES * bool(limit.per) for limit in limits) > MAX_LINE_BYTES:
         raise ValueError(
-            "the names and keys of the task's limits are too long in total. Use fewer limits or shorter names."
+            "the combined names and keys of the task's limits are too long. Use fewer limits or shorter names."
         )
     return TaskLimits(sorted(limits, key=lambda limit: not limit.fifo))
 
 
 def _copy_with_name(task: DjangoTask, original: AnyLimit) -> AnyLimit:
     parameters = list(signature(task.func).parameters.values())[bool(task.takes_context) :]
-    names = [each.name for each in parameters if each.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)]
+    names = [
+        parameter.name
+        for parameter in parameters
+        if parameter.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+    ]
     if isinstance(original.per, str) and original.per not in names:
         raise ValueError(f"per={original.per!r} is not one of the task's arguments ({', '.join(names)}).")
     limit = copy(original)

@@ -1,4 +1,4 @@
-"""Stores the maximums and pauses that are set at run time. They take precedence over the code until removed."""
+"""Stores the limit values and pauses that are set at run time. They override the values in code until removed."""
 
 from __future__ import annotations
 

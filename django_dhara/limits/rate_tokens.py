@@ -82,7 +82,7 @@ def _poll_for_token(backend: DharaBackend, rate: Rate, waiter: Waiter, timeout: 
 
 
 def _return_token(backend: DharaBackend, rate: Rate, waiter: Waiter) -> None:
-    """Return the reserved token. A database error is only logged, so that it does not hide the original exception."""
+    """Put the reserved token back. A database error is only logged, so that it does not hide the original exception."""
     if waiter.token is None:
         return
     try:
@@ -120,7 +120,7 @@ def throttle(alias: str, keys: Sequence[str], delay: Any) -> None:
     if isinstance(backend, backend_class()):
         with _outside_transaction(backend) as execute:
             execute(_THROTTLE, {"key": sorted(keys), "backend": alias, "seconds": seconds})
-    elif keep_throttle := getattr(backend, "keep_throttle", None):  # an in-memory backend
+    elif keep_throttle := getattr(backend, "keep_throttle", None):  # the in-memory backend stores throttles itself
         keep_throttle(keys, seconds)
 
 
@@ -165,7 +165,9 @@ def _outside_transaction(backend: DharaBackend) -> Iterator[sql.Execute]:
     Django's is in a transaction. In a `TestCase`, it always uses Django's connection."""
     options = backend.settings
     connection: Any = connections[options.database]
-    if connection.get_autocommit() or any(getattr(each, "_from_testcase", False) for each in connection.atomic_blocks):
+    if connection.get_autocommit() or any(
+        getattr(block, "_from_testcase", False) for block in connection.atomic_blocks
+    ):
         yield sql.on(options.database)
         return
     with closing(Session(options.database, "dhara rate", deadline_seconds=options.deadline_seconds)) as session:

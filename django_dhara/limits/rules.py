@@ -74,7 +74,9 @@ SET since = CASE WHEN known.workers @> excluded.workers OR EXISTS ({_LIVE_WORKER
 
 def declare(execute: Execute, backend: str, limits: Mapping[str, DeclaredLimit], workers: Iterable[UUID] = ()) -> None:
     """Save these limits, and record that the given workers define them. The rows expire a day later."""
-    rows = [{"name": name, "rule": each.rule._asdict(), "functions": each.functions} for name, each in limits.items()]
+    rows = [
+        {"name": name, "rule": limit.rule._asdict(), "functions": limit.functions} for name, limit in limits.items()
+    ]
     execute(_DECLARE, {"backend": backend, "limits": json.dumps(rows), "workers": json.dumps([*map(str, workers)])})
 
 
@@ -97,5 +99,5 @@ def current_rules(execute: Execute, backend: str) -> dict[str, Rule]:
     """Return the current rules by name. If no live worker has declared a limit, this process's own rule is used."""
     local_rules = {limit.name: make_rule(limit) for task in list(registry.limited.values()) for limit in task.limits}
     return local_rules | {
-        name: each.rule for name, each in read_declared_limits(execute, backend).items() if each.is_live
+        name: limit.rule for name, limit in read_declared_limits(execute, backend).items() if limit.is_live
     }

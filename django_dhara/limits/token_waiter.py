@@ -24,11 +24,11 @@ from django_dhara.signals import current_run
 #: multiplies this bound by a random factor between 1 and 2. With a fixed bound, the callers that were just served would
 #: always be the first to find a token to reserve, and the others would starve.
 AHEAD_SECONDS, AHEAD_TOKENS = 1.0, 2
-#: The shortest pause between two attempts.
+#: The minimum delay between two attempts to reserve a token.
 PAUSE_SECONDS = 0.05
-#: A waiter that cannot reserve a token sleeps for at least half the time that the existing reservations cover, so that
-#: many waiters do not flood the database. It wakes before the last reserved token is due. The sleep is based on at most
-#: this many seconds of reservations, because tokens can be returned early.
+#: The maximum back-off, in seconds. A caller that cannot reserve a token sleeps for 50% to 100% of the time until the
+#: last reserved token is due, so that many callers do not flood the database. That time is capped at this value,
+#: because reserved tokens can be returned early.
 BACK_OFF_SECONDS = 4.0
 
 
@@ -60,7 +60,7 @@ RETURNING greatest(-tokens / per_second, 0), {_LAST_DUE}
 """
 #: Returning a token does not change the key's version (`stamp`), because a claim that counted fewer tokens still stays
 #: within the rate.
-_RETURN = f"""/* dhara:return_token */
+_RETURN_TOKEN = f"""/* dhara:return_token */
 UPDATE dhara_limit_key AS known SET tokens = known.tokens + 1
 WHERE key = %(key)s AND backend = %(backend)s AND abs({_LAST_DUE} - %(due)s::float8) * %(per_second)s::float8 < 0.5
 RETURNING 1
@@ -82,10 +82,10 @@ class Waiter:
         """
         state = capacities[self.key]
         assert state.per_second is not None
-        bound = max(AHEAD_SECONDS, AHEAD_TOKENS / state.per_second)
+        horizon = max(AHEAD_SECONDS, AHEAD_TOKENS / state.per_second)
         run_time_left = _seconds_left_in_run()
         max_wait = min(timeout, run_time_left)
-        within = min(bound * self._factor, max_wait)
+        within = min(horizon * self._factor, max_wait)
         self.token = self._take_spare(max_wait) or self._reserve_next(execute, capacities, within)
         if self.token:
             return max(self.token.due_here - monotonic(), 0.0)
@@ -96,18 +96,20 @@ class Waiter:
             # Sleep until the run's timeout. If that has already passed, sleep until a token is available.
             return max(run_time_left or state.opens_in, PAUSE_SECONDS)
         back_off = min(state.opens_in, BACK_OFF_SECONDS) * random.uniform(0.5, 1)
-        return max(state.opens_in - bound * self._factor, back_off, PAUSE_SECONDS)
+        return max(state.opens_in - horizon * self._factor, back_off, PAUSE_SECONDS)
 
     def return_token(self, execute: Execute) -> None:
         """Return the reserved token to the bucket, along with any spare tokens reserved just before it."""
         token, self.token = self.token, None
         assert token is not None
         with _lock:
-            _spare_tokens[:] = sorted([token, *(each for each in _spare_tokens if each.due_here > monotonic())])
-            for last in reversed([*filter(self._has_same_key, _spare_tokens)]):
-                if not execute(_RETURN, last._asdict()):
+            _spare_tokens[:] = sorted(
+                [token, *(spare_token for spare_token in _spare_tokens if spare_token.due_here > monotonic())]
+            )
+            for last_token in reversed([*filter(self._has_same_key, _spare_tokens)]):
+                if not execute(_RETURN_TOKEN, last_token._asdict()):
                     break
-                _spare_tokens.remove(last)
+                _spare_tokens.remove(last_token)
 
     def _has_same_key(self, token: Token) -> bool:
         return (token.backend, token.key) == (self._backend, self.key)

@@ -30,7 +30,7 @@ from django_dhara.operate import tasks
 SEARCH_SIZE = 5000
 #: The number of tasks to change per statement.
 BATCH_SIZE = 500
-#: A step starts no new statement after it has run for this many seconds.
+#: The time budget of one call to `step()`, in seconds. No new statement is started once it is used up.
 STEP_SECONDS = 0.5
 
 #: The keys in `counts` for tasks that were not changed. The other keys are the results of the operation.
@@ -58,15 +58,15 @@ def create(
     Raises:
         ValueError: an argument is not valid.
     """
-    cleaned = tasks.check_arguments(verb, arguments or {})
+    cleaned_arguments = tasks.check_arguments(verb, arguments or {})
     with transaction.atomic(using=alias):
         change = BulkChange.objects.using(alias).create(
-            verb=verb, arguments=cleaned, reason=reason, user_id=str(user_id), user_name=user_name
+            verb=verb, arguments=cleaned_arguments, reason=reason, user_id=str(user_id), user_name=user_name
         )
         change.refresh_from_db(using=alias)  # without `using`, a database router could choose a replica
         change.search = str(asked.at(change.created_at))
-        newest = Task.objects.using(alias).order_by("-id").values_list("id", flat=True).first()
-        change.cursor = UUID(int=newest.int + 1) if newest else None
+        newest_id = Task.objects.using(alias).order_by("-id").values_list("id", flat=True).first()
+        change.cursor = UUID(int=newest_id.int + 1) if newest_id else None
         change.save(using=alias, update_fields=["search", "cursor"])
     return change
 
@@ -107,9 +107,9 @@ def _advance(
     for ids, cursor in _next_batches(alias, change, batch):
         if ids:
             tally = tasks.change(_get_verb(change), ids, database=alias, **change.arguments)
-            if (revived := tally.changed.get("revived")) and supports_held_tasks(sql.on(alias)):
+            if (revived_ids := tally.changed.get("revived")) and supports_held_tasks(sql.on(alias)):
                 # Tasks are processed newest first, so an earlier batch may have revived tasks that depend on these.
-                wait_for_revived(sql.on(alias), revived, since=change.created_at)
+                wait_for_revived(sql.on(alias), revived_ids, since=change.created_at)
             counts.update(count_outcomes(tally))
             on_changed(change, tally)
         change.looked_at += len(ids)
@@ -153,8 +153,8 @@ def count_outcomes(tally: Tally) -> dict[str, int]:
 
 def stop(alias: str, id_: UUID) -> bool:
     """Stop a bulk change, after the current step. Returns False if it has already ended."""
-    unfinished = BulkChange.objects.using(alias).filter(pk=id_, finished_at=None, stopped_at=None)
-    return bool(unfinished.update(stopped_at=Now(), changed_at=Now()))
+    unfinished_change = BulkChange.objects.using(alias).filter(pk=id_, finished_at=None, stopped_at=None)
+    return bool(unfinished_change.update(stopped_at=Now(), changed_at=Now()))
 
 
 def count_remaining(alias: str, change: BulkChange, *, most: int = search.MAX_COUNTED) -> search.MatchCount:

@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
 # ------------------------------------------------------------------------------------------------------------- workers
 
-#: A worker counts as lost after `LOST_LEASES` lease periods without a heartbeat, but not before `LOST_SECONDS`.
+#: A worker counts as lost if it has sent no heartbeat for `LOST_LEASES` lease periods or `LOST_SECONDS`, whichever is
+#: longer.
 LOST_LEASES, LOST_SECONDS = 10, 300.0
 #: The maximum number of workers, and of paused queues, to read.
 MAX_ROWS = 10_000
@@ -63,8 +64,8 @@ def with_status(rows: QuerySet[Any]) -> QuerySet[Any]:
         When(draining_at__isnull=False, then=Value(Status.DRAINING)),
         default=Value(Status.ALIVE),
     )
-    annotated: QuerySet[Any] = rows.annotate(now=Now(), status=status)
-    return annotated
+    queryset: QuerySet[Any] = rows.annotate(now=Now(), status=status)
+    return queryset
 
 
 def _seconds_ago(seconds: Any) -> Any:
@@ -73,20 +74,22 @@ def _seconds_ago(seconds: Any) -> Any:
 
 def parse_queue_names(column: Any) -> list[str]:
     """Return the queue names in a JSON column, ignoring any values that are not strings."""
-    listed = column if isinstance(column, list) else [column]
-    return [name for name in listed if isinstance(name, str)]
+    values = column if isinstance(column, list) else [column]
+    return [name for name in values if isinstance(name, str)]
 
 
 def serves_queue(queue: str, queues: Any, exclude_queues: Any) -> bool:
     """Return whether a worker with these options claims tasks from this queue. An empty `queues` means all queues."""
-    included = parse_queue_names(queues)
-    return (not included or queue in included) and queue not in parse_queue_names(exclude_queues)
+    included_queues = parse_queue_names(queues)
+    return (not included_queues or queue in included_queues) and queue not in parse_queue_names(exclude_queues)
 
 
 def is_served(alias: str, queue: str, backend: str | None = None) -> bool:
     """Return whether a live worker that is not draining serves this queue. If `backend` is None, any backend counts."""
-    alive = workers(alias).filter(status=Status.ALIVE, **({"backend": backend} if backend else {}))
-    return any(serves_queue(queue, *options) for options in alive.values_list("queues", "exclude_queues")[:MAX_ROWS])
+    live_workers = workers(alias).filter(status=Status.ALIVE, **({"backend": backend} if backend else {}))
+    return any(
+        serves_queue(queue, *options) for options in live_workers.values_list("queues", "exclude_queues")[:MAX_ROWS]
+    )
 
 
 def send_command(alias: str, verb: Command.Verb, ids: Iterable[UUID]) -> list[Worker]:
@@ -94,19 +97,23 @@ def send_command(alias: str, verb: Command.Verb, ids: Iterable[UUID]) -> list[Wo
 
     Returns:
         The workers that were sent the command. A worker is skipped if it is stopped or lost, or if the same command is
-        still pending for it. A drain also skips workers that are already draining.
+        still pending for it. The drain command also skips workers that are already draining.
     """
-    eligible = [Status.ALIVE, Status.LATE] if verb == Command.Verb.DRAIN else PRESENT
+    eligible_statuses = [Status.ALIVE, Status.LATE] if verb == Command.Verb.DRAIN else PRESENT
     with transaction.atomic(using=alias):
         # If two users send a command at once, the second waits for this lock and then finds the first user's command.
         rows = (
-            workers(alias).filter(pk__in=list(ids), status__in=eligible).order_by("pk").select_for_update(no_key=True)
+            workers(alias)
+            .filter(pk__in=list(ids), status__in=eligible_statuses)
+            .order_by("pk")
+            .select_for_update(no_key=True)
         )
         workers_by_id = {worker.pk: worker for worker in rows}
         commands = Command.objects.using(alias)
-        pending = commands.filter(worker_id__in=list(workers_by_id), verb=verb, answered_at__isnull=True)
+        pending_commands = commands.filter(worker_id__in=list(workers_by_id), verb=verb, answered_at__isnull=True)
         recipients = [
-            workers_by_id[id_] for id_ in workers_by_id.keys() - set(pending.values_list("worker_id", flat=True))
+            workers_by_id[id_]
+            for id_ in workers_by_id.keys() - set(pending_commands.values_list("worker_id", flat=True))
         ]
         commands.bulk_create([Command(worker_id=worker.pk, verb=verb) for worker in recipients])
         for backend, queue in {
@@ -131,8 +138,8 @@ class PausedQueue(NamedTuple):
 
 def paused_queues(alias: str) -> list[PausedQueue]:
     """Return the paused queues of a database, starting with the one that has been paused the longest."""
-    paused = Queue.objects.using(alias).filter(paused_at__isnull=False).order_by("paused_at", "pk")
-    rows: QuerySet[Any, Any] = paused.values_list("backend", "name", "paused_at", Now())
+    queues = Queue.objects.using(alias).filter(paused_at__isnull=False).order_by("paused_at", "pk")
+    rows: QuerySet[Any, Any] = queues.values_list("backend", "name", "paused_at", Now())
     return [PausedQueue(*row) for row in rows[:MAX_ROWS]]
 
 
@@ -158,7 +165,7 @@ SELECT backend, queue, count(*) FILTER (WHERE NOT is_suspect), count(*) FILTER (
      ORDER BY backend, priority DESC, run_at, id LIMIT {MAX_ACTIVE})) AS task
 GROUP BY backend, queue
 """
-_SERVED = """/* dhara:served */
+_RECENTLY_SERVED_QUEUES = """/* dhara:served */
 SELECT backend, queue FROM dhara_minute WHERE minute > statement_timestamp() - interval '1 day'
 UNION
 SELECT backend, queue FROM dhara_quarter WHERE start > statement_timestamp() - interval '1 day'
@@ -167,7 +174,7 @@ SELECT backend, queue FROM dhara_quarter WHERE start > statement_timestamp() - i
 
 def recently_served_queues(alias: str) -> set[tuple[str, str]]:
     """Return the (backend, queue) pairs in which a task ran during the last day."""
-    return {(backend, queue) for backend, queue in sql.on(alias)(_SERVED, {})}
+    return {(backend, queue) for backend, queue in sql.on(alias)(_RECENTLY_SERVED_QUEUES, {})}
 
 
 def count_active_tasks(alias: str) -> dict[tuple[str, str], ActiveCounts]:
@@ -214,5 +221,5 @@ def is_in_tables(execute: sql.Execute, backend: str, queue: str, *, workers: boo
         workers: whether a worker's `queues` or `exclude_queues` counts as a reference.
     """
     parameters = {"backend": backend, "queue": queue, "workers": workers}
-    [[known]] = execute(_QUEUE_IN_USE, parameters)
-    return bool(known or (supports_held_tasks(execute) and execute(_HAS_TASK_IN_LINE, parameters)))
+    [[is_in_use]] = execute(_QUEUE_IN_USE, parameters)
+    return bool(is_in_use or (supports_held_tasks(execute) and execute(_HAS_TASK_IN_LINE, parameters)))

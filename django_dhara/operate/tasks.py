@@ -52,7 +52,7 @@ def cancel(
 
 @blocking()
 def cancel(task: Any, *, backend: str = "default") -> CancelAnswer | list[CancelAnswer]:
-    """Cancel one or more tasks. Tasks that wait for their success are also canceled.
+    """Cancel one or more tasks. Tasks that depend on them succeeding are also canceled.
 
     Args:
         task: the task's id, or the result of `enqueue`. If you pass a list, a list of outcomes is returned, in which a
@@ -130,7 +130,7 @@ def _change_in_chunks(verb: Verb, ids: Sequence[UUID], database: str) -> dict[UU
     outcomes: dict[UUID, str] = {}
     for chunk in chunks(ids, 1000):
         tally = change(verb, chunk, database=database)
-        outcomes |= {id_: outcome for outcome, changed in tally.changed.items() for id_ in changed}
+        outcomes |= {id_: outcome for outcome, changed_ids in tally.changed.items() for id_ in changed_ids}
         for id_ in [id_ for id_ in chunk if id_ not in outcomes] if tally.busy else ():
             outcomes.update((id_, outcome) for outcome in change(verb, [id_], database=database, wait=True).changed)
     return outcomes
@@ -149,9 +149,9 @@ def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False
     """
     from django_dhara import lifecycle
 
-    cleaned = check_arguments(verb, arguments)
+    cleaned_arguments = check_arguments(verb, arguments)
     if verb == "change_queue":
-        cleaned["without"] = _backends_without_queue(str(cleaned["queue"]))
+        cleaned_arguments["without"] = _backends_without_queue(str(cleaned_arguments["queue"]))
     verbs: Mapping[Verb, Callable[..., Tally]] = {
         "cancel": lifecycle.cancel_all,
         "revive": lifecycle.revive_all,
@@ -164,7 +164,7 @@ def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False
     }
     # These two operations need a transaction to keep their locks from one statement to the next.
     with transaction.atomic(using=database, savepoint=False) if verb in ("delete", "revive") else nullcontext():
-        tally = verbs[verb](sql.on(database), ids, wait=wait, **cleaned)
+        tally = verbs[verb](sql.on(database), ids, wait=wait, **cleaned_arguments)
     _follow_up_at_commit(database, tally)
     return tally
 
@@ -174,14 +174,14 @@ def _follow_up_at_commit(database: str, tally: Tally) -> None:
 
     for alias, queue in tally.wake:
         wake_at_commit(database, alias, queue)
-    if canceled := tally.changed.get("canceled"):
-        transaction.on_commit(partial(announce_canceled, database, canceled), using=database, robust=True)
+    if canceled_ids := tally.changed.get("canceled"):
+        transaction.on_commit(partial(announce_canceled, database, canceled_ids), using=database, robust=True)
     if tally.copies:
         _announce_copies(database, list(tally.copies.values()))
-    ended = [*(canceled or ()), *tally.changed.get("deleted", ()), *tally.changed.get("discarded", ())]
+    ended_ids = [*(canceled_ids or ()), *tally.changed.get("deleted", ()), *tally.changed.get("discarded", ())]
     waiters = [*tally.changed.get("revived", ()), *tally.copies.values()]
-    if ended or waiters:
-        transaction.on_commit(partial(follow_up, database, ended, waiters), using=database, robust=True)
+    if ended_ids or waiters:
+        transaction.on_commit(partial(follow_up, database, ended_ids, waiters), using=database, robust=True)
 
 
 def check_arguments(verb: Verb, arguments: Mapping[str, object]) -> dict[str, object]:
@@ -205,8 +205,10 @@ def _clean_queue(queue: object) -> str:
     check_queue(queue, "queue")
     backends = [*dhara_backends()]
     if backends and len(_backends_without_queue(str(queue))) == len(backends):
-        known = sorted({name for backend in backends for name in backend.queues})
-        raise ValueError(f"no backend in TASKS has a queue named {queue!r}. Available queues: {', '.join(known)}.")
+        known_queues = sorted({name for backend in backends for name in backend.queues})
+        raise ValueError(
+            f"no backend in TASKS has a queue named {queue!r}. Available queues: {', '.join(known_queues)}."
+        )
     return str(queue)
 
 
@@ -312,8 +314,10 @@ def delete_unused_queue(queue: str, *, backend: str) -> bool:
 
 def _check_queue_name(backend: DharaBackend, queue: str) -> None:
     if backend.queues and queue not in backend.queues:
-        available = ", ".join(sorted(backend.queues))
-        raise ValueError(f"TASKS[{backend.alias!r}] has no queue named {queue!r}. Available queues: {available}.")
+        available_queues = ", ".join(sorted(backend.queues))
+        raise ValueError(
+            f"TASKS[{backend.alias!r}] has no queue named {queue!r}. Available queues: {available_queues}."
+        )
     check_queue(queue, "queue")
 
 
@@ -342,7 +346,7 @@ def set_paused(queue: str, *, paused: bool, backend: str, database: str) -> date
         same change concurrently, one of them gets None.
     """
     rows = sql.on(database)(_PAUSE if paused else _RESUME, {"backend": backend, "queue": queue})
-    if rows and not paused:  # only resuming needs a wake-up; workers detect a pause at their next claim
+    if rows and not paused:  # wake workers only on resume; they detect a pause at their next claim
         wake_at_commit(database, backend, queue)
     return rows[0][0] if rows else None
 

@@ -41,8 +41,8 @@ SELECT statement_timestamp(),
        {", ".join(DueSchedule._fields).replace("payload, options", "payload::text, options::text")}
 FROM dhara_schedule WHERE id = %(id)s
 """
-#: Records a manual run. `last_task_id` is left unchanged while that task is unfinished, because the next slot must not
-#: overlap with it.
+#: Records a manual run. `last_task_id` is left unchanged while the task that it refers to is unfinished, because the
+#: next scheduled run must not overlap with that task.
 _RECORD_MANUAL_RUN = """/* dhara:run_schedule */
 WITH taken AS (
     INSERT INTO dhara_slot (schedule_id, slot, outcome, task_id, at)
@@ -61,10 +61,10 @@ def pause(execute: Execute, id_: int) -> bool:
 
 def resume(execute: Execute, id_: int) -> bool:
     """Resume a paused schedule, starting with its next future slot."""
-    loaded = _read(execute, id_)
-    if loaded is None:
+    stored_schedule = _read(execute, id_)
+    if stored_schedule is None:
         return False
-    now, schedule = loaded
+    now, schedule = stored_schedule
     next_slot, due_at = next_slot_and_start(load_recurrence(schedule), schedule.name, to_utc(now))
     params = {"id": id_, "revision": schedule.revision, "next_slot": next_slot, "due_at": due_at}
     return bool(execute(_RESUME, params))
@@ -78,14 +78,14 @@ def remove(execute: Execute, id_: int) -> bool:
 def run_now(execute: Execute, backend: str, options: Options, id_: int) -> StartedTask | None:
     """Run the schedule's task now, even if the schedule is paused or its previous task has not finished.
 
-    The task's slot is the current time. The regular slots, and the `previous` slot that each of them sees, are not
-    affected. If the function is unique and an equal task is waiting, that task is returned instead. Returns None if the
-    schedule does not exist. Call this in a transaction.
+    The task's slot is the current time. The regular slots and their `previous` values are not affected. If the function
+    is unique and an equal task is waiting, that task is returned instead. Returns None if the schedule does not exist.
+    Call this in a transaction.
     """
-    loaded = _read(execute, id_)
-    if loaded is None:
+    stored_schedule = _read(execute, id_)
+    if stored_schedule is None:
         return None
-    now, schedule = loaded
+    now, schedule = stored_schedule
     with suppress(Exception):  # import the function for its options; a web process may not have loaded it yet
         registry.resolve(schedule.function)
     slot = TaskSlot(schedule.name, to_utc(now), schedule.last_slot)
@@ -94,8 +94,8 @@ def run_now(execute: Execute, backend: str, options: Options, id_: int) -> Start
     except Exception:  # noqa: BLE001 - if a `per` callable raised, let the run fail, as for a regular slot
         row = build_slot_row(schedule, slot, options, line="")
     with explain_isolation_errors():
-        for existing in find_existing(execute, group_by_unique_key([row])).values():
-            return StartedTask(existing, row.function, row.queue)
+        for existing_id in find_existing(execute, group_by_unique_key([row])).values():
+            return StartedTask(existing_id, row.function, row.queue)
         insert(execute, backend, None, [new_task(row)])
         execute(_RECORD_MANUAL_RUN, {"id": id_, "slot": now, "task": row.id})
     return StartedTask(UUID(row.id), row.function, row.queue)

@@ -66,12 +66,12 @@ def parse_cron_line(text: str) -> tuple[str, str]:
     line = " ".join(_COMMENT.sub("", text).split()).replace(", ", ",")
     zone = _ZONE.match(line)
     line = line[zone.end() :] if zone else line
-    rewritten = _normalize_fields(line.split())
+    normalized_fields = _normalize_fields(line.split())
     try:
-        validate_cron_line(rewritten, shown=text)
+        validate_cron_line(normalized_fields, shown=text)
     except ValueError as error:
         raise ValueError(". ".join([str(error), *_suggest_fixes(line)])) from None
-    return rewritten, zone["name"] if zone else ""
+    return normalized_fields, zone["name"] if zone else ""
 
 
 def _normalize_fields(parts: list[str]) -> str:
@@ -183,8 +183,8 @@ def _every_minute_warning(parts: list[str], parsed: CronSim) -> str:
     """
     if parts[0] != "*" or any((hour + 1) % 24 in parsed.hours for hour in parsed.hours):
         return ""
-    once = " ".join(["0", *parts[1:]])
-    return f"runs every minute during the selected hours. To run once per selected hour, write {once!r}"
+    hourly_line = " ".join(["0", *parts[1:]])
+    return f"runs every minute during the selected hours. To run once per selected hour, write {hourly_line!r}"
 
 
 def _either_day_warning(parts: list[str], parsed: CronSim) -> str:

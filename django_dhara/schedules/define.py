@@ -102,12 +102,16 @@ def _overridden_options(task: DjangoTask) -> dict[str, Any]:
     if options["metadata"]:
         options["metadata"] = json.loads(payload.encode_metadata(options["metadata"], max_bytes=MAX_METADATA_BYTES))
     options = {name: value for name, value in options.items() if value != getattr(declared_task, name, None)}
-    # These options are stored in the metadata, because workers of the previous release reject unknown options but
-    # ignore this key.
-    newer = {name: options.pop(name) for name in (rare_options.KEEP, rare_options.ERASE) if name in options}
+    # These options are stored in the metadata, because workers running the previous release reject unknown options but
+    # ignore this metadata key.
+    metadata_options = {name: options.pop(name) for name in (rare_options.KEEP, rare_options.ERASE) if name in options}
     if isinstance(expires := getattr(task, "expires", None), timedelta):
-        newer["expires"] = expires.total_seconds()
-    return options | {"metadata": {**(options.get("metadata") or {}), OPTIONS_KEY: newer}} if newer else options
+        metadata_options["expires"] = expires.total_seconds()
+    return (
+        options | {"metadata": {**(options.get("metadata") or {}), OPTIONS_KEY: metadata_options}}
+        if metadata_options
+        else options
+    )
 
 
 def _check_repeatable(task: DjangoTask) -> None:
@@ -148,7 +152,9 @@ def load_recurrence(row: models.Schedule | Definition | DueSchedule) -> Recurren
 
 def declared_schedules(backend: str) -> dict[str, Definition]:
     """Return the schedules that the code declares for a backend, by name. No modules are imported."""
-    return {name: declared_definition(task, each) for name, (task, each) in _schedules_in_code(backend).items()}
+    return {
+        name: declared_definition(task, recurrence) for name, (task, recurrence) in _schedules_in_code(backend).items()
+    }
 
 
 def is_declared(backend: str, name: str) -> bool:
@@ -161,7 +167,11 @@ def is_declared(backend: str, name: str) -> bool:
 
 def _schedules_in_code(backend: str) -> dict[str, tuple[Task, Recurrence]]:
     tasks = registry.with_schedules(backend)
-    return {declared_name(task.module_path, each): (task, each) for task in tasks for each in task.schedule}
+    return {
+        declared_name(task.module_path, recurrence): (task, recurrence)
+        for task in tasks
+        for recurrence in task.schedule
+    }
 
 
 def declared_definition(task: Task, recurrence: Recurrence) -> Definition:
@@ -181,18 +191,18 @@ _NOW = "/* dhara:now */ SELECT statement_timestamp()"
 
 
 def _row_sql(table: str, *columns: str) -> str:
-    return f"ROW({', '.join(f'{table}.{each}' for each in columns)})"
+    return f"ROW({', '.join(f'{table}.{column}' for column in columns)})"
 
 
 _TIMING_COLUMNS = ("cron", "every_seconds", "time_zone", "starts_at", "ends_at", "jitter_seconds")
 _DEFINITION_COLUMNS = ("source", "function", "payload", "options", "makes_up", "may_overlap", *_TIMING_COLUMNS)
 _SAME_TIMES = f"{_row_sql('old', *_TIMING_COLUMNS)} IS NOT DISTINCT FROM {_row_sql('excluded', *_TIMING_COLUMNS)}"
 
-#: Inserts or updates schedules. Unchanged ones are neither written nor locked. Changing a schedule that failed to start
-#: causes an immediate retry.
+#: Inserts or updates schedules. Unchanged ones are neither written nor locked. If a schedule that failed to start is
+#: changed, it is retried immediately.
 _DEFINE = f"""/* dhara:define */
 INSERT INTO dhara_schedule AS old (backend, name, {", ".join(_DEFINITION_COLUMNS)}, next_slot, due_at, changed_at)
-SELECT %(backend)s::text, given.name, {", ".join(f"given.{each}" for each in _DEFINITION_COLUMNS)},
+SELECT %(backend)s::text, given.name, {", ".join(f"given.{column}" for column in _DEFINITION_COLUMNS)},
     given.next_slot, given.due_at,
        statement_timestamp()
 FROM unnest(%(name)s::text[], %(source)s::text[], %(function)s::text[], %(payload)s::text[]::jsonb[],
@@ -206,7 +216,7 @@ WHERE NOT EXISTS (SELECT FROM dhara_schedule AS same WHERE same.backend = %(back
                       IS NOT DISTINCT FROM {_row_sql("given", *_DEFINITION_COLUMNS)})
 ORDER BY given.name
 ON CONFLICT (backend, name) DO UPDATE
-SET {", ".join(f"{each} = excluded.{each}" for each in _DEFINITION_COLUMNS)},
+SET {", ".join(f"{column} = excluded.{column}" for column in _DEFINITION_COLUMNS)},
     next_slot = CASE WHEN {_SAME_TIMES} THEN old.next_slot ELSE excluded.next_slot END,
     due_at = CASE WHEN {_SAME_TIMES} THEN least(old.due_at, old.next_slot + old.jitter_seconds * interval '1 second')
                   ELSE excluded.due_at END,
@@ -231,12 +241,14 @@ def define(execute: Execute, backend: str, definitions: Sequence[Definition], *,
         return
     [[now]] = execute(_NOW, {})
     columns = dict(zip(Definition._fields, map(array, zip(*definitions, strict=True)), strict=True))
-    slots = [_next_slot_times(each, to_utc(now)) for each in definitions]
+    slots = [_next_slot_times(definition, to_utc(now)) for definition in definitions]
     next_slot, due_at = (array(column) for column in zip(*slots, strict=True))
     execute(_DEFINE, {"backend": backend, **columns, "next_slot": next_slot, "due_at": due_at})
-    names, source = [each.name for each in definitions], definitions[0].source
-    for name, other in execute(_OTHER_SOURCE, {"backend": backend, "name": names, "source": source}):
-        raise ScheduleError(f"a schedule named {name!r} already exists (source: {other.lower()}): use another name.")
+    names, source = [definition.name for definition in definitions], definitions[0].source
+    for name, other_source in execute(_OTHER_SOURCE, {"backend": backend, "name": names, "source": source}):
+        raise ScheduleError(
+            f"a schedule named {name!r} already exists (source: {other_source.lower()}): use another name."
+        )
     if source == "PROGRAM":
         owners.record_owner(execute, backend, names, by_api=by_api)
 
@@ -272,13 +284,13 @@ def write_declared(execute: Execute, backend: str) -> None:
     Raises:
         ScheduleError: some schedules cannot be stored. All the others have been saved.
     """
-    in_code, definitions, problems = _schedules_in_code(backend), [], []
-    for name, (task, recurrence) in in_code.items():
+    code_schedules, definitions, problems = _schedules_in_code(backend), [], []
+    for name, (task, recurrence) in code_schedules.items():
         try:
             definitions.append(declared_definition(task, recurrence))
         except (DharaError, InvalidTask) as error:
             problems.append(f"{name:.300}: {error}")
-    owners.delete_conflicting_api_schedules(execute, backend, [each.name for each in definitions])
+    owners.delete_conflicting_api_schedules(execute, backend, [definition.name for definition in definitions])
     renames.apply_renames(execute, backend)
     try:
         define(execute, backend, definitions)
@@ -286,7 +298,7 @@ def write_declared(execute: Execute, backend: str) -> None:
         problems.append(str(error))
     # A rejected schedule keeps its existing row.
     # Unprintable names are left out, because PostgreSQL may be unable to store them.
-    kept = [*(each.name for each in definitions), *filter(str.isprintable, in_code)]
-    execute(_DELETE_UNDECLARED, {"backend": backend, "function": registry.imported(backend), "name": kept})
+    names_to_keep = [*(definition.name for definition in definitions), *filter(str.isprintable, code_schedules)]
+    execute(_DELETE_UNDECLARED, {"backend": backend, "function": registry.imported(backend), "name": names_to_keep})
     if problems:
         raise ScheduleError(" ".join(problems))

@@ -22,7 +22,7 @@ from django_dhara.errors import ScheduleError
 from django_dhara.schedules.cron_syntax import cron_warnings, parse_cron_line
 from django_dhara.schedules.times import Cron, Interval, Timing
 
-#: The named values of `missed`, and how many missed slots each one runs.
+#: Maps each string value of the `missed` option to the maximum number of missed runs to catch up on.
 MISSED = {"none": 0, "latest": 1, "all": 1000}
 #: With `missed="none"`, a slot still runs if it is overdue by no more than this, for example because workers were
 #: restarting.
@@ -48,7 +48,7 @@ class Recurrence:
     #: Whether a slot runs even if the schedule's previous task has not ended.
     overlaps: bool = False
     jitter: timedelta = timedelta()
-    #: A name that tells this schedule apart from other schedules of the same function.
+    #: A name that distinguishes this schedule from other schedules of the same function.
     name: str = ""
     args: Sequence[Any] = ()
     kwargs: Mapping[str, Any] = field(default_factory=dict)
@@ -138,15 +138,15 @@ def cron(line: str, *, tz: str | tzinfo | None = "", **options: Unpack[Options])
         ScheduleError: a value is not valid.
     """
     if not isinstance(line, str):
-        raise ScheduleError(f"cron() needs a line such as '0 3 * * *', not {line!r}.")
+        raise ScheduleError(f"cron() needs an expression such as '0 3 * * *', not {line!r}.")
     try:
-        stored, inline_zone = parse_cron_line(line)
+        stored_line, inline_zone = parse_cron_line(line)
     except ValueError as error:
         raise ScheduleError(f"{error}.") from None
     zones = {_zone_name(tz), _zone_name(inline_zone)} - {""}
     if len(zones) > 1:
         raise ScheduleError(f"the time zone in {line!r} conflicts with tz={tz!r}: specify only one of them.")
-    return _build_recurrence(line=stored, tz=next(iter(zones), ""), **_clean_options(**options))
+    return _build_recurrence(line=stored_line, tz=next(iter(zones), ""), **_clean_options(**options))
 
 
 def every(
@@ -210,11 +210,11 @@ def _build_recurrence(**fields: Any) -> Recurrence:
 
 
 def _check_jitter(recurrence: Recurrence) -> None:
-    """Reject jitter that could delay a run until the next run is due, because the first would count as missed."""
+    """Reject jitter that could delay a run until the next one is due. The delayed run would count as missed."""
     slots = pairwise(islice(recurrence.upcoming(datetime(2000, 1, 1, tzinfo=UTC)), 50))
-    shortest = min((later - slot for slot, later in slots), default=MAX_INTERVAL)
-    if recurrence.jitter >= shortest:
-        jitter, gap = recurrence.jitter.total_seconds(), shortest.total_seconds()
+    shortest_gap = min((next_slot - slot for slot, next_slot in slots), default=MAX_INTERVAL)
+    if recurrence.jitter >= shortest_gap:
+        jitter, gap = recurrence.jitter.total_seconds(), shortest_gap.total_seconds()
         raise ScheduleError(
             f"jitter={jitter:g} is too large for runs that are {gap:g} seconds apart: use a smaller jitter, or "
             "missed='all'."
@@ -277,9 +277,9 @@ def _clean_jitter(jitter: object) -> timedelta:
 
 
 def _clean_start_and_end(start: Any, end: Any) -> dict[str, datetime | None]:
-    for label, when in (("start", start), ("end", end)):
-        if when is not None and (not isinstance(when, datetime) or not 1900 < when.year < 9000):
-            raise ScheduleError(f"{label} must be a datetime between the years 1901 and 8999, not {when!r}.")
+    for label, moment in (("start", start), ("end", end)):
+        if moment is not None and (not isinstance(moment, datetime) or not 1900 < moment.year < 9000):
+            raise ScheduleError(f"{label} must be a datetime between the years 1901 and 8999, not {moment!r}.")
     if start is not None and end is not None and to_utc(end) < to_utc(start):
         raise ScheduleError(f"end must not be before start: {end} is before {start}.")
     return {"start": start, "end": end}
@@ -293,8 +293,8 @@ def _zone_name(tz: object) -> str:
     return name and str(get_time_zone(name))
 
 
-def _utc_or_none(when: datetime | None) -> datetime | None:
-    return None if when is None else to_utc(when)
+def _utc_or_none(moment: datetime | None) -> datetime | None:
+    return None if moment is None else to_utc(moment)
 
 
 def get_time_zone(name: str) -> tzinfo:
@@ -303,7 +303,7 @@ def get_time_zone(name: str) -> tzinfo:
     Raises:
         ScheduleError: the time zone does not exist.
     """
-    with suppress(OSError, ValueError, LookupError):  # the name is unknown, a directory or an invalid path
+    with suppress(OSError, ValueError, LookupError):  # the name is unknown, or is not the path of a zone file
         return ZoneInfo(name or settings.TIME_ZONE)
     if canonical_name := _zone_names().get(name.strip().lower().replace(" ", "_")):
         return ZoneInfo(canonical_name)

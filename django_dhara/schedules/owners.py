@@ -47,7 +47,7 @@ SELECT name FROM removed
 
 
 def delete_conflicting_api_schedules(execute: Execute, backend: str, names: Sequence[str]) -> None:
-    """Delete API schedules that have the same name as a schedule in the code, so that clients cannot block it."""
+    """Delete API schedules whose names are also declared in code, so that API clients cannot block those names."""
     if names and execute(_HAS_COLUMN, {}):
         for (name,) in execute(_DELETE_API_SCHEDULES, {"backend": backend, "name": list(names)}):
             log_lines.SCHEDULE_REPLACED.log(schedule=name)

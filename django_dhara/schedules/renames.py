@@ -90,7 +90,7 @@ def apply_renames(execute: Execute, backend: str) -> set[str]:
         task = registry.known(alias)
         if task is None or task.module_path == alias:  # another function now has this name
             continue
-        names = {declared_name(alias, each): declared_name(task.module_path, each) for each in _get_schedules(task)}
+        names = {declared_name(alias, name): declared_name(task.module_path, name) for name in _get_schedules(task)}
         params = {"id": id_, "backend": backend, "name": names.get(former_name), "function": task.module_path}
         if params["name"] is None or not execute(_RENAME, params):
             execute(_MERGE, params)
@@ -103,7 +103,7 @@ def _get_schedules(task: object) -> Sequence[Recurrence]:
 
 
 def exclude_renamed(execute: Execute, backend: str, due: list[DueSchedule]) -> list[DueSchedule]:
-    """Apply any pending renames, and return only the due schedules that cannot have been affected by them."""
+    """Apply any pending renames, and return the due schedules, excluding any that may have been renamed."""
     tasks = {schedule: task for schedule in due if (task := registry.known(schedule.function))}
     if not any(getattr(task, "aliases", None) for task in tasks.values()):
         return due

@@ -33,14 +33,14 @@ def as_metadata(slot: TaskSlot) -> dict[str, Any]:
 
 def parse_slot(metadata: Any) -> TaskSlot | None:
     """Return the slot stored in this metadata, or None if the task is not from a schedule or the value is invalid."""
-    stored = metadata.get(SLOT_KEY) if isinstance(metadata, dict) else None
-    if not isinstance(stored, dict):
+    slot_data = metadata.get(SLOT_KEY) if isinstance(metadata, dict) else None
+    if not isinstance(slot_data, dict):
         return None
     try:
-        previous = stored.get("previous")
+        previous = slot_data.get("previous")
         return TaskSlot(
-            str(stored["schedule"]),
-            datetime.fromisoformat(stored["slot"]),
+            str(slot_data["schedule"]),
+            datetime.fromisoformat(slot_data["slot"]),
             None if previous is None else datetime.fromisoformat(previous),
         )
     except (KeyError, TypeError, ValueError):

@@ -1,8 +1,8 @@
 """Records the schedule slots that are due, and inserts their tasks.
 
 A worker reads the due schedules, computes their next slots, and writes the slots and their tasks in one statement. That
-statement only touches schedules that have not changed since they were read. Any number of workers can therefore tick at
-once, and if a worker crashes before the statement, nothing has been changed.
+statement only touches schedules that have not changed since they were read. Any number of workers can therefore do this
+at once, and if a worker crashes before the statement, nothing has been changed.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ _ACQUIRE_KEYS = unique_keys.TAKE_KEYS.format(
 _LOCK_TIMEOUT = "55P03"
 _INSERT_TASKS = insert_from_sql(f"{CALLS} JOIN taken ON taken.task_id = call.id")
 
-#: - `held`: locks the schedules that have not changed since they were read. A pause changes the revision too.
+#: - `held`: locks the schedules that have not changed since they were read. Pausing counts as a change.
 #:   `may_start` is true if the previous tasks have ended or overlap is allowed.
 #: - `keyed`: the unique tasks that obtained their key.
 #: - `taken`: inserts the slots. The table allows each slot only once, even if the server's clock is set back.
@@ -206,7 +206,7 @@ class _SlotPlan(NamedTuple):
 def tick(
     execute: Execute, backend: str, options: Options, now: datetime, schedules: Sequence[DueSchedule]
 ) -> list[StartedTask]:
-    """Start the slots of these schedules that are due at `now`. Returns the tasks that were started."""
+    """Enqueue a task for each slot of these schedules that is due at `now`. Returns the new tasks."""
     return start_due_slots(execute, backend, options, now, dict.fromkeys(schedules)).started
 
 
@@ -223,10 +223,12 @@ def start_due_slots(
     plans = [_plan_slots(schedule, line, options, to_utc(now)) for schedule, line in schedules.items()]
     if (result := _try_write_slots(execute, backend, plans)) is not None:
         return result
-    unique = [[plan] for plan in plans if plan.is_unique][:MAX_INDIVIDUAL_RETRIES] if len(plans) > 1 else []
-    groups = [[plan for plan in plans if not plan.is_unique], *unique]
+    unique_plans = [[plan] for plan in plans if plan.is_unique][:MAX_INDIVIDUAL_RETRIES] if len(plans) > 1 else []
+    groups = [[plan for plan in plans if not plan.is_unique], *unique_plans]
     results = [result for group in groups if (result := _try_write_slots(execute, backend, group))]
-    return TickResult([task for each in results for task in each.started], any(each.has_advanced for each in results))
+    return TickResult(
+        [task for result in results for task in result.started], any(result.has_advanced for result in results)
+    )
 
 
 def _plan_slots(schedule: DueSchedule, line: str | None, options: Options, now: datetime) -> _SlotPlan:
@@ -239,8 +241,8 @@ def _plan_slots(schedule: DueSchedule, line: str | None, options: Options, now: 
     except (ArithmeticError, InvalidTask, LookupError, TypeError, ValueError) as error:
         # Another program wrote an invalid row, or the function has changed. This must not stop the rest of the batch.
         log_lines.SCHEDULE_BROKEN.log_throttled(schedule.id, schedule=schedule.name, reason=error)
-        overdue = (now - to_utc(schedule.next_slot)).total_seconds() - schedule.jitter_seconds
-        retry_delay = min(max(1.0, overdue), MAX_RETRY_DELAY.total_seconds())
+        overdue_seconds = (now - to_utc(schedule.next_slot)).total_seconds() - schedule.jitter_seconds
+        retry_delay = min(max(1.0, overdue_seconds), MAX_RETRY_DELAY.total_seconds())
         return _SlotPlan(schedule, {}, schedule.next_slot, now + timedelta(seconds=retry_delay), now)
 
 
@@ -262,11 +264,11 @@ def _try_write_slots(execute: Execute, backend: str, plans: list[_SlotPlan]) -> 
 
 
 def _extend_existing(execute: Execute, plan: _SlotPlan, existing_tasks: dict[bytes, unique_keys.ExistingTask]) -> bool:
-    """Extend the expiry of a waiting task that the slot's task duplicates. Returns False if this must be retried."""
+    """If the slot's task duplicates a waiting task, extend that task's expiry. Returns False if a retry is needed."""
     for row in plan.rows.values():
-        existing = existing_tasks.get(row.twin_key or b"")
-        if existing and existing.is_alive and existing.is_waiting and existing.expires:
-            return unique_keys.extend_expiry(execute, existing.task, [task_rows.new_task(row)], wait=False)
+        existing_task = existing_tasks.get(row.twin_key or b"")
+        if existing_task and existing_task.is_alive and existing_task.is_waiting and existing_task.expires:
+            return unique_keys.extend_expiry(execute, existing_task.task, [task_rows.new_task(row)], wait=False)
     return True
 
 
@@ -320,9 +322,9 @@ def build_slot_row(
     Raises:
         InvalidTask, TypeError, ValueError: the stored options or arguments are invalid.
     """
-    encoded = payload.read(schedule.payload)
+    stored_payload = payload.read(schedule.payload)
     builder = RowBuilder(_get_scheduled_task(schedule), options, has_caller=False, own_metadata=as_metadata(slot))
-    return builder.build(encoded, line=line)
+    return builder.build(stored_payload, line=line)
 
 
 def new_task(schedule: DueSchedule, slot: TaskSlot, options: Options) -> NewTask:

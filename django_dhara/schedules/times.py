@@ -21,7 +21,7 @@ from cronsim import CronSim, CronSimError
 
 SECOND = timedelta(seconds=1)
 #: The largest shift that cron treats as daylight saving time. A larger one counts as a correction of the clock.
-LONGEST_CHANGE = timedelta(hours=3)
+MAX_DST_SHIFT = timedelta(hours=3)
 #: The range of times in which a cron expression can have slots. cronsim searches up to 50 years ahead, and Python's
 #: calendar ends in the year 9999.
 BEGINNING, END_OF_TIME = datetime(1900, 1, 1, tzinfo=UTC), datetime(9900, 1, 1, tzinfo=UTC)
@@ -29,7 +29,7 @@ BEGINNING, END_OF_TIME = datetime(1900, 1, 1, tzinfo=UTC), datetime(9900, 1, 1, 
 NEVER = datetime.min  # noqa: DTZ901
 #: The step size used when searching for clock changes. It is shorter than the gap between any two changes in any time
 #: zone.
-STRIDE = timedelta(days=5)
+SEARCH_STEP = timedelta(days=5)
 
 NICKNAMES = {
     "@yearly": "0 0 1 1 *",
@@ -106,13 +106,13 @@ class Cron:
     def _find_next_slot(self, moment: datetime) -> datetime | None:
         # No time between `searched` and `wall` matches the expression. Keeping track of this avoids repeating the
         # search in every period for an expression that matches only once in 28 years.
-        searched = wall = NEVER
+        searched_from = wall = NEVER
         for period in _periods_from(self._zone, moment):
             search_from = period.first(self._is_fixed) - SECOND
             if moment >= period.start:
                 search_from = max(search_from, period.wall(moment))
-            if not searched <= search_from < wall:
-                searched, match = search_from, next(CronSim(self._line, search_from), None)
+            if not searched_from <= search_from < wall:
+                searched_from, match = search_from, next(CronSim(self._line, search_from), None)
                 if match is None:
                     return None
                 wall = match
@@ -124,13 +124,13 @@ class Cron:
     def newest(self, after: datetime, until: datetime, most: int) -> list[datetime]:
         # Search backward from `until`, because there can be a huge number of missed slots after a long outage.
         slots: list[datetime] = []
-        searched = wall = NEVER
+        searched_from = wall = NEVER
         wall_times: Iterator[datetime] = iter(())
         for period in _periods_until(self._zone, until):
             before = period.wall(min(until.replace(microsecond=0) + SECOND, period.end))
-            if not wall < before <= searched:
+            if not wall < before <= searched_from:
                 wall_times = CronSim(self._line, before, reverse=True)
-                searched, wall = before, next(wall_times, NEVER)
+                searched_from, wall = before, next(wall_times, NEVER)
             while wall >= period.first(self._is_fixed):
                 slot = period.real(wall)
                 if slot <= after:
@@ -139,7 +139,7 @@ class Cron:
                     slots.append(slot)
                 if len(slots) == most:
                     return slots[::-1]
-                searched, wall = wall, next(wall_times, NEVER)
+                searched_from, wall = wall, next(wall_times, NEVER)
         return slots[::-1]
 
 
@@ -184,27 +184,35 @@ def _periods_in_year(zone: tzinfo, year: int) -> tuple[Period, ...]:
     starts, end = [datetime(year, 1, 1, tzinfo=UTC)], datetime(year + 1, 1, 1, tzinfo=UTC)
     while (change := _find_clock_change(zone, starts[-1], end)) is not None:
         starts.append(change)
-    return tuple(_build_period(zone, *each) for each in pairwise([*starts, end]))
+    return tuple(_build_period(zone, *bounds) for bounds in pairwise([*starts, end]))
 
 
 def _build_period(zone: tzinfo, start: datetime, end: datetime) -> Period:
-    before, offset = _utc_offset(zone, start - SECOND), _utc_offset(zone, start)
-    wall_start, expected = ((start + each).replace(tzinfo=None) for each in (offset, before))
-    return Period(start, end, offset, wall_start, expected if abs(offset - before) <= LONGEST_CHANGE else wall_start)
+    previous_offset, offset = _utc_offset(zone, start - SECOND), _utc_offset(zone, start)
+    wall_start, previous_wall_time = (
+        (start + utc_offset).replace(tzinfo=None) for utc_offset in (offset, previous_offset)
+    )
+    return Period(
+        start,
+        end,
+        offset,
+        wall_start,
+        previous_wall_time if abs(offset - previous_offset) <= MAX_DST_SHIFT else wall_start,
+    )
 
 
 def _find_clock_change(zone: tzinfo, start: datetime, end: datetime) -> datetime | None:
-    """Return the first moment after `start`, and before `end`, at which the clock was changed."""
+    """Return the first moment after `start`, and before `end`, at which the UTC offset changes."""
     offset = _utc_offset(zone, start)
 
     def is_changed(seconds: int) -> bool:
         return _utc_offset(zone, start + seconds * SECOND) != offset
 
     while start < end:
-        seconds = min(STRIDE, end - start) // SECOND
+        seconds = min(SEARCH_STEP, end - start) // SECOND
         if is_changed(seconds - 1):
             return start + bisect_left(range(seconds), True, key=is_changed) * SECOND
-        start += STRIDE
+        start += SEARCH_STEP
     return None
 
 

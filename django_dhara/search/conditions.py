@@ -102,7 +102,8 @@ def _match_column(column: str, value: language.Value) -> Q:
     return _match_name(column, value, plain=Q((column, value.text)))
 
 
-#: The condition builder for each field. Other fields are compared with the column of the same name.
+#: Maps each search field to the function that builds its filter. Other fields are compared with the column of the same
+#: name.
 _CONDITIONS: Mapping[str, Callable[[language.Value], Q]] = {
     TEXT: _match_word,
     "state": lambda value: Q(state=value.text.upper()),

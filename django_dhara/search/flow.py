@@ -54,8 +54,8 @@ class Graph:
     edges: set[Edge]
     #: Whether the flow may contain more tasks than were loaded or counted.
     is_partial: bool
-    #: Maps the id of each member that was only counted to the id of a similar member that was loaded. If there is no
-    #: similar member, the id maps to itself.
+    #: Maps the id of each member that was counted but not loaded to the id of a similar member that was loaded. If
+    #: there is no similar member, the id maps to itself.
     counted: dict[str, str] = field(default_factory=dict)
 
 
@@ -80,7 +80,8 @@ _EDGES = f"""/* dhara:flow_edges */
 SELECT node.id::text, other::text, is_owner, kind = 'PART', is_set
 FROM unnest(%(ids)s::uuid[]) AS node(id) CROSS JOIN {_LINKS_SUBQUERY} LIMIT %(most)s
 """
-#: Counts the neighbors of hubs that are not in the sample. A task that is linked to two hubs is counted once.
+#: Counts the tasks that are linked to a hub (a node with many links) but were not sampled. A task that is linked to two
+#: hubs is counted once.
 _COUNT_UNSAMPLED = f"""/* dhara:flow_others */
 WITH near AS MATERIALIZED (
     SELECT other AS id, node.id AS hub, is_owner, kind = 'PART' AS is_part
@@ -111,7 +112,7 @@ def read_graph(alias: str, task: UUID) -> Graph:
     nodes = {row[0]: Member(*row) for row in rows}
     edges = {_make_edge(*link[:4]) for link in links if link[1] in nodes}
     set_ids = {_make_edge(*link[:4]).upstream for link in links if link[4]}
-    # An edge's owner that has no task row is also a set of tasks, even if no task is waiting for that set.
+    # If an edge's owner has no task row, it must be a set of tasks, even if no task is waiting for that set.
     set_ids |= {edge.owner for edge in edges if not nodes[edge.owner].state}
     members = {id_: member for id_, member in nodes.items() if id_ not in set_ids}
     graph = Graph(members, edges, is_partial=len(rows) >= MAX_READ or len(links) >= 10 * MAX_READ)
@@ -128,8 +129,8 @@ def _find_hubs(links: Sequence[Any], max_links: int) -> set[str]:
     return {id_ for id_, count in Counter(link[0] for link in links).items() if count >= max_links}
 
 
-def _make_edge(node: str, other: str, is_owner: bool, is_part: bool) -> Edge:
-    return Edge(node, other, is_part) if is_owner else Edge(other, node, is_part)
+def _make_edge(node: str, neighbor: str, is_owner: bool, is_part: bool) -> Edge:
+    return Edge(node, neighbor, is_part) if is_owner else Edge(neighbor, node, is_part)
 
 
 def _count_unsampled(alias: str, graph: Graph, hubs: set[str]) -> None:
@@ -146,19 +147,21 @@ def _count_unsampled(alias: str, graph: Graph, hubs: set[str]) -> None:
     ids_with_other_links = {id_ for edge in graph.edges if hubs.isdisjoint(edge[:2]) for id_ in edge[:2]}
     for hub, is_owner, is_part, is_capped, *values in rows:
         member = Member(*values)
-        similar = samples.get((hub, is_owner, is_part, member.function), [member.id])
-        graph.members[member.id], graph.counted[member.id] = member, min(similar)
+        similar_ids = samples.get((hub, is_owner, is_part, member.function), [member.id])
+        graph.members[member.id], graph.counted[member.id] = member, min(similar_ids)
         graph.edges.add(_make_edge(hub, member.id, is_owner, is_part))
-        graph.is_partial |= is_capped or not ids_with_other_links.isdisjoint(similar)
+        graph.is_partial |= is_capped or not ids_with_other_links.isdisjoint(similar_ids)
 
 
 def _group_hub_neighbors(graph: Graph, hubs: set[str]) -> dict[tuple[str, bool, bool, str], list[str]]:
     """Group the neighbors of hubs by hub, link direction, kind of link and function."""
     groups: dict[tuple[str, bool, bool, str], list[str]] = {}
     for upstream, owner, is_part in graph.edges:
-        for hub, other in ((upstream, owner), (owner, upstream)):
-            if hub in hubs and other in graph.members:
-                groups.setdefault((hub, other == owner, is_part, graph.members[other].function), []).append(other)
+        for hub, neighbor in ((upstream, owner), (owner, upstream)):
+            if hub in hubs and neighbor in graph.members:
+                groups.setdefault((hub, neighbor == owner, is_part, graph.members[neighbor].function), []).append(
+                    neighbor
+                )
     return groups
 
 

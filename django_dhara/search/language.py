@@ -22,7 +22,7 @@ from django_dhara.access import redaction
 from django_dhara.search.times import parse_moment
 from django_dhara.states import State
 
-#: The maximum number of characters in a search, of terms in a search, and of values in a term.
+#: Size limits: the number of characters per search, terms per search, and values per term.
 MAX_LENGTH, MAX_TERMS, MAX_VALUES = 2000, 40, 100
 #: The maximum length of a stored search. It is higher than `MAX_LENGTH` because `Search.at()` replaces relative times
 #: such as `after:2h` with full timestamps.
@@ -104,11 +104,11 @@ class Search:
         return [term for term in self.terms if term.field == field and not term.negated]
 
     def without(self, term: Term) -> Search:
-        return Search(tuple(existing for existing in self.terms if existing != term))
+        return Search(tuple(other_term for other_term in self.terms if other_term != term))
 
     def replaced(self, field: str, *values: Value) -> Search:
         """Return a copy in which the field has only the given values. If no values are given, remove the field."""
-        other_terms = tuple(existing for existing in self.terms if existing.field != field)
+        other_terms = tuple(other_term for other_term in self.terms if other_term.field != field)
         return Search((*other_terms, Term(field, values)) if values else other_terms)
 
     def at(self, now: datetime) -> Search:
@@ -356,12 +356,12 @@ def _parse_term(word: _Word, problems: list[Problem]) -> Term | None:
             value_text, max_values=1 if name in _SINGLE_VALUE_FIELDS else MAX_VALUES, is_list=bool(colon)
         )
         check = _get_field(name).check if colon else _check_word
-        cleaned = tuple(check(value) for value in values)
+        cleaned_values = tuple(check(value) for value in values)
     except _InvalidTerm as error:
         instead = word.text.replace(error.part, error.instead, 1) if error.instead else ""
         problems.append(Problem(word.position, word.text, str(error), instead))
         return None
-    return Term(name or TEXT, tuple(dict.fromkeys(cleaned)), negated)
+    return Term(name or TEXT, tuple(dict.fromkeys(cleaned_values)), negated)
 
 
 def _split_field(text: str) -> tuple[str, str, str]:
@@ -407,8 +407,8 @@ def _parse_values(text: str, max_values: int, *, is_list: bool) -> tuple[Value, 
         separator = text[end : match.start()]
         if separator != ("," if values else ""):
             break
-        quoted, plain = match.groups()
-        values.append(Value(plain) if quoted is None else Value(_unescape(quoted), exact=True))
+        quoted_text, unquoted_text = match.groups()
+        values.append(Value(unquoted_text) if quoted_text is None else Value(_unescape(quoted_text), exact=True))
         end = match.end()
     if end < len(text) or not values:
         raise _syntax_error(text, is_word=not is_list)

@@ -25,7 +25,7 @@ from django_dhara.database.times import to_utc
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.search.conditions import conditions
 from django_dhara.search.language import PAYLOAD, Search
-from django_dhara.search.sources import GATHER, Source, choose_source, remaining_terms, time_from_id
+from django_dhara.search.sources import MAX_SMALL_SOURCE_ROWS, Source, choose_source, remaining_terms, time_from_id
 from django_dhara.search.times import parse_iso_time
 
 #: The window sizes: the maximum number of rows to read for a page. If large payloads make a query time out, it is
@@ -140,11 +140,11 @@ def _read_page(alias: str, source: Source, condition: Q, start: _Cursor, size: i
             return _read_page(alias, source, condition, _Cursor(), size, window)
         return _newer_page(keys[::-1], start, end, window)
     older = keys[-1] if is_full else end
-    newer = keys[0] if keys else _adjacent_position(start.position, -1)
+    newer_position = keys[0] if keys else _adjacent_position(start.position, -1)
     return Page(
         ids=[key[-1] for key in keys],
         older=str(_Cursor(older)) if older else "",
-        newer=str(_Cursor(newer, is_newer=True)) if start.position else "",
+        newer=str(_Cursor(newer_position, is_newer=True)) if start.position else "",
         looked=_scan_extent(source, end, window, is_full=is_full),
     )
 
@@ -173,7 +173,7 @@ def _adjacent_position(position: _Key, step: int) -> _Key:
 
 def _scan_extent(source: Source, end: _Key | None, window: int, *, is_full: bool) -> ScanExtent:
     if source.gathered:
-        return ScanExtent(complete=not is_full, rows=GATHER, until=None)
+        return ScanExtent(complete=not is_full, rows=MAX_SMALL_SOURCE_ROWS, until=None)
     return ScanExtent(complete=end is None and not is_full, rows=window, until=_position_time(end))
 
 
@@ -302,8 +302,8 @@ def _cursor_filter(source: Source, start: _Cursor) -> Q:
 def _window_querysets(source: Source, start: _Cursor, window: int) -> list[TaskQuerySet]:
     """Return the querysets that select the rows of one window."""
     if source.gathered:
-        # `choose_source` found at most GATHER rows, but a few may have been added since.
-        return [part[: 2 * GATHER] for part in source.parts]
+        # `choose_source` found at most MAX_SMALL_SOURCE_ROWS rows, but a few may have been added since.
+        return [part[: 2 * MAX_SMALL_SOURCE_ROWS] for part in source.parts]
     [rows] = source.parts
     return [rows.filter(_cursor_filter(source, start)).order_by(*_ordering(source, start))[:window]]
 
@@ -313,8 +313,8 @@ def _window_end(source: Source, start: _Cursor, window: int) -> _Key | None:
     if source.gathered:
         return None
     [rows] = source.parts
-    ordered = rows.filter(_cursor_filter(source, start)).order_by(*_ordering(source, start))
-    return ordered.values_list(*_sort_columns(source))[window - 1 : window].first()
+    ordered_rows = rows.filter(_cursor_filter(source, start)).order_by(*_ordering(source, start))
+    return ordered_rows.values_list(*_sort_columns(source))[window - 1 : window].first()
 
 
 def _matching_keys(alias: str, source: Source, condition: Q, start: _Cursor, limit: int, window: int) -> list[_Key]:

@@ -22,9 +22,9 @@ from django_dhara.search.times import parse_moment
 from django_dhara.states import FINAL, QUEUED, State
 
 #: The maximum number of rows in a source that is read in full instead of one window at a time.
-GATHER = 50_000
+MAX_SMALL_SOURCE_ROWS = 50_000
 
-#: The time limit, in seconds, for finding out whether a source has more than `GATHER` rows.
+#: The time limit, in seconds, for finding out whether a source has more than `MAX_SMALL_SOURCE_ROWS` rows.
 TIMEOUT_SECONDS = 1.0
 
 #: The allowed clock skew for the timestamp in a task id. That timestamp comes from the clock of the process that
@@ -126,15 +126,19 @@ def _source_by_state(search: Search, tasks: TaskQuerySet, alias: str, now: datet
     if states == {State.RUNNING}:
         return _source_if_small((_running_tasks(search, tasks, alias),))
     if states and states <= set(QUEUED):
-        pending = _pending_querysets(search, tasks) if State.PENDING in states else ()
-        held = _held_querysets(search, tasks) if State.HELD in states and supports_held_tasks(on(alias)) else ()
-        return _source_if_small((*pending, *held)) if pending or held else None
+        pending_querysets = _pending_querysets(search, tasks) if State.PENDING in states else ()
+        held_querysets = (
+            _held_querysets(search, tasks) if State.HELD in states and supports_held_tasks(on(alias)) else ()
+        )
+        return _source_if_small((*pending_querysets, *held_querysets)) if pending_querysets or held_querysets else None
     if len(states) == 1 and states < set(FINAL):
-        finished = _filter_by_finish_time(search, tasks.filter(state=states.pop(), finished_at__isnull=False), now)
+        finished_tasks = _filter_by_finish_time(
+            search, tasks.filter(state=states.pop(), finished_at__isnull=False), now
+        )
         return (
-            _source_if_small((finished.order_by("finished_at"),))
+            _source_if_small((finished_tasks.order_by("finished_at"),))
             if by_id
-            else Source((finished,), "finished_at", of_states=True)
+            else Source((finished_tasks,), "finished_at", of_states=True)
         )
     return None
 
@@ -165,7 +169,7 @@ def _source_if_small(parts: tuple[TaskQuerySet, ...]) -> Source | None:
     """
     try:
         with time_limit(parts[0].db, TIMEOUT_SECONDS, enable_sort="off"):
-            if any(part.values("id")[GATHER : GATHER + 1] for part in parts):
+            if any(part.values("id")[MAX_SMALL_SOURCE_ROWS : MAX_SMALL_SOURCE_ROWS + 1] for part in parts):
                 return None
     except TooSlow:
         return None
@@ -173,21 +177,21 @@ def _source_if_small(parts: tuple[TaskQuerySet, ...]) -> Source | None:
 
 
 def _running_tasks(search: Search, tasks: TaskQuerySet, alias: str) -> TaskQuerySet:
-    running = tasks.running().order_by("worker_id")
+    running_tasks = tasks.running().order_by("worker_id")
     for term in search.of("worker"):
         if not any(looks_like_id(value) for value in term.values):
-            running = running.filter(
+            running_tasks = running_tasks.filter(
                 worker_id__in=[id_ for value in term.values for id_ in find_worker_ids(value, alias)]
             )
-    return running
+    return running_tasks
 
 
 def _pending_querysets(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySet, ...]:
     """Return one queryset for each index of PENDING tasks: ready and scheduled tasks, and tasks with a lost run."""
-    pending = _filter_by_queue(search, tasks.pending())
+    pending_tasks = _filter_by_queue(search, tasks.pending())
     return (
-        pending.trusted().order_by("backend", "queue", "priority", "run_at", "id"),
-        pending.suspects().order_by("backend", "-priority", "run_at", "id"),
+        pending_tasks.trusted().order_by("backend", "queue", "priority", "run_at", "id"),
+        pending_tasks.suspects().order_by("backend", "-priority", "run_at", "id"),
     )
 
 
@@ -243,9 +247,9 @@ def _id_ranges(search: Search) -> Any:
         yield min(low for low, _ in ranges), max(high for _, high in ranges)
 
 
-def _min_id_at(when: datetime) -> UUID:
+def _min_id_at(moment: datetime) -> UUID:
     """Return the smallest UUIDv7 for this time. The version bits are not set, since it is only used for comparison."""
-    return UUID(int=max(round(when.timestamp() * 1000), 0) << 80)
+    return UUID(int=max(round(moment.timestamp() * 1000), 0) << 80)
 
 
 def time_from_id(id_: UUID) -> datetime | None:
@@ -253,4 +257,4 @@ def time_from_id(id_: UUID) -> datetime | None:
     return datetime.fromtimestamp((id_.int >> 80) / 1000, UTC) if id_.version == 7 else None
 
 
-__all__ = ["GATHER", "Source", "choose_source", "remaining_terms", "time_from_id"]
+__all__ = ["MAX_SMALL_SOURCE_ROWS", "Source", "choose_source", "remaining_terms", "time_from_id"]

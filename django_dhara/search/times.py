@@ -45,11 +45,11 @@ def parse_pause_end(text: str, now: datetime) -> datetime | timedelta:
     Raises:
         ValueError: the text is not a duration or a time, or the end is not within the next 100 years.
     """
-    when = None if _DURATION.fullmatch(text.strip()) else parse_moment(text, now)
-    seconds = (when - to_utc(now)).total_seconds() if when else parse_duration_seconds(text)
+    moment = None if _DURATION.fullmatch(text.strip()) else parse_moment(text, now)
+    seconds = (moment - to_utc(now)).total_seconds() if moment else parse_duration_seconds(text)
     if not 1 <= seconds <= MAX_DELAY.total_seconds():
         raise ValueError("the pause must end within the next 100 years")
-    return when or timedelta(seconds=seconds)
+    return moment or timedelta(seconds=seconds)
 
 
 def parse_iso_time(text: str) -> datetime:
@@ -58,10 +58,10 @@ def parse_iso_time(text: str) -> datetime:
     Raises:
         ValueError: the text is not a time, has no offset, or is outside the range that the database can store.
     """
-    when = datetime.fromisoformat(text)
-    if when.tzinfo is None or not READABLE[0] <= when <= READABLE[1]:
+    moment = datetime.fromisoformat(text)
+    if moment.tzinfo is None or not READABLE[0] <= moment <= READABLE[1]:
         raise ValueError("the time must have a UTC offset and be within the range that the database can store")
-    return when.astimezone(UTC)
+    return moment.astimezone(UTC)
 
 
 def _parse_moment(text: str, now: datetime) -> datetime:
@@ -75,8 +75,8 @@ def _parse_moment(text: str, now: datetime) -> datetime:
     return _to_checked_utc(datetime.fromisoformat(text))
 
 
-def _to_checked_utc(when: datetime) -> datetime:
-    aware = timezone.make_aware(when) if when.tzinfo is None else when
-    if not 1970 <= aware.year <= 9000:
+def _to_checked_utc(moment: datetime) -> datetime:
+    aware_time = timezone.make_aware(moment) if moment.tzinfo is None else moment
+    if not 1970 <= aware_time.year <= 9000:
         raise ValueError("the year must be between 1970 and 9000")
-    return aware.astimezone(UTC)  # PostgreSQL rejects UTC offsets of 16 hours or more
+    return aware_time.astimezone(UTC)  # PostgreSQL rejects UTC offsets of 16 hours or more

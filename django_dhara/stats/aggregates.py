@@ -1,4 +1,4 @@
-"""Statistics for the last minutes, hours or days, summed in SQL from the aggregates that workers wrote.
+"""Reads statistics for recent time ranges. They are summed in SQL from the aggregate rows that workers write.
 
 Ranges of up to an hour are read by the minute, and longer ones in steps of 15 minutes or two hours (see `rollup`),
 so the number of rows read does not grow with the number of tasks.
@@ -36,8 +36,8 @@ class Range(NamedTuple):
 
 #: The time ranges that users can choose in the admin, in commands and in charts.
 RANGES = {
-    each.name: each
-    for each in (
+    time_range.name: time_range
+    for time_range in (
         Range("5m", 300, 60),
         Range("1h", _HOUR, 60),
         Range("24h", 24 * _HOUR, 900),
@@ -76,8 +76,8 @@ class Tally:
 
         A task that was returned to the queue without running is counted only if it was canceled at that point.
         """
-        others = sum(self.counts[name] for name in ("canceled", "snoozed", "interrupted"))
-        return self.completed + self.failed + others
+        other_runs = sum(self.counts[name] for name in ("canceled", "snoozed", "interrupted"))
+        return self.completed + self.failed + other_runs
 
     @property
     def failure_share(self) -> float:
@@ -101,7 +101,7 @@ class Tally:
                 target[key] += count  # type: ignore[index]
         self.run_seconds += other.run_seconds
         self.wait_seconds += other.wait_seconds
-        times = [each for each in (self.failing_since, other.failing_since) if each]
+        times = [time for time in (self.failing_since, other.failing_since) if time]
         self.failing_since = min(times, default=None)
 
 
@@ -170,8 +170,8 @@ def history(alias: str, backend: str | None, range_: Range) -> History:
     """
     with _time_limited_executor(alias) as execute:
         window = _Window.now(execute, range_, {"backend": backend, "queue": None, "function": None, "worker": None})
-        grouped = _read_tallies(execute, window, (("point",), ("queue", "function"), ("worker_id",)))
-    points, pairs, workers = (grouped[part] for part in (("point",), ("queue", "function"), ("worker_id",)))
+        grouped_tallies = _read_tallies(execute, window, (("point",), ("queue", "function"), ("worker_id",)))
+    points, pairs, workers = (grouped_tallies[part] for part in (("point",), ("queue", "function"), ("worker_id",)))
     return History(
         range_,
         window.ends,
@@ -205,9 +205,9 @@ def series(
     with _time_limited_executor(alias) as execute:
         filters = {"backend": backend, "queue": queue, "function": function, "worker": worker}
         window = _Window.now(execute, range_, filters, by_worker=by == "worker")
-        [grouped] = _read_tallies(execute, window, ((*column, "point"),)).values()
+        [grouped_tallies] = _read_tallies(execute, window, ((*column, "point"),)).values()
     tallies: dict[str, dict[datetime, Tally]] = defaultdict(dict)
-    for (*name, start), tally in grouped.items():
+    for (*name, start), tally in grouped_tallies.items():
         tallies[str(name[0]) if name else ""][start] = tally
     return {name: window.points(tallies[name]) for name in sorted(tallies) or ([] if by else [""])}
 
@@ -226,8 +226,8 @@ def totals(
     with _time_limited_executor(alias) as execute:
         filters = {"backend": backend, "queue": queue, "function": function, "worker": None}
         window = _Window.now(execute, range_, filters, by_worker=by == "worker")
-        [grouped] = _read_tallies(execute, window, ((column,),)).values()
-    return {str(name): tally for (name,), tally in sorted(grouped.items(), key=str) if name}
+        [grouped_tallies] = _read_tallies(execute, window, ((column,),)).values()
+    return {str(name): tally for (name,), tally in sorted(grouped_tallies.items(), key=str) if name}
 
 
 #: The planner assumes that each histogram expands to 100 rows, and so overestimates the work. Without these settings it
@@ -254,8 +254,8 @@ class _Window(NamedTuple):
     @classmethod
     def now(cls, execute: Execute, range_: Range, only: dict[str, Any], *, by_worker: bool = False) -> _Window:
         step = timedelta(seconds=range_.step)
-        [[now, current, table_exists]] = execute(_NOW, {"step": step})
-        since = to_utc(current) - timedelta(seconds=range_.seconds)
+        [[now, step_start, table_exists]] = execute(_NOW, {"step": step})
+        since = to_utc(step_start) - timedelta(seconds=range_.seconds)
         # The rows of `dhara_quarter` do not record the worker.
         has_quarters = table_exists and range_.seconds > _HOUR and not only["worker"] and not by_worker
         return cls(range_, since, now, {**only, "step": step, "since": since}, has_quarters)
@@ -263,10 +263,10 @@ class _Window(NamedTuple):
     def points(self, tallies: dict[datetime, Tally]) -> list[Point]:
         """Return a point for each step, including steps in which nothing happened."""
         step, result, start = timedelta(seconds=self.range.step), [], self.since
-        by_start, ends = {to_utc(when): tally for when, tally in tallies.items()}, to_utc(self.ends)
+        tallies_by_start, ends = {to_utc(when): tally for when, tally in tallies.items()}, to_utc(self.ends)
         while start <= ends:
             seconds = min(step, ends - start).total_seconds()
-            result.append(Point(start, seconds, by_start.get(start) or Tally()))
+            result.append(Point(start, seconds, tallies_by_start.get(start) or Tally()))
             start += step
         return result
 
@@ -314,13 +314,15 @@ def _read_tallies(
     execute: Execute, window: _Window, sets: tuple[tuple[str, ...], ...]
 ) -> dict[tuple[str, ...], dict[tuple[Any, ...], Tally]]:
     """Return a dictionary for each grouping set, which maps the values of the set's columns to a `Tally`."""
-    tallies: dict[tuple[str, ...], dict[tuple[Any, ...], Tally]] = {each: defaultdict(Tally) for each in sets}
+    tallies: dict[tuple[str, ...], dict[tuple[Any, ...], Tally]] = {
+        grouping_set: defaultdict(Tally) for grouping_set in sets
+    }
     for names, values, (run, wait, since, *counts) in _query_grouping_sets(execute, window, _COUNTS, sets):
         tally = tallies[names][values]
         tally.run_seconds, tally.wait_seconds, tally.failing_since = run, wait, since
         tally.counts.update(dict(zip(COUNTED, counts, strict=True)))
     # `rollup` merges the histograms of a minute into one worker's row, so they cannot be grouped by worker.
-    histogram_sets = tuple(each for each in sets if "worker_id" not in each)
+    histogram_sets = tuple(grouping_set for grouping_set in sets if "worker_id" not in grouping_set)
     if histogram_sets:
         for names, values, (code, count) in _query_grouping_sets(execute, window, _HISTOGRAMS, histogram_sets, "code"):
             tally, (key, is_wait) = tallies[names][values], divmod(code, 2)
@@ -331,23 +333,26 @@ def _read_tallies(
 def _query_grouping_sets(
     execute: Execute, window: _Window, statement: str, sets: tuple[tuple[str, ...], ...], *extra_columns: str
 ) -> Iterator[tuple[tuple[str, ...], tuple[Any, ...], Sequence[Any]]]:
-    """Run a statement, and yield for each row its grouping set, the values of that set's columns, and the sums.
+    """Run a statement, and yield a (grouping set, values of the set's columns, sums) tuple for each row.
 
     Args:
         extra_columns: columns to add to every grouping set.
     """
-    columns = [*dict.fromkeys(name for each in sets for name in each)]
+    columns = [*dict.fromkeys(name for grouping_set in sets for name in grouping_set)]
     text = statement.format(
         # grouping() sets a bit for each column that is not in the row's set. The last column is the lowest bit.
         grouping=f"grouping({', '.join(columns)})",
         columns=", ".join(columns),
         source=window.source,
-        sets=", ".join(f"({', '.join([*each, *extra_columns])})" for each in sets),
+        sets=", ".join(f"({', '.join([*grouping_set, *extra_columns])})" for grouping_set in sets),
     )
-    by_bits = {
-        int("".join("01"[name not in each] for name in columns), 2): (each, [1 + columns.index(name) for name in each])
-        for each in sets
+    sets_by_bitmask = {
+        int("".join("01"[name not in grouping_set] for name in columns), 2): (
+            grouping_set,
+            [1 + columns.index(name) for name in grouping_set],
+        )
+        for grouping_set in sets
     }
     for row in execute(text, window.parameters):
-        names, indexes = by_bits[row[0]]
+        names, indexes = sets_by_bitmask[row[0]]
         yield names, tuple([row[index] for index in indexes]), row[1 + len(columns) :]

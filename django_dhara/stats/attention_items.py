@@ -41,10 +41,14 @@ class AttentionItem:
 def truncate_items(items: list[AttentionItem]) -> Iterator[AttentionItem]:
     """Yield the first `MAX_LISTED` items, followed by one item that reports how many were left out."""
     yield from items[:MAX_LISTED]
-    if (remaining := len(items) - MAX_LISTED) > 0:
-        last = items[MAX_LISTED]
+    if (omitted_count := len(items) - MAX_LISTED) > 0:
+        first_omitted = items[MAX_LISTED]
         yield replace(
-            last, sentence=_OVERFLOW_MESSAGES[last.kind](remaining) % remaining, queue="", function="", number=remaining
+            first_omitted,
+            sentence=_OVERFLOW_MESSAGES[first_omitted.kind](omitted_count) % omitted_count,
+            queue="",
+            function="",
+            number=omitted_count,
         )
 
 

@@ -28,7 +28,7 @@ COUNT_LIMIT = 10_000
 DEPTH_LIMIT, LANES = 2_000, 1_000
 #: The maximum number of (queue, priority) combinations to scan. It also limits how many paused queues are read.
 KNOWN_LANES = 10_000
-#: The maximum number of workers to read (running ones first), and how many seconds a lost worker remains listed.
+#: At most `WORKERS` workers are read, running ones first. A lost worker remains listed for `LOST_SECONDS`.
 WORKERS, LOST_SECONDS = 10_000, 3600
 #: The maximum number of dead tasks to read, across all backends.
 MAX_DEAD_TASKS = 50_000
@@ -179,13 +179,13 @@ def waiting(alias: str, backend: str | None) -> list[QueueBacklog]:
     execute = sql.on(alias)
     with sql.time_limit(alias, LIMIT_SECONDS):
         rows = execute(_WAITING, {"backend": backend})
-        held = (
+        held_counts = (
             [*_count_awaiting(alias, backend), *execute(_IN_LINE, {"backend": backend})]
             if supports_held_tasks(execute)
             else []
         )
     queues = {row[:2]: QueueBacklog(*row[:2], *map(int, row[2:5]), *row[5:]) for row in rows}
-    for row in held:
+    for row in held_counts:
         backlog = queues.get(row[:2]) or QueueBacklog._make([*row[:2], 0, 0, 0, False, None, None, None, 0, 0, False])
         awaiting, in_line, is_capped = row[2:]
         queues[row[:2]] = backlog._replace(
@@ -288,12 +288,18 @@ def workers(alias: str, backend: str | None) -> list[WorkerInfo]:
     rows = fleet.workers(alias).filter(is_listed, **({} if backend is None else {"backend": backend}))
     with sql.time_limit(alias, LIMIT_SECONDS):
         counts: Any = Task.objects.using(alias).running().order_by().values_list("worker_id")
-        running = dict(counts.annotate(number=Count("pk")))
+        running_counts = dict(counts.annotate(number=Count("pk")))
         # Sorting the statuses alphabetically puts running workers first and lost workers last.
         values = list(rows.order_by("status", "-heartbeat_at").values_list(*_WORKER_FIELDS, "status")[:WORKERS])
     infos = [
         WorkerInfo._make(
-            [*row[:5], *map(fleet.parse_queue_names, row[5:7]), *row[7:10], row[10].lower(), running.get(row[0], 0)]
+            [
+                *row[:5],
+                *map(fleet.parse_queue_names, row[5:7]),
+                *row[7:10],
+                row[10].lower(),
+                running_counts.get(row[0], 0),
+            ]
         )
         for row in values
     ]
@@ -301,7 +307,7 @@ def workers(alias: str, backend: str | None) -> list[WorkerInfo]:
 
 
 class DeadTasks(NamedTuple):
-    """The number of tasks of one function that recently became DEAD, and when they did."""
+    """How many of a function's tasks recently became DEAD, and the times of the first and the last of them."""
 
     function: str
     number: int

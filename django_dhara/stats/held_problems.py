@@ -22,12 +22,12 @@ from django_dhara.stats.limits import LimitsSummary, PauseInfo
 
 #: Due tasks that no worker can claim are reported after this many seconds.
 UNCLAIMED_SECONDS = 60
-#: It is normal for tasks under a limit to wait. A backlog, or a pause with no end time, is therefore reported as a
+#: It is normal for tasks with limits to wait. A backlog, or a pause with no end time, is therefore reported as a
 #: problem only after this many seconds.
-LONG_SECONDS = 3600
-#: These cap the search for tasks that are blocked by a dead task. It reads up to `OWNERS` dependent tasks and task
-#: sets, newest first, and follows up to `PARTS` links from each of them.
-OWNERS, PARTS = 2_000, 1_000
+LONG_WAIT_SECONDS = 3600
+#: These values limit the search for tasks that are blocked by a dead task. It reads up to `MAX_DEPENDENTS` dependent
+#: tasks and task sets, newest first, and follows up to `PARTS` links from each of them.
+MAX_DEPENDENTS, PARTS = 2_000, 1_000
 
 Reason = Literal[
     "held_unserved", "limit_unknown", "line_behind", "pause_forgotten", "limit_paused", "keys_paused", "upstream_dead"
@@ -74,7 +74,7 @@ def read_held_summaries(alias: str, backend: str | None, with_held_tasks: Collec
         if not supports_held_tasks(execute):
             return []
         backends = [backend] if backend else sorted({*with_held_tasks, *(row[0] for row in execute(_BACKENDS, {}))})
-        return [read_held_summary(execute, each) for each in backends]
+        return [read_held_summary(execute, backend_alias) for backend_alias in backends]
 
 
 def read_held_summary(execute: Execute, backend: str) -> HeldSummary:
@@ -94,12 +94,17 @@ LIMIT {limits.MAX_KEYS}
 def _due_backlogs(execute: Execute, backend: str, survey: LimitsSummary) -> Iterator[Backlog]:
     names = [limit.name for limit in survey.limits if limit.paused_keys or limit.whole.change.pause]
     rows = execute(_PAUSED_KEYS, {"backend": backend, "names": array(names)}) if names else ()
-    keys, functions = {make_limit_key(*row) for row in rows}, {each.function for each in survey.paused_functions}
-    for each in survey.backlogs:
-        if each.is_queue_paused or each.lane.function in functions or keys & each.names:
+    keys, functions = (
+        {make_limit_key(*row) for row in rows},
+        {paused_function.function for paused_function in survey.paused_functions},
+    )
+    for backlog in survey.backlogs:
+        if backlog.is_queue_paused or backlog.lane.function in functions or keys & backlog.names:
             continue
-        if first := next((line for line in each.lines if line.is_due and keys.isdisjoint(split_line(line.text))), None):
-            yield each._replace(depth=each.depth._replace(since=first.run_at))
+        if first_due_line := next(
+            (line for line in backlog.lines if line.is_due and keys.isdisjoint(split_line(line.text))), None
+        ):
+            yield backlog._replace(depth=backlog.depth._replace(since=first_due_line.run_at))
 
 
 _OWNER = f"SELECT owner_id FROM dhara_link WHERE status = {DEAD} AND {{}} ORDER BY owner_id DESC LIMIT 1"
@@ -112,7 +117,7 @@ WITH RECURSIVE owner(id) AS (
     UNION ALL
     SELECT next.* FROM owner CROSS JOIN LATERAL ({_OWNER.format("owner_id < owner.id")}) AS next
 ),
-newest AS MATERIALIZED (SELECT id FROM owner LIMIT {OWNERS}),
+newest AS MATERIALIZED (SELECT id FROM owner LIMIT {MAX_DEPENDENTS}),
 waiting AS (
     SELECT upstream_id, array_agg(id) AS ids FROM newest CROSS JOIN LATERAL (
         SELECT upstream_id FROM dhara_link
@@ -134,7 +139,7 @@ cause AS MATERIALIZED (
             SELECT state, function, finished_at FROM dhara_task WHERE id = few.id OFFSET 0) AS task
         WHERE state = 'DEAD' LIMIT 1) AS dead
 )
-SELECT function, count(*), (SELECT count(*) = {OWNERS} FROM newest), min(finished_at)
+SELECT function, count(*), (SELECT count(*) = {MAX_DEPENDENTS} FROM newest), min(finished_at)
 FROM (SELECT DISTINCT ON (id) function, finished_at FROM cause, unnest(ids) AS id ORDER BY id, finished_at) AS task
 GROUP BY function ORDER BY function
 """
@@ -155,9 +160,9 @@ def find_held_problems(held: HeldSummary, now: datetime, is_served: Callable[[st
     Args:
         is_served: a function that takes a queue name and returns whether any worker claims tasks from that queue.
     """
-    overdue = [each for each in held.due if _has_lasted(each.depth.since, now, UNCLAIMED_SECONDS)]
-    for queue in sorted({each.lane.queue for each in overdue}):
-        lanes = [each for each in overdue if each.lane.queue == queue]
+    overdue_backlogs = [backlog for backlog in held.due if _has_lasted(backlog.depth.since, now, UNCLAIMED_SECONDS)]
+    for queue in sorted({backlog.lane.queue for backlog in overdue_backlogs}):
+        lanes = [backlog for backlog in overdue_backlogs if backlog.lane.queue == queue]
         if is_served(queue):
             yield from _served_queue_problems(held, now, queue, lanes)
         else:
@@ -166,42 +171,44 @@ def find_held_problems(held: HeldSummary, now: datetime, is_served: Callable[[st
     yield from held.behind_dead
 
 
-def _served_queue_problems(held: HeldSummary, now: datetime, queue: str, lanes: list[Backlog]) -> Iterator[HeldProblem]:
+def _served_queue_problems(
+    summary: HeldSummary, now: datetime, queue: str, lanes: list[Backlog]
+) -> Iterator[HeldProblem]:
     """Yield the problems with held tasks in a queue that at least one worker serves.
 
     Each worker registers the limits that its code defines. Workers that run the first release of this package register
     no limits, and never claim held tasks.
     """
-    undeclared = rules.limits_in_code(held.backend).keys() - {
-        limit.name for limit in held.survey.limits if limit.is_live
+    undeclared_limits = rules.limits_in_code(summary.backend).keys() - {
+        limit.name for limit in summary.survey.limits if limit.is_live
     }
-    for function in sorted({each.lane.function for each in lanes}):
-        function_backlogs = [each for each in lanes if each.lane.function == function]
-        if names := {name for each in function_backlogs for name in each.names & undeclared}:
+    for function in sorted({backlog.lane.function for backlog in lanes}):
+        function_backlogs = [backlog for backlog in lanes if backlog.lane.function == function]
+        if names := {name for backlog in function_backlogs for name in backlog.names & undeclared_limits}:
             yield HeldProblem(
-                "limit_unknown", held.backend, _total_depth(function_backlogs), queue, function, min(names)
+                "limit_unknown", summary.backend, _total_depth(function_backlogs), queue, function, min(names)
             )
-        elif _has_lasted(_total_depth(function_backlogs).since, now, LONG_SECONDS):
-            yield HeldProblem("line_behind", held.backend, _total_depth(function_backlogs), queue, function)
+        elif _has_lasted(_total_depth(function_backlogs).since, now, LONG_WAIT_SECONDS):
+            yield HeldProblem("line_behind", summary.backend, _total_depth(function_backlogs), queue, function)
 
 
-def _pause_problems(held: HeldSummary, now: datetime) -> Iterator[HeldProblem]:
+def _pause_problems(summary: HeldSummary, now: datetime) -> Iterator[HeldProblem]:
     def make_problem(pause: PauseInfo, waiting: Depth, **fields: str) -> HeldProblem:
-        is_forgotten = waiting.since and pause.until is None and _has_lasted(pause.since, now, LONG_SECONDS)
+        is_forgotten = waiting.since and pause.until is None and _has_lasted(pause.since, now, LONG_WAIT_SECONDS)
         reason: Reason = "pause_forgotten" if is_forgotten else "limit_paused"
-        return HeldProblem(reason, held.backend, waiting._replace(since=pause.since), note=pause.reason, **fields)
+        return HeldProblem(reason, summary.backend, waiting._replace(since=pause.since), note=pause.reason, **fields)
 
-    for each in held.survey.paused_functions:
-        yield make_problem(each.pause, each.waiting, function=each.function)
-    for limit in held.survey.limits:
+    for paused_function in summary.survey.paused_functions:
+        yield make_problem(paused_function.pause, paused_function.waiting, function=paused_function.function)
+    for limit in summary.survey.limits:
         if limit.whole.change.pause:
             yield make_problem(limit.whole.change.pause, limit.whole.waiting, limit=limit.name)
         elif limit.paused_keys:
-            yield HeldProblem("keys_paused", held.backend, Depth(limit.paused_keys), limit=limit.name)
+            yield HeldProblem("keys_paused", summary.backend, Depth(limit.paused_keys), limit=limit.name)
 
 
 def _total_depth(lanes: Iterable[Backlog]) -> Depth:
-    return sum_depths(each.depth for each in lanes)
+    return sum_depths(backlog.depth for backlog in lanes)
 
 
 def _has_lasted(since: datetime | None, now: datetime, seconds: float) -> bool:

@@ -21,9 +21,10 @@ from django_dhara.limits.keys import Lane, split_key, split_line
 from django_dhara.models import IN_LINE
 from django_dhara.stats.current import COUNT_LIMIT, LANES
 
-#: The maximum number of key groups (`Line`) to read for a summary, and for the details of a single limit.
-FEW_LINES, MANY_LINES = 2_000, 20_000
-#: The maximum number of tasks, and of key groups, that a single statement counts.
+#: The maximum number of lines (groups of tasks with the same limit keys) to read for a summary, and for the details of
+#: a single limit.
+MAX_SUMMARY_LINES, MAX_DETAIL_LINES = 2_000, 20_000
+#: A single statement counts at most `COUNTED_TASKS` tasks, in at most `COUNTED_LINES` groups.
 COUNTED_TASKS, COUNTED_LINES = 100_000, 1_000
 
 
@@ -53,8 +54,8 @@ class Depth(NamedTuple):
 
 def sum_depths(depths: Iterable[Depth]) -> Depth:
     parts = list(depths)
-    since = min((each.since for each in parts if each.since), default=None)
-    return Depth(sum(each.number for each in parts), any(each.is_capped for each in parts), since)
+    since = min((depth.since for depth in parts if depth.since), default=None)
+    return Depth(sum(depth.number for depth in parts), any(depth.is_capped for depth in parts), since)
 
 
 class Backlog(NamedTuple):
@@ -80,7 +81,7 @@ _COUNT_LANES = f"""/* dhara:stats_held_lanes */
 SELECT (SELECT count(*) FROM (SELECT {_IN_LANE} ORDER BY line, run_at LIMIT %(most)s) AS few) FROM {_LANES}
 ORDER BY place
 """
-_HEADS = f"""/* dhara:stats_lines */
+_FIRST_TASKS = f"""/* dhara:stats_lines */
 SELECT place, line, run_at, run_at <= statement_timestamp() AS is_due FROM {_LANES} CROSS JOIN LATERAL (
     WITH RECURSIVE head AS (
         (SELECT line, run_at {_IN_LANE} AND line >= '' ORDER BY line, run_at LIMIT 1)
@@ -99,13 +100,15 @@ def backlogs(execute: Execute, backend: str, name: str | None = None) -> list[Ba
     If `name` is given, return only the backlogs under that limit, and read more key groups for each of them.
     """
     result = _read_lanes(
-        execute, backend, dict(list(claim_planner.waiting_lanes(execute, backend).items())[:LANES]), FEW_LINES
+        execute, backend, dict(list(claim_planner.waiting_lanes(execute, backend).items())[:LANES]), MAX_SUMMARY_LINES
     )
     if name is None:
         return result
-    result = [each for each in result if name in each.names]
-    if any(each.has_more_lines for each in result):
-        return _read_lanes(execute, backend, {each.lane: each.is_queue_paused for each in result}, MANY_LINES)
+    result = [backlog for backlog in result if name in backlog.names]
+    if any(backlog.has_more_lines for backlog in result):
+        return _read_lanes(
+            execute, backend, {backlog.lane: backlog.is_queue_paused for backlog in result}, MAX_DETAIL_LINES
+        )
     return result
 
 
@@ -115,14 +118,14 @@ def _read_lanes(execute: Execute, backend: str, paused: Mapping[Lane, bool], max
     max_count = min(COUNT_LIMIT, COUNTED_TASKS // len(lanes))
     counts = [count for (count,) in execute(_COUNT_LANES, {**_lane_parameters(backend, lanes), "most": max_count})]
     quotas = _divide_budget(max_lines, [max_lines if count == max_count else count + 1 for count in counts])
-    heads: list[list[Line]] = [[] for _ in lanes]
-    for index, *line in execute(_HEADS, _lane_parameters(backend, lanes, quotas)):
-        heads[index - 1].append(Line(lanes[index - 1], *line))
+    first_tasks: list[list[Line]] = [[] for _ in lanes]
+    for index, *line in execute(_FIRST_TASKS, _lane_parameters(backend, lanes, quotas)):
+        first_tasks[index - 1].append(Line(lanes[index - 1], *line))
     return [
         _make_backlog(
             lines, Depth(count, count == max_count), is_paused=paused[lines[0].lane], has_more=len(lines) == quota
         )
-        for lines, count, quota in zip(heads, counts, quotas, strict=True)
+        for lines, count, quota in zip(first_tasks, counts, quotas, strict=True)
         if lines
     ]
 
@@ -166,10 +169,10 @@ SELECT (SELECT count(*) FROM (SELECT {_FIRST_IN_LINE}) AS few) FROM {_LINES} ORD
 def count_line_depths(execute: Execute, backend: str, lines: Sequence[Line]) -> dict[Line, Depth]:
     """Count the tasks in each key group. Groups after the first `COUNTED_LINES` are reported as "one or more"."""
     depths = {line: Depth(1, is_capped=True, since=_due_since(line)) for line in lines}
-    if counted := lines[:COUNTED_LINES]:
-        max_count = min(COUNT_LIMIT, COUNTED_TASKS // len(counted))
+    if lines_to_count := lines[:COUNTED_LINES]:
+        max_count = min(COUNT_LIMIT, COUNTED_TASKS // len(lines_to_count))
         for line, (count,) in zip(
-            counted, execute(_COUNT_LINES, _line_parameters(backend, counted, max_count)), strict=True
+            lines_to_count, execute(_COUNT_LINES, _line_parameters(backend, lines_to_count, max_count)), strict=True
         ):
             depths[line] = Depth(count, count == max_count, _due_since(line))
     return depths
@@ -188,6 +191,6 @@ def find_oldest_tasks(
 
     `most` is the maximum number of tasks to return.
     """
-    first = sorted(lines, key=lambda line: line.run_at)[:most]
-    rows = execute(_OLDEST, _line_parameters(backend, first, most)) if first else ()
-    return [(first[index - 1], id_, run_at) for index, id_, run_at in rows]
+    oldest_lines = sorted(lines, key=lambda line: line.run_at)[:most]
+    rows = execute(_OLDEST, _line_parameters(backend, oldest_lines, most)) if oldest_lines else ()
+    return [(oldest_lines[index - 1], id_, run_at) for index, id_, run_at in rows]

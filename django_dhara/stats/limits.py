@@ -31,9 +31,9 @@ from django_dhara.stats.aggregates import LIMIT_SECONDS
 from django_dhara.stats.limit_backlog import Backlog, Depth, Line, sum_depths
 from django_dhara.tasks import registry
 
-#: The number of keys and of tasks that `read_limit_detail` returns by default.
+#: How many keys and how many tasks `read_limit_detail` returns by default.
 KEYS, TASKS = 50, 20
-#: Caps on the number of paused functions to read, keys to list for a limit, and table rows to scan.
+#: The maximum numbers of paused functions to read, keys to list per limit, and table rows to scan.
 MAX_PAUSES, MAX_KEYS, MAX_ROWS = 1_000, 20_000, 200_000
 
 #: The status of a limit or a key. "full" means that all slots are taken, or that the rate limit has been reached.
@@ -114,8 +114,8 @@ class LimitState(NamedTuple):
 
     backend: str
     name: str
-    #: The limit as declared in code. If declarations differ, those of live workers take precedence, then the one in
-    #: this process, and finally the one from the last worker that declared the limit.
+    #: The limit as declared in code. If declarations differ, the order of precedence is: live workers, this process,
+    #: and the last worker that declared the limit.
     rule: Rule
     functions: list[str]
     #: Whether a live worker has declared the limit.
@@ -157,9 +157,9 @@ def declared_limits(execute: Execute, backend: str) -> dict[str, DeclaredLimit]:
     """Return the limits that workers or this process have declared, by name."""
     with suppress(Exception):  # still list the limits if a tasks module fails to import
         registry.discover()
-    stored = rules.read_declared_limits(execute, backend)
-    in_code = {name: each._replace(is_live=False) for name, each in rules.limits_in_code(backend).items()}
-    return stored | in_code | {name: each for name, each in stored.items() if each.is_live}
+    stored_limits = rules.read_declared_limits(execute, backend)
+    local_limits = {name: limit._replace(is_live=False) for name, limit in rules.limits_in_code(backend).items()}
+    return stored_limits | local_limits | {name: limit for name, limit in stored_limits.items() if limit.is_live}
 
 
 #: Returns a row for each state that a key is in: paused, throttled, running, overridden or used. `rank` identifies the
@@ -178,7 +178,7 @@ _KEY_STATES = f"""
     UNION ALL
     SELECT split_part(key, E'\\t', 1), split_part(key, E'\\t', 2), 2
     FROM (SELECT unnest(string_to_array(line, E'\\n')) AS key FROM ({SLOT_HOLDERS} LIMIT {MAX_ROWS}) AS task) AS use"""
-_PAUSED, _THROTTLED, _RUNNING, _CHANGED, _USED = range(5)
+_PAUSED, _THROTTLED, _RUNNING, _OVERRIDDEN, _USED = range(5)
 _COUNTS = f"""/* dhara:stats_limits */
 SELECT name, rank, count(*) FROM ({_KEY_STATES}) AS marked WHERE rank < {_USED} GROUP BY name, rank
 """
@@ -189,20 +189,20 @@ def _read_limit_states(
 ) -> list[LimitState]:
     if not (names := sorted(limits)):
         return []
-    capacities = Capacities(execute, backend, {name: each.rule for name, each in limits.items()}, names)
+    capacities = Capacities(execute, backend, {name: limit.rule for name, limit in limits.items()}, names)
     overrides = _read_overrides(execute, backend, names)
     rows = execute(_COUNTS, {"backend": backend, "names": array(names)})
     counts = Counter({(name, rank): count for name, rank, count in rows})
 
     def make_state(name: str) -> LimitState:
-        waiting = sum_depths(lane.depth for lane in lanes if name in lane.names)
-        overall = KeyState("", capacities[name], overrides[name], counts[name, _RUNNING], waiting)
+        waiting_depth = sum_depths(lane.depth for lane in lanes if name in lane.names)
+        overall_state = KeyState("", capacities[name], overrides[name], counts[name, _RUNNING], waiting_depth)
         return LimitState(
             backend,
             name,
             *limits[name],
-            overall,
-            counts[name, _CHANGED],
+            overall_state,
+            counts[name, _OVERRIDDEN],
             counts[name, _PAUSED],
             counts[name, _THROTTLED],
         )
@@ -221,8 +221,8 @@ FROM unnest(%(keys)s::text[]) AS key LEFT JOIN dhara_override
 def _read_overrides(execute: Execute, backend: str, keys: Sequence[str]) -> dict[str, OverrideInfo]:
     rows = execute(_OVERRIDES, {"backend": backend, "keys": array(keys)})
     return {
-        key: OverrideInfo(id_, number, PauseInfo(*pause) if paused else None)
-        for key, id_, number, paused, *pause in rows
+        key: OverrideInfo(id_, number, PauseInfo(*pause) if is_paused else None)
+        for key, id_, number, is_paused, *pause in rows
     }
 
 
@@ -235,7 +235,10 @@ WHERE backend = %(backend)s AND is_function AND {PAUSED} ORDER BY name LIMIT {MA
 def _paused_functions(execute: Execute, backend: str, lanes: Sequence[Backlog]) -> list[PausedFunction]:
     return [
         PausedFunction(
-            backend, path, PauseInfo(*pause), sum_depths(each.depth for each in lanes if each.lane.function == path)
+            backend,
+            path,
+            PauseInfo(*pause),
+            sum_depths(backlog.depth for backlog in lanes if backlog.lane.function == path),
         )
         for path, *pause in execute(_FUNCTIONS, {"backend": backend})
     ]
@@ -282,22 +285,26 @@ def read_limit_detail(
         offset, keys: how many keys to skip, and how many to return.
         tasks: the maximum number of tasks in `holders`, and in `waiters`.
     """
-    if (declared := declared_limits(execute, backend).get(name)) is None:
+    if (declared_limit := declared_limits(execute, backend).get(name)) is None:
         return None
     lanes = limit_backlog.backlogs(execute, backend, name)
-    [limit] = _read_limit_states(execute, backend, {name: declared}, lanes)
+    [limit] = _read_limit_states(execute, backend, {name: declared_limit}, lanes)
     lines, is_partial = _lines_by_key_value(name, lanes), any(lane.has_more_lines for lane in lanes)
     values = [value] if value else _read_key_values(execute, limit, list(lines))
-    shown = {each: lines.get(each, []) for each in values[offset : offset + keys]}
+    page_lines = {key_value: lines.get(key_value, []) for key_value in values[offset : offset + keys]}
     return LimitWithKeys(
         limit,
-        _read_key_states(execute, limit, shown, is_partial=is_partial),
+        _read_key_states(execute, limit, page_lines, is_partial=is_partial),
         len(values),
         not value and bool(values) and (is_partial or len(values) >= MAX_KEYS),
         _read_slot_holders(execute, limit, value, tasks),
         _read_waiting_tasks(execute, backend, {value: lines.get(value, [])} if value else lines, tasks),
-        [each for each in _paused_functions(execute, backend, lanes) if each.function in limit.functions],
-        sorted({each.lane.queue for each in lanes if each.is_queue_paused}),
+        [
+            paused_function
+            for paused_function in _paused_functions(execute, backend, lanes)
+            if paused_function.function in limit.functions
+        ],
+        sorted({backlog.lane.queue for backlog in lanes if backlog.is_queue_paused}),
     )
 
 
@@ -320,8 +327,8 @@ def _read_key_values(execute: Execute, limit: LimitState, waiting: list[str]) ->
     if not limit.rule.per:
         return []
     rows: Any = execute(_VALUES, {"backend": limit.backend, "names": array([limit.name])})
-    blocked = [value for value, rank in rows if rank <= _THROTTLED]
-    return [value for value in dict.fromkeys([*blocked, *waiting, *dict(rows)]) if value]
+    blocked_values = [value for value, rank in rows if rank <= _THROTTLED]
+    return [value for value in dict.fromkeys([*blocked_values, *waiting, *dict(rows)]) if value]
 
 
 def _read_key_states(
@@ -334,12 +341,12 @@ def _read_key_states(
     depths = limit_backlog.count_line_depths(
         execute, limit.backend, [line for key_lines in lines.values() for line in key_lines]
     )
-    waiting = {
+    waiting_depths = {
         value: sum_depths([Depth(0, is_partial), *map(depths.__getitem__, key_lines)])
         for value, key_lines in lines.items()
     }
     return [
-        KeyState(value, capacities[key], overrides[key], capacities[key].running, waiting[value])
+        KeyState(value, capacities[key], overrides[key], capacities[key].running, waiting_depths[value])
         for key, value in keys.items()
     ]
 
@@ -362,7 +369,8 @@ def _read_waiting_tasks(
     execute: Execute, backend: str, lines: dict[str, list[Line]], max_tasks: int
 ) -> list[TaskUnderLimit]:
     values = {line: value for value, key_lines in lines.items() for line in key_lines}
-    oldest = limit_backlog.find_oldest_tasks(execute, backend, values, max_tasks)
+    oldest_tasks = limit_backlog.find_oldest_tasks(execute, backend, values, max_tasks)
     return [
-        TaskUnderLimit(id_, line.lane.function, line.lane.queue, values[line], run_at) for line, id_, run_at in oldest
+        TaskUnderLimit(id_, line.lane.function, line.lane.queue, values[line], run_at)
+        for line, id_, run_at in oldest_tasks
     ]

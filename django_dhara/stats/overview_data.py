@@ -66,29 +66,29 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
     """
     [[now]] = sql.on(alias)("/* dhara:stats_time */ SELECT statement_timestamp()", {})
     data = Overview(now, range_)
-    data.past = _read_unless_slow(data, "past", lambda: aggregates.history(alias, backend, range_))
-    data.standing = _read_unless_slow(data, "standing", lambda: current.standing(alias, backend))
-    data.waiting = _read_unless_slow(data, "waiting", lambda: current.waiting(alias, backend))
-    data.workers = _read_unless_slow(data, "workers", lambda: current.workers(alias, backend))
-    data.agenda = _read_unless_slow(data, "schedules", lambda: read_schedule_overview(alias, backend))
+    data.past = _load_section(data, "past", lambda: aggregates.history(alias, backend, range_))
+    data.standing = _load_section(data, "standing", lambda: current.standing(alias, backend))
+    data.waiting = _load_section(data, "waiting", lambda: current.waiting(alias, backend))
+    data.workers = _load_section(data, "workers", lambda: current.workers(alias, backend))
+    data.agenda = _load_section(data, "schedules", lambda: read_schedule_overview(alias, backend))
     backends_with_held = {queue.backend for queue in data.waiting or () if queue.held}
-    data.held = _read_unless_slow(data, "limits", lambda: read_held_summaries(alias, backend, backends_with_held))
-    dead_tasks = _read_unless_slow(data, "died", lambda: current.count_recently_dead(alias, backend, range_.seconds))
-    holders = _read_unless_slow(data, "holders", lambda: current.find_snapshot_holders(alias))
-    data.hides_sessions = bool(_read_unless_slow(data, "holders", lambda: current.hides_sessions(alias)))
+    data.held = _load_section(data, "limits", lambda: read_held_summaries(alias, backend, backends_with_held))
+    dead_tasks = _load_section(data, "died", lambda: current.count_recently_dead(alias, backend, range_.seconds))
+    holders = _load_section(data, "holders", lambda: current.find_snapshot_holders(alias))
+    data.hides_sessions = bool(_load_section(data, "holders", lambda: current.hides_sessions(alias)))
     is_shortest_range = range_ == RANGES["5m"]
-    recent = (
+    recent_history = (
         data.past
         if is_shortest_range
-        else _read_unless_slow(data, "lately", lambda: aggregates.history(alias, backend, RANGES["5m"]))
+        else _load_section(data, "lately", lambda: aggregates.history(alias, backend, RANGES["5m"]))
     )
     current_state = (data.standing, data.waiting, data.workers)
-    facts = Facts(now, range_, data.past, *current_state, dead_tasks, holders, recent, data.agenda, data.held)
+    facts = Facts(now, range_, data.past, *current_state, dead_tasks, holders, recent_history, data.agenda, data.held)
     data.attention = problems.find_attention_items(facts)
     return data
 
 
-def _read_unless_slow(data: Overview, name: str, load: Callable[[], _Section]) -> _Section | None:
+def _load_section(data: Overview, name: str, load: Callable[[], _Section]) -> _Section | None:
     try:
         return load()
     except TooSlow:

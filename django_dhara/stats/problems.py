@@ -45,6 +45,7 @@ class Facts:
     now: datetime
     range: Range
     past: History | None
+    #: The current number of tasks in each status.
     standing: StatusCounts | None
     waiting: Sequence[QueueBacklog] | None
     workers: Sequence[WorkerInfo] | None
@@ -100,14 +101,14 @@ def _backends_without_workers(facts: Facts) -> dict[str, AttentionItem]:
     }:
         queues = [queue for queue in facts.waiting if queue.backend == backend and not queue.paused_at]
         since = min((queue.ready_since for queue in queues if queue.ready_since), default=None)
-        ready = sum(queue.ready for queue in queues)
+        ready_count = sum(queue.ready for queue in queues)
         if since and queue_problem(_seconds_since(facts, since), is_served=False):
             message = ngettext(
                 "No worker is alive, and %(number)s task is ready.",
                 "No worker is alive, and %(number)s tasks are ready.",
-                ready,
-            ) % {"number": format_capped_count(ready, COUNT_LIMIT)}
-            items[backend] = AttentionItem("no_workers", "harm", message, since, backend, number=ready)
+                ready_count,
+            ) % {"number": format_capped_count(ready_count, COUNT_LIMIT)}
+            items[backend] = AttentionItem("no_workers", "harm", message, since, backend, number=ready_count)
     return items
 
 
@@ -116,7 +117,7 @@ def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
     fields = {"backend": queue.backend, "queue": queue.queue, "number": queue.ready}
     if queue.paused_at:
         if queue.in_line and not queue.ready:
-            message = _("Queue %(queue)s is paused, and tasks under limits are waiting.") % names
+            message = _("Queue %(queue)s is paused, and tasks with limits are waiting.") % names
             return AttentionItem(
                 "paused", "warning", message, queue.paused_at, queue.backend, queue.queue, number=queue.in_line
             )
@@ -129,8 +130,8 @@ def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
             queue.ready,
         )
         return AttentionItem("paused", "warning", message % names, queue.paused_at, **fields)  # type: ignore[arg-type]
-    waited = _seconds_since(facts, queue.ready_since) if queue.ready_since else 0.0
-    problem = queue_problem(waited, is_served=_is_served(facts, queue.backend, queue.queue))
+    wait_seconds = _seconds_since(facts, queue.ready_since) if queue.ready_since else 0.0
+    problem = queue_problem(wait_seconds, is_served=_is_served(facts, queue.backend, queue.queue))
     if problem == "unserved":
         message = ngettext(
             "No worker serves queue %(queue)s, and %(number)s task is ready.",
@@ -139,21 +140,25 @@ def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
         )
         return AttentionItem("unserved", "harm", message % names, queue.ready_since, **fields)  # type: ignore[arg-type]
     if problem == "behind":
-        message = _("Queue %(queue)s is behind: %(number)s ready, the oldest for %(span)s; %(trend)s.")
-        message %= {**names, "span": format_duration(waited), "trend": _describe_trend(queue.queue, facts, waited)}
+        message = _("Queue %(queue)s is behind: %(number)s ready, the oldest waiting for %(span)s; %(trend)s.")
+        message %= {
+            **names,
+            "span": format_duration(wait_seconds),
+            "trend": _describe_trend(queue.queue, facts, wait_seconds),
+        }
         return AttentionItem("behind", "harm", message, queue.ready_since, **fields)  # type: ignore[arg-type]
     return None
 
 
-def _describe_trend(queue: str, facts: Facts, waited: float) -> str:
+def _describe_trend(queue: str, facts: Facts, wait_seconds: float) -> str:
     """Describe whether a queue's wait time is growing, compared with its median over the last 5 minutes."""
-    recent = facts.lately.queues.get(queue) if facts.lately else None
-    median_wait = recent.latency(0.5) if recent else None
+    recent_tally = facts.lately.queues.get(queue) if facts.lately else None
+    median_wait = recent_tally.latency(0.5) if recent_tally else None
     if median_wait is None:
         return _("no task was claimed in the last 5 minutes")
-    if waited > 1.2 * median_wait:
+    if wait_seconds > 1.2 * median_wait:
         return _("the wait is growing")
-    return _("the wait is shrinking") if waited < 0.8 * median_wait else _("the wait is stable")
+    return _("the wait is shrinking") if wait_seconds < 0.8 * median_wait else _("the wait is stable")
 
 
 def _is_served(facts: Facts, backend: str, queue: str) -> bool:
@@ -192,19 +197,19 @@ class _Failure(NamedTuple):
 
 
 def _find_failures(facts: Facts) -> Iterator[_Failure]:
-    seen = set()
+    seen_functions = set()
     for past in (facts.lately, facts.past):
         for function, tally in (past.functions if past else {}).items():
-            if past and function not in seen and failure_level(tally.failed, tally.completed):
-                seen.add(function)
-                recent = facts.lately.functions.get(function, Tally()) if facts.lately else tally
-                yield _Failure(function, tally, past.range, recent)
+            if past and function not in seen_functions and failure_level(tally.failed, tally.completed):
+                seen_functions.add(function)
+                recent_tally = facts.lately.functions.get(function, Tally()) if facts.lately else tally
+                yield _Failure(function, tally, past.range, recent_tally)
 
 
 def _check_current_failures(facts: Facts) -> Iterator[AttentionItem]:
     for failure in _find_failures(facts):
         if not failure.has_recovered:
-            message = _("%(function)s is failing: %(failed)s of %(runs)s runs (%(share)s) in %(range)s.")
+            message = _("%(function)s is failing: %(failed)s of %(runs)s runs (%(share)s) failed in %(range)s.")
             yield _failure_item(failure, message, _failure_severity(failure.tally))
 
 
@@ -216,8 +221,8 @@ def _check_past_failures(facts: Facts) -> Iterator[AttentionItem]:
     for failure in _find_failures(facts):
         if failure.has_recovered:
             message = _(
-                "%(function)s failed: %(failed)s of %(runs)s runs (%(share)s) in %(range)s, "
-                "%(lately)s in the last 5 minutes."
+                "%(function)s failed in %(failed)s of %(runs)s runs (%(share)s) in %(range)s. "
+                "Failed runs in the last 5 minutes: %(recent_failures)s."
             )
             has_succeeded = failure.recent.completed > 0
             yield _failure_item(failure, message, "notice" if has_succeeded else _failure_severity(failure.tally))
@@ -228,15 +233,18 @@ def _failure_severity(tally: Tally) -> Level:
 
 
 def _failure_item(failure: _Failure, sentence: str, level: Level) -> AttentionItem:
-    function, tally, recent = failure.function, failure.tally, failure.recent
+    function, tally, recent_tally = failure.function, failure.tally, failure.recent
     message = sentence % {
         "function": isolate_name(function),
         "failed": format_number(tally.failed),
         "runs": format_number(tally.completed + tally.failed),
         "share": f"{tally.failure_share:.0%}",
         "range": describe_range(failure.range),
-        "lately": _("%(done)s of %(of)s")
-        % {"done": format_number(recent.failed), "of": format_number(recent.completed + recent.failed)},
+        "recent_failures": _("%(done)s of %(of)s")
+        % {
+            "done": format_number(recent_tally.failed),
+            "of": format_number(recent_tally.completed + recent_tally.failed),
+        },
     }
     return AttentionItem("failing", level, message, tally.failing_since, function=function, number=tally.failed)
 
@@ -244,9 +252,11 @@ def _failure_item(failure: _Failure, sentence: str, level: Level) -> AttentionIt
 def _check_dead_tasks(facts: Facts) -> Iterator[AttentionItem]:
     if not facts.died:
         return
-    number = sum(each.number for each in facts.died)
+    number = sum(group.number for group in facts.died)
     suffix = "+" if number >= DEPTH_LIMIT else ""
-    joined = _join_names([f"{isolate_name(each.function)} {format_number(each.number)}{suffix}" for each in facts.died])
+    function_list = _join_names(
+        [f"{isolate_name(group.function)} {format_number(group.number)}{suffix}" for group in facts.died]
+    )
     message = ngettext(
         "%(number)s task died in %(range)s and is still dead: %(named)s.",
         "%(number)s tasks died in %(range)s and are still dead: %(named)s.",
@@ -254,31 +264,35 @@ def _check_dead_tasks(facts: Facts) -> Iterator[AttentionItem]:
     ) % {
         "number": format_capped_count(number, DEPTH_LIMIT),
         "range": describe_range(facts.range),
-        "named": joined,
+        "named": function_list,
     }
     function = facts.died[0].function if len(facts.died) == 1 else ""
     yield AttentionItem(
-        "dead", "warning", message, min(each.first for each in facts.died), function=function, number=number
+        "dead", "warning", message, min(group.first for group in facts.died), function=function, number=number
     )
 
 
 def _check_missing_workers(facts: Facts) -> Iterator[AttentionItem]:
     for kind, get_message in _MISSING_WORKER_MESSAGES.items():
-        missing = [worker for worker in facts.workers or () if worker.status == kind]
-        if not missing:
+        missing_workers = [worker for worker in facts.workers or () if worker.status == kind]
+        if not missing_workers:
             continue
-        missing.sort(key=lambda worker: worker.heartbeat_at, reverse=True)
-        joined = _join_names([_worker_label(worker, facts) for worker in missing])
-        message = get_message(len(missing)) % {"number": len(missing), "named": joined}
+        missing_workers.sort(key=lambda worker: worker.heartbeat_at, reverse=True)
+        worker_list = _join_names([_worker_label(worker, facts) for worker in missing_workers])
+        message = get_message(len(missing_workers)) % {"number": len(missing_workers), "named": worker_list}
         yield AttentionItem(
-            kind, "warning", message, min(worker.heartbeat_at for worker in missing), number=len(missing)
+            kind,
+            "warning",
+            message,
+            min(worker.heartbeat_at for worker in missing_workers),
+            number=len(missing_workers),
         )
 
 
 def _join_names(names: Sequence[str]) -> str:
     """Join the first three names, and append "and others" if there are more."""
-    joined = ", ".join(names[:3])
-    return _("%s and others") % joined if len(names) > 3 else joined
+    text = ", ".join(names[:3])
+    return _("%s and others") % text if len(names) > 3 else text
 
 
 def _worker_label(worker: WorkerInfo, facts: Facts) -> str:
@@ -352,10 +366,10 @@ def _check_retries(facts: Facts) -> Iterator[AttentionItem]:
 
 
 def _check_schedules(facts: Facts) -> Iterator[AttentionItem]:
-    served = {worker.backend for worker in facts.workers or () if worker.status == "alive"}
+    served_backends = {worker.backend for worker in facts.workers or () if worker.status == "alive"}
     for problem in facts.agenda.troubled if facts.agenda else ():
         if problem.reason != "late" or facts.workers is not None:
-            yield schedule_problem_item(problem, served)
+            yield schedule_problem_item(problem, served_backends)
 
 
 def schedule_problem_item(seen: schedules.ScheduleProblem, served: Collection[str]) -> AttentionItem:

@@ -48,15 +48,15 @@ _COUNTED_AS = {
 
 
 def events_for_run(run: Run, ending: Ending, state: State, backend: str) -> Iterator[Event]:
-    """Return the events that a settled run adds to the statistics."""
+    """Return the events to add to the statistics once a run's outcome has been saved."""
     claim, column = run.claim, _COUNTED_AS.get(ending.outcome.verb)
     if state is State.COMPLETED:
         column = "completed"  # this includes an atomic run that committed just before losing its connection
     elif state is State.CANCELED:
-        column = "canceled"  # regardless of the function's outcome
+        column = "canceled"  # a canceled task counts as canceled, whatever its function's outcome
     if column:
-        waited = None if ending.outcome.verb == "hand back" else claim.waited
-        yield Event(backend, claim.queue, claim.function, column, ending.seconds, waited)
+        wait_seconds = None if ending.outcome.verb == "hand back" else claim.waited
+        yield Event(backend, claim.queue, claim.function, column, ending.seconds, wait_seconds)
     if state is State.DEAD:
         yield Event(backend, claim.queue, claim.function, "dead")
 
@@ -157,9 +157,9 @@ class Recorder:
 
         Once the limit on metric series is reached, new queues and functions are counted as "other".
         """
-        written, new = self._state
-        sums = dict(written)
-        for key, counts in list(new.items()):
+        saved_counts, unsaved_counts = self._state
+        sums = dict(saved_counts)
+        for key, counts in list(unsaved_counts.items()):
             name: Key = (
                 key if key in sums or len(sums) < counters.max_series else (key[0], counters.OTHER, counters.OTHER)
             )
@@ -170,8 +170,8 @@ class Recorder:
 def upsert_assignments(row: str) -> str:
     """Return the SET clause of an upsert that adds `excluded` to the existing row, whose alias is `row`."""
     histograms = (f"{name} = {_add_histograms_sql(f'{row}.{name}', f'excluded.{name}')}" for name in HISTOGRAMS)
-    plain = (f"{name} = {row}.{name} + excluded.{name}" for name in ("run_seconds", "wait_seconds", *COUNTED))
-    return ", ".join([*plain, *histograms])
+    sum_assignments = (f"{name} = {row}.{name} + excluded.{name}" for name in ("run_seconds", "wait_seconds", *COUNTED))
+    return ", ".join([*sum_assignments, *histograms])
 
 
 def _add_histograms_sql(first: str, other: str) -> str:

@@ -15,7 +15,7 @@ MINUTES_RETENTION, QUARTERS_RETENTION, HOURS_RETENTION = "75 minutes", "25 hours
 #: The step size for the longest range. It gives a one-week chart 84 data points.
 HOURS = "2 hours"
 #: Workers write only to the current minute, so rows older than this do not change any more.
-MINUTE_IS_OVER = "2 minutes"
+MINUTE_FINAL_AFTER = "2 minutes"
 #: The maximum number of rows that one statement deletes.
 BATCH = 1000
 #: The time to which all steps are aligned. It falls on the hour in every time zone whose offset is a whole number of
@@ -24,12 +24,12 @@ ORIGIN = "timestamptz '2000-01-01 00:00:00+00'"
 
 _HAS_QUARTERS = "/* dhara:has_quarters */ SELECT to_regclass('dhara_quarter') IS NOT NULL"
 
-# Reading every worker's histograms for a whole hour is slow, so the histograms of all workers for one minute and
-# function are merged into one worker's row. The counts stay in each worker's own row.
+# Reading every worker's histograms for a whole hour is slow, so all workers' histograms for the same minute and
+# function are merged into a single worker's row. The counts stay in each worker's own row.
 _MERGE_HISTOGRAMS = f"""/* dhara:fold_minutes */
 WITH part AS MATERIALIZED (
     SELECT id, minute, backend, queue, function, run_histogram, wait_histogram FROM dhara_minute
-    WHERE minute < statement_timestamp() - interval '{MINUTE_IS_OVER}'
+    WHERE minute < statement_timestamp() - interval '{MINUTE_FINAL_AFTER}'
       AND minute >= statement_timestamp() - interval '10 minutes'
       AND (run_histogram <> '{{}}' OR wait_histogram <> '{{}}')
     ORDER BY minute, backend, queue, function, id LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
@@ -106,7 +106,7 @@ SELECT count(*) FROM gone
 
 
 def roll_up(execute: Execute) -> int:
-    """Run one batch of each step, and return the largest number of rows that one of them deleted.
+    """Run one batch of each rollup statement, and return the largest number of rows that any statement deleted.
 
     This does nothing until migration 0003 is applied. Until then, one-minute rows are kept for eight days.
     """

@@ -18,14 +18,14 @@ FAILED_RUNS, FAILED_SHARE, BROKEN_SHARE = 5, 0.1, 0.5
 
 
 def queue_problem(waited: float, *, is_served: bool) -> Literal["unserved", "behind"] | None:
-    """Return what is wrong with an unpaused queue, or None. Its oldest task has been ready for `waited` seconds."""
+    """Return the problem, if any, with an unpaused queue whose oldest task has been ready for `waited` seconds."""
     if not is_served:
         return "unserved" if waited >= UNSERVED_SECONDS else None
     return "behind" if waited >= BEHIND_SECONDS else None
 
 
 def failure_level(failed: int, completed: int) -> Literal["harm", "warning"] | None:
-    """Return the severity for a function with these numbers of failed and successful runs; None if it is healthy."""
+    """Return the severity of a function's failures, based on its run counts, or None if the function is healthy."""
     failure_rate = failed / max(failed + completed, 1)
     if failed < FAILED_RUNS or failure_rate < FAILED_SHARE:
         return None

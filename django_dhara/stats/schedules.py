@@ -22,7 +22,7 @@ SLOT_LATE_SECONDS = 60
 SKIPPED_SLOTS = 3
 #: A topic without subscribers is reported only if its last event is at most this many seconds old.
 RECENT_EVENT_SECONDS = 86_400
-#: The number of upcoming slots to show, and the maximum number of functions and topics to read.
+#: `NEXT` is the number of upcoming runs to show. `MAX_ROWS` is the maximum number of functions and topics to read.
 NEXT, MAX_ROWS = 3, 1000
 
 _IN_BACKEND = "(%(backend)s::text IS NULL OR backend = %(backend)s)"
@@ -96,7 +96,7 @@ def next_slots(execute: Execute, backend: str | None) -> list[UpcomingSlot]:
 
 
 class ScheduleProblem(NamedTuple):
-    """Schedules of one function that need attention for the same reason.
+    """A group of schedules that belong to one function and need attention for the same reason.
 
     The reason is "late" if no worker has started their slot, "skipping" if they keep skipping slots because their last
     task has not ended, and "dead" if their last tasks are DEAD.
@@ -211,8 +211,10 @@ def read_topic_activity(execute: Execute, backend: str | None) -> list[TopicActi
 
 def find_unsubscribed_topics(execute: Execute, backend: str | None) -> list[TopicActivity]:
     """Return the topics that had a recent event but have no subscribers."""
-    candidates = [each for each in read_topic_activity(execute, backend) if each.is_recent and not each.was_heard]
-    return [each for each in candidates if each.topic not in _subscribed_topics()] if candidates else []
+    candidates = [
+        activity for activity in read_topic_activity(execute, backend) if activity.is_recent and not activity.was_heard
+    ]
+    return [activity for activity in candidates if activity.topic not in _subscribed_topics()] if candidates else []
 
 
 def _subscribed_topics() -> Collection[str]:

@@ -28,10 +28,10 @@ def rows_to_insert(database: str, rows: Sequence[Row], new_task: Callable[[Row],
         new_task: returns the column values for a row.
     """
     calls = group_by_unique_key(rows)
-    existing = find_existing(sql.on(database), calls, new_task)
-    _set_duplicate_results(database, [row for row in rows if row.twin_key in existing], existing)
-    chosen = {_choose_call(equal_calls).id for key, equal_calls in calls.items() if key not in existing}
-    return [row for row in rows if row.twin_key is None or row.id in chosen]
+    existing_ids = find_existing(sql.on(database), calls, new_task)
+    _set_duplicate_results(database, [row for row in rows if row.twin_key in existing_ids], existing_ids)
+    ids_to_insert = {_choose_call(equal_calls).id for key, equal_calls in calls.items() if key not in existing_ids}
+    return [row for row in rows if row.twin_key is None or row.id in ids_to_insert]
 
 
 def group_by_unique_key(rows: Sequence[Row]) -> dict[bytes, list[Row]]:
@@ -53,17 +53,19 @@ def find_existing(
     execute: sql.Execute, calls: dict[bytes, list[Row]], new_task: Callable[[Row], NewTask] = new_task
 ) -> dict[bytes, UUID]:
     """Return the existing tasks that these calls duplicate, by key. The other keys are reserved for new tasks."""
-    undecided, existing = {key: _choose_call(calls[key]) for key in sorted(calls)}, {}
-    while undecided:
-        found = keys.find(execute, current_task.get(), [keys.lookup_key(row) for row in undecided.values()])
-        for key, candidate in sorted(found.items()):  # all bulk enqueues lock in this order, to avoid deadlocks
+    remaining_calls, existing_ids = {key: _choose_call(calls[key]) for key in sorted(calls)}, {}
+    while remaining_calls:
+        candidates = keys.find(execute, current_task.get(), [keys.lookup_key(row) for row in remaining_calls.values()])
+        for key, candidate in sorted(candidates.items()):  # always lock in sorted order, to avoid deadlocks
             if candidate.is_alive and _merge_into_existing(execute, candidate, calls[key], new_task):
-                existing[key] = candidate.task
-                del undecided[key]
-        assignments = [keys.KeyAssignment(key, row.id, row.delay_seconds or 0.0) for key, row in undecided.items()]
-        for key in keys.assign_keys(execute, assignments, found) if assignments else ():
-            del undecided[key]
-    return existing
+                existing_ids[key] = candidate.task
+                del remaining_calls[key]
+        assignments = [
+            keys.KeyAssignment(key, row.id, row.delay_seconds or 0.0) for key, row in remaining_calls.items()
+        ]
+        for key in keys.assign_keys(execute, assignments, candidates) if assignments else ():
+            del remaining_calls[key]
+    return existing_ids
 
 
 def _merge_into_existing(
@@ -91,13 +93,13 @@ def extend_new_expiries(execute: sql.Execute, rows: Sequence[Row]) -> None:
             keys.extend_expiry(execute, UUID(row.id), [*map(new_task, equal_calls)])
 
 
-def _set_duplicate_results(database: str, rows: Sequence[Row], existing: dict[bytes, UUID]) -> None:
+def _set_duplicate_results(database: str, rows: Sequence[Row], existing_ids: dict[bytes, UUID]) -> None:
     if rows:
-        found = Task.objects.using(database).filter(id__in=set(existing.values()))
-        results = {task.id: result for task, result in read_results(found)}
+        existing_tasks = Task.objects.using(database).filter(id__in=set(existing_ids.values()))
+        results = {task.id: result for task, result in read_results(existing_tasks)}
         for row in rows:
             assert row.twin_key is not None
-            row.result = copy_as_duplicate(results[existing[row.twin_key]])
+            row.result = copy_as_duplicate(results[existing_ids[row.twin_key]])
 
 
 def copy_as_duplicate(result: TaskResult) -> TaskResult:

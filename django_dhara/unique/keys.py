@@ -1,12 +1,12 @@
 """Finds the existing task that a unique call would duplicate; see `Unique`.
 
-`dhara_unique` maps each key to its newest task. An enqueue first checks whether that task is still waiting. If so, the
-enqueue locks the task until it commits. Claims skip locked tasks, so the run starts later and sees the caller's
-changes. Otherwise the enqueue assigns the key to its own new task, unless another transaction has done so since the
+`dhara_unique` maps each key to its newest task. `enqueue()` first checks whether that task is still waiting. If so, it
+locks the task until the transaction commits. Claims skip locked tasks, so the run starts later and sees the caller's
+changes. Otherwise `enqueue()` assigns the key to its own new task, unless another transaction has done so since the
 check.
 
-No index or constraint on the task table involves these keys. Retries, rescues and copies therefore never cause a
-conflict, and tasks that are not unique have no overhead.
+No index or constraint on the task table involves these keys. Retrying, requeuing or copying a task therefore never
+causes a conflict, and tasks that are not unique have no overhead.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from django_dhara.models.retention import KEEP_SECONDS
 from django_dhara.tasks.rows import NewTask, Row
 
 #: If a task is enqueued constantly, some transaction may always have it locked, so that it never starts. Once it is
-#: overdue by this many seconds, a new task takes over its key, and enqueues stop locking the old one. This period
+#: overdue by this many seconds, a new task takes over its key, and later calls stop locking the old task. This period
 #: doubles with each takeover for as long as the queue has a backlog.
 MAX_WAIT_SECONDS = 10.0
 
@@ -49,7 +49,7 @@ class ExistingTask(NamedTuple):
 #: A task that was claimed but returned to the queue without running still counts as not started.
 _IS_WAITING = "task.state NOT IN ('RUNNING', 'COMPLETED', 'DEAD', 'CANCELED') AND task.started_at IS NULL"
 #: Whether a running task has the same first limit key. If so, the waiting task is overdue because of its limit, and not
-#: because enqueues keep it locked.
+#: because duplicate calls keep it locked.
 _IS_BLOCKED_BY_LIMIT = f"""EXISTS (
     SELECT FROM dhara_task WHERE {LIMITED} AND backend = task.backend AND state > 'HELD'
                                  AND {FIRST_KEY} = split_part(task.line, E'\\n', 1) || E'\\n' OFFSET 0)"""
@@ -76,7 +76,7 @@ FROM known LEFT JOIN alive ON alive.id = known.task_id LEFT JOIN dhara_task AS t
 
 
 def lookup_key(row: Row) -> tuple[bytes, bool]:
-    """Return a unique call's key, and whether a task with that key prevents duplicates until it has ended."""
+    """Return a unique call's key, and a flag that is true if the call uses `Unique(until="ended")`."""
     assert row.twin_key is not None
     assert row.unique is not None
     return row.twin_key, row.unique.until == "ended"
@@ -100,8 +100,8 @@ def find(
     }
 
 
-#: Keys are written in sorted order, so that two bulk enqueues with common keys do not deadlock. If several tasks with
-#: the same key meet the condition, the first one gets the key. `assignment_parameters` returns the parameters.
+#: Keys are written in sorted order, so that two transactions with overlapping keys do not deadlock. If several tasks
+#: with the same key meet the condition, the first one gets the key. `assignment_parameters` returns the parameters.
 TAKE_KEYS = """
 INSERT INTO dhara_unique AS known (key, task_id, patience, expires_at)
 SELECT DISTINCT ON (key) key, task_id, patience, statement_timestamp() + make_interval(secs => delay) + interval '1 day'
@@ -136,11 +136,11 @@ def assign_keys(execute: Execute, takings: Sequence[KeyAssignment], seen: dict[b
 
 def assignment_parameters(takings: Sequence[KeyAssignment], seen: dict[bytes, ExistingTask]) -> dict[str, Any]:
     return {
-        "unique_key": array([each.key for each in takings]),
-        "unique_task": array([each.task for each in takings]),
-        "unique_delay": array([each.delay for each in takings]),
-        "patience": array([_allowed_delay(seen.get(each.key)) for each in takings]),
-        "seen": array([existing.task for existing in seen.values()]),
+        "unique_key": array([assignment.key for assignment in takings]),
+        "unique_task": array([assignment.task for assignment in takings]),
+        "unique_delay": array([assignment.delay for assignment in takings]),
+        "patience": array([_allowed_delay(seen.get(assignment.key)) for assignment in takings]),
+        "seen": array([existing_task.task for existing_task in seen.values()]),
     }
 
 
@@ -214,8 +214,8 @@ RETURNING task_id
 def record_start(execute: Execute, key: bytes, task: UUID, *, seconds: float) -> bool:
     """Record the start of a task with `Unique(replace=True)`. Returns False if a newer equal task has already started.
 
-    `dhara_unique` cannot be used for this: it has only the newest task, which may still be waiting, and enqueues keep
-    its rows locked.
+    `dhara_unique` cannot be used for this: it has only the newest task, which may still be waiting, and enqueuing
+    transactions keep its rows locked.
 
     Args:
         seconds: the period during which an older task could still be revived. A longer `keep` extends it.

@@ -1,4 +1,4 @@
-"""`Unique`: if an equal task is already waiting, no new one is added."""
+"""Defines the `Unique` option: if an equal task is already waiting, no new one is added."""
 
 from __future__ import annotations
 
@@ -63,7 +63,11 @@ class Unique(UniqueOption):
         Raises:
             ValueError: a parameter is missing. The message names it and lists the function's parameters.
         """
-        names = [each.name for each in signature(function).parameters.values() if each.kind not in _VARIADIC_KINDS]
+        names = [
+            parameter.name
+            for parameter in signature(function).parameters.values()
+            if parameter.kind not in _VARIADIC_KINDS
+        ]
         for name in self.arguments:
             if name not in names:
                 raise ValueError(f"unique={name!r} is not an argument of {function.__qualname__}({', '.join(names)}).")
@@ -82,16 +86,21 @@ class Unique(UniqueOption):
         Args:
             path: the function's dotted path.
             args: the positional arguments, including a placeholder for the context if the function takes one.
-            types: the type notes of `args` and `kwargs`. Calls are compared as they are stored, so a UUID equals its
-                text. But instances of different classes differ, such as an order and an invoice with the same number.
+            types: the stored type information for `args` and `kwargs`. Calls are compared in their stored form, so a
+                UUID equals its string. Instances of different classes are never equal, such as an order and an invoice
+                with the same number.
         """
         if not self.arguments:
             return blake2b(path.encode(), digest_size=16).digest()
         bound = signature(function).bind(*args, **kwargs)
         bound.apply_defaults()
-        values = [typed.to_plain(bound.arguments[name]) for name in self.arguments]  # a default may be of any type
-        notes = signature(function).bind_partial(*types.args, **types.kwargs).arguments if types else {}
-        classes = {name: found for name in self.arguments if (found := typed.ambiguous_classes(notes.get(name)))}
+        values = [typed.to_plain(bound.arguments[name]) for name in self.arguments]  # this converts default values too
+        type_notes = signature(function).bind_partial(*types.args, **types.kwargs).arguments if types else {}
+        classes = {
+            name: value_classes
+            for name in self.arguments
+            if (value_classes := typed.ambiguous_classes(type_notes.get(name)))
+        }
         encoded = payload.encode(values, classes, max_bytes=MAX_BYTES)
         return blake2b(path.encode() + b"\0" + payload.canonical_hash(encoded), digest_size=16).digest()
 

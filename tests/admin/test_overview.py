@@ -51,7 +51,10 @@ def test_problems_come_first_and_link_to_where_they_can_be_fixed(client, afterno
     response = client.get(OVERVIEW)
     seen = shown(response)
     assert seen.index("Needs attention") < seen.index("Throughput") < seen.index("By queue")
-    assert "! Critical Queue email is behind: 60 ready, the oldest for 3 min; the wait is growing. Ready tasks" in seen
+    assert (
+        "! Critical Queue email is behind: 60 ready, the oldest waiting for 3 min; the wait is growing. Ready tasks"
+        in seen
+    )
     assert f"▲ Warning {CHARGE} is failing" in seen
     body = response.content.decode()
     # Also on Django 5.2, whose block of object tools is within the content.
@@ -123,7 +126,7 @@ def test_dead_tasks_and_deaths_are_counted_separately(client):
 def test_a_failure_is_not_dated_earlier_than_the_data_shows(client):
     """Of an aggregate of a day ago only the hour is known."""
     a_minute(7, failed=9)
-    assert re.search(r"failed: 9 of 9 runs .*? for (7|8) min", shown(client.get(OVERVIEW, {"range": "7d"})))
+    assert re.search(r"failed in 9 of 9 runs .*? for (7|8) min", shown(client.get(OVERVIEW, {"range": "7d"})))
 
 
 def test_tasks_and_workers_are_hidden_without_their_view_permissions(afternoon):

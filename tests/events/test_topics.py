@@ -307,7 +307,7 @@ def test_settling_a_task_twice_starts_its_follower_once(execute, follows):
 @pytest.mark.parametrize(
     ("what", "when", "words"),
     [
-        (add, "died", "to be one of succeeded"),
+        (add, "died", "must be one of succeeded"),
         (7, "dead", "a topic or a task"),
         (tell, "dead", "cannot subscribe to itself"),
     ],

@@ -223,7 +223,7 @@ def test_a_worker_frozen_during_a_scan_scans_again_immediately(monkeypatch):
 
 
 def test_a_new_key_is_found_without_waiting_for_a_slow_scan(monkeypatch):
-    monkeypatch.setattr("django_dhara.limits.claim_planner.WOKEN_RATIO", 1000)
+    monkeypatch.setattr("django_dhara.limits.claim_planner.WAKE_UP_RATIO", 1000)
     enqueue_many([sync.bind("full")] * 2)
     taker = LimitClaimer(QueueSelection("default"), 1000)
     taken(taker=taker)
@@ -425,7 +425,7 @@ def plain(a): ...
         (lambda: task(limits=Limit(1, per="b"))(plain), "per='b' is not one of the task's arguments (a)"),
         (lambda: task(limits=[Limit(1), Limit(2)])(plain), "a different name"),
         (lambda: task(limits=[Limit(1, fifo=True, name=name) for name in "ab"])(plain), "only one"),
-        (lambda: task(limits=[Limit(1, name=name * 255) for name in "abcde"])(plain), "too long in total"),
+        (lambda: task(limits=[Limit(1, name=name * 255) for name in "abcde"])(plain), "limits are too long"),
         (lambda: limits.set("pfd", 1), "'pfd' is not the name of a limit. Known limits: api,"),
         (lambda: limits.set("pdf", 1, key=7), "Cannot use key=7"),
         (lambda: limits.pause(sync, key=7), "Pass a limit"),

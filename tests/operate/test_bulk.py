@@ -68,7 +68,7 @@ def test_arguments_are_checked_before_it_begins(db):
 @pytest.mark.parametrize("window", [3, 1000])
 def test_all_that_match_are_changed_once_in_batches(db, monkeypatch, gather, window):
     for module in (results, sources):
-        monkeypatch.setattr(module, "GATHER", gather)
+        monkeypatch.setattr(module, "MAX_SMALL_SOURCE_ROWS", gather)
     monkeypatch.setattr(results, "WINDOWS", (window,))
     dead, others = many(30), [*many(5, queue="other"), *many(3, State.COMPLETED)]
     change = bulk.create("default", "revive", parse("state:dead queue:default"))

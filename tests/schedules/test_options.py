@@ -65,7 +65,7 @@ def test_accepts_the_usual_spellings_of_a_cron_line(line, slot):
         *((line, "day of month (1-31)") for line in ("0 3 30 2 *", "0 3 32 * *", "0 3 */31 * MON#2")),
         *((line, "@daily") for line in ("@reboot", "@every 5m", "@")),
         *(
-            (line, "a line such as '0 3 * * *'")
+            (line, "an expression such as '0 3 * * *'")
             for line in (None, 5, ("0", "3"), b"0 3 * * *", timedelta(hours=1), Crontab())
         ),
     ],

@@ -55,7 +55,7 @@ PLANS = [
 
 
 NUMBER = 200_000
-#: The most rows that one statement may read. It allows for a window, twice `GATHER`, and a margin.
+#: The most rows that one statement may read. It allows for a window, twice `MAX_SMALL_SOURCE_ROWS`, and a margin.
 ROWS = 12_000
 
 
@@ -69,7 +69,7 @@ def run(statement, parameters=None):
 def small_bounds(monkeypatch):
     monkeypatch.setattr(results, "WINDOWS", (5_000, 500))
     for module in (results, sources):
-        monkeypatch.setattr(module, "GATHER", 5_000)
+        monkeypatch.setattr(module, "MAX_SMALL_SOURCE_ROWS", 5_000)
 
 
 @pytest.mark.timeout(600)

@@ -338,8 +338,8 @@ def test_all_pages_together_equal_a_full_scan(everything_of_the_shop, asked, siz
         for module in (results, sources):
             patch.setattr(module, "TIMEOUT_SECONDS", 60.0)  # a busy machine can stall for a second
         for gather in (3, 1000):
-            patch.setattr(sources, "GATHER", gather)
-            patch.setattr(results, "GATHER", gather)
+            patch.setattr(sources, "MAX_SMALL_SOURCE_ROWS", gather)
+            patch.setattr(results, "MAX_SMALL_SOURCE_ROWS", gather)
             seen, cursors, cursor = [], [""], ""
             while True:
                 page = search.page("default", asked, cursor=cursor, size=size, now=NOW_IN_SHOP)

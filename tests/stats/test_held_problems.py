@@ -49,7 +49,7 @@ def test_held_tasks_are_reported_with_their_first_blocking_cause():
     Task.objects.update(run_at=ago(4000))
     assert list(told()) == ["line_behind"]
     pause("default")
-    assert told() == {"paused": "Queue default is paused, and tasks under limits are waiting."}
+    assert told() == {"paused": "Queue default is paused, and tasks with limits are waiting."}
 
 
 @pytest.mark.parametrize(("what", "name"), [(API, "api"), (call, call.module_path)])

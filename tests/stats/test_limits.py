@@ -80,7 +80,7 @@ def test_the_code_wins_over_a_rule_that_no_worker_has():
 
 
 def test_many_keys_of_one_function_do_not_hide_another_functions_backlog(monkeypatch):
-    for name, most in {"FEW_LINES": 4, "MANY_LINES": 6, "COUNT_LIMIT": 8}.items():
+    for name, most in {"MAX_SUMMARY_LINES": 4, "MAX_DETAIL_LINES": 6, "COUNT_LIMIT": 8}.items():
         monkeypatch.setattr(limit_backlog, name, most)
     enqueue_many([*(book.bind(account, 0) for account in range(20)), render.bind()])
     assert (seen("ledger").whole.waiting[:2], seen("pdf").whole.waiting[:2]) == ((8, True), (1, False))

@@ -451,7 +451,7 @@ def test_attention_items_are_ordered_by_urgency(db):
         ("suspects", "notice"), ("retries", "notice"),
     ]  # fmt: skip
     said = " ".join(strip_isolates(item.sentence) for item in found.attention)
-    assert "Queue email is behind: 60 ready, the oldest for 3 min; the wait is growing." in said
+    assert "Queue email is behind: 60 ready, the oldest waiting for 3 min; the wait is growing." in said
     assert "Queue reports is paused, and 14 tasks are waiting." in said
     assert "12 tasks died in the last hour and are still dead: shop.orders.tasks.charge_card 12." in said
     assert "1 worker is late and has sent no heartbeat for longer than its lease: box6-77." in said
@@ -575,5 +575,11 @@ def test_current_failures_are_listed_first_and_recovered_functions_are_notices(d
     a_minute(1, function="rare", failed=2)
     found = told_of_failures(stats.RANGES["1h"])
     assert [sentence.split()[0] for _level, sentence in found] == ["rare", "now", "silent", "over"]
-    assert found[2] == ("harm", "silent failed: 50 of 50 runs (100%) in the last hour, 0 of 0 in the last 5 minutes.")
-    assert found[3] == ("notice", "over failed: 90 of 122 runs (74%) in the last hour, 0 of 30 in the last 5 minutes.")
+    assert found[2] == (
+        "harm",
+        "silent failed in 50 of 50 runs (100%) in the last hour. Failed runs in the last 5 minutes: 0 of 0.",
+    )
+    assert found[3] == (
+        "notice",
+        "over failed in 90 of 122 runs (74%) in the last hour. Failed runs in the last 5 minutes: 0 of 30.",
+    )
