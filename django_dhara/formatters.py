@@ -58,7 +58,7 @@ class LineFormatter(logging.Formatter):
         cached_text, record.exc_text = (
             record.exc_text,
             None,
-        )  # another handler's formatter may have cached its text here
+        )  # the record may hold traceback text that another handler's formatter cached
         try:
             return super().format(record)
         finally:
@@ -66,7 +66,7 @@ class LineFormatter(logging.Formatter):
 
 
 _RUN_EVENTS = frozenset({"task.completed", "task.dead", "task.canceled", "task.rescued", "run.failed", "run.ended"})
-#: The words for each value of the field `outcome`.
+#: The phrase to print for each value of the `outcome` field.
 _OUTCOMES = {
     "complete": "finished",
     "fail": "failed",
@@ -81,7 +81,10 @@ _OUTCOMES = {
 
 
 def _describe_run(fields: dict[str, Any], *, has_traceback: bool) -> str:
-    """Describe the end of a run: "PENDING   shop.tasks.ship failed after 120 ms on attempt 1: OSError ... [id]"."""
+    """Describe a finished run.
+
+    For example: "PENDING   shop.tasks.ship failed after 120 ms on attempt 1: OSError ... [id]".
+    """
     text = f"{fields['state']:9} {fields['function']} {_OUTCOMES[fields['outcome']]}"
     if "duration" in fields:
         text += f" after {_format_seconds(fields['duration'])}"

@@ -46,7 +46,10 @@ class ProbeCache:
         self._results: dict[WorkerFilter | None, tuple[float, list[CheckResult]]] = {}
 
     def get(self, wanted: WorkerFilter | None, look: Callable[[], list[CheckResult]]) -> list[CheckResult]:
-        """Return the cached results for a worker filter (`wanted`). If they are stale, call `look` to refresh them."""
+        """Return the cached results for the worker filter `wanted`.
+
+        If they are stale, call the `look` callback to run the checks again.
+        """
         if not self._lock.acquire(timeout=STATEMENT_SECONDS):
             return [CheckResult("probe", False, "a previous probe is still waiting for the database to respond")]
         try:

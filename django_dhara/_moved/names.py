@@ -623,6 +623,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "held_tasks": "check_held_tasks",
     },
     "doctor.queues": {
+        "DEAD_GROWING": "DEAD_TASK_SPIKE",
         "abandoned_runs": "check_abandoned_runs",
         "backlog": "check_backlog",
         "dead_letters": "check_dead_letters",
@@ -656,6 +657,9 @@ RENAMED: dict[str, dict[str, str]] = {
         "tables": "check_table_properties",
     },
     "doctor.server": {
+        "NO_IDLE_LIMIT": "NO_IDLE_TIMEOUT",
+        "FEW_CONNECTIONS": "TOO_FEW_CONNECTIONS",
+        "ENDS_SESSIONS": "SESSION_TIMEOUT",
         "ASYNCHRONOUS": "ASYNC_COMMIT",
         "DEAF": "NO_NOTIFICATIONS",
         "MAY_NOT_LOOK": "SESSIONS_HIDDEN",
@@ -676,6 +680,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "wake_ups": "check_notifications",
     },
     "doctor.upkeep": {
+        "OLD_IDS": "WRAPAROUND_RISK",
         "dead_rows": "check_dead_rows",
         "locks": "check_locks",
         "prepared_transactions": "check_prepared_transactions",

@@ -28,7 +28,7 @@ from django_dhara.tasks import Task, registry
 from django_dhara.tasks.arguments import bind_arguments
 
 _KEYWORD_KINDS = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
-#: A schedule's start or end this close to the current time was probably computed with `now()` at import time.
+#: If a schedule's start or end is this close to the current time, it was probably computed with `now()` at import time.
 _RECENT_WINDOW = timedelta(minutes=2)
 
 
@@ -41,8 +41,8 @@ def check_declared() -> Iterator[CheckMessage]:
     except Exception as error:  # noqa: BLE001 - importing a module can raise any exception
         yield Warning(
             f"Tasks, schedules and subscribers may be missing: {' '.join(str(error).split())}",
-            hint="Fix the error in the module, or its name in DHARA['TASK_MODULES']. Until then, workers cannot run "
-            "its tasks.",
+            hint="Fix the error in the module, or correct its name in DHARA['TASK_MODULES']. Until then, workers "
+            "cannot run its tasks.",
             id="dhara.W015",
         )
         return
@@ -68,7 +68,7 @@ def _check_commands() -> Iterator[tuple[str, CheckMessage]]:
             declaration.check((), {}, is_complete=not declaration.takes_arguments)
         except Exception as error:  # noqa: BLE001 - importing a command can raise any exception
             reason = error if isinstance(error, ArgumentsError) else f"{type(error).__name__}: {error}"
-            hint = "Check the name and the arguments in command(), and that the command's app is in INSTALLED_APPS."
+            hint = "Check the name and arguments passed to command(). The command's app must be in INSTALLED_APPS."
             yield name, Error(f"The task {name!r} cannot run: {reason}", hint=hint, id="dhara.E017")
 
 
@@ -148,12 +148,12 @@ def _check_limits() -> Iterator[CheckMessage]:
 
     They may use different names for the key argument, so only the presence of `per` is compared.
     """
-    uses: dict[tuple[str, str], dict[Rule, str]] = {}
+    limit_uses: dict[tuple[str, str], dict[Rule, str]] = {}
     for path, task in sorted(registry.limited.items()):
         for limit in task.limits:
             rule = make_rule(limit)._replace(per="key" if limit.per else "")
-            uses.setdefault((task.backend, limit.name), {}).setdefault(rule, f"{path} has {limit!r}")
-    for (_, name), rules in uses.items():
+            limit_uses.setdefault((task.backend, limit.name), {}).setdefault(rule, f"{path} has {limit!r}")
+    for (_, name), rules in limit_uses.items():
         if len(rules) > 1:
             yield Error(
                 f"The limit {name!r} has conflicting definitions: {', '.join(rules.values())}.",
@@ -189,9 +189,9 @@ def _check_follower_options() -> Iterator[CheckMessage]:
     followers = {name: task for task_group in registry.followers.values() for name, task in task_group.items()}
     dhara_aliases = {backend.alias for backend in task_backends.all() if isinstance(backend, QueueBackend)}
     for name, follower in sorted(followers.items()):
-        if follower.backend in dhara_aliases and (ignored := ignored_options(follower)):
+        if follower.backend in dhara_aliases and (ignored_names := ignored_options(follower)):
             yield Warning(
-                f"{name} subscribes to the end of a task, so it is enqueued without {' and '.join(ignored)}.",
+                f"{name} subscribes to the end of a task, so it is enqueued without {' and '.join(ignored_names)}.",
                 hint="The subscriber is enqueued once for each task that ends. Remove the option, or move it to "
                 "a second task that the subscriber enqueues.",
                 id="dhara.W018",
@@ -212,23 +212,26 @@ def _check_loops() -> Iterator[CheckMessage]:
 
 def _find_cycle(start: str, followers: dict[str, Any]) -> list[str]:
     """Return the shortest chain of followers that leads from `start` back to itself, or [] if there is none."""
-    chains, seen = [[start]], set[str]()
+    chains, visited_paths = [[start]], set[str]()
     for chain in chains:
         for path in followers.get(chain[-1], ()):
             if path == start:
                 return chain
-            if path not in seen:
-                seen.add(path)
+            if path not in visited_paths:
+                visited_paths.add(path)
                 chains.append([*chain, path])
     return []
 
 
 def _check_subscriber_arguments(topic: str, subscribers: list[Task]) -> Iterator[CheckMessage]:
-    """Check that each subscriber accepts the arguments that the others require, since all get the same arguments."""
-    required = {name: None for task in subscribers for name in _required_parameters(task)}
+    """Check that each subscriber accepts the arguments that the others require.
+
+    All subscribers of a topic receive the same arguments.
+    """
+    required_names = {name: None for task in subscribers for name in _required_parameters(task)}
     for subscriber in subscribers:
         try:
-            bind_arguments(subscriber, (), required)
+            bind_arguments(subscriber, (), required_names)
         except ArgumentsError as error:
             yield Error(
                 f"Cannot publish to topic {topic!r}, because its subscribers have incompatible signatures: {error}",

@@ -51,7 +51,7 @@ _IMPORT_PATH_SETTINGS = ("redact",)
 
 
 def install() -> None:
-    """Register the checks. Also import Django's own task checks, which otherwise only the admin would load."""
+    """Register the system checks, and import Django's own task checks, which only the admin would load otherwise."""
     register(check_project)
     register(check_databases, Tags.database)
     if _has_tasks_api():
@@ -90,17 +90,17 @@ def _check_backend_keys(backend: DharaBackend) -> Iterator[CheckMessage]:
 
 
 def _check_queues(backend: DharaBackend) -> Iterator[CheckMessage]:
-    where = f"TASKS[{backend.alias!r}]['QUEUES']"
+    setting_path = f"TASKS[{backend.alias!r}]['QUEUES']"
     queues = backend.params.get("QUEUES", [])
     hint = "Use a list of names such as ['default', 'email'], or [] to allow any name."
     if not isinstance(queues, (list, tuple, set, frozenset)):
-        message = f"{where} must be a list of strings, not {type(queues).__name__}."
+        message = f"{setting_path} must be a list of strings, not {type(queues).__name__}."
         yield Error(message, hint=hint, id="dhara.E006")
         return
     for name in queues:
         reason = _queue_name_error(name)
         if reason:
-            yield Error(f"{where}: {reason}.", hint=hint, id="dhara.E006")
+            yield Error(f"{setting_path}: {reason}.", hint=hint, id="dhara.E006")
 
 
 def _check_hooks(backend: DharaBackend) -> Iterator[CheckMessage]:
@@ -131,40 +131,40 @@ def _option_hint(problem: conf.Problem) -> str:
 
 
 def _check_database(backend: DharaBackend, database: str) -> Iterator[CheckMessage]:
-    where = f"TASKS[{backend.alias!r}]['OPTIONS']['DATABASE']"
+    setting_path = f"TASKS[{backend.alias!r}]['OPTIONS']['DATABASE']"
     if database not in connections:
         matches = get_close_matches(database, list(connections), 1)
-        known = ", ".join(repr(alias) for alias in connections)
-        hint = f"Did you mean {matches[0]!r}?" if matches else f"Available aliases: {known}."
-        yield Error(f"{where} is {database!r}, which is not in DATABASES.", hint=hint, id="dhara.E007")
+        known_names = ", ".join(repr(alias) for alias in connections)
+        hint = f"Did you mean {matches[0]!r}?" if matches else f"Available aliases: {known_names}."
+        yield Error(f"{setting_path} is {database!r}, which is not in DATABASES.", hint=hint, id="dhara.E007")
     elif connections[database].vendor != "postgresql":
         engine = connections[database].settings_dict["ENGINE"]
         yield Error(
             f"DATABASES[{database!r}]['ENGINE'] is {engine!r}; the queue of TASKS[{backend.alias!r}] needs PostgreSQL.",
             hint=f"Set DATABASES[{database!r}]['ENGINE'] to 'django.db.backends.postgresql', with the NAME, USER and "
             "HOST of a PostgreSQL database. To keep the queue in a separate database instead, add that to DATABASES "
-            f"and set {where} to its alias.",
+            f"and set {setting_path} to its alias.",
             id="dhara.E008",
         )
     else:
-        yield from _check_routers(where, database)
+        yield from _check_routers(setting_path, database)
         yield from _check_isolation(backend.alias, database)
 
 
-def _check_routers(where: str, database: str) -> Iterator[CheckMessage]:
+def _check_routers(setting_path: str, database: str) -> Iterator[CheckMessage]:
     from django_dhara.models import Task
 
     routed_database = router.db_for_write(Task)
     if routed_database != database:
         yield Warning(
-            f"{where} is {database!r}, but the database routers send the app 'dhara' to {routed_database!r}.",
+            f"{setting_path} is {database!r}, but the database routers send the app 'dhara' to {routed_database!r}.",
             hint=f"django_dhara always uses {database!r}, but the admin and your own queries follow the router. Make "
             f"db_for_read and db_for_write return {database!r} for the app label 'dhara'.",
             id="dhara.W008",
         )
     if not router.allow_migrate_model(database, Task):
         yield Warning(
-            f"{where} is {database!r}, but a database router does not let `migrate` create the tables there.",
+            f"{setting_path} is {database!r}, but a database router prevents `migrate` from creating the tables there.",
             hint="Make allow_migrate return True or None for this database and the app label 'dhara'.",
             id="dhara.W009",
         )
@@ -172,19 +172,19 @@ def _check_routers(where: str, database: str) -> Iterator[CheckMessage]:
 
 def _check_isolation(alias: str, database: str) -> Iterator[CheckMessage]:
     level = connections[database].settings_dict["OPTIONS"].get("isolation_level")
-    # Other types can be ignored here, because Django rejects invalid isolation levels when it connects.
+    # Values of other types can be ignored here, because Django rejects invalid isolation levels when it connects.
     if isinstance(level, int) and level > IsolationLevel.READ_COMMITTED:
         yield from _check_atomic_functions(alias, f"DATABASES[{database!r}]['OPTIONS']['isolation_level']")
 
 
-def _check_atomic_functions(alias: str, where: str) -> Iterator[CheckMessage]:
+def _check_atomic_functions(alias: str, setting_path: str) -> Iterator[CheckMessage]:
     from django_dhara.tasks import registry
 
     tasks = [task for task in map(registry.resolve, registry.paths()) if getattr(task, "atomic", False)]
     paths = [task.module_path for task in tasks if task.backend == alias]
     if paths:
         yield Error(
-            f"{where} is stricter than READ COMMITTED, but atomic=True requires READ COMMITTED. "
+            f"{setting_path} is stricter than READ COMMITTED, but atomic=True requires READ COMMITTED. "
             f"Affected tasks: {', '.join(paths)}.",
             hint="The worker renews the lease in the task's row while the function runs, so the function's "
             "transaction cannot store the outcome. Use another database alias for the data that needs this level, "
@@ -219,7 +219,7 @@ def check_project(app_configs: object = None, **kwargs: object) -> Iterator[Chec
 
 
 def _check_dhara_setting() -> Iterator[CheckMessage]:
-    """Check the keys and values of `DHARA`, and that the functions in it can be imported."""
+    """Check the keys and values of `DHARA`, and check that the functions it refers to can be imported."""
     for problem in project.find_problems():
         matches = get_close_matches(problem.option.upper(), [key.upper() for key in project.KEYS], 1)
         hint = f"Did you mean {matches[0]!r}?" if problem.kind == "unknown" and matches else _OPTIONS_DOCS_HINT
@@ -230,14 +230,17 @@ def _check_dhara_setting() -> Iterator[CheckMessage]:
             yield from _check_import_path(f"DHARA[{name.upper()!r}]", path)
 
 
-def _check_import_path(where: str, path: str) -> Iterator[CheckMessage]:
+def _check_import_path(setting_path: str, path: str) -> Iterator[CheckMessage]:
     try:
-        imported = import_string(path)
+        imported_object = import_string(path)
     except ImportError as error:
-        yield Error(f"{where} is {path!r}, which cannot be imported: {error}.", id="dhara.E012")
+        yield Error(f"{setting_path} is {path!r}, which cannot be imported: {error}.", id="dhara.E012")
         return
-    if not is_callable(imported):
-        yield Error(f"{where} is {path!r}, which must be a function, not {type(imported).__name__}.", id="dhara.E012")
+    if not is_callable(imported_object):
+        yield Error(
+            f"{setting_path} is {path!r}, which must be a function, not {type(imported_object).__name__}.",
+            id="dhara.E012",
+        )
 
 
 def _check_backport() -> Iterator[CheckMessage]:
@@ -251,9 +254,9 @@ def _check_backport() -> Iterator[CheckMessage]:
 
 
 def _check_environment() -> Iterator[CheckMessage]:
-    known = [f"DHARA_{name.upper()}" for name in conf.OPTIONS]
+    known_names = [f"DHARA_{name.upper()}" for name in conf.OPTIONS]
     for name in sorted(os.environ):
-        matches = get_close_matches(name, known, 1, cutoff=0.9) if name.startswith("DHARA_") else []
+        matches = get_close_matches(name, known_names, 1, cutoff=0.9) if name.startswith("DHARA_") else []
         if matches and matches[0] != name:
             message = f"environment variable {name} is ignored."
             yield Warning(message, hint=f"Did you mean {matches[0]}?", id="dhara.W003")
@@ -270,18 +273,18 @@ def _check_time_zone() -> Iterator[CheckMessage]:
 
 def _check_connections(database: str, concurrency: int) -> Iterator[CheckMessage]:
     connection = connections[database]
-    where = f"DATABASES[{database!r}]"
+    setting_path = f"DATABASES[{database!r}]"
     pool = connection.settings_dict["OPTIONS"].get("pool")
     if not pool and connection.settings_dict["CONN_MAX_AGE"] == 0:
         yield Warning(
-            f"{where}['CONN_MAX_AGE'] is 0: each task that uses the database spends about 5 ms connecting.",
+            f"{setting_path}['CONN_MAX_AGE'] is 0: each task that uses the database spends about 5 ms connecting.",
             hint="Set CONN_MAX_AGE (to 60, for example), or enable OPTIONS['pool'].",
             id="dhara.W006",
         )
     if pool and (size := _pool_size(pool)) < concurrency:
         yield Warning(
-            f"{where}['OPTIONS']['pool'] has {size} connections for CONCURRENCY = {concurrency} threads: tasks wait "
-            f"for a connection, and fail if they wait too long.",
+            f"{setting_path}['OPTIONS']['pool'] has {size} connections for CONCURRENCY = {concurrency} threads: "
+            "tasks wait for a connection, and fail if they wait too long.",
             hint=f'"pool": {{"min_size": 1, "max_size": {concurrency + 2}}}',
             id="dhara.W007",
         )
@@ -311,9 +314,9 @@ def check_databases(
             for check in _SERVER_CHECKS:
                 yield from check(database, server)
             if server.isolation in ("repeatable read", "serializable"):
-                where = f"default_transaction_isolation of the server of DATABASES[{database!r}]"
+                setting_name = f"default_transaction_isolation of the server of DATABASES[{database!r}]"
                 for backend in backends:
-                    yield from _check_atomic_functions(backend.alias, where)
+                    yield from _check_atomic_functions(backend.alias, setting_name)
 
 
 class ServerSettings(NamedTuple):

@@ -22,26 +22,29 @@ from django.core.checks import CheckMessage, Warning
 
 from django_dhara.tasks import discovery
 
-_PACKAGES = re.compile(r"django_dhara(?!\.contrib)|django[._]tasks")
-_DECLARATION = re.compile(r"\b(schedule|name|aliases)\s*=|\b(on|command)(\(|\s+as\b)")
-_DYNAMIC_IMPORT = re.compile(r"import_module|import_string|__import__|iter_modules|walk_packages|autodiscover")
-#: Folders that can be large, and hold no modules of the project.
+_TASK_PACKAGE_RE = re.compile(r"django_dhara(?!\.contrib)|django[._]tasks")
+_DECLARATION_RE = re.compile(r"\b(schedule|name|aliases)\s*=|\b(on|command)(\(|\s+as\b)")
+_DYNAMIC_IMPORT_RE = re.compile(r"import_module|import_string|__import__|iter_modules|walk_packages|autodiscover")
+#: Folders to skip, because they can be large and do not contain the project's Python modules.
 _DATA_FOLDERS = {"__pycache__", "locale", "media", "node_modules", "static", "templates"}
 
 
 def check_undiscovered() -> Iterator[CheckMessage]:
-    """Report each module with a declaration that neither Django's setup nor discovery imports. Discover tasks first."""
+    """Report modules that contain a declaration but are not imported by `django.setup()` or by task discovery.
+
+    Task discovery must run before this check.
+    """
     files = dict(_project_files())
-    found = {
+    declarations = {
         name: declaration
         for name, path in files.items()
         if name not in discovery.always_imported and (declaration := _first_declaration(path))
     }
-    # Discovery has run, so it does not import a module that is still missing. If a module is loaded, a view or a test
-    # may have imported it before discovery would have.
-    reachable = _reachable_modules(files) if any(name in sys.modules for name in found) else set()
-    for name in sorted(found.keys() - reachable):
-        line, kind = found[name]
+    # A module that is missing from `sys.modules` was not imported by task discovery. A module that is present may have
+    # been imported by a view or a test instead, so follow the imports to check whether discovery would also load it.
+    reachable_modules = _reachable_modules(files) if any(name in sys.modules for name in declarations) else set()
+    for name in sorted(declarations.keys() - reachable_modules):
+        line, kind = declarations[name]
         yield Warning(
             f"{name} declares {kind} on line {line}, but workers do not import this module when they look for tasks.",
             hint=f"Add {name!r} to DHARA['TASK_MODULES'], or import the module in the `tasks` module of an installed "
@@ -51,22 +54,25 @@ def check_undiscovered() -> Iterator[CheckMessage]:
 
 
 def _project_files() -> Iterator[tuple[str, Path]]:
-    """Yield the name and file of each module in or beside the project's own apps and settings."""
+    """Yield the name and path of each module in the folders that contain the project's apps and settings."""
     app_names = {app.name for app in apps.get_app_configs() if app.name.partition(".")[0] != "django_dhara"}
-    own = {*app_names, getattr(settings, "SETTINGS_MODULE", None) or ""} - {""}
-    packages = {".".join(name.split(".")[: end + 1]) for name in own for end in range(name.count(".") + 1)}
+    project_modules = {*app_names, getattr(settings, "SETTINGS_MODULE", None) or ""} - {""}
+    packages = {
+        ".".join(name.split(".")[: depth + 1]) for name in project_modules for depth in range(name.count(".") + 1)
+    }
     folders = {folder for name in packages if "." not in name for folder in _import_folders(name)}
-    seen = set()
-    # If one folder on `sys.path` is inside another, a file has two names. The inner folder has the one that is in use.
+    seen_paths = set()
+    # If one folder on `sys.path` is inside another, a file has two possible module names. Scan the inner folder first,
+    # because the name relative to that folder is the one in use.
     for folder in sorted(folders, reverse=True):
         for name, path in _walk(folder, "", packages):
-            if path not in seen:
-                seen.add(path)
+            if path not in seen_paths:
+                seen_paths.add(path)
                 yield name, path
 
 
 def _import_folders(name: str) -> list[Path]:
-    """Return the folders from which a top-level module was imported, unless it is an installed library."""
+    """Return the folders from which a top-level module was imported, excluding the folders of installed libraries."""
     module = sys.modules.get(name)
     locations = getattr(module, "__path__", None) or [getattr(module, "__file__", None)]
     folders = [Path(location).parent for location in locations if location]
@@ -74,13 +80,16 @@ def _import_folders(name: str) -> list[Path]:
 
 
 def _walk(folder: Path, prefix: str, packages: set[str]) -> Iterator[tuple[str, Path]]:
-    """Yield the modules in a folder. `packages` has the installed apps, the settings, and the packages around them."""
+    """Yield the name and path of each module in a folder, recursively.
+
+    `packages` contains the names of the installed apps, the settings module, and their parent packages.
+    """
     try:
         entries = {entry.name: entry for entry in os.scandir(folder)}
     except OSError:
-        return  # Python cannot import from this folder either
+        return  # Python cannot import from an unreadable folder either
     package = prefix.removesuffix(".")
-    if package and package not in packages and _is_foreign(package, set(entries)):
+    if package and package not in packages and _is_outside_project(package, set(entries)):
         return
     for filename, entry in entries.items():
         stem = filename.removesuffix(".py")
@@ -92,8 +101,12 @@ def _walk(folder: Path, prefix: str, packages: set[str]) -> Iterator[tuple[str, 
             yield from _walk(folder / filename, f"{prefix}{stem}.", packages)
 
 
-def _is_foreign(package: str, filenames: set[str]) -> bool:
-    """Whether a folder is an app that is not installed, another project, a virtual environment, or not a package."""
+def _is_outside_project(package: str, filenames: set[str]) -> bool:
+    """Return whether a folder should be skipped because it is not part of the project's code.
+
+    This applies to apps that are not installed, other projects, virtual environments, and folders that are not
+    packages.
+    """
     if package == "django_dhara" or not filenames.isdisjoint({"apps.py", "manage.py", "pyvenv.cfg"}):
         return True
     if apps.get_containing_app_config(package):
@@ -104,10 +117,14 @@ def _is_foreign(package: str, filenames: set[str]) -> bool:
 def _first_declaration(path: Path) -> tuple[int, str] | None:
     """Return the line and a description of the first declaration that works only if workers import the file."""
     source = _read(path)
-    nodes = list(_run_on_import(_parse(source))) if _PACKAGES.search(source) and _DECLARATION.search(source) else []
-    imported = _imported_names(nodes)
+    nodes = (
+        list(_import_time_nodes(_parse(source)))
+        if _TASK_PACKAGE_RE.search(source) and _DECLARATION_RE.search(source)
+        else []
+    )
+    imported_names = _imported_names(nodes)
     for node in nodes:
-        if isinstance(node, ast.Call) and (kind := _describe(node, imported)):
+        if isinstance(node, ast.Call) and (kind := _describe_declaration(node, imported_names)):
             return node.lineno, kind
     return None
 
@@ -116,18 +133,18 @@ def _read(path: Path) -> str:
     try:
         return path.read_text(encoding="utf-8-sig", errors="replace")
     except OSError:
-        return ""  # Python cannot import the file either
+        return ""  # Python cannot import an unreadable file either
 
 
 def _parse(source: str) -> ast.Module:
-    """Parse a file. Errors and warnings in it are left for Python to report when the file is imported."""
+    """Parse source code, ignoring errors and warnings. Python reports them when the module is imported."""
     with suppress(SyntaxError, ValueError, RecursionError), warnings.catch_warnings(action="ignore"):
         return ast.parse(source)
     return ast.Module([], [])
 
 
-def _run_on_import(tree: ast.AST) -> Iterator[ast.AST]:
-    """Yield the nodes that an import of the module runs, in order."""
+def _import_time_nodes(tree: ast.AST) -> Iterator[ast.AST]:
+    """Yield the AST nodes that are executed when the module is imported, in order."""
     stack = [tree]
     while stack:
         node = stack.pop()
@@ -155,13 +172,13 @@ def _imported_names(nodes: list[ast.AST]) -> dict[str, str]:
     return names
 
 
-def _describe(call: ast.Call, imported: dict[str, str]) -> str | None:
-    first, dot, rest = ast.unparse(call.func).partition(".")
-    path = imported.get(first, first) + dot + rest
-    if not _PACKAGES.match(path):
+def _describe_declaration(call: ast.Call, imported_names: dict[str, str]) -> str | None:
+    first_name, dot, attribute_path = ast.unparse(call.func).partition(".")
+    path = imported_names.get(first_name, first_name) + dot + attribute_path
+    if not _TASK_PACKAGE_RE.match(path):
         return None
     function = path.rpartition(".")[2]
-    options = {each.arg for each in call.keywords if ast.unparse(each.value) not in ("None", "()", "[]")}
+    options = {keyword.arg for keyword in call.keywords if ast.unparse(keyword.value) not in ("None", "()", "[]")}
     if function in ("task", "command") and "schedule" in options:
         return "a schedule"
     if function == "task" and options & {"name", "aliases"}:
@@ -170,34 +187,36 @@ def _describe(call: ast.Call, imported: dict[str, str]) -> str | None:
 
 
 def _reachable_modules(files: dict[str, Path]) -> set[str]:
-    """Return the loaded modules of the project that can be reached from the roots of discovery by following imports."""
-    loaded = files.keys() & set(sys.modules)
-    reached: set[str] = set()
+    """Return the project's loaded modules that task discovery imports, either directly or indirectly."""
+    loaded_modules = files.keys() & set(sys.modules)
+    visited_modules: set[str] = set()
     names = list(discovery.roots)
     while names:
         name = names.pop()
-        if name and name not in reached:
-            reached.add(name)
+        if name and name not in visited_modules:
+            visited_modules.add(name)
             names.append(name.rpartition(".")[0])
-            names.extend(_imports_of(name, files[name], loaded) if name in loaded else ())
-    return reached & loaded
+            names.extend(_imported_paths(name, files[name], loaded_modules) if name in loaded_modules else ())
+    return visited_modules & loaded_modules
 
 
-def _imports_of(name: str, path: Path, loaded: set[str]) -> Iterator[str]:
+def _imported_paths(name: str, path: Path, loaded_modules: set[str]) -> Iterator[str]:
     """Yield the dotted paths that a module imports.
 
-    If the module computes the names of its imports, assume that it imports each module that it names in a string. If it
-    is a package, assume that it imports all its submodules too.
+    If the module uses dynamic imports, assume that it imports every module whose name appears in one of its string
+    literals and, if it is a package, all of its submodules.
     """
     source, is_package = _read(path), path.name == "__init__.py"
     tree, package = _parse(source), name if is_package else name.rpartition(".")[0]
-    for node in _run_on_import(tree):
-        for imported in _imported_names([node]).values():
-            with suppress(ImportError):  # a relative import that leaves the top-level package
-                yield resolve_name(imported, package)
-    if _DYNAMIC_IMPORT.search(source):
+    for node in _import_time_nodes(tree):
+        for import_path in _imported_names([node]).values():
+            with suppress(ImportError):  # raised if a relative import goes beyond the top-level package
+                yield resolve_name(import_path, package)
+    if _DYNAMIC_IMPORT_RE.search(source):
         strings = {node.value for node in ast.walk(tree) if isinstance(node, ast.Constant)}
-        for other in loaded:
-            is_named = not strings.isdisjoint({other, other.rpartition(".")[2], other.removeprefix(package)})
-            if is_named or (is_package and other.startswith(f"{name}.")):
-                yield other
+        for module_name in loaded_modules:
+            is_named = not strings.isdisjoint(
+                {module_name, module_name.rpartition(".")[2], module_name.removeprefix(package)}
+            )
+            if is_named or (is_package and module_name.startswith(f"{name}.")):
+                yield module_name

@@ -54,16 +54,16 @@ class Options:
     #: How long a lease on a running task lasts unless it is renewed. If a worker dies, its tasks can be rescued after
     #: this time.
     lease_seconds: float = number_field(30.0, at_least=0.5, at_most=3600)
-    #: How often a worker rescues the tasks of runs whose lease has expired, cancels expired tasks, and releases any
-    #: tasks in flows that are still held although they have nothing left to wait for.
+    #: How often a worker rescues tasks whose lease has expired and cancels expired tasks. At the same interval, it
+    #: releases any tasks in flows that are still held even though they have nothing left to wait for.
     sweep_seconds: float = number_field(5.0, at_least=0.1, at_most=3600)
     #: How often an idle worker polls for tasks. If a notification is lost, its task waits at most this long.
     poll_seconds: float = number_field(1.0, at_least=0.01, at_most=3600)
     #: How long a stopping worker waits for running functions. Keep it below your supervisor's grace period, which is
     #: often 30 s.
     drain_seconds: float = number_field(25.0, at_least=0, at_most=86_400)
-    #: How long a canceled function in a child process has to clean up after CancelledError is raised in it. After that,
-    #: the process is killed.
+    #: How long a canceled function that runs in a child process is given to clean up after it receives CancelledError.
+    #: After that, the process is killed.
     cancel_seconds: float = number_field(5.0, at_least=0, at_most=86_400)
 
     #: Number of failed runs after which a task is marked DEAD. A lost run (one whose worker died or lost its lease)
@@ -83,8 +83,8 @@ class Options:
     backoff_cap_seconds: float = number_field(300.0, at_least=0.001, at_most=31 * _DAY)
     #: How long a run may take before it counts as failed.
     timeout_seconds: float = number_field(3600.0, at_least=0.1, at_most=31 * _DAY)
-    #: Number of timed-out functions that may keep running on threads. If there are more, the worker drains and exits
-    #: with code 1.
+    #: Maximum number of timed-out functions that may keep running on threads. If this is exceeded, the worker drains
+    #: and exits with code 1.
     max_abandoned: int = number_field(10, at_least=1, at_most=1000)
 
     #: Maximum size of a task's arguments, as JSON. Store larger data in a file or a row, and pass its key.
@@ -103,8 +103,8 @@ class Options:
     retain_canceled_seconds: float = number_field(7 * _DAY, at_least=0, at_most=36_500 * _DAY)
     #: How long DEAD tasks are kept. Until then they can be revived.
     retain_dead_seconds: float = number_field(90 * _DAY, at_least=0, at_most=36_500 * _DAY)
-    #: Minimum time to keep a finished task that has an idempotency key. Until then, a repeated enqueue returns that
-    #: task.
+    #: Minimum time to keep a finished task that has an idempotency key. During this time, enqueuing with the same key
+    #: returns the existing task.
     retain_keyed_seconds: float = number_field(7 * _DAY, at_least=0, at_most=36_500 * _DAY)
     #: How often a worker deletes old rows.
     prune_seconds: float = number_field(60.0, at_least=1, at_most=86_400)
@@ -113,11 +113,11 @@ class Options:
     #: disk flush, but a task that has just started when the server crashes may also run on another worker; see
     #: [Database](../database.md#slow-disks).
     durable_claims: bool = True
-    #: Use a prepared statement for enqueues on persistent connections, except through a pooler. Leave this off if
-    #: anything runs DISCARD ALL on Django's connections.
+    #: Use a prepared statement to enqueue tasks on persistent connections, unless they go through a pooler. Leave this
+    #: off if anything runs DISCARD ALL on Django's connections.
     prepared_enqueues: bool = False
 
-    #: Wake workers with NOTIFY when an enqueue commits. Without it, workers find tasks by polling.
+    #: Wake workers with NOTIFY when a newly enqueued task is committed. If this is off, workers find tasks by polling.
     notify: bool = True
     #: A connection string for LISTEN that bypasses a transaction pooler. If empty, the settings in DATABASES are used.
     listen_dsn: str = ""
@@ -140,7 +140,10 @@ class Options:
 
     @property
     def deadline_seconds(self) -> float:
-        """The timeout for each query in the control loop: under a third of the lease, to allow for two retries."""
+        """The timeout for each query in the worker's control loop.
+
+        It is less than a third of the lease duration, which leaves time for two retries.
+        """
         return min(self.lease_seconds * 0.3, 10.0)
 
 
@@ -204,7 +207,10 @@ def _find_conflicts(alias: str, values: Mapping[str, Any]) -> Iterator[Problem]:
 
 
 def read_with_fallbacks(alias: str, given: object, environ: Mapping[str, str] | None = None) -> Options:
-    """Read the OPTIONS dict `given` for the system checks, using the default in place of each invalid value."""
+    """Read the options for the system checks, replacing each invalid value with its default.
+
+    `given` is the backend's OPTIONS dict.
+    """
     values = _defaults()
     for name, _, raw in _iter_raw_values(alias, given if isinstance(given, Mapping) else {}, environ, {}):
         with suppress(ValueError):
@@ -238,7 +244,10 @@ def get_env(name: str, environ: Mapping[str, str] | None = None) -> str:
 
 
 def short_repr(raw: Any) -> str:
-    """Format a value for an error message, truncating long ones. Python cannot print integers of over 4,300 digits."""
+    """Format a value for an error message, truncating it if it is long.
+
+    This also handles integers of more than 4,300 digits, which Python refuses to convert to a string.
+    """
     try:
         text = repr(raw)
     except ValueError:

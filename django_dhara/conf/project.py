@@ -74,7 +74,7 @@ class ProjectSettings:
     api_max_body_bytes: int = number_field(2_500_000, at_least=1000, at_most=100_000_000)
     #: The maximum number of tasks in one bulk request to the API.
     api_max_bulk: int = number_field(1000, at_least=1, at_most=10_000)
-    #: The timeout for each database query that the API runs. If it is exceeded, the API responds with status 503.
+    #: The timeout for each database query made by the API. If a query times out, the API responds with status 503.
     api_statement_seconds: float = number_field(3.0, at_least=0.1, at_most=60)
     #: Number of invalid tokens that one IP address may send per minute; 0 means no limit. After that, all its tokens
     #: are refused until the minute is over. The counts are kept in Django's default cache, so with a local-memory cache
@@ -120,11 +120,11 @@ def read() -> ProjectSettings:
 
 def find_problems() -> Iterator[Problem]:
     """Yield the errors in the `DHARA` setting."""
-    configured = getattr(settings, "DHARA", {})
-    if not isinstance(configured, Mapping):
-        yield Problem("shape", "", "DHARA", f"must be a dict, not {type(configured).__name__}.")
+    dhara_setting = getattr(settings, "DHARA", {})
+    if not isinstance(dhara_setting, Mapping):
+        yield Problem("shape", "", "DHARA", f"must be a dict, not {type(dhara_setting).__name__}.")
         return
-    for key, raw in configured.items():
+    for key, raw in dhara_setting.items():
         where = f"DHARA[{key!r}]"
         if _setting_name(key) is None:
             yield Problem("unknown", str(key), where, "is not a setting of django_dhara.")
@@ -163,5 +163,5 @@ def _setting_name(key: object) -> str | None:
 
 
 def _raw_settings() -> Mapping[Any, Any]:
-    configured = getattr(settings, "DHARA", {})
-    return configured if isinstance(configured, Mapping) else {}
+    dhara_setting = getattr(settings, "DHARA", {})
+    return dhara_setting if isinstance(dhara_setting, Mapping) else {}

@@ -1,4 +1,4 @@
-"""The option `ROUTES`, which assigns a queue and a priority to functions whose names match a pattern."""
+"""The `ROUTES` option, which assigns a queue and a priority to functions whose names match a pattern."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ UNREACHABLE = ProblemType(
 CHECK_FAILED = ProblemType(
     "dhara.D002", Severity.WARNING,
     "A check could not finish",
-    "The problem that it checks for could not be ruled out. Each query is canceled after two seconds.",
+    "The check did not finish, so it may have missed a problem. Each query has a timeout of two seconds.",
     "Run the doctor again when the server is less busy.\n"
     "If the check {examination} fails every time, investigate the error shown above.",
 )  # fmt: skip
@@ -88,8 +88,8 @@ def _examine_database(db: DatabaseContext) -> Iterator[Finding]:
     try:
         yield from (dataclasses.replace(finding, database=db.database) for finding in _run_all_checks(db))
     except (Disconnected, ImproperlyConfigured, psycopg.Error) as error:
-        unreachable = UNREACHABLE.finding(" ".join(str(error).split()), database=db.database)
-        yield dataclasses.replace(unreachable, database=db.database)
+        unreachable_finding = UNREACHABLE.finding(" ".join(str(error).split()), database=db.database)
+        yield dataclasses.replace(unreachable_finding, database=db.database)
     finally:
         db.session.close()
 
@@ -109,7 +109,7 @@ def _run_all_checks(db: DatabaseContext) -> Iterator[Finding]:
 def _is_fully_migrated(db: DatabaseContext) -> bool:
     try:
         return not db.unapplied
-    except psycopg.Error:  # the migration check reports this error
+    except psycopg.Error:  # this error is reported by the migration check instead
         return False
 
 

@@ -100,7 +100,7 @@ class DatabaseContext:
         return self.execute(statement, parameters, namedtuple_row)
 
     def execute(self, statement: str, parameters: Mapping[str, Any], form: RowFactory[Any] = tuple_row) -> list[Any]:
-        """Run a query like `rows`, but with the signature of `Execute`, for code that expects that type.
+        """Run a query as `rows()` does, but with the signature of the `Execute` protocol.
 
         `form` is the psycopg row factory.
         """
@@ -134,11 +134,12 @@ class DatabaseContext:
     def unapplied(self) -> list[str]:
         """The names of unapplied migrations. Until they are applied, the tables may not match the models."""
         modules = [module.name for module in pkgutil.iter_modules(migrations.__path__)]
-        known = sorted(name for name in modules if not name.startswith("_"))  # as in Django's migration loader
-        applied = set[str]()
+        # Skip modules whose names start with an underscore, as Django's migration loader does.
+        migration_names = sorted(name for name in modules if not name.startswith("_"))
+        applied_names = set[str]()
         if self.row("SELECT to_regclass('django_migrations') IS NOT NULL AS found").found:
-            applied = {row.name for row in self.rows("SELECT name FROM django_migrations WHERE app = 'dhara'")}
-        return [name for name in known if name not in applied]
+            applied_names = {row.name for row in self.rows("SELECT name FROM django_migrations WHERE app = 'dhara'")}
+        return [name for name in migration_names if name not in applied_names]
 
     def backend_contexts(self) -> list[BackendContext]:
         """Return a context for each backend in this database."""
@@ -149,7 +150,10 @@ class DatabaseContext:
 
 
 class BackendContext:
-    """Gives checks access to one backend's waiting tasks and workers. `case` is the context of its database."""
+    """Gives checks access to one backend's waiting tasks and workers.
+
+    The `case` argument is the `DatabaseContext` of the backend's database.
+    """
 
     def __init__(self, case: DatabaseContext, backend: DharaBackend) -> None:
         self.db, self.alias, self.limits = case, backend.alias, case.limits
@@ -182,7 +186,7 @@ class BackendContext:
 
     @cached_property
     def ready_queues(self) -> dict[str, float]:
-        """A mapping from each queue with ready tasks to the number of seconds its oldest task has waited."""
+        """A mapping from each queue that has ready tasks to the number of seconds that its oldest task has waited."""
         waits: dict[str, float] = {}
         for row in self.lanes:
             if row.seconds > 0:
@@ -190,7 +194,7 @@ class BackendContext:
         return waits
 
     def late_queues(self, *, are_served: bool) -> dict[str, float]:
-        """Map each unpaused queue whose oldest ready task has waited too long to that wait time, in seconds."""
+        """Return the unpaused queues whose oldest ready task has waited too long, mapped to the wait in seconds."""
         limit = self.limits.ready_seconds
         return {
             queue: seconds for queue, seconds in sorted(self.ready_queues.items())
@@ -239,8 +243,8 @@ class BackendContext:
 
 
 _WAITING_FILTER = f"backend = %(backend)s AND {WAITING}"
-#: A CTE with the first waiting task of each queue and priority. It reads one entry of the index `dhara_task_ready` for
-#: each of them.
+#: A CTE that selects the first waiting task for each combination of queue and priority. It reads only one entry of the
+#: `dhara_task_ready` index per combination.
 LANES = f"""lane AS (
     (SELECT queue, priority, run_at FROM dhara_task WHERE {_WAITING_FILTER} ORDER BY queue, priority, run_at, id
         LIMIT 1)

@@ -100,6 +100,6 @@ def format_count(count: int, noun: str) -> str:
 
 
 def format_list(names: list[str], most: int = 5) -> str:
-    """Join the first `most` names with commas, and say how many more there are."""
-    more = f" and {len(names) - most} more" if len(names) > most else ""
-    return ", ".join(names[:most]) + more
+    """Join names with commas. If there are more than `most`, list only that many and append "and N more"."""
+    suffix = f" and {len(names) - most} more" if len(names) > most else ""
+    return ", ".join(names[:most]) + suffix

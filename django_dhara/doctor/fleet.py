@@ -1,4 +1,4 @@
-"""Checks for lost workers, mixed worker versions, clock changes, and runs that deployments interrupt."""
+"""Checks for lost workers, mixed worker versions, clock changes, and runs interrupted by deployments."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from django_dhara.tasks import registry
 NO_LIVE_WORKER = ProblemType(
     "dhara.D070", Severity.ERROR,
     "Tasks are waiting, but no worker is alive",
-    "None of this backend's tasks are being run.",
+    "None of this backend's tasks will run until a worker is started.",
     "manage.py dhara_worker --backend {backend}",
 )  # fmt: skip
 
@@ -40,12 +40,16 @@ LATE_WORKER = ProblemType(
 
 
 def check_late_workers(case: BackendContext) -> Iterator[Finding]:
-    late = [worker for worker in case.workers if worker.silent > worker.lease_seconds]
-    if late:
-        last = min(late, key=lambda worker: worker.silent)
-        names = format_list([*dict.fromkeys(worker.name for worker in late)])
-        what = f"{len(late)} in the last day ({names}), the last one {format_duration(last.silent)} ago"
-        yield LATE_WORKER.finding(what, host=last.host, workers=[str(worker.id) for worker in late])
+    overdue_workers = [worker for worker in case.workers if worker.silent > worker.lease_seconds]
+    if overdue_workers:
+        latest_worker = min(overdue_workers, key=lambda worker: worker.silent)
+        names = format_list([*dict.fromkeys(worker.name for worker in overdue_workers)])
+        silence = format_duration(latest_worker.silent)
+        count = format_count(len(overdue_workers), "worker")
+        description = f"{count} in the last day ({names}), most recently {silence} ago"
+        yield LATE_WORKER.finding(
+            description, host=latest_worker.host, workers=[str(worker.id) for worker in overdue_workers]
+        )
 
 
 HANGING_CHILDREN = ProblemType(
@@ -59,15 +63,17 @@ HANGING_CHILDREN = ProblemType(
 
 
 def check_child_processes(case: BackendContext) -> Iterator[Finding]:
-    hanging = [worker for worker in case.alive if not worker.concurrency]
-    if hanging:
-        yield HANGING_CHILDREN.finding(format_list([worker.name for worker in hanging]), host=hanging[0].host)
+    stuck_workers = [worker for worker in case.alive if not worker.concurrency]
+    if stuck_workers:
+        yield HANGING_CHILDREN.finding(
+            format_list([worker.name for worker in stuck_workers]), host=stuck_workers[0].host
+        )
 
 
 MIXED_VERSIONS = ProblemType(
     "dhara.D072", Severity.WARNING,
     "Workers are running different versions",
-    "Consecutive versions can safely run side by side during a deployment. After the deployment, this means that a "
+    "Consecutive versions can safely run side by side during a deployment. Outside a deployment, this means that a "
     "worker was not replaced.",
     "Replace the older workers: {old}.",
 )  # fmt: skip
@@ -77,13 +83,18 @@ def check_worker_versions(case: BackendContext) -> Iterator[Finding]:
     by_version: dict[str, list[Any]] = {}
     for worker in case.alive:
         by_version.setdefault(worker.version, []).append(worker)
-    # A deployment should be over once every version has had a worker running for longer than `deploy_seconds`.
+    # Versions are expected to overlap during a deployment. Report them only if each version has a worker that has been
+    # running for longer than `deploy_seconds`.
     overlap_seconds = min((max(worker.age for worker in workers) for workers in by_version.values()), default=0.0)
     if len(by_version) > 1 and overlap_seconds > case.limits.deploy_seconds:
-        ordered = sorted(by_version, key=lambda version: [int(number) for number in re.findall(r"\d+", version)])
-        counts = format_list([f"{len(by_version[version])} of {version}" for version in ordered])
-        old = [worker.name for version in ordered[:-1] for worker in by_version[version]]
-        yield MIXED_VERSIONS.finding(f"{counts}, for {format_duration(overlap_seconds)}", old=format_list(old))
+        sorted_versions = sorted(
+            by_version, key=lambda version: [int(number) for number in re.findall(r"\d+", version)]
+        )
+        counts = format_list([f"{len(by_version[version])} of {version}" for version in sorted_versions])
+        outdated_workers = [worker.name for version in sorted_versions[:-1] for worker in by_version[version]]
+        yield MIXED_VERSIONS.finding(
+            f"{counts}, for {format_duration(overlap_seconds)}", old=format_list(outdated_workers)
+        )
 
 
 CLOCK_SET_BACK = ProblemType(
@@ -112,27 +123,27 @@ LONGER_THAN_DRAIN = ProblemType(
     "A deployment interrupts any run that outlasts the drain time, and the task restarts on another worker. After "
     "MAX_INTERRUPTED interruptions, the task is marked DEAD.",
     "Raise DRAIN_SECONDS, and raise the supervisor's grace period to match.\n"
-    "Or have the function save checkpoints, or check context.stopping.",
+    "Alternatively, have the function save checkpoints or check context.stopping.",
 )  # fmt: skip
 INTERRUPTED = ProblemType(
     "dhara.D075", Severity.INFO,
     "Runs were interrupted by worker shutdowns",
     "The functions did not finish within the drain time, so their tasks were restarted on other workers.",
     "Raise DRAIN_SECONDS (currently {drain:g}), and raise the supervisor's grace period to match.\n"
-    "Or have the function save checkpoints.",
+    "Alternatively, have the function save checkpoints.",
 )  # fmt: skip
 
 
 def check_long_functions(case: BackendContext) -> Iterator[Finding]:
-    drain = case.options.drain_seconds
+    drain_seconds = case.options.drain_seconds
     slow_functions = []
     for path in registry.paths():
         task: Any = registry.known(path)
-        if task.backend == case.alias and (getattr(task, "timeout", None) or 0) > drain:
+        if task.backend == case.alias and (getattr(task, "timeout", None) or 0) > drain_seconds:
             slow_functions.append(f"{path} ({format_duration(task.timeout)})")
     if slow_functions:
         yield LONGER_THAN_DRAIN.finding(
-            f"{format_list(slow_functions)}; DRAIN_SECONDS is {drain:g}", functions=slow_functions
+            f"{format_list(slow_functions)}; DRAIN_SECONDS is {drain_seconds:g}", functions=slow_functions
         )
 
 
@@ -142,5 +153,5 @@ def check_interrupted_runs(case: BackendContext) -> Iterator[Finding]:
         WHERE start > statement_timestamp() - interval '1 day' AND backend = %(backend)s AND interrupted > 0
         GROUP BY function ORDER BY n DESC LIMIT 20""")
     if rows:
-        what = format_list([f"{row.function} {format_count(row.n, 'time')}" for row in rows])
-        yield INTERRUPTED.finding(f"in the last day {what}", drain=case.options.drain_seconds)
+        description = format_list([f"{row.function} ({format_count(row.n, 'time')})" for row in rows])
+        yield INTERRUPTED.finding(f"{description} in the last day", drain=case.options.drain_seconds)

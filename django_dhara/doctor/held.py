@@ -1,4 +1,7 @@
-"""Checks of limits and flows. They apply the same rules as the overview; see `stats/held_problems.py`."""
+"""Checks for tasks that are held by limits or flows.
+
+The queue overview uses the same rules; see `stats/held_problems.py`.
+"""
 
 from __future__ import annotations
 
@@ -66,17 +69,19 @@ def check_held_tasks(case: BackendContext) -> Iterator[Finding]:
     )
     due_queues = {backlog_entry.lane.queue for backlog_entry in summary.survey.backlogs if backlog_entry.depth.since}
     for queue in sorted((case.paused.keys() & due_queues) - case.ready_queues.keys()):
-        what = f"{queue} has been paused for {format_duration(case.paused[queue])}, and has held tasks that are due"
-        yield queues.PAUSED.finding(what, queue=queue, backend=case.alias)
+        description = (
+            f"{queue} has been paused for {format_duration(case.paused[queue])}, and has held tasks that are due"
+        )
+        yield queues.PAUSED.finding(description, queue=queue, backend=case.alias)
 
 
 def _build_finding(problem: HeldProblem, now: datetime) -> Finding:
     name, depth = problem.limit or problem.function or problem.queue, problem.depth
     seconds = (now - (depth.since or now)).total_seconds()
-    what = f"{name}, for {format_duration(seconds)}; {depth.number:,}{'+' * depth.is_capped} held"
+    description = f"{name}, for {format_duration(seconds)}; {depth.number:,}{'+' * depth.is_capped} held"
     details = {"backend": problem.backend, "queue": problem.queue, "function": problem.function, "limit": problem.limit}
     if problem.reason == "pause_forgotten":
         details["subject"] = shlex.join(["--limit" if problem.limit else "--function", name])
     return _PROBLEM_TYPES[problem.reason].finding(
-        what + f" ({problem.note})" * bool(problem.note), number=depth.number, **details
+        description + f" ({problem.note})" * bool(problem.note), number=depth.number, **details
     )

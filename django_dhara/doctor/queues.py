@@ -1,4 +1,4 @@
-"""Checks of the queues: waiting tasks, unknown functions, suspects, dead and old tasks."""
+"""Checks for waiting tasks, unknown functions, tasks that may have crashed a worker, dead tasks and old tasks."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ UNKNOWN_FUNCTION = ProblemType(
     "(docs/tasks.md#rename-or-move-a-function).\n"
     "Otherwise deploy the code that has the function, or cancel the tasks in the admin: {functions}.",
 )  # fmt: skip
-#: The functions found in a sample of waiting tasks: the first of each queue and priority, the newest, and the suspects.
+#: Selects the function names from a sample of waiting tasks. The sample consists of the first tasks of each queue and
+#: priority, the newest tasks, and the suspects (tasks that were running when a worker died).
 _SAMPLE_FUNCTIONS_SQL = f"""
 WITH RECURSIVE {LANES}
 SELECT function, count(*)::int AS n FROM (
@@ -43,7 +44,7 @@ SELECT function, count(*)::int AS n FROM (
 
 
 def check_unknown_functions(case: BackendContext) -> Iterator[Finding]:
-    unknown = {}
+    unknown_paths = {}
     held_groups = (
         claim_planner.waiting_lanes(case.db.execute, case.alias) if supports_held_tasks(case.db.execute) else {}
     )
@@ -51,10 +52,12 @@ def check_unknown_functions(case: BackendContext) -> Iterator[Finding]:
         try:
             registry.resolve(function)
         except Exception as error:  # importing a module can raise anything
-            unknown[function] = " ".join(str(error).split())
-    if unknown:
-        what = format_list([f"{path} ({reason})" for path, reason in unknown.items()])
-        yield UNKNOWN_FUNCTION.finding(f"in a sample of waiting tasks: {what}", functions=format_list(list(unknown)))
+            unknown_paths[function] = " ".join(str(error).split())
+    if unknown_paths:
+        description = format_list([f"{path} ({reason})" for path, reason in unknown_paths.items()])
+        yield UNKNOWN_FUNCTION.finding(
+            f"in a sample of waiting tasks: {description}", functions=format_list(list(unknown_paths))
+        )
 
 
 NOT_SERVED = ProblemType(
@@ -69,10 +72,10 @@ NOT_SERVED = ProblemType(
 def check_unserved_queues(case: BackendContext) -> Iterator[Finding]:
     waits = case.late_queues(are_served=False)
     if waits and case.alive:
-        what = format_list(
+        description = format_list(
             [f"{queue} (its oldest ready task has waited for {format_duration(waits[queue])})" for queue in waits]
         )
-        yield NOT_SERVED.finding(what, backend=case.alias, queues=",".join(waits))
+        yield NOT_SERVED.finding(description, backend=case.alias, queues=",".join(waits))
 
 
 PAUSED = ProblemType(
@@ -85,9 +88,9 @@ PAUSED = ProblemType(
 
 def check_paused_queues(case: BackendContext) -> Iterator[Finding]:
     for queue in sorted(case.paused.keys() & case.ready_queues.keys()):
-        paused, waits = format_duration(case.paused[queue]), format_duration(case.ready_queues[queue])
-        what = f"{queue} has been paused for {paused}, and its oldest ready task has waited for {waits}"
-        yield PAUSED.finding(what, queue=queue, backend=case.alias)
+        pause_duration, waits = format_duration(case.paused[queue]), format_duration(case.ready_queues[queue])
+        description = f"{queue} has been paused for {pause_duration}, and its oldest ready task has waited for {waits}"
+        yield PAUSED.finding(description, queue=queue, backend=case.alias)
 
 
 BACKLOG = ProblemType(
@@ -101,8 +104,8 @@ BACKLOG = ProblemType(
 
 def check_backlog(case: BackendContext) -> Iterator[Finding]:
     for queue, seconds in case.late_queues(are_served=True).items():
-        what = f"the oldest ready task of {queue} has waited for {format_duration(seconds)}"
-        yield BACKLOG.finding(what, queue=queue, seconds=seconds)
+        description = f"the oldest ready task of {queue} has waited for {format_duration(seconds)}"
+        yield BACKLOG.finding(description, queue=queue, seconds=seconds)
 
 
 SUSPECTS = ProblemType(
@@ -126,9 +129,9 @@ def check_suspects(case: BackendContext) -> Iterator[Finding]:
         yield SUSPECTS.finding(format_list([f"{row.n} of {row.function}" for row in rows]))
 
 
-DEAD_GROWING = ProblemType(
+DEAD_TASK_SPIKE = ProblemType(
     "dhara.D085", Severity.WARNING,
-    "Many more tasks than usual are dying",
+    "Many more tasks than usual are being marked DEAD",
     "These tasks did not complete and will not be retried automatically. The query below lists only the tasks that are "
     "still DEAD; some may have been revived in the meantime.",
     "SELECT function, error_class, count(*)\n"
@@ -146,10 +149,13 @@ def check_dead_letters(case: BackendContext) -> Iterator[Finding]:
                coalesce(sum(dead) FILTER (WHERE start <= statement_timestamp() - interval '1 hour'), 0)::int AS before
         FROM {case.aggregates}
         WHERE backend = %(backend)s AND dead > 0 AND start > statement_timestamp() - interval '25 hours'""")
-    usual = row.before / 24
-    if row.now >= case.limits.dead_count and row.now > case.limits.dead_factor * usual:
-        what = f"{row.now} deaths in the last hour, compared with {usual:.3g} per hour over the previous 24 hours"
-        yield DEAD_GROWING.finding(what, backend=case.alias, now=row.now)
+    hourly_average = row.before / 24
+    if row.now >= case.limits.dead_count and row.now > case.limits.dead_factor * hourly_average:
+        description = (
+            f"{row.now} tasks died in the last hour, "
+            f"compared with {hourly_average:.3g} per hour over the previous 24 hours"
+        )
+        yield DEAD_TASK_SPIKE.finding(description, backend=case.alias, now=row.now)
 
 
 _FAILING_REMEDY = "In the admin, read the errors of {function}. You can pause the function while you fix the cause."
@@ -174,8 +180,8 @@ def check_failing_functions(case: BackendContext) -> Iterator[Finding]:
         GROUP BY function HAVING sum(failed) > 0 ORDER BY 2 DESC LIMIT 100""")
     for row in rows:
         if level := failure_level(row.failed, row.completed):
-            what = f"{row.failed} of {row.failed + row.completed} runs of {row.function} in the last 5 minutes"
-            yield (MOSTLY_FAILING if level == "harm" else OFTEN_FAILING).finding(what, function=row.function)
+            description = f"{row.failed} of {row.failed + row.completed} runs of {row.function} in the last 5 minutes"
+            yield (MOSTLY_FAILING if level == "harm" else OFTEN_FAILING).finding(description, function=row.function)
 
 
 NOT_RESCUED = ProblemType(
@@ -235,5 +241,7 @@ def check_unpruned_tasks(case: BackendContext) -> Iterator[Finding]:
         )
         for row in rows:
             limit = format_duration(max_age - 86_400)
-            what = f"a {state.value} task is {format_duration(row.age)} old, and should have been deleted after {limit}"
-            yield NOT_PRUNED.finding(what, backend=case.alias)
+            description = (
+                f"a {state.value} task is {format_duration(row.age)} old, and should have been deleted after {limit}"
+            )
+            yield NOT_PRUNED.finding(description, backend=case.alias)

@@ -1,4 +1,4 @@
-"""Checks of schedules and topics. They apply the same rules as the overview; see `stats/schedules.py`."""
+"""Checks for schedules and topics. The queue overview uses the same rules; see `stats/schedules.py`."""
 
 from __future__ import annotations
 
@@ -49,9 +49,9 @@ _PROBLEM_TYPE_BY_CAUSE = {
 
 
 def check_late_schedules(case: BackendContext) -> Iterator[Finding]:
-    served = {case.alias} if case.claiming else set[str]()
+    served_backends = {case.alias} if case.claiming else set[str]()
     for problem in _schedule_problems(case, "late"):
-        problem_type = _PROBLEM_TYPE_BY_CAUSE[schedules.diagnose_late_schedule(problem, served)]
+        problem_type = _PROBLEM_TYPE_BY_CAUSE[schedules.diagnose_late_schedule(problem, served_backends)]
         yield problem_type.finding(
             _describe_problem(problem), function=problem.function, name=problem.name, backend=case.alias
         )
@@ -68,8 +68,8 @@ SKIPPING = ProblemType(
 
 def check_skipping_schedules(case: BackendContext) -> Iterator[Finding]:
     for problem in _schedule_problems(case, "skipping"):
-        what = f"{_describe_problem(problem)}, {problem.skipped} in a row"
-        yield SKIPPING.finding(what, function=problem.function, skipped=problem.skipped)
+        description = f"{_describe_problem(problem)}, {problem.skipped} in a row"
+        yield SKIPPING.finding(description, function=problem.function, skipped=problem.skipped)
 
 
 DEAD = ProblemType(
@@ -105,8 +105,8 @@ def _schedule_problems(context: BackendContext, reason: str) -> list[SchedulePro
 
 
 def _describe_problem(problem: ScheduleProblem) -> str:
-    more = f" and {problem.number - 1} more" if problem.number > 1 else ""
-    return f"{problem.name}{more} ({problem.function})"
+    suffix = f" and {problem.number - 1} more" if problem.number > 1 else ""
+    return f"{problem.name}{suffix} ({problem.function})"
 
 
 def _has_tables(context: BackendContext) -> bool:

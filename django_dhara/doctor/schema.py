@@ -1,4 +1,7 @@
-"""Checks for missing, invalid or extra parts of the schema. The database is compared with the models by name."""
+"""Checks for missing, invalid or extra parts of the schema.
+
+Tables, columns, indexes and constraints are matched to the models by name only.
+"""
 
 from __future__ import annotations
 
@@ -30,14 +33,16 @@ UNAPPLIED = ProblemType(
 
 
 def check_applied_migrations(case: DatabaseContext) -> Iterator[Finding]:
-    missing = case.unapplied
-    required = [name for name in missing if name <= REQUIRED_MIGRATION]
-    if required:
+    unapplied_names = case.unapplied
+    required_names = [name for name in unapplied_names if name <= REQUIRED_MIGRATION]
+    if required_names:
         yield REQUIRED_UNAPPLIED.finding(
-            f"{format_list(missing)} not applied", database=case.database, migrations=missing
+            f"{format_list(unapplied_names)} not applied", database=case.database, migrations=unapplied_names
         )
-    elif missing:
-        yield UNAPPLIED.finding(f"{format_list(missing)} not applied", database=case.database, migrations=missing)
+    elif unapplied_names:
+        yield UNAPPLIED.finding(
+            f"{format_list(unapplied_names)} not applied", database=case.database, migrations=unapplied_names
+        )
 
 
 COLUMN_MISSING = ProblemType(
@@ -75,7 +80,7 @@ def check_columns(case: DatabaseContext) -> Iterator[Finding]:
 
 
 def _format_statement(editor: Any, statement: object, values: Iterable[Any] | None = None) -> str:
-    """Format a schema editor's statement as text. The editor's own formatting would need Django's connection."""
+    """Format a schema editor's statement as SQL text, without using Django's database connection."""
     text = str(statement)
     return (text % tuple(map(editor.quote_value, values)) if values else text).replace('"', "") + ";"
 
@@ -83,7 +88,7 @@ def _format_statement(editor: Any, statement: object, values: Iterable[Any] | No
 EXTRA_COLUMN = ProblemType(
     "dhara.D036", Severity.ERROR,
     "An additional column requires a value",
-    "It is NOT NULL and has no default. django_dhara does not set it, so its inserts will fail.",
+    "The column is NOT NULL and has no default. django_dhara does not set it, so inserting rows will fail.",
     "ALTER TABLE {table}\n"
     "ALTER COLUMN {column} DROP NOT NULL;",
 )  # fmt: skip
@@ -103,7 +108,7 @@ def check_extra_columns(case: DatabaseContext) -> Iterator[Finding]:
 INDEX_MISSING = ProblemType(
     "dhara.D037", Severity.ERROR,
     "An index is missing",
-    "Statements that need it read the whole table. If it is a unique index, duplicate keys are no longer rejected.",
+    "Queries that rely on the index scan the whole table. If it is unique, duplicate keys are no longer rejected.",
     "{command}",
 )  # fmt: skip
 INDEX_INVALID = ProblemType(
@@ -134,18 +139,18 @@ ORDER BY index.relname
 
 def check_indexes(case: DatabaseContext) -> Iterator[Finding]:
     rows, editor = case.rows(_INDEXES, tables=_table_names()), connections[case.database].schema_editor()
-    existing, expected = {row.name for row in rows}, set[str]()
+    existing_names, expected_names = {row.name for row in rows}, set[str]()
     for model in _models_with_tables(case):
         for name, command in _expected_indexes(editor, model):
-            expected.add(name)
-            if name not in existing:
-                what = f"{model._meta.db_table} has no index {name}"  # noqa: SLF001
-                yield INDEX_MISSING.finding(what, name=name, command=_format_statement(editor, command))
+            expected_names.add(name)
+            if name not in existing_names:
+                description = f"{model._meta.db_table} has no index {name}"  # noqa: SLF001
+                yield INDEX_MISSING.finding(description, name=name, command=_format_statement(editor, command))
     for row in rows:
         if not row.is_valid:
-            remedy = f"{'REINDEX' if row.name in expected else 'DROP'} INDEX CONCURRENTLY {row.name};"
+            remedy = f"{'REINDEX' if row.name in expected_names else 'DROP'} INDEX CONCURRENTLY {row.name};"
             yield INDEX_INVALID.finding(f"{row.name} on {row.table} is invalid", command=remedy, name=row.name)
-        elif row.table == "dhara_task" and row.name not in expected:
+        elif row.table == "dhara_task" and row.name not in expected_names:
             yield EXTRA_INDEX.finding(row.definition, name=row.name)
 
 
@@ -177,7 +182,7 @@ CONSTRAINT_MISSING = ProblemType(
 NOT_VALID = ProblemType(
     "dhara.D042", Severity.WARNING,
     "A constraint was never validated",
-    "Older rows may violate it. Claiming or finishing a task fails if it updates such a row.",
+    "Existing rows may violate the constraint. Claiming or finishing a task fails if it updates such a row.",
     "ALTER TABLE {table}\n"
     "VALIDATE CONSTRAINT {name};",
 )  # fmt: skip
@@ -195,9 +200,9 @@ def check_constraints(case: DatabaseContext) -> Iterator[Finding]:
     for model in _models_with_tables(case):
         for constraint in model._meta.constraints:  # noqa: SLF001
             if isinstance(constraint, models.CheckConstraint) and constraint.name not in names:
-                what = f"{model._meta.db_table} has no {constraint.name}"  # noqa: SLF001
+                description = f"{model._meta.db_table} has no {constraint.name}"  # noqa: SLF001
                 yield CONSTRAINT_MISSING.finding(
-                    what, command=_format_statement(editor, constraint.create_sql(model, editor))
+                    description, command=_format_statement(editor, constraint.create_sql(model, editor))
                 )
     for row in rows:
         if not row.is_valid:
@@ -240,18 +245,22 @@ def check_storage_parameters(case: DatabaseContext) -> Iterator[Finding]:
         WHERE oid IN {_TABLE_OIDS}""",
         tables=_table_names(),
     )
-    actual = {(row.table, row.name): row.value for row in rows}
+    current_values = {(row.table, row.name): row.value for row in rows}
     for table in sorted({row.table for row in rows}):
-        if actual.get((table, "autovacuum_enabled"), "true").lower() in ("false", "off", "no", "0"):
+        if current_values.get((table, "autovacuum_enabled"), "true").lower() in ("false", "off", "no", "0"):
             yield TABLE_AUTOVACUUM.finding(f"autovacuum_enabled is off for {table}", table=table)
-        recommended = STORAGE.get(table, {})
+        recommended_values = STORAGE.get(table, {})
         to_fix = {
-            name: value for name, value in recommended.items() if float(actual.get((table, name)) or "inf") > value
+            name: value
+            for name, value in recommended_values.items()
+            if float(current_values.get((table, name)) or "inf") > value
         }
         if to_fix:
-            what = format_list([f"{name} is {actual.get((table, name)) or 'not set'}" for name in to_fix])
+            description = format_list(
+                [f"{name} is {current_values.get((table, name)) or 'not set'}" for name in to_fix]
+            )
             settings = ", ".join(f"{name} = {value}" for name, value in to_fix.items())
-            yield BAD_STORAGE_PARAMETERS.finding(f"{table}: {what}", table=table, wanted=settings)
+            yield BAD_STORAGE_PARAMETERS.finding(f"{table}: {description}", table=table, wanted=settings)
 
 
 UNLOGGED = ProblemType(
@@ -285,7 +294,7 @@ REFERENCED = ProblemType(
 TRIGGER = ProblemType(
     "dhara.D049", Severity.INFO,
     "The task table has a trigger",
-    "It runs for each changed task, inside statements that claim or finish about 1,000 tasks at once.",
+    "The trigger runs for each changed task, inside statements that claim or finish about 1,000 tasks at once.",
     "DROP TRIGGER {name} ON {table};\n"
     "Keep it if you need it. Otherwise, django_dhara's signals are a cheaper alternative.",
 )  # fmt: skip

@@ -46,7 +46,7 @@ TOO_OLD = ProblemType(
 END_OF_LIFE_PASSED = ProblemType(
     "dhara.D011", Severity.WARNING,
     "This version of PostgreSQL is no longer maintained",
-    "It no longer receives fixes for security or data loss bugs.",
+    "This version no longer receives fixes for security issues or for bugs that cause data loss.",
     "Upgrade the server with pg_upgrade, or follow your hosting provider's instructions.",
 )  # fmt: skip
 
@@ -102,9 +102,9 @@ def check_autovacuum(case: DatabaseContext) -> Iterator[Finding]:
 ISOLATION = ProblemType(
     "dhara.D015", Severity.WARNING,
     "The default isolation level is stricter than READ COMMITTED",
-    "Cancels, retries and enqueues with an idempotency key fail with a serialization error if they conflict with "
-    "another session, instead of waiting for it. The outcome of a function with atomic=True cannot be stored once its "
-    "lease has been renewed.",
+    "Canceling a task, retrying a task, or enqueuing one with an idempotency key fails with a serialization error "
+    "if it conflicts with another session, instead of waiting for that session. The outcome of a function with "
+    "atomic=True cannot be stored once its lease has been renewed.",
     "{undo}",
 )  # fmt: skip
 
@@ -119,7 +119,7 @@ def check_isolation_level(case: DatabaseContext) -> Iterator[Finding]:
 SHORT_TIMEOUT = ProblemType(
     "dhara.D016", Severity.WARNING,
     "A server timeout is too short",
-    "An enqueue waits until its commit is on disk. Finishing or canceling a task waits if another session has locked "
+    "Enqueuing waits until the commit is on disk. Finishing or canceling a task waits if another session has locked "
     "its row. With such a short timeout, these statements fail under load, and their retries add to the load.",
     "{undo}",
 )  # fmt: skip
@@ -132,7 +132,7 @@ def check_short_timeouts(case: DatabaseContext) -> Iterator[Finding]:
             yield SHORT_TIMEOUT.finding(f"{name} is {value:g} ms", name=name, undo=reset_instructions(case, name))
 
 
-ENDS_SESSIONS = ProblemType(
+SESSION_TIMEOUT = ProblemType(
     "dhara.D017", Severity.WARNING,
     "A server timeout can terminate running tasks or listening sessions",
     "transaction_timeout and idle_in_transaction_session_timeout end the transaction of a function with atomic=True "
@@ -144,20 +144,20 @@ ENDS_SESSIONS = ProblemType(
 
 def check_session_timeouts(case: DatabaseContext) -> Iterator[Finding]:
     aliases = {backend.alias for backend in case.backends}
-    longest = max(_atomic_timeouts(aliases), default=0.0)
-    for name in ("transaction_timeout", "idle_in_transaction_session_timeout"):  # the first is new in PostgreSQL 17
+    longest_timeout = max(_atomic_timeouts(aliases), default=0.0)
+    for name in ("transaction_timeout", "idle_in_transaction_session_timeout"):  # transaction_timeout: PostgreSQL 17+
         value = float(case.settings.get(name, 0)) / 1000
-        if 0 < value < longest:
-            what = (
+        if 0 < value < longest_timeout:
+            description = (
                 f"{name} is {format_duration(value)}, "
-                f"and a function with atomic=True may take {format_duration(longest)}"
+                f"and a function with atomic=True may take {format_duration(longest_timeout)}"
             )
-            yield ENDS_SESSIONS.finding(what, name=name, undo=reset_instructions(case, name))
+            yield SESSION_TIMEOUT.finding(description, name=name, undo=reset_instructions(case, name))
     value = float(case.settings["idle_session_timeout"]) / 1000
     if value and not case.session.is_pooled and any(backend.settings.notify for backend in case.backends):
-        what = f"idle_session_timeout is {format_duration(value)}"
-        yield ENDS_SESSIONS.finding(
-            what, name="idle_session_timeout", undo=reset_instructions(case, "idle_session_timeout")
+        description = f"idle_session_timeout is {format_duration(value)}"
+        yield SESSION_TIMEOUT.finding(
+            description, name="idle_session_timeout", undo=reset_instructions(case, "idle_session_timeout")
         )
 
 
@@ -169,7 +169,7 @@ def _atomic_timeouts(aliases: Collection[str]) -> Iterator[float]:
             yield task.timeout or 0.0
 
 
-NO_IDLE_LIMIT = ProblemType(
+NO_IDLE_TIMEOUT = ProblemType(
     "dhara.D018", Severity.INFO,
     "A forgotten transaction can stay open forever",
     "A session that is idle in a transaction holds its locks and prevents vacuum from removing dead rows until the "
@@ -186,10 +186,10 @@ def check_idle_timeout(case: DatabaseContext) -> Iterator[Finding]:
     if value == 0 or value > _LONGEST_IDLE_MS:
         name = case.row("SELECT quote_ident(current_database()) AS name").name
         limit = format_duration(value / 1000) if value else "0 (no limit)"
-        yield NO_IDLE_LIMIT.finding(f"idle_in_transaction_session_timeout is {limit}", database=name)
+        yield NO_IDLE_TIMEOUT.finding(f"idle_in_transaction_session_timeout is {limit}", database=name)
 
 
-FEW_CONNECTIONS = ProblemType(
+TOO_FEW_CONNECTIONS = ProblemType(
     "dhara.D019", Severity.WARNING,
     "The workers may open more connections than the server allows",
     "Each worker may open a connection for each of its threads or child processes, and three of its own. Occasionally "
@@ -197,20 +197,21 @@ FEW_CONNECTIONS = ProblemType(
     "that renews leases when the worker is blocked. When no connection is free, workers wait, and both task "
     "functions and web requests fail.",
     "Run fewer workers, lower --concurrency, or use a pooler (docs/database.md, PgBouncer).\n"
-    "Or raise the limit, and restart the server:\n"
+    "Alternatively, raise the limit and restart the server:\n"
     "ALTER SYSTEM SET max_connections = {wanted};",
 )  # fmt: skip
 CONNECTIONS_USED = ProblemType(
     "dhara.D020", Severity.ERROR,
     "Almost all connections are in use",
-    "Once they run out, the server refuses new connections: enqueues in your application and task functions both fail.",
+    "Once they run out, the server refuses new connections. Your application then cannot enqueue tasks, and task "
+    "functions fail.",
     "Close idle sessions, or use a pooler (docs/database.md, PgBouncer). To list the sessions:\n"
     "SELECT usename, application_name, state, count(*)\n"
     "FROM pg_stat_activity\n"
     "GROUP BY 1, 2, 3 ORDER BY 4 DESC;",
 )  # fmt: skip
-#: PostgreSQL may hide the `backend_type` of other roles' sessions. They are counted as client connections, which nearly
-#: all of them are.
+#: PostgreSQL may hide the `backend_type` of other roles' sessions. Such sessions are counted as client connections,
+#: because nearly all sessions are of that type.
 _CONNECTIONS = f"""
 WITH session AS (
     SELECT usename, datname FROM pg_stat_activity WHERE backend_type = 'client backend' OR {sql.HIDDEN_SESSION}
@@ -236,19 +237,19 @@ WHERE stopped_at IS NULL AND heartbeat_at > statement_timestamp() - make_interva
 
 def check_connection_count(case: DatabaseContext) -> Iterator[Finding]:
     if case.session.is_pooled:
-        return  # only the pooler connects to the server
+        return  # workers connect to the pooler, not directly to the server
     for row in case.rows(_CONNECTIONS):
         if row.used >= row.max_allowed * case.limits.connection_share:
-            what = f"{row.used} of {row.max_allowed} connections are used ({row.name})"
-            yield CONNECTIONS_USED.finding(what, used=row.used, most=row.max_allowed)
+            description = f"{row.used} of {row.max_allowed} connections are used ({row.name})"
+            yield CONNECTIONS_USED.finding(description, used=row.used, most=row.max_allowed)
         if case.has_table:
             demand = case.row(_WORKER_CONNECTIONS_SQL)
             if demand.connections > row.max_allowed:
-                what = (
+                description = (
                     f"{format_count(demand.workers, 'worker')} may open {demand.connections} connections, "
                     f"but the limit is {row.max_allowed} ({row.name})"
                 )
-                yield FEW_CONNECTIONS.finding(what, wanted=demand.connections + 20, most=row.max_allowed)
+                yield TOO_FEW_CONNECTIONS.finding(description, wanted=demand.connections + 20, most=row.max_allowed)
 
 
 POOLED = ProblemType(
@@ -271,7 +272,7 @@ NO_NOTIFICATIONS = ProblemType(
     "Notifications are not being delivered",
     "Enqueueing a task does not wake the workers, so new tasks wait up to POLL_SECONDS for the next poll.",
     "In OPTIONS of TASKS['{backend}'], set LISTEN_DSN to a connection string that bypasses the pooler.\n"
-    "Or set NOTIFY = False there, to stop sending notifications that nobody receives.",
+    "Alternatively, set NOTIFY = False there to stop sending notifications that nobody receives.",
 )  # fmt: skip
 CANNOT_LISTEN = ProblemType(
     "dhara.D023", Severity.WARNING,
@@ -286,24 +287,24 @@ def check_notifications(case: BackendContext) -> Iterator[Finding]:
     options = case.options
     if not options.notify:
         return
-    listening = Session(options.database, "dhara doctor", deadline_seconds=5.0, dsn=options.listen_dsn)
+    listen_session = Session(options.database, "dhara doctor", deadline_seconds=5.0, dsn=options.listen_dsn)
     try:
-        listening.open()
-        if listening.shares_sessions(case.db.session) or not _receives_notification(
-            listening, case.db.session, case.alias
+        listen_session.open()
+        if listen_session.shares_sessions(case.db.session) or not _receives_notification(
+            listen_session, case.db.session, case.alias
         ):
             yield NO_NOTIFICATIONS.finding("a test notification did not arrive", backend=case.alias)
     except (Disconnected, Busy, psycopg.Error) as error:
         yield CANNOT_LISTEN.finding(" ".join(str(error).split()), backend=case.alias)
     finally:
-        listening.close()
+        listen_session.close()
 
 
-def _receives_notification(listening: Session, other: Session, alias: str) -> bool:
-    listener = Listener(listening.raw, alias)
-    listener.test(other)
+def _receives_notification(listen_session: Session, notify_session: Session, alias: str) -> bool:
+    listener = Listener(listen_session.raw, alias)
+    listener.test(notify_session)
     poll = select.poll()
-    poll.register(listening.raw.fileno(), select.POLLIN)
+    poll.register(listen_session.raw.fileno(), select.POLLIN)
     while listener.is_receiving is None and not listener.overdue():
         poll.poll(100)
         listener.read_notified_queues()
@@ -344,9 +345,9 @@ SKEW = ProblemType(
 
 
 def check_clock_skew(case: DatabaseContext) -> Iterator[Finding]:
-    sent_at, started = time(), monotonic()
+    sent_at, start_time = time(), monotonic()
     server_time = case.row("SELECT extract(epoch FROM clock_timestamp())::float8 AS now").now
-    round_trip = monotonic() - started
+    round_trip = monotonic() - start_time
     skew = server_time - (sent_at + round_trip / 2)
     if abs(skew) - round_trip > case.limits.skew_seconds:
         direction = "behind" if skew > 0 else "ahead of"
@@ -354,7 +355,7 @@ def check_clock_skew(case: DatabaseContext) -> Iterator[Finding]:
 
 
 def reset_instructions(case: DatabaseContext, name: str) -> str:
-    """Return instructions to reset a setting where it was set: in Django, a role, a database or the server."""
+    """Return instructions for resetting a setting at the level where it was set: Django, role, database or server."""
     if name in str(connections.settings[case.database].get("OPTIONS", {}).get("options", "")):
         return f"Remove {name} from DATABASES['{case.database}']['OPTIONS']['options']."
     overrides = case.rows(

@@ -46,13 +46,15 @@ WHERE pg_table_is_visible(oid) ORDER BY 1
 def check_dead_rows(case: DatabaseContext) -> Iterator[Finding]:
     factor = case.limits.overdue_vacuums
     for row in case.rows(_DEAD_ROWS_SQL):
-        ago = "never" if row.ago is None else f"{format_duration(row.ago)} ago"
+        last_vacuum = "never" if row.ago is None else f"{format_duration(row.ago)} ago"
         if row.dead > factor * row.due:
-            what = f"{row.table} has {row.dead:,} dead rows and {row.live:,} live ones; last vacuum: {ago}"
-            yield DEAD_ROWS.finding(what, table=row.table, dead=row.dead, live=row.live)
+            description = (
+                f"{row.table} has {row.dead:,} dead rows and {row.live:,} live ones; last vacuum: {last_vacuum}"
+            )
+            yield DEAD_ROWS.finding(description, table=row.table, dead=row.dead, live=row.live)
         elif row.inserted > factor * row.insert_due:
-            what = f"{row.table} has had {row.inserted:,} rows inserted since its last vacuum ({ago})"
-            yield DEAD_ROWS.finding(what, table=row.table, inserted=row.inserted)
+            description = f"{row.table} has had {row.inserted:,} rows inserted since its last vacuum ({last_vacuum})"
+            yield DEAD_ROWS.finding(description, table=row.table, inserted=row.inserted)
 
 
 LARGE_INDEX = ProblemType(
@@ -71,17 +73,17 @@ def check_ready_index_size(case: DatabaseContext) -> Iterator[Finding]:
     if index_bytes <= case.limits.small_index_bytes:
         return
     threshold = int(min(index_bytes / case.limits.entry_bytes, _MAX_COUNTED_TASKS)) + 1
-    waiting = case.row(
+    ready_tasks = case.row(
         f"SELECT count(*) AS n FROM (SELECT 1 FROM dhara_task WHERE {WAITING} LIMIT %(threshold)s) AS t",
         threshold=threshold,
     ).n
-    if waiting < threshold:
+    if ready_tasks < threshold:
         yield LARGE_INDEX.finding(
-            f"{format_bytes(index_bytes)} for {waiting:,} waiting tasks", bytes=index_bytes, waiting=waiting
+            f"{format_bytes(index_bytes)} for {ready_tasks:,} waiting tasks", bytes=index_bytes, waiting=ready_tasks
         )
 
 
-OLD_IDS = ProblemType(
+WRAPAROUND_RISK = ProblemType(
     "dhara.D052", Severity.ERROR,
     "A table is approaching transaction ID wraparound",
     "Vacuum could not freeze its old rows. At 2.1 billion transactions the server refuses all writes.",
@@ -101,7 +103,7 @@ def check_transaction_ids(case: DatabaseContext) -> Iterator[Finding]:
     for row in rows:
         if row.age > case.limits.xid_age:
             table = "" if row.table == "the database" else row.table
-            yield OLD_IDS.finding(f"{row.table} is {row.age:,} transactions old", table=table, age=row.age)
+            yield WRAPAROUND_RISK.finding(f"{row.table} is {row.age:,} transactions old", table=table, age=row.age)
 
 
 SNAPSHOT = ProblemType(
@@ -132,8 +134,10 @@ def check_old_snapshots(case: DatabaseContext) -> Iterator[Finding]:
     )
     for row in rows:
         session = f"process {row.pid} ({row.user}, {row.name or 'no application_name'}, {row.state})"
-        what = f"{session} has been in a transaction for {format_duration(row.seconds)} ({row.age:,} transactions)"
-        yield SNAPSHOT.finding(what, pid=row.pid, role=row.role, seconds=row.seconds)
+        description = (
+            f"{session} has been in a transaction for {format_duration(row.seconds)} ({row.age:,} transactions)"
+        )
+        yield SNAPSHOT.finding(description, pid=row.pid, role=row.role, seconds=row.seconds)
 
 
 PREPARED = ProblemType(
@@ -175,7 +179,8 @@ STANDBY = ProblemType(
 SLOT = ProblemType(
     "dhara.D063", Severity.WARNING,
     "A replication slot is far behind",
-    "The server keeps WAL for it until the disk is full. If the slot has an xmin, vacuum cannot remove dead rows.",
+    "The server retains WAL for the slot, which can fill the disk. If the slot has an xmin, it also prevents vacuum "
+    "from removing dead rows.",
     "SELECT pg_drop_replication_slot({quoted});\n"
     "Do this only if the slot is no longer in use. To limit how much WAL any slot can retain:\n"
     "ALTER SYSTEM SET max_slot_wal_keep_size = '10GB';\n"
@@ -196,8 +201,8 @@ def check_replication(case: DatabaseContext) -> Iterator[Finding]:
     for row in rows:
         if row.bytes > case.limits.slot_bytes or (not row.active and row.age > case.limits.xmin_age):
             slot = f"{row.name} ({row.kind}, {'active' if row.active else 'inactive'})"
-            what = f"{slot} keeps {format_bytes(row.bytes)} of WAL and the dead rows of {row.age:,} transactions"
-            yield SLOT.finding(what, name=row.name, quoted=row.quoted)
+            description = f"{slot} keeps {format_bytes(row.bytes)} of WAL and the dead rows of {row.age:,} transactions"
+            yield SLOT.finding(description, name=row.name, quoted=row.quoted)
 
 
 LONG_WRITE = ProblemType(
@@ -233,8 +238,8 @@ def check_locks(case: DatabaseContext) -> Iterator[Finding]:
     for row in case.rows(_LOCKS, row_modes=["RowShareLock", "RowExclusiveLock"]):
         session = f"process {row.pid} ({row.user}, {row.name or 'no application_name'})"
         verb = "has held" if row.granted else "has waited for"
-        what = f"{session} {verb} {row.mode} on {row.table} for {format_duration(row.age or 0.0)}"
+        description = f"{session} {verb} {row.mode} on {row.table} for {format_duration(row.age or 0.0)}"
         if row.is_table_lock and (row.age or 0) > case.limits.table_lock_seconds:
-            yield TABLE_LOCK.finding(what, pid=row.pid)
+            yield TABLE_LOCK.finding(description, pid=row.pid)
         elif row.granted and not row.is_table_lock and (row.age or 0) > case.limits.held_seconds:
-            yield LONG_WRITE.finding(what, pid=row.pid)
+            yield LONG_WRITE.finding(description, pid=row.pid)

@@ -22,7 +22,10 @@ class _ConsoleHandler(logging.StreamHandler):  # type: ignore[type-arg]
 
 
 class _TerminalFormatter(LineFormatter):
-    """The format of every line: the time, the level and the message. Lines of other code also name their logger."""
+    """Formats each line as the time, the level and the message.
+
+    Records that do not come from django_dhara also include the name of their logger.
+    """
 
     def __init__(self) -> None:
         super().__init__("%(asctime)s %(levelname)-7s %(message)s")
@@ -52,21 +55,23 @@ def setup_logging(format_: str | None = None) -> None:
 
 
 def _log_to_terminal() -> None:
-    """Print our records. With DEBUG on, there is one for each run; otherwise only for runs that fail."""
+    """Send django_dhara's log records to the terminal. Log every run if DEBUG is on, and otherwise only failures."""
     is_debug = settings.configured and settings.DEBUG
     logger, handler = logging.getLogger("django_dhara"), _new_handler()
     logger.addHandler(handler)
     if is_debug or not is_json():
-        shown = [_log_ended_tasks(logging.getLogger(name), is_debug) for name in ("django.tasks", "django_tasks")]
-        if all(shown) and not is_json():
+        prints_dead_tasks = [
+            _log_finished_tasks(logging.getLogger(name), is_debug) for name in ("django.tasks", "django_tasks")
+        ]
+        if all(prints_dead_tasks) and not is_json():
             handler.addFilter(_is_not_last_failure)
     if logger.level == logging.NOTSET:
         logger.setLevel(logging.INFO)
         if is_debug and not is_json():
             _log_requeued_runs()
-    for other in _terminal_handlers():
-        if other.formatter is None:
-            other.setFormatter(_TerminalFormatter())
+    for terminal_handler in _terminal_handlers():
+        if terminal_handler.formatter is None:
+            terminal_handler.setFormatter(_TerminalFormatter())
 
 
 def _new_handler() -> _ConsoleHandler:
@@ -75,7 +80,7 @@ def _new_handler() -> _ConsoleHandler:
     return handler
 
 
-def _log_ended_tasks(task_logger: logging.Logger, is_debug: bool) -> bool:
+def _log_finished_tasks(task_logger: logging.Logger, is_debug: bool) -> bool:
     """Print a record for each DEAD task, and with DEBUG on, for each completed one.
 
     By default, with DEBUG on, Django prints two records per task without a timestamp, and the django-tasks backport
@@ -99,13 +104,16 @@ def _log_ended_tasks(task_logger: logging.Logger, is_debug: bool) -> bool:
 
 
 def _is_not_last_failure(record: logging.LogRecord) -> bool:
-    """Filter out the failure that makes a task DEAD, because the next record reports it with its traceback."""
+    """Filter out the record of a task's final failed attempt.
+
+    The next record reports that the task is DEAD, and includes the same error with its traceback.
+    """
     fields = vars(record)
     return (fields.get("dhara_event"), fields.get("dhara_state")) != (log_lines.RUN_FAILED.name, "DEAD")
 
 
 def _log_requeued_runs() -> None:
-    """Print each failure, even a repeated one, and the runs that have no event of their own, such as snoozes."""
+    """Log every failure, including repeated ones, and also log runs that requeue their task, such as by snoozing."""
     log_receivers.log_every_failure()
     logger = log_lines.RUN_ENDED.logger
     if logger.level == logging.NOTSET:
@@ -118,7 +126,10 @@ def _is_requeued(fields: dict[str, Any]) -> bool:
 
 
 def report(event: log_lines.Event, stream: Any, *, exc_info: Any = None, **fields: Any) -> None:
-    """Log an event that the user must see. If the log would not show it in the terminal, write it to `stream`."""
+    """Log an event that the user must see.
+
+    If the logging configuration would not print the event to the terminal, write it directly to `stream`.
+    """
     if is_json() or not has_own_handler():
         event.log(exc_info=exc_info, **fields)
         if is_json() or (_reaches_terminal(event) and getattr(stream, "_out", stream) in (sys.stdout, sys.stderr)):
@@ -132,7 +143,10 @@ def report(event: log_lines.Event, stream: Any, *, exc_info: Any = None, **field
 def _reaches_terminal(event: log_lines.Event) -> bool:
     logger = event.logger if event.is_enabled else None
     while logger is not None:
-        if any(_is_terminal(each) and each.level <= event.level and not each.filters for each in logger.handlers):
+        if any(
+            _is_terminal(handler) and handler.level <= event.level and not handler.filters
+            for handler in logger.handlers
+        ):
             return True
         logger = logger.parent if logger.propagate else None
     return False

@@ -47,13 +47,15 @@ def _format_error(error: Error) -> str:
 
 
 def _error_reason(error: Error) -> str:
-    """Return the server's message without the statement, or libpq's message without its "Is ...?" hints."""
+    """Return the error message without the SQL statement, and without libpq's hints ("Is the server running...?")."""
     message = getattr(getattr(error.__cause__, "diag", None), "message_primary", None)
     lines = [line for line in str(message or error).splitlines() if not line.rstrip().endswith("?")]
     return one_line(" ".join(lines) or error).rstrip(".")
 
 
 def _failed_alias() -> str:
-    """Return the alias of the connection that Django marked as failed. Database exceptions do not include it."""
-    failed = [connection for connection in connections.all(initialized_only=True) if connection.errors_occurred]
-    return failed[-1].alias if failed else DEFAULT_DB_ALIAS
+    """Return the alias of the connection that had the error. Database exceptions do not include the alias."""
+    failed_connections = [
+        connection for connection in connections.all(initialized_only=True) if connection.errors_occurred
+    ]
+    return failed_connections[-1].alias if failed_connections else DEFAULT_DB_ALIAS

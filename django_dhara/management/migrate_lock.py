@@ -123,7 +123,7 @@ class Lock:
             raise CommandError(_LOCK_LOST_MESSAGE.format(alias=self._connection.alias, reason=reason)) from error
 
     def release(self) -> None:
-        """Release the lock and reset the session's name. Ignore errors, since closing the session also does both."""
+        """Release the lock and reset application_name. Ignore errors, since closing the session does the same."""
         with suppress(Error), self._connection.cursor() as cursor:
             cursor.execute("SELECT pg_advisory_unlock(%s)", [LOCK_KEY])
             cursor.execute("RESET application_name")
@@ -164,7 +164,7 @@ def _name_session(connection: Any) -> None:
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_backend_pid()")
         [server_pid] = cursor.fetchone()
-        if server_pid != client_pid:  # a pooler reports made-up process ids to its clients
+        if server_pid != client_pid:  # a pooler reports fake process ids to its clients
             raise CommandError(
                 _POOLER_MESSAGE.format(alias=connection.alias, server_pid=server_pid, client_pid=client_pid)
             )
@@ -173,19 +173,19 @@ def _name_session(connection: Any) -> None:
 
 
 def _wait_for_lock(lock: Lock, seconds: float, print_message: Callable[[str], None]) -> None:
-    deadline, reported = monotonic() + seconds, False
+    deadline, has_reported = monotonic() + seconds, False
     while not lock.try_acquire():
         holder = lock.holder() or "which has just ended"
-        remaining = deadline - monotonic()
-        if remaining <= 0:
+        remaining_seconds = deadline - monotonic()
+        if remaining_seconds <= 0:
             raise CommandError(
                 f"Another dhara_migrate is running ({holder}); waited {seconds:g} s for it.",
                 returncode=LOCKED_EXIT_CODE,
             )
-        if not reported:
+        if not has_reported:
             print_message(f"Another dhara_migrate is running ({holder}): waiting up to {seconds:g} s.")
-        reported = True
-        sleep(min(PAUSE_SECONDS, remaining))
+        has_reported = True
+        sleep(min(PAUSE_SECONDS, remaining_seconds))
 
 
 def _one_line(error: BaseException) -> str:

@@ -57,7 +57,7 @@ def _serialize_node(node: Any) -> Any:
             fields = [
                 (name, _serialize_node(value)) for name, value in ast.iter_fields(node) if name not in _IGNORED_FIELDS
             ]
-            # Some versions of Python omit empty fields.
+            # Skip empty fields, because some Python versions omit them from the tree.
             return type(node).__name__, *(field for field in fields if field[1] not in (None, []))
         case list():
             return [_serialize_node(child) for child in node if not _is_ignored(child)]

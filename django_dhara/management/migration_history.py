@@ -52,7 +52,7 @@ class MigrationName(NamedTuple):
 
 
 class History:
-    """The migrations applied to the database of `connection`, compared with the code."""
+    """Compares the migrations that are applied to a database with the migration files in the code."""
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self._connection = connection
@@ -65,8 +65,8 @@ class History:
         self.files = {MigrationName(*key) for key in files}
         self._squashed = {MigrationName(*key) for migration in files.values() for key in migration.replaces}
         self.has_table = AppliedMigration._meta.db_table in connection.introspection.table_names()  # noqa: SLF001
-        stored = AppliedMigration.objects.using(connection.alias) if self.has_table else ()
-        self._stored = {MigrationName(row.app, row.name): row for row in stored}
+        stored_rows = AppliedMigration.objects.using(connection.alias) if self.has_table else ()
+        self._stored = {MigrationName(row.app, row.name): row for row in stored_rows}
         self._digests: dict[MigrationName, str] = {}
 
     @property
@@ -75,8 +75,10 @@ class History:
         return sorted(name for name in self.applied.keys() & self.files & self._stored.keys() if self._is_changed(name))
 
     def _is_changed(self, name: MigrationName) -> bool:
-        stored, current = self._stored[name].digest, self._get_digest(name)
-        return bool(current) and migration_digest.is_comparable(stored) and stored != current
+        stored_digest, current_digest = self._stored[name].digest, self._get_digest(name)
+        return (
+            bool(current_digest) and migration_digest.is_comparable(stored_digest) and stored_digest != current_digest
+        )
 
     def _get_digest(self, name: MigrationName) -> str:
         if name not in self._digests:
@@ -86,31 +88,33 @@ class History:
     @property
     def missing(self) -> list[MigrationName]:
         """Applied migrations whose file is missing, excluding squashed migrations and those of removed apps."""
-        known = self.files | self._squashed | {name for name, row in self._stored.items() if row.file_may_go}
-        return sorted(name for name in self.applied.keys() - known if _has_migrations(name.app))
+        known_names = self.files | self._squashed | {name for name, row in self._stored.items() if row.file_may_go}
+        return sorted(name for name in self.applied.keys() - known_names if _has_migrations(name.app))
 
     @property
     def newer(self) -> list[MigrationName]:
-        """Missing migrations that were applied after every migration in the code, probably by a newer release.
+        """Applied migrations that have no file and are newer than all known ones, probably from a newer release.
 
-        This cannot be distinguished from someone having deleted the newest migration files.
+        The same thing happens if someone deletes the newest migration files; the two cases cannot be distinguished.
         """
         last_known_id = max((row_id for name, row_id in self.applied.items() if name in self.files), default=0)
         return [name for name in self.missing if self.applied[name] > last_known_id]
 
     def new_name(self, missing: MigrationName) -> MigrationName | None:
         """Detect a rename: return the unapplied migration with the same digest as `missing`, or None."""
-        stored = self._stored[missing].digest if missing in self._stored else ""
+        stored_digest = self._stored[missing].digest if missing in self._stored else ""
         unapplied_names = sorted(name for name in self.files - self.applied.keys() if name.app == missing.app)
-        return next((name for name in unapplied_names if stored and self._get_digest(name) == stored), None)
+        return next(
+            (name for name in unapplied_names if stored_digest and self._get_digest(name) == stored_digest), None
+        )
 
     def find_problems(self, accepted: Collection[MigrationName] = ()) -> list[str]:
         """Return a message for each problem that prevents migrating. Migrations in `accepted` are ignored."""
         lines = [f"{name} has changed since it was applied" for name in self.changed if name not in accepted]
         for name in self.missing:
             if name not in accepted:
-                renamed = self.new_name(name)
-                change = f"renamed to {renamed.name}" if renamed else "deleted"
+                new_name = self.new_name(name)
+                change = f"renamed to {new_name.name}" if new_name else "deleted"
                 lines.append(f"{name} was applied but has since been {change}")
         return lines
 
@@ -131,15 +135,17 @@ class History:
         """Yield the `AppliedMigration` rows that need to be inserted or updated."""
         accepted = (set(self.changed) | set(self.missing)) & set(accepted)
         for name in sorted(self.applied):
-            stored, is_missing, is_accepted = self._stored.get(name), name not in self.files, name in accepted
-            row = AppliedMigration(app=name.app, name=name.name, digest=stored.digest if stored else "")
+            stored_row, is_missing, is_accepted = self._stored.get(name), name not in self.files, name in accepted
+            row = AppliedMigration(app=name.app, name=name.name, digest=stored_row.digest if stored_row else "")
             if not is_missing and (is_accepted or not migration_digest.is_comparable(row.digest)):
                 row.digest = self._get_digest(name)
-            may_be_missing = is_accepted or (stored is not None and stored.file_may_go)
+            may_be_missing = is_accepted or (stored_row is not None and stored_row.file_may_go)
             row.file_may_go = name in self._squashed or (is_missing and may_be_missing)
-            row.accepted_at = Now() if is_accepted else stored.accepted_at if stored else None
+            row.accepted_at = Now() if is_accepted else stored_row.accepted_at if stored_row else None
             # There is nothing to store for a missing file that has not been accepted.
-            if (row.digest or row.file_may_go) and (stored is None or _stored_values(stored) != _stored_values(row)):
+            if (row.digest or row.file_may_go) and (
+                stored_row is None or _stored_values(stored_row) != _stored_values(row)
+            ):
                 yield row
 
     # Old names, kept for backward compatibility.

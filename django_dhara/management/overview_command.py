@@ -16,7 +16,7 @@ KEY_HELP = "q quits, r range"
 
 
 def add_range(parser: CommandParser, *, default: str) -> None:
-    """Add the option --range."""
+    """Add the --range option."""
     names = ", ".join(stats.RANGES)
     help_text = f"Period to show: {names}. Default: {default}."
     flags.add(parser, "--range", "DHARA_RANGE", help_text, read=_parse_range, default=default, metavar="RANGE")

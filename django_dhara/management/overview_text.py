@@ -70,7 +70,7 @@ def _truncate_lines(alerts: list[Line], max_lines: int) -> list[Line]:
 
 
 def _fit_tables(tables: list[list[str]], height: int) -> list[list[str]]:
-    """Shorten the longest tables until all fit into `height`, each with an empty line before it."""
+    """Drop rows from the longest tables until all tables fit in `height` lines, including a blank line before each."""
     lengths = [len(table) for table in tables]
     while sum(lengths) + len(lengths) > max(height, 0) and max(lengths) > 0:
         lengths[lengths.index(max(lengths))] -= 1
@@ -81,11 +81,11 @@ def _fit_tables(tables: list[list[str]], height: int) -> list[list[str]]:
 def _summary_lines(overview: Overview) -> Iterator[str]:
     counts, history = overview.standing, overview.past
     if counts:
-        busy, slots = overview.slots
-        oldest = f" ({_format_age(overview, overview.ready_since)})" if overview.ready_since else ""
+        busy_slots, slots = overview.slots
+        oldest_age = f" ({_format_age(overview, overview.ready_since)})" if overview.ready_since else ""
         yield _("Ready %(ready)s  Running %(running)s  Scheduled %(scheduled)s  Dead %(dead)s  Workers %(workers)s") % {
-            "ready": format_capped_count(counts.ready, COUNT_LIMIT) + oldest,
-            "running": f"{format_capped_count(counts.running, COUNT_LIMIT)} ({busy}/{slots})",
+            "ready": format_capped_count(counts.ready, COUNT_LIMIT) + oldest_age,
+            "running": f"{format_capped_count(counts.running, COUNT_LIMIT)} ({busy_slots}/{slots})",
             "scheduled": format_capped_count(counts.scheduled, COUNT_LIMIT),
             "dead": format_capped_count(counts.dead, COUNT_LIMIT),
             "workers": len(overview.alive),
@@ -114,13 +114,13 @@ def _schedules_line(overview: Overview, schedule_overview: ScheduleOverview) -> 
     counts = schedule_overview.schedules
     states = [(_("%s late"), counts.late), (_("%s paused"), counts.paused), (_("%s ended"), counts.ended)]
     details = ", ".join(text % format_number(number) for text, number in states if number)
-    upcoming = [
+    upcoming_runs = [
         f"{truncate_name(slot.name)} {format_duration(_seconds_until(overview, slot.due_at))}"
         for slot in schedule_overview.next_slots
     ]
     return _("Schedules %(number)s  Next %(next)s") % {
         "number": format_number(sum(counts[:4])) + (f" ({details})" if details else ""),
-        "next": ", ".join(upcoming) or "–",
+        "next": ", ".join(upcoming_runs) or "–",
     }
 
 
@@ -132,9 +132,9 @@ def _attention_lines(overview: Overview) -> list[Line]:
     alerts = [Line(_("Skipped because loading took too long: %s") % ", ".join(overview.slow), "harm")]
     alerts = alerts if overview.slow else []
     for item in overview.attention:
-        since = f" ({_format_age(overview, item.since)})" if item.since and item.kind != "behind" else ""
+        age_suffix = f" ({_format_age(overview, item.since)})" if item.since and item.kind != "behind" else ""
         kind = "harm" if item.level == "harm" else ""
-        alerts.append(Line(f"{_LEVEL_MARKERS[item.level]} {strip_isolates(item.sentence)}{since}", kind))
+        alerts.append(Line(f"{_LEVEL_MARKERS[item.level]} {strip_isolates(item.sentence)}{age_suffix}", kind))
     return alerts or [Line(_("Nothing needs attention."))]
 
 
@@ -143,19 +143,21 @@ def _format_age(overview: Overview, since: datetime) -> str:
 
 
 def _queue_table(overview: Overview) -> list[str]:
-    waiting = {backlog.queue: backlog for backlog in overview.waiting or ()}
+    backlogs = {backlog.queue: backlog for backlog in overview.waiting or ()}
     run_stats = overview.past.queues if overview.past else {}
     rows = []
-    for queue in _sort_by_runs({**dict.fromkeys(waiting, Tally()), **run_stats}):
-        backlog = waiting.get(queue)
-        ready = (
+    for queue in _sort_by_runs({**dict.fromkeys(backlogs, Tally()), **run_stats}):
+        backlog = backlogs.get(queue)
+        ready_text = (
             format_capped_count(backlog.ready, DEPTH_LIMIT if backlog.is_capped else backlog.ready + 1)
             if backlog
             else "0"
         )
-        oldest = _format_age(overview, backlog.ready_since) if backlog and backlog.ready_since else ""
-        state = _("paused") if backlog and backlog.paused_at else oldest
-        rows.append([truncate_name(queue), ready, state, *_run_stat_cells(run_stats.get(queue, Tally()), overview)])
+        oldest_age = _format_age(overview, backlog.ready_since) if backlog and backlog.ready_since else ""
+        state = _("paused") if backlog and backlog.paused_at else oldest_age
+        rows.append(
+            [truncate_name(queue), ready_text, state, *_run_stat_cells(run_stats.get(queue, Tally()), overview)]
+        )
     return _format_table((_("QUEUE"), _("READY"), _("OLDEST"), *_run_stat_headers()), rows)
 
 
@@ -189,21 +191,26 @@ def _limit_table(overview: Overview) -> list[str]:
     status_labels = {"open": _("Open"), "full": _("Full"), "throttled": _("Throttled"), "paused": _("Paused")}
     rows = []
     for limit in sorted(_all_limits(overview), key=lambda state: -state.whole.waiting.number):
-        overall, waiting = limit.whole, limit.whole.waiting
-        if overall.running or waiting.number or overall.status != "open":
+        overall_usage, waiting = limit.whole, limit.whole.waiting
+        if overall_usage.running or waiting.number or overall_usage.status != "open":
             counts = [
-                format_number(overall.running),
+                format_number(overall_usage.running),
                 waiting.shown,
                 _format_age(overview, waiting.since) if waiting.since else "",
             ]
             rows.append(
-                [truncate_name(limit.name), status_labels[overall.status].lower(), _format_limit_value(limit), *counts]
+                [
+                    truncate_name(limit.name),
+                    status_labels[overall_usage.status].lower(),
+                    _format_limit_value(limit),
+                    *counts,
+                ]
             )
     return _format_table((_("LIMIT"), _("STATUS"), _("NUMBER"), _("RUNNING"), _("HELD"), _("OLDEST")), rows)
 
 
 def _all_limits(overview: Overview) -> list[LimitState]:
-    return [limit for each in overview.held or () for limit in each.survey.limits]
+    return [limit for summary in overview.held or () for limit in summary.survey.limits]
 
 
 def _format_limit_value(limit: LimitState) -> str:
@@ -233,7 +240,7 @@ def _worker_table(overview: Overview) -> list[str]:
 
 
 def _worker_sort_key(worker: WorkerInfo) -> tuple[bool, str, int]:
-    """Sort workers that are not alive first, then by host and process id."""
+    """Return a sort key that puts workers that are not alive first, and then orders by host and process id."""
     return worker.lives, worker.host, worker.pid
 
 
@@ -251,8 +258,8 @@ def _format_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> list
 
 
 def _align_row(row: Sequence[str], widths: Sequence[int]) -> Iterator[str]:
-    first = truncate(row[0], widths[0])
-    yield first + " " * (widths[0] - display_width(first))
+    first_cell = truncate(row[0], widths[0])
+    yield first_cell + " " * (widths[0] - display_width(first_cell))
     for text, width in zip(row[1:], widths[1:], strict=True):
         yield " " * (width - display_width(text)) + text
 
@@ -291,7 +298,7 @@ def as_json(overview: Overview) -> dict[str, object]:
     Task counts are capped at the value of the `count_limit` key.
     """
     history = overview.past
-    paused = [function for each in overview.held or () for function in each.survey.paused_functions]
+    paused_functions = [function for summary in overview.held or () for function in summary.survey.paused_functions]
     return {
         "now": overview.now,
         "range_seconds": overview.range.seconds,
@@ -303,12 +310,12 @@ def as_json(overview: Overview) -> dict[str, object]:
         "queues": {name: _tally_as_json(tally) for name, tally in history.queues.items()} if history else None,
         "functions": {name: _tally_as_json(tally) for name, tally in history.functions.items()} if history else None,
         "points": [*map(_point_as_json, history.points)] if history else None,
-        "waiting": [each._asdict() for each in overview.waiting] if overview.waiting is not None else None,
-        "workers": [each._asdict() for each in overview.workers] if overview.workers is not None else None,
+        "waiting": [backlog._asdict() for backlog in overview.waiting] if overview.waiting is not None else None,
+        "workers": [worker._asdict() for worker in overview.workers] if overview.workers is not None else None,
         "schedules": overview.agenda.schedules._asdict() if overview.agenda else None,
-        "next_slots": [each._asdict() for each in overview.agenda.next_slots] if overview.agenda else None,
+        "next_slots": [slot._asdict() for slot in overview.agenda.next_slots] if overview.agenda else None,
         "limits": [*map(_limit_as_json, _all_limits(overview))] if overview.held else None,
-        "paused_functions": [*map(_paused_as_json, paused)] if overview.held else None,
+        "paused_functions": [*map(_paused_as_json, paused_functions)] if overview.held else None,
         "attention": [
             {
                 "kind": item.kind,
@@ -325,20 +332,24 @@ def as_json(overview: Overview) -> dict[str, object]:
 
 
 def _limit_as_json(limit: LimitState) -> dict[str, object]:
-    overall = limit.whole
+    overall_usage = limit.whole
     return {
         **{name: getattr(limit, name) for name in ("name", "changed_keys", "paused_keys", "throttled_keys")},
         "rule": limit.rule._asdict(),
-        "number": overall.room.number,
-        "status": overall.status,
-        "pause": overall.change.pause._asdict() if overall.change.pause else None,
-        "running": overall.running,
-        "held": overall.waiting._asdict(),
+        "number": overall_usage.room.number,
+        "status": overall_usage.status,
+        "pause": overall_usage.change.pause._asdict() if overall_usage.change.pause else None,
+        "running": overall_usage.running,
+        "held": overall_usage.waiting._asdict(),
     }
 
 
-def _paused_as_json(paused: PausedFunction) -> dict[str, object]:
-    return {"function": paused.function, "pause": paused.pause._asdict(), "held": paused.waiting._asdict()}
+def _paused_as_json(paused_function: PausedFunction) -> dict[str, object]:
+    return {
+        "function": paused_function.function,
+        "pause": paused_function.pause._asdict(),
+        "held": paused_function.waiting._asdict(),
+    }
 
 
 def _point_as_json(point: Point) -> dict[str, object]:

@@ -32,7 +32,7 @@ from django_dhara.telemetry import log_lines
 
 _RERUN_SCRIPT = str(Path(__file__).with_name("rerun.py"))
 #: The environment variable that passes the time of a restart to the new process.
-_RESTARTED_AT = "_DHARA_RESTARTED_AT"
+_RESTART_TIME_ENV_VAR = "_DHARA_RESTARTED_AT"
 #: How often the files are checked while the code is broken.
 POLL_SECONDS = 0.3
 
@@ -65,22 +65,28 @@ class Reloader(autoreload.StatReloader):
             self.changed = Path(path)
 
     def catch_up(self) -> None:
-        """Wait for one more check of the files. A new child process can fail on a change that was not noticed yet."""
+        """Wait for the watcher thread to check the files once more.
+
+        A new child process can fail because of a code change that the watcher has not detected yet.
+        """
         self._thread.join(2.5 * self.SLEEP_TIME)
 
     def restart(self) -> None:
-        """Replace this process with a new one with the same command line."""
-        os.chdir(self._working_directory)  # in case a task changed directory: arguments may be relative paths
+        """Restart this process with the same command line."""
+        os.chdir(self._working_directory)  # a task may have changed it, and arguments may be relative paths
         _restart(self.changed)
 
 
 def is_wanted(*, reload: bool | None, burst: bool) -> bool:
-    """Return whether a worker with these options reloads."""
+    """Return whether auto-reload is enabled, given the --reload and --burst options."""
     return bool(settings.DEBUG and not burst) if reload is None else reload
 
 
 def handle_uncaught(error: BaseException) -> None:
-    """Wait for a fix if the command line starts a reloading worker. Otherwise return, so that the process ends."""
+    """Handle an uncaught startup error. If auto-reload is enabled for this worker, wait for the code to be fixed.
+
+    Otherwise, return and let the process exit.
+    """
     from django_dhara.management import flags
 
     parser = argparse.ArgumentParser(add_help=False)
@@ -98,25 +104,28 @@ def wait_for_fix(error: Exception) -> NoReturn:
     """Show the error, and restart when a file changes. SIGTERM and SIGINT end the process with exit code 0."""
     for signum in (signal.SIGTERM, signal.SIGINT):
         signal.signal(signum, lambda *_: sys.exit(0))
-    culprits = set(_files_of(error))
-    modules = {*culprits, *autoreload.iter_all_python_module_files()}
-    before = _snapshot(modules)
+    traceback_files = set(_traceback_files(error))
+    modules = {*traceback_files, *autoreload.iter_all_python_module_files()}
+    initial_mtimes = _get_mtimes(modules)
     console.setup_logging()
-    # The message of a failed system check says everything, so its traceback is left out.
-    shown = (type(error), error, None if isinstance(error, SystemCheckError) else error.__traceback__)
-    console.report(log_lines.WORKER_BROKEN, sys.stderr, exc_info=shown)
-    changed = _saved_during_startup(culprits, before)
-    while changed is None:
+    # Omit the traceback for a failed system check, because its message already describes the problem.
+    exc_info = (type(error), error, None if isinstance(error, SystemCheckError) else error.__traceback__)
+    console.report(log_lines.WORKER_BROKEN, sys.stderr, exc_info=exc_info)
+    changed_file = _find_file_changed_since_restart(traceback_files, initial_mtimes)
+    while changed_file is None:
         time.sleep(POLL_SECONDS)
-        changed = min((path for path, _ in before.items() ^ _snapshot(modules).items()), default=None)
-    _restart(changed)
+        changed_file = min((path for path, _ in initial_mtimes.items() ^ _get_mtimes(modules).items()), default=None)
+    _restart(changed_file)
 
 
-def _files_of(error: BaseException | None) -> Iterator[Path]:
-    """Yield the files that an error and its causes refer to. A module that fails to import is not in `sys.modules`."""
-    seen: set[int] = set()
-    while error is not None and id(error) not in seen:
-        seen.add(id(error))
+def _traceback_files(error: BaseException | None) -> Iterator[Path]:
+    """Yield the source files that appear in the tracebacks of an error and its causes.
+
+    These files must be watched explicitly, because a module that fails to import is not in `sys.modules`.
+    """
+    seen_ids: set[int] = set()
+    while error is not None and id(error) not in seen_ids:
+        seen_ids.add(id(error))
         names = [frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__)]
         if isinstance(error, SyntaxError) and error.filename:
             names.append(error.filename)
@@ -124,27 +133,33 @@ def _files_of(error: BaseException | None) -> Iterator[Path]:
         error = error.__cause__ or error.__context__
 
 
-def _snapshot(modules: set[Path]) -> dict[Path, float]:
-    """Return the modification times of the modules, and of the project's files beside them: a fix may be a new file."""
-    libraries = tuple(os.path.realpath(sysconfig.get_path(name)) for name in ("stdlib", "purelib", "platlib"))
-    folders = {folder for folder in {path.parent for path in modules} if not str(folder).startswith(libraries)}
-    times = {}
+def _get_mtimes(modules: set[Path]) -> dict[Path, float]:
+    """Return the modification times of the given modules and of the project's other files in the same folders.
+
+    The folders are scanned because the error may be fixed by adding a new file.
+    """
+    library_paths = tuple(os.path.realpath(sysconfig.get_path(name)) for name in ("stdlib", "purelib", "platlib"))
+    folders = {folder for folder in {path.parent for path in modules} if not str(folder).startswith(library_paths)}
+    mtimes = {}
     for path in modules.union(*(folder.glob("[!.]*.py") for folder in folders)):
-        with suppress(OSError):  # a missing file is left out, so its return counts as a change
-            times[path] = path.stat().st_mtime
-    return times
+        with suppress(OSError):  # skip a missing file; recreating it then counts as a change
+            mtimes[path] = path.stat().st_mtime
+    return mtimes
 
 
-def _saved_during_startup(culprits: set[Path], times: dict[Path, float]) -> Path | None:
-    """Return a file of the error that was saved again since the last restart, so the error may be fixed already."""
-    restarted_at = float(os.environ.get(_RESTARTED_AT, "inf"))
-    return min((path for path in culprits if restarted_at < times.get(path, 0) <= time.time()), default=None)
+def _find_file_changed_since_restart(traceback_files: set[Path], mtimes: dict[Path, float]) -> Path | None:
+    """Return a file from the error's traceback that was modified after the last restart, or None.
+
+    If there is such a file, the error may already be fixed.
+    """
+    restarted_at = float(os.environ.get(_RESTART_TIME_ENV_VAR, "inf"))
+    return min((path for path in traceback_files if restarted_at < mtimes.get(path, 0) <= time.time()), default=None)
 
 
-def _restart(changed: Path | None) -> NoReturn:
-    console.report(log_lines.WORKER_RESTARTS, sys.stdout, path=str(changed))
+def _restart(changed_file: Path | None) -> NoReturn:
+    console.report(log_lines.WORKER_RESTARTS, sys.stdout, path=str(changed_file))
     sys.stderr.flush()
-    os.environ[_RESTARTED_AT] = str(time.time())
+    os.environ[_RESTART_TIME_ENV_VAR] = str(time.time())
     os.execv(sys.executable, _restart_arguments())  # noqa: S606
 
 
@@ -153,5 +168,5 @@ def _restart_arguments() -> list[str]:
     if _RERUN_SCRIPT in sys.orig_argv:
         return [sys.executable, *sys.orig_argv[1:]]
     arguments = [str(argument) for argument in autoreload.get_child_arguments()]
-    target = next(index for index, each in enumerate(arguments) if index and not each.startswith(("-W", "-X")))
-    return [*arguments[:target], _RERUN_SCRIPT, *arguments[target:]]
+    script_index = next(index for index, arg in enumerate(arguments) if index and not arg.startswith(("-W", "-X")))
+    return [*arguments[:script_index], _RERUN_SCRIPT, *arguments[script_index:]]

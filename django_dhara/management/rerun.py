@@ -1,7 +1,8 @@
-"""The script that a reloading worker replaces itself with. Its arguments are the original command line.
+"""The script that a worker executes to restart itself on auto-reload. Its arguments are the original command line.
 
-It runs `manage.py` (or `-m django`) as Python would, and so also sees errors that occur before Django loads any app,
-such as a syntax error in the settings. It imports nothing from Django first, because `manage.py` may patch modules.
+It runs `manage.py` (or `-m django`) as Python would, so it can also catch errors that occur before Django loads any
+app, such as a syntax error in the settings. It does not import Django beforehand, because `manage.py` may monkey-patch
+modules.
 """
 
 import runpy

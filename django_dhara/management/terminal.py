@@ -67,10 +67,10 @@ class Terminal:
         poll = select.poll()
         for source in (self._input, self._wakeup_reader):
             poll.register(source, select.POLLIN)
-        ready = [source for source, _ in poll.poll(max(seconds, 0) * 1000)]
-        if self._wakeup_reader in ready:
+        ready_fds = [source for source, _ in poll.poll(max(seconds, 0) * 1000)]
+        if self._wakeup_reader in ready_fds:
             os.read(self._wakeup_reader, 1024)
-        if self._input in ready:
+        if self._input in ready_fds:
             # End of input means that the terminal was closed, so treat it as "q".
             return os.read(self._input, 1).decode("ascii", "replace") or "q"
         return ""

@@ -22,8 +22,8 @@ from django_dhara.worker import Worker, health
 from django_dhara.worker.summary import WorkerState
 
 _FUNCTION_LABELS = ("backend", "queue", "function")
-#: The histograms use every fourth bucket of Dhara's own statistics, from 1 ms to 19 hours. Each upper bound is four
-#: times the previous one.
+#: The Prometheus histograms use every fourth bucket of Dhara's own statistics, from 1 ms to 19 hours. Each upper bound
+#: is four times the previous one.
 _BUCKET_INDEXES = tuple(range(0, 54, 4))
 
 #: Each entry holds a metric's name, its help text, and the name of the corresponding counter in `Recorder`.
@@ -33,7 +33,7 @@ _RUN_COUNTERS = (
     ("dhara_tasks_dead", "Tasks that became DEAD.", "dead"),
     (
         "dhara_tasks_canceled",
-        "Tasks that were canceled while running, expired, or depended on a canceled task.",
+        "Tasks that were canceled while running, that expired, or that depended on a canceled task.",
         "canceled",
     ),
     ("dhara_runs_snoozed", "Runs that raised Snooze.", "snoozed"),
@@ -128,7 +128,7 @@ class WorkerFamilies(Collector):
 
 
 def enqueueable_functions() -> set[tuple[str, str, str]]:
-    """Return (backend, default queue, path) for each function that this process can enqueue on a Dhara backend."""
+    """Return (backend, default queue, path) for each task function that this process can enqueue on a Dhara backend."""
     aliases = {backend.alias for backend in health.get_valid_backends()}
     return {labels for labels in registry.loaded() if labels[0] in aliases}
 

@@ -45,12 +45,12 @@ def iter_samples(held: HeldSummary, now: datetime) -> Iterator[Sample]:
     max_series = counters.max_series
     for limit in sorted(held.survey.limits, key=lambda state: -state.whole.waiting.number)[:max_series]:
         yield from _limit_samples(limit)
-    for paused in sorted(held.survey.paused_functions, key=lambda pause: -pause.waiting.number)[:max_series]:
-        yield "dhara_function_paused", (paused.function,), 1
-    oldest: dict[str, datetime] = {}
+    for paused_function in sorted(held.survey.paused_functions, key=lambda pause: -pause.waiting.number)[:max_series]:
+        yield "dhara_function_paused", (paused_function.function,), 1
+    oldest_by_function: dict[str, datetime] = {}
     for since, function in sorted((backlog.depth.since or now, backlog.lane.function) for backlog in held.due):
-        oldest.setdefault(function, since)
-    for function, since in list(oldest.items())[:max_series]:
+        oldest_by_function.setdefault(function, since)
+    for function, since in list(oldest_by_function.items())[:max_series]:
         yield "dhara_line_oldest_seconds", (function,), max((now - since).total_seconds(), 0)
     yield "dhara_tasks_behind_dead", (), sum(backlog.depth.number for backlog in held.behind_dead)
 

@@ -114,24 +114,24 @@ class Scrape:
 
     def _collect_queues(self, backend: DharaBackend) -> None:
         now = timezone.now()
-        for waiting in stats.waiting(backend.settings.database, backend.alias):
-            labels = backend.alias, waiting.queue
+        for backlog in stats.waiting(backend.settings.database, backend.alias):
+            labels = backend.alias, backlog.queue
             tasks = self._values["dhara_queue_tasks"]
             if len(tasks) >= len(_STATUSES) * counters.max_series:
                 labels = backend.alias, counters.OTHER
             for status in _STATUSES:
-                tasks[*labels, status] = tasks.get((*labels, status), 0) + getattr(waiting, status)
-            age = (now - waiting.ready_since).total_seconds() if waiting.ready_since else 0.0
+                tasks[*labels, status] = tasks.get((*labels, status), 0) + getattr(backlog, status)
+            age = (now - backlog.ready_since).total_seconds() if backlog.ready_since else 0.0
             ages = self._values["dhara_queue_oldest_ready_seconds"]
             ages[labels] = max(ages.get(labels, 0.0), age)
-            paused = self._values["dhara_queue_paused"]
-            paused[labels] = max(paused.get(labels, 0), waiting.paused_at is not None)
+            paused_values = self._values["dhara_queue_paused"]
+            paused_values[labels] = max(paused_values.get(labels, 0), backlog.paused_at is not None)
 
     def _collect_workers(self, backend: DharaBackend) -> None:
         workers = stats.workers(backend.settings.database, backend.alias)
         for status in ("alive", "draining", "late", "lost"):
-            matching = [worker for worker in workers if worker.status == status]
-            self._values["dhara_workers"][backend.alias, status] = len(matching)
+            matching_workers = [worker for worker in workers if worker.status == status]
+            self._values["dhara_workers"][backend.alias, status] = len(matching_workers)
         live_workers = [worker for worker in workers if worker.lives]
         self._values["dhara_slots"][backend.alias, "all"] = sum(worker.concurrency for worker in live_workers)
         self._values["dhara_slots"][backend.alias, "busy"] = sum(worker.busy for worker in live_workers)

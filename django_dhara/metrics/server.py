@@ -20,8 +20,8 @@ from prometheus_client.exposition import choose_encoder
 from django_dhara.metrics.families import ProcessFamilies, WorkerFamilies
 from django_dhara.worker import Worker
 
-#: The control loop is considered hung if it has not completed an iteration for this long. The SQL statements that it
-#: runs time out sooner than this.
+#: The worker's control loop is considered hung if it has not completed an iteration for this many seconds. This is
+#: longer than the timeout of the loop's SQL statements.
 HUNG_SECONDS = 30.0
 #: Time limit for a client to send its request.
 REQUEST_SECONDS = 10.0

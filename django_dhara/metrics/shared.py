@@ -28,7 +28,10 @@ def is_enabled() -> bool:
 
 
 def install() -> None:
-    """In multiprocess mode, also count enqueues and events in the shared files. Repeated calls have no effect."""
+    """In multiprocess mode, also count enqueued tasks and published events in the shared files.
+
+    Calling this more than once has no further effect.
+    """
     if is_enabled():
         _share_counter(ENQUEUED_METRIC, _ENQUEUED_HELP, counters.ENQUEUED)
         _share_counter(_EVENTS_METRIC, _EVENTS_HELP, counters.PUBLISHED)
@@ -41,7 +44,10 @@ def _share_counter(name: str, text: str, counts: counters.Counts) -> None:
 
 
 class SharedFamilies(Collector):
-    """Collects the enqueue and event counts of all web processes from the shared files, ignoring other counters."""
+    """Collects the numbers of enqueued tasks and published events of all web processes from the shared files.
+
+    Other counters in those files are ignored.
+    """
 
     def collect(self) -> Iterator[Metric]:
         families_by_name = {family.name: family for family in MultiProcessCollector(None).collect()}  # type: ignore[no-untyped-call]

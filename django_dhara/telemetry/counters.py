@@ -106,12 +106,12 @@ PUBLISHED = Counts("backend", "topic", "heard")
 RESCUED = Counts("backend", "queue")
 #: Runs that lost their lease.
 LEASES_LOST = Counts("backend", "queue")
-#: A worker's database errors. `kind` is `lost` (the connection was lost), `busy` (the statement is retried), `refused`
-#: (the statement was rejected) or `connect` (an attempt to connect failed).
+#: Counts a worker's database errors. The `kind` label is `lost` (the connection was lost), `busy` (the statement will
+#: be retried), `refused` (the statement was rejected) or `connect` (an attempt to connect failed).
 DATABASE_ERRORS = Counts("session", "kind")
 #: Database sessions that a worker has opened, labeled by their purpose.
 CONNECTS = Counts("session")
-#: The number of tasks in each claim, and the claim's duration.
+#: The number of tasks returned by each claim query, and the query's duration.
 CLAIM_TASKS, CLAIM_SECONDS = Histogram(*_NUMBERS), Histogram(*_SECONDS)
-#: The number of runs settled by each statement, and the statement's duration.
+#: The number of run outcomes saved by each SQL statement, and the statement's duration.
 SETTLE_RUNS, SETTLE_SECONDS = Histogram(*_NUMBERS), Histogram(*_SECONDS)

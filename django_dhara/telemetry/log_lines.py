@@ -389,13 +389,13 @@ SCHEDULE_MISLEADING = _task_event(
 SCHEDULE_BROKEN = _worker_event(
     "schedule.broken", ERROR, "Schedule %(schedule)s could not enqueue its task and will be retried: %(reason)s"
 )
-LISTEN_WAITS = _worker_event("listen.waits", INFO, "Not listening for wake-ups yet: %(reason)s")
+LISTEN_WAITS = _worker_event("listen.waits", INFO, "Not listening for notifications yet: %(reason)s")
 LISTEN_LOST = _worker_event("listen.lost", WARNING, "The LISTEN connection was lost and will be reopened: %(reason)s")
 LISTEN_DEAF = _worker_event(
     "listen.deaf",
     WARNING,
     "LISTEN receives no notifications, which is typical of a connection pooler in transaction mode. New tasks will be "
-    "found by polling. Set LISTEN_DSN to a direct connection to get wake-ups.",
+    "found by polling. Set LISTEN_DSN to a direct connection to receive notifications.",
 )
 
 # ---------------------------------------------------------------------------------------------- the HTTP API, arguments
@@ -432,11 +432,11 @@ _mail = logging.getLogger("django_dhara.mail")
 MAIL_PARTLY_REFUSED = Event(
     "mail.partly_refused", WARNING, "The mail server refused some recipients of task %(task_id)s: %(reason)s", _mail
 )
-# At the level ERROR, this event would itself be mailed to the admins.
+# This is only a WARNING, because an ERROR would trigger another email, to the site's admins.
 MAIL_DROPPED = Event(
     "mail.dropped",
     WARNING,
-    "Email was neither sent nor enqueued because of %(error_class)s; messages: %(count)d",
+    "%(count)d email message(s) were neither sent nor enqueued because of %(error_class)s",
     _mail,
 )
 

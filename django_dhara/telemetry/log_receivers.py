@@ -21,7 +21,7 @@ from django_dhara import signals
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.log_lines import Event, LogThrottle
 
-#: Identical failures of a function are logged in full at most once per this interval, in seconds.
+#: Identical failures of a function are logged in full at most once in this many seconds.
 SAME_FAILURE_SECONDS = 60.0
 _failure_throttle = LogThrottle(SAME_FAILURE_SECONDS, SAME_FAILURE_SECONDS)
 _dead_task_throttle = LogThrottle(SAME_FAILURE_SECONDS, SAME_FAILURE_SECONDS)
@@ -30,11 +30,11 @@ _dead_task_throttle = LogThrottle(SAME_FAILURE_SECONDS, SAME_FAILURE_SECONDS)
 @receiver(signals.attempt_failed)
 def log_attempt_failed(sender: type, *, task_result: Any, error: Any, delay: float | None, **kwargs: Any) -> None:
     function = task_result.task.module_path
-    suppressed = _check_throttle(_failure_throttle, function, error.class_path, error.fingerprint)
-    if suppressed is None:
+    suppressed_count = _check_throttle(_failure_throttle, function, error.class_path, error.fingerprint)
+    if suppressed_count is None:
         return
-    if suppressed:
-        _log_repeated(function, error.class_path, error.fingerprint, suppressed)
+    if suppressed_count:
+        _log_repeated(function, error.class_path, error.fingerprint, suppressed_count)
     fields = {
         "task_id": task_result.id,
         "function": function,
@@ -50,7 +50,7 @@ def log_attempt_failed(sender: type, *, task_result: Any, error: Any, delay: flo
 
 
 def log_every_failure() -> None:
-    """Stop counting repeated failures instead of logging them. A developer expects a line for each run."""
+    """Log every failure individually instead of summarizing repeats. In development, each run should be visible."""
     global _failure_throttle, _dead_task_throttle
     _failure_throttle, _dead_task_throttle = LogThrottle(0, 0), LogThrottle(0, 0)
 

@@ -60,7 +60,7 @@ def use(new: Tracer | None) -> None:
 
 @contextmanager
 def trace_run(run: Run) -> Iterator[Callable[[Outcome], None]]:
-    """Trace a run with the active tracer. The tracer's exceptions are logged, and do not affect the run or worker."""
+    """Trace a run with the active tracer. Exceptions from the tracer are logged and do not affect the run or worker."""
     assert tracer is not None
     start_span, spans = tracer.running, ExitStack()
     record_outcome = _call_safely(lambda: spans.enter_context(start_span(run)))
@@ -88,8 +88,8 @@ def with_carrier(metadata: str | None, carrier: Carrier) -> str | None:
 
 def read_carrier(metadata: str | None) -> dict[str, str]:
     """Return the trace context from a task's metadata, or {} if it is missing or malformed."""
-    decoded: Any = json.loads(metadata or "null")
-    carrier = decoded.get(TRACE_KEY) if isinstance(decoded, dict) else None
+    decoded_metadata: Any = json.loads(metadata or "null")
+    carrier = decoded_metadata.get(TRACE_KEY) if isinstance(decoded_metadata, dict) else None
     if not isinstance(carrier, dict):
         return {}
     return {str(name): value for name, value in carrier.items() if isinstance(value, str)}

@@ -36,7 +36,7 @@ def test_finds_a_live_worker_among_1500_killed_ones(patient, worker, waits):
     )
     behind, late = patient.findings()
     assert (late.id, behind.id) == ("dhara.D071", "dhara.D083")
-    assert late.what.startswith("1500 in the last day (killed)")
+    assert late.what.startswith("1500 workers in the last day (killed)")
 
 
 def test_finds_an_unserved_queue_among_more_than_a_thousand(patient, worker):
@@ -67,7 +67,7 @@ def test_reports_a_killed_worker(patient, crew):
     until(patient.is_well_now)
     worker.kill()
     until(lambda: not patient.is_well_now())
-    assert "1 in the last day (unlucky), the last one " in patient.has("dhara.D071").what
+    assert "1 worker in the last day (unlucky), most recently " in patient.has("dhara.D071").what
 
 
 def test_reports_child_processes_that_do_not_start(patient, worker):
@@ -114,7 +114,7 @@ MINUTE = """INSERT INTO dhara_minute (minute, worker_id, backend, queue, functio
 def test_reports_interrupted_runs(patient):
     patient.does(MINUTE.format(2, 3, 0), MINUTE.format(30, 5, 0))
     finding = patient.has("dhara.D075")
-    assert finding.what == "in the last day shop.mail 3 times"
+    assert finding.what == "shop.mail (3 times) in the last day"
     assert "now 60" in finding.do
 
 
@@ -179,7 +179,7 @@ def test_reports_a_rising_number_of_dead_tasks(patient):
     patient.does(moved, "DELETE FROM dhara_minute WHERE dead = 24")  # as a worker rolls it up
     assert (
         patient.has("dhara.D085").what
-        == "12 deaths in the last hour, compared with 1 per hour over the previous 24 hours"
+        == "12 tasks died in the last hour, compared with 1 per hour over the previous 24 hours"
     )
     patient.does(MINUTE.format(3, 0, 2400))
     assert patient.is_well()

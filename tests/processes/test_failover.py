@@ -137,7 +137,7 @@ def test_an_unresponsive_listen_dsn_does_not_lose_leases(crew, database, silent)
         until(lambda other=other: database.states(other) == ["COMPLETED"])  # connecting would block for a minute
     until(lambda: database.states(task) == ["COMPLETED"], 30)
     assert database.task(task)["lost"] == 0
-    worker.says("Not listening for wake-ups yet")
+    worker.says("Not listening for notifications yet")
     assert worker.stop() == 0
 
 

@@ -81,8 +81,8 @@ class Command(flags.Command):
         styles = {
             Severity.ERROR: self.style.ERROR, Severity.WARNING: self.style.WARNING, Severity.INFO: self.style.NOTICE,
         }  # fmt: skip
-        where = f"database {finding.database!r}" + (f", backend {finding.backend!r}" if finding.backend else "")
-        return f"{styles[finding.severity](finding.severity.name)} {finding.id} in {where}"
+        location = f"database {finding.database!r}" + (f", backend {finding.backend!r}" if finding.backend else "")
+        return f"{styles[finding.severity](finding.severity.name)} {finding.id} in {location}"
 
 
 def _select_backends(alias: str, database: str) -> list[DharaBackend]:
@@ -98,14 +98,18 @@ def _select_backends(alias: str, database: str) -> list[DharaBackend]:
         backends = [flags.get_backend(name) for name in dhara_aliases]
     backends = [backend for backend in backends if database in ("", backend.settings.database)]
     if not backends:
-        where = f" in DATABASES[{database!r}]" if database else ""
-        raise CommandError(f"TASKS has no DharaBackend{where} to examine.")
+        location = f" in DATABASES[{database!r}]" if database else ""
+        raise CommandError(f"TASKS has no DharaBackend{location} to examine.")
     return backends
 
 
 def _exit_code(findings: list[Finding], fail_on: str) -> int:
-    worst = max((finding.severity for finding in findings), default=Severity.INFO)
-    return 0 if worst == Severity.INFO or (worst == Severity.WARNING and fail_on == "error") else int(worst)
+    max_severity = max((finding.severity for finding in findings), default=Severity.INFO)
+    return (
+        0
+        if max_severity == Severity.INFO or (max_severity == Severity.WARNING and fail_on == "error")
+        else int(max_severity)
+    )
 
 
 def _count_by_severity(findings: list[Finding]) -> dict[str, int]:

@@ -19,7 +19,7 @@ from django_dhara.worker.health import CheckResult, WorkerFilter
 
 class Command(flags.Command):
     help = (
-        "Check that the database is reachable and migrated, and with --worker also that a worker's control loop is "
+        "Check that the database is reachable and migrated. With --worker, also check that a worker's control loop is "
         "running. Prints one line. Exit code: 0 if healthy, 1 otherwise."
     )
     requires_system_checks = ()  # a health probe must be fast, and system checks already run during deployment
@@ -41,7 +41,7 @@ class Command(flags.Command):
         )  # fmt: skip
         parser.add_argument(
             "--heartbeat-file", metavar="PATH",
-            help="Check only the age of this file, which a worker started with --heartbeat-file updates regularly.",
+            help="Check only the age of this file. A worker started with --heartbeat-file updates it regularly.",
         )  # fmt: skip
         parser.add_argument(
             "--timeout", type=flags.duration_parser("seconds", 600), default=5.0, metavar="SECONDS",

@@ -14,8 +14,8 @@ from django_dhara.management.importers.tables import Table
 from django_dhara.management.importers.undo import Undo
 from django_dhara.tasks import registry
 
-#: How long the import waits for a row lock. Workers hold such locks only briefly. The limit is needed because a waiting
-#: import blocks workers from the rows that it has already locked.
+#: How long the import waits for a row lock. Workers hold these locks only briefly. The timeout is needed because, while
+#: the import is waiting, workers cannot access the rows that the import has already locked.
 LOCK_TIMEOUT = "10s"
 
 
@@ -36,7 +36,7 @@ class Command(flags.Command):
         parser.add_argument(
             "--beat-stopped",
             action="store_true",
-            help="Confirm that beat is stopped. Required to use --apply with celery-beat.",
+            help="Confirm that Celery beat is stopped. Required to use --apply with celery-beat.",
         )
 
     def handle(self, *args: Any, source: str, apply: bool, undo: bool, **options: Any) -> None:
@@ -71,12 +71,12 @@ def _existing_tables(source: str, database: str) -> list[Table]:
 
 
 def _summary(report: Report, destination: str, *, applied: bool) -> str:
-    moved = " and ".join(format_count(report.totals[kind], kind) for kind in MOVED if report.totals[kind])
+    moved_summary = " and ".join(format_count(report.totals[kind], kind) for kind in MOVED if report.totals[kind])
     remainder = f"; {format_count(report.totals['stays'], 'stays')}" if report.totals["stays"] else ""
-    if not moved:
+    if not moved_summary:
         return f"Nothing to move{remainder}."
     return (
-        f"Moved {moved} {destination}{remainder}."
+        f"Moved {moved_summary} {destination}{remainder}."
         if applied
-        else f"With --apply this moves {moved} {destination}{remainder}."
+        else f"With --apply this moves {moved_summary} {destination}{remainder}."
     )

@@ -93,8 +93,8 @@ class Command(flags.Command):
         history = History(connection)
         problems = history.find_problems(self._allowed_differences(connection, history, options))
         # Check for missing files first: without an old file, Django may be unable to plan the unapplied migrations.
-        pending = [] if history.missing else unapplied_migrations(connection, options["app_label"])
-        _raise_if_problems([f"{name} is not applied" for name in pending] + problems)
+        pending_migrations = [] if history.missing else unapplied_migrations(connection, options["app_label"])
+        _raise_if_problems([f"{name} is not applied" for name in pending_migrations] + problems)
         self.stdout.write("All migrations are applied and unchanged.")
 
     def _run(self, connection: BaseDatabaseWrapper, lock: Lock, options: dict[str, Any]) -> None:
@@ -123,10 +123,10 @@ class Command(flags.Command):
         self, connection: BaseDatabaseWrapper, history: History, options: dict[str, Any]
     ) -> list[MigrationName]:
         """Return the migrations that may differ from their files because of --accept or --allow-newer."""
-        newer = history.newer if options["allow_newer"] else []
-        if newer and not unapplied_migrations(connection):
-            self._print(f"Applied by a newer version of the code: {', '.join(map(str, newer))}.")
-            return [*options["accept"], *newer]
+        newer_migrations = history.newer if options["allow_newer"] else []
+        if newer_migrations and not unapplied_migrations(connection):
+            self._print(f"Applied by a newer version of the code: {', '.join(map(str, newer_migrations))}.")
+            return [*options["accept"], *newer_migrations]
         return list(options["accept"])
 
     def _check_accepted(self, history: History, accepted: list[MigrationName]) -> None:
@@ -142,7 +142,10 @@ class Command(flags.Command):
 
 
 def _add_django_options(parser: CommandParser) -> None:
-    """Add the options that are passed on to `migrate`. --prune is omitted: it deletes history that we check."""
+    """Add the options that are passed on to `migrate`.
+
+    --prune is not supported, because it deletes the migration history that this command checks.
+    """
     parser.add_argument("--plan", action="store_true", help="Only show the migrations that would run.")
     parser.add_argument("--fake", action="store_true", help="Mark migrations as applied without running them.")
     parser.add_argument(
@@ -155,26 +158,26 @@ def _add_django_options(parser: CommandParser) -> None:
 
 
 def _migrate(options: dict[str, Any], lock: Lock | None = None) -> None:
-    """Run the project's `migrate`: Django's, unless an app replaces it."""
+    """Run the `migrate` command. This is Django's own command, unless an installed app overrides it."""
     app_or_command = get_commands()["migrate"]
     migrate = (
         app_or_command if isinstance(app_or_command, BaseCommand) else load_command_class(app_or_command, "migrate")
     )
     if lock is not None:
         _install_lock_check(migrate, lock)
-    forwarded = (
+    forwarded_options = (
         "database", "plan", "fake", "fake_initial", "run_syncdb", "interactive", "verbosity", "no_color", "force_color",
     )  # fmt: skip
     labels = [options[name] for name in ("app_label", "migration_name") if options[name]]
     # `stdout` and `stderr` are among the options only if they were passed to `call_command()`.
-    migrate_options = {name: options[name] for name in forwarded} | {
+    migrate_options = {name: options[name] for name in forwarded_options} | {
         name: options.get(name) for name in ("stdout", "stderr")
     }
     call_command(migrate, *labels, skip_checks=False, **migrate_options)
 
 
 def _install_lock_check(migrate: Any, lock: Lock) -> None:
-    """Make the command check the lock before each migration."""
+    """Make `migrate` verify that the lock is still held before it applies each migration."""
     original_callback: Any = getattr(migrate, "migration_progress_callback", None)
 
     def check_lock_then_report(action: str, *args: Any, **kwargs: Any) -> None:
@@ -218,8 +221,8 @@ def _raise_if_problems(problems: list[str], advice: str = "") -> None:
 
 def _parse_database_alias(raw: str) -> str:
     if raw not in connections:
-        known = ", ".join(map(repr, connections))
-        raise argparse.ArgumentTypeError(f"{raw!r} is not in DATABASES, which has {known}")
+        known_aliases = ", ".join(map(repr, connections))
+        raise argparse.ArgumentTypeError(f"{raw!r} is not in DATABASES, which has {known_aliases}")
     return raw
 
 

@@ -86,8 +86,8 @@ class Command(flags.Command):
 
     def _change_queues(self, backend: DharaBackend, queues: list[str]) -> None:
         with transaction.atomic(using=backend.settings.database):  # if any name is invalid, no queue is changed
-            changed = [self.change(queue, backend=backend.alias) for queue in queues]
-        for queue, was_changed in zip(queues, changed, strict=True):
+            change_results = [self.change(queue, backend=backend.alias) for queue in queues]
+        for queue, was_changed in zip(queues, change_results, strict=True):
             self.stdout.write((self.changed if was_changed else self.unchanged).format(queue))
             if not fleet.is_known(backend, queue):
                 self.stderr.write(self.style.WARNING(self.unknown.format(queue)), self.style.WARNING)
@@ -102,12 +102,12 @@ def _parse_end(raw: str) -> datetime | timedelta:
 
 
 def _check_options(options: dict[str, Any]) -> None:
-    provided = {name for name, value in options.items() if value not in (None, [])}
-    if "key" in provided and "limit" not in provided:
+    provided_options = {name for name, value in options.items() if value not in (None, [])}
+    if "key" in provided_options and "limit" not in provided_options:
         raise CommandError("--key requires --limit.", returncode=2)
-    if len(provided & {"queues", "function", "limit"}) != 1:
+    if len(provided_options & {"queues", "function", "limit"}) != 1:
         raise CommandError("Specify one of: queue names, --function or --limit.", returncode=2)
-    if "queues" in provided and provided & {"reason", "until"}:
+    if "queues" in provided_options and provided_options & {"reason", "until"}:
         raise CommandError("--reason and --until cannot be used when pausing a queue.", returncode=2)
 
 
@@ -136,8 +136,8 @@ def _check_function(backend: DharaBackend, path: str) -> None:
     A path that is currently paused is accepted, because the function may have been removed since. A path whose module
     fails to import is also accepted, because it cannot be checked.
     """
-    paused = Override.objects.using(backend.settings.database).paused()
-    if paused.filter(backend=backend.alias, is_function=True, name=path).exists():
+    paused_overrides = Override.objects.using(backend.settings.database).paused()
+    if paused_overrides.filter(backend=backend.alias, is_function=True, name=path).exists():
         return
     try:
         task = registry.resolve(path)

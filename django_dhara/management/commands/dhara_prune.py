@@ -48,12 +48,12 @@ class Command(flags.Command):
             if count := retention.count_unneeded(execute, retention.Section(backend.alias, State.COMPLETED, "erase")):
                 self.stdout.write(f"{count} would be erased")
             return
-        erased = retention.erase_all(execute, backend.alias)
+        erased_count = retention.erase_all(execute, backend.alias)
         for state, count in _delete_expired(execute, backend_options, backend.alias).items():
             self.stdout.write(f"{state}: {count} deleted")
-        erased += retention.erase_all(execute, backend.alias)  # only the deleted tasks may have needed these
-        if erased:
-            self.stdout.write(f"{erased} erased")
+        erased_count += retention.erase_all(execute, backend.alias)  # deleting tasks may have made more tasks erasable
+        if erased_count:
+            self.stdout.write(f"{erased_count} erased")
         for prune_job in maintenance.get_record_pruning_jobs(backend_options):
             while prune_job(execute):
                 pass
@@ -73,7 +73,10 @@ def _count_expired(execute: sql.Execute, options: Options, backend: str, state: 
 
 
 def _delete_expired(execute: sql.Execute, options: Options, backend: str) -> dict[State, int]:
-    """Prune all states until nothing more is deleted. Deleting a task may allow its dependencies to be deleted."""
+    """Delete expired tasks in all states, repeating until a pass deletes nothing.
+
+    Several passes may be needed, because deleting a task can allow its dependencies to be deleted.
+    """
     jobs = {
         state: maintenance.TaskPruningJob(options.database, backend, options, state, seconds)
         for state, seconds in maintenance.get_retention_periods(options)

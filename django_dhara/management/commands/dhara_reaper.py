@@ -25,7 +25,7 @@ class Command(flags.Command):
         flags.use_one_line_errors(parser)
         flags.add_backend(parser)
         flags.add_switch(
-            parser, "--once", "DHARA_ONCE", "Run once and exit. After an outage, wait one lease period first."
+            parser, "--once", "DHARA_ONCE", "Run once and exit. After an outage, it first waits one lease period."
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -47,5 +47,5 @@ class Command(flags.Command):
         self._rescued += len(rescued)
         for task in rescued:
             self.stdout.write(f"Rescued {task.id} {task.function}: {task.state}")
-        for announce in announcements.rescued_task_signals(type(backend), backend.settings.database, rescued):
-            announce()
+        for send_signal in announcements.rescued_task_signals(type(backend), backend.settings.database, rescued):
+            send_signal()

@@ -17,39 +17,39 @@ _MAX_ROWS = 1000
 
 
 class Command(flags.Command):
-    help = "Create, list and revoke bearer tokens for the HTTP API. A new token is shown only once; its hash is stored."
+    help = "Create, list and revoke bearer tokens for the HTTP API. A token is shown once; only its hash is stored."
 
     def add_arguments(self, parser: CommandParser) -> None:
         flags.use_one_line_errors(parser)
         subparsers = parser.add_subparsers(dest="verb", required=True, metavar="create|list|revoke")
-        create = subparsers.add_parser("create", help="Create a token and print it.")
-        flags.use_one_line_errors(create)
-        create.add_argument("name", type=flags.parse_name, help="The token's owner or purpose.")
-        create.add_argument(
+        create_parser = subparsers.add_parser("create", help="Create a token and print it.")
+        flags.use_one_line_errors(create_parser)
+        create_parser.add_argument("name", type=flags.parse_name, help="The token's owner or purpose.")
+        create_parser.add_argument(
             "--scopes",
             type=_parse_scopes,
             default=("read",),
             metavar="NAMES",
             help="Comma-separated: read, enqueue, operate. Default: read.",
         )
-        create.add_argument(
+        create_parser.add_argument(
             "--queues",
             type=flags.parse_names,
             default=(),
             metavar="NAMES",
             help="Comma-separated queues that the token is limited to. Default: all.",
         )
-        create.add_argument(
+        create_parser.add_argument(
             "--days",
             type=_parse_days,
             metavar="DAYS",
             help="Days until the token expires. Default: never.",
         )
-        listing = subparsers.add_parser("list", help="List all tokens, without their secrets.")
-        flags.use_one_line_errors(listing)
-        revoke = subparsers.add_parser("revoke", help="Revoke a token immediately.")
-        flags.use_one_line_errors(revoke)
-        revoke.add_argument("id", type=flags.parse_count, help="The token's id, as shown by `list`.")
+        list_parser = subparsers.add_parser("list", help="List all tokens, without their secrets.")
+        flags.use_one_line_errors(list_parser)
+        revoke_parser = subparsers.add_parser("revoke", help="Revoke a token immediately.")
+        flags.use_one_line_errors(revoke_parser)
+        revoke_parser.add_argument("id", type=flags.parse_count, help="The token's id, as shown by `list`.")
 
     def handle(self, *args: Any, verb: str, **options: Any) -> None:
         {"create": self._create, "list": self._list, "revoke": self._revoke}[verb](options)
@@ -74,8 +74,15 @@ class Command(flags.Command):
         rows = Token.objects.using(tokens.alias()).order_by("-pk").annotate(now=Now())[:_MAX_ROWS]
         for row in rows:
             queues = ",".join(row.queues) or "all queues"
-            used = f"{row.used_at:%Y-%m-%d %H:%M}" if row.used_at else "never"
-            columns = [str(row.pk), f"{row.hint}...", _token_status(row), ",".join(row.scopes), queues, f"used {used}"]
+            last_used = f"{row.used_at:%Y-%m-%d %H:%M}" if row.used_at else "never"
+            columns = [
+                str(row.pk),
+                f"{row.hint}...",
+                _token_status(row),
+                ",".join(row.scopes),
+                queues,
+                f"used {last_used}",
+            ]
             self.stdout.write("  ".join([*columns, plain(row.name)]))
 
     def _revoke(self, options: dict[str, Any]) -> None:

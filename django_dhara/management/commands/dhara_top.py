@@ -37,7 +37,7 @@ class Command(flags.Command):
 
 
 class _View:
-    """Holds the data on the screen, and refreshes it periodically."""
+    """Holds the data that is shown on the screen, and refreshes it periodically."""
 
     def __init__(self, backend: str, database: str, range_: stats.Range) -> None:
         self._backend, self._database, self._range = backend, database, range_
@@ -45,7 +45,7 @@ class _View:
         self._error_message = ""
 
     def run(self, terminal: Terminal) -> None:
-        """Update and draw until the user presses q."""
+        """Keep refreshing the screen until the user presses q."""
         due_at = 0.0
         while True:
             if monotonic() >= due_at:
@@ -76,12 +76,12 @@ class _View:
         title = overview_text.truncate(
             f"{overview_command.format_title(self._backend, self._overview)}  {overview_command.KEY_HELP}", width
         )
-        first, *rest = overview_text.format_overview(
+        first_line, *other_lines = overview_text.format_overview(
             self._overview, title, width=width, height=height - len(error_lines)
         )
         kind = "old" if error_lines else ""
         return [
-            Line(first.text.ljust(width), "title"),
+            Line(first_line.text.ljust(width), "title"),
             *error_lines,
-            *(Line(line.text, kind or line.kind) for line in rest),
+            *(Line(line.text, kind or line.kind) for line in other_lines),
         ]

@@ -103,7 +103,11 @@ class Command(flags.Command):
         return super().execute(*args, **options)
 
     def check(self, *args: Any, **kwargs: Any) -> None:
-        """Run the system checks. A reloading worker imports its tasks first, and waits for a fix if either fails."""
+        """Run the system checks.
+
+        With auto-reload on, import the task modules first. If the import or a check fails, wait for a file to change
+        instead of exiting.
+        """
         if not (self._reloads and self._called_from_command_line):  # type: ignore[attr-defined]
             self._run_checks(*args, **kwargs)
             return
@@ -114,7 +118,7 @@ class Command(flags.Command):
             reload.wait_for_fix(error)
 
     def _run_checks(self, *args: Any, **kwargs: Any) -> None:
-        """If the log goes to the terminal, log any warnings instead of letting Django print them in its own format."""
+        """Run the system checks. When logging to the terminal, log warnings instead of having Django print them."""
         if not (console.is_json() or console.has_own_handler()):
             super().check(*args, **kwargs)
             return
@@ -218,15 +222,15 @@ _OPTIONS = (
 )  # fmt: skip
 
 
-def _select_queues(alias: str, known: set[str], options: dict[str, Any]) -> QueueSelection:
+def _select_queues(alias: str, known_queues: set[str], options: dict[str, Any]) -> QueueSelection:
     queues, exclude = options["queues"], options["exclude_queues"]
     if queues and exclude:
         raise CommandError("--queues and --exclude-queues cannot be combined.")
-    unknown = sorted({*queues, *exclude} - known) if known else []
-    if unknown:
+    unknown_queues = sorted({*queues, *exclude} - known_queues) if known_queues else []
+    if unknown_queues:
         raise CommandError(
-            f"no queue {', '.join(map(repr, unknown))} in QUEUES of TASKS[{alias!r}]. Available queues: "
-            f"{', '.join(sorted(known))}."
+            f"no queue {', '.join(map(repr, unknown_queues))} in QUEUES of TASKS[{alias!r}]. Available queues: "
+            f"{', '.join(sorted(known_queues))}."
         )
     return QueueSelection(alias, tuple(queues), tuple(exclude))
 
@@ -246,12 +250,12 @@ def _end_process(code: int) -> NoReturn:
 
 
 def _restart_if_changed(reloader: reload.Reloader, worker: Worker, code: int) -> None:
-    """Restart after a change to the code, unless a signal has asked the worker to stop in the meantime."""
+    """Restart the process after a code change, unless the worker has received a stop signal in the meantime."""
     if code and not worker.was_signaled:
         reloader.catch_up()
     if reloader.changed and not worker.was_signaled:
         for signum in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(signum, signal.SIG_DFL)  # from now on, the worker's handler would swallow the signal
+            signal.signal(signum, signal.SIG_DFL)  # the stopped worker's handler would ignore the signal
         reloader.restart()
 
 

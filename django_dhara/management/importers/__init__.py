@@ -1,7 +1,7 @@
-"""Moves waiting tasks and schedules from the tables of other queues into ours, for `dhara_import`.
+"""Imports waiting tasks and schedules from other task queues, for the `dhara_import` command.
 
-Each supported queue has a module that describes its tables and translates their rows; `move` and `undo` do the writing.
-The tables are read with raw SQL, so the other queue's package does not need to be installed.
+Each supported queue has a module that describes its tables and translates their rows. The `move` and `undo` modules
+write the changes. The tables are read with raw SQL, so the other queue's package does not need to be installed.
 """
 
 from django_dhara.management.importers import celery_beat, django_q2, procrastinate, tasks_db

@@ -1,4 +1,7 @@
-"""Imports django-celery-beat's rows and `beat_schedule`. A moved row is disabled and marked in its description."""
+"""Imports schedules from django-celery-beat's tables and from the `beat_schedule` setting.
+
+After a row is imported, it is disabled and a marker is added to its description.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ from django_dhara.management.importers.translation import (
 )
 from django_dhara.schedules.options import Recurrence
 
-_RUNS_FROM_CODE_MESSAGE = "Workers run this entry of beat_schedule automatically."
+_RUNS_FROM_CODE_MESSAGE = "Workers run this beat_schedule entry automatically."
 _OPTIONS = ("queue", "priority", "exchange", "routing_key", "expire_seconds")
 #: The options that are imported for `contrib.celery` tasks. For other tasks, only the queue is imported.
 _SUPPORTED_OPTIONS = {"queue", "priority", "headers", "expires", "expire_seconds", "time_limit", "soft_time_limit"}
@@ -64,13 +67,15 @@ def _fix_naive_times(row: Any) -> None:
         names += ["clocked_time"] if _is_tz_aware() else ["clocked_time", "start_time", "expires"]
     default_timezone = timezone.get_default_timezone()
     for name in names:
-        if stored := getattr(row, name):
-            corrected = to_utc(stored).astimezone(default_timezone).replace(tzinfo=UTC)
-            setattr(row, name, corrected if settings.USE_TZ else timezone.make_naive(corrected, default_timezone))
+        if stored_time := getattr(row, name):
+            corrected_time = to_utc(stored_time).astimezone(default_timezone).replace(tzinfo=UTC)
+            setattr(
+                row, name, corrected_time if settings.USE_TZ else timezone.make_naive(corrected_time, default_timezone)
+            )
 
 
 def _crontab_timezone(row: Any) -> str | tzinfo:
-    """Return the crontab's time zone. If DJANGO_CELERY_BEAT_TZ_AWARE is off, beat uses the Celery app's instead."""
+    """Return the crontab's time zone, or the Celery app's time zone if DJANGO_CELERY_BEAT_TZ_AWARE is off."""
     if _is_tz_aware():
         return str(row.timezone)
     apps = [app for app in _state.apps() if not app.is_implicit]
@@ -98,14 +103,14 @@ def _decode_json(text: str) -> Any:
     return _values.decode(json.loads(text, object_hook=_decode_kombu_value))
 
 
-def _decode_kombu_value(stored: dict[str, Any]) -> Any:
+def _decode_kombu_value(json_object: dict[str, Any]) -> Any:
     """Decode UUIDs and bytes, the two types that Celery serializes differently from `contrib.celery`."""
-    match stored:
+    match json_object:
         case {"__type__": "uuid", "__value__": {"hex": digits}}:
             return UUID(digits)
         case {"__type__": "bytes", "__value__": text}:
             return text.encode()
-    return stored
+    return json_object
 
 
 def _translate_call(name: str, args: Any, kwargs: Any, raw_options: Mapping[str, Any]) -> Translation:
@@ -117,10 +122,13 @@ def _translate_call(name: str, args: Any, kwargs: Any, raw_options: Mapping[str,
     if task is None:
         queue = options.get("queue")
         return replace(translation, task=translation.task.using(queue_name="default" if queue == "celery" else queue))
-    encoded, expires = _arguments.encode(task, args, kwargs), options.get("expire_seconds") or options.get("expires")
-    metadata = _sending.beat_metadata(options, _arguments.build_order_note(task, *encoded), lifetime=expires)
+    encoded_arguments, expires = (
+        _arguments.encode(task, args, kwargs),
+        options.get("expire_seconds") or options.get("expires"),
+    )
+    metadata = _sending.beat_metadata(options, _arguments.build_order_note(task, *encoded_arguments), lifetime=expires)
     configured_task = translation.task.using(**_options.call_options(task, args, kwargs, options), metadata=metadata)
-    return Translation(configured_task, *encoded, translation.notes)
+    return Translation(configured_task, *encoded_arguments, translation.notes)
 
 
 def _as_one_off_task(row: Any, translation: Translation, run_after: datetime) -> Translation:
@@ -132,16 +140,16 @@ def _as_one_off_task(row: Any, translation: Translation, run_after: datetime) ->
 
 def _recurrence_and_first_slot(row: Any, notes: list[str]) -> tuple[Recurrence, datetime | None]:
     """Return a row's recurrence, and the first scheduled time for which beat has not sent a task yet."""
-    last, start = to_utc(row.last_run_at or row.date_changed), row.start_time and to_utc(row.start_time)
-    is_new = start is not None and (row.last_run_at is None or last < start)
+    last_run, start = to_utc(row.last_run_at or row.date_changed), row.start_time and to_utc(row.start_time)
+    is_new = start is not None and (row.last_run_at is None or last_run < start)
     if row.interval_id:
         interval = timedelta(**{row.period: row.every})
-        first_slot = start if is_new else last + interval
+        first_slot = start if is_new else last_run + interval
         return recurrence_of(interval, start=first_slot), first_slot
     cron_schedule = crontab(row.minute, row.hour, row.day_of_week, row.day_of_month, row.month_of_year)
     notes.extend(_crontab_warnings(cron_schedule))
     recurrence = recurrence_of(cron_schedule, timezone=_crontab_timezone(row), start=start)
-    return recurrence, recurrence.after(start - timedelta(seconds=1) if is_new else last)
+    return recurrence, recurrence.after(start - timedelta(seconds=1) if is_new else last_run)
 
 
 def _crontab_warnings(cron_schedule: Any) -> Iterator[str]:
@@ -172,7 +180,7 @@ def _translate_entry(entry: Any) -> Translation:
 
 
 class _BeatScheduleTable(Table):
-    """Presents the `beat_schedule` setting as a table, without the entries that beat has copied to its own table."""
+    """Presents the `beat_schedule` setting as a table, omitting entries that Celery beat has copied to the database."""
 
     def exists(self, database: str) -> bool:
         return any(self.read(database, lock=False))
@@ -213,8 +221,8 @@ ROWS = Table(
     schedule_id=f"substring(description FROM {_MARK})",
     resume=f"""enabled = %(is_on)s, description = {_UNMARKED},
                last_run_at = coalesce({_BEAT_TIME_SQL.format("%(last_slot)s::timestamptz")}, last_run_at)""",
-    # The rows for `beat_schedule` entries were never moved. Update their last run, or beat would treat every run that
-    # was due since the switch to Dhara as missed.
+    # Rows that mirror `beat_schedule` entries are not imported. Update their last run time anyway. Otherwise, Celery
+    # beat would treat every run that was due since the switch to Dhara as missed.
     after_undo=f"""UPDATE django_celery_beat_periodictask AS theirs
                    SET last_run_at = greatest(last_run_at, {_BEAT_TIME_SQL.format("last_slot")})
                    FROM dhara_schedule AS ours WHERE ours.name = theirs.task || ' ' || theirs.name""",

@@ -26,13 +26,13 @@ def translate_cron_line(line: str, notes: list[str]) -> str:
         RowNotMovable: there is no equivalent line.
         ScheduleError: the line is not valid.
     """
-    translated = cron(_rewrite_line(line)).line
+    translated_line = cron(_rewrite_line(line)).line
     try:
         croniter = import_module("croniter").croniter
     except ImportError:
         notes.append(NOT_COMPARED)
-        return translated
-    return _find_equivalent_line(croniter, line, translated)
+        return translated_line
+    return _find_equivalent_line(croniter, line, translated_line)
 
 
 def _rewrite_line(line: str) -> str:
@@ -51,23 +51,26 @@ def _rewrite_line(line: str) -> str:
 
 
 @lru_cache(maxsize=1000)
-def _find_equivalent_line(croniter: Any, original: str, translated: str) -> str:
-    if _has_same_slots(croniter, original, translated):
-        return translated
-    expanded = " ".join(",".join(map(str, values)) for values in croniter.expand(original)[0])
-    if _has_same_slots(croniter, original, expanded):
-        return expanded
+def _find_equivalent_line(croniter: Any, original_line: str, translated_line: str) -> str:
+    if _has_same_slots(croniter, original_line, translated_line):
+        return translated_line
+    expanded_line = " ".join(",".join(map(str, values)) for values in croniter.expand(original_line)[0])
+    if _has_same_slots(croniter, original_line, expanded_line):
+        return expanded_line
     raise RowNotMovable(
-        f"django-q2 and Dhara interpret the cron line {original!r} differently. Use plain lists of numbers."
+        f"django-q2 and Dhara interpret the cron line {original_line!r} differently. Use plain lists of numbers."
     )
 
 
-def _has_same_slots(croniter: Any, original: str, translated: str) -> bool:
-    """Compare the run times of both lines in UTC, because croniter and Dhara handle DST changes differently."""
+def _has_same_slots(croniter: Any, original_line: str, translated_line: str) -> bool:
+    """Return whether two cron expressions produce the same run times.
+
+    They are compared in UTC, because croniter and Dhara handle DST changes differently.
+    """
     pairs = (
-        zip(_split_line(original), _split_line(translated), strict=False)
-        if len(original.split()) == 5
-        else [(original, translated)]
+        zip(_split_line(original_line), _split_line(translated_line), strict=False)
+        if len(original_line.split()) == 5
+        else [(original_line, translated_line)]
     )
     return all(
         expected == actual
@@ -77,9 +80,9 @@ def _has_same_slots(croniter: Any, original: str, translated: str) -> bool:
 
 
 def _split_line(line: str) -> list[str]:
-    """Split a cron line into three: one each for its minutes, hours and days.
+    """Split a cron expression into three expressions, so that minutes, hours and days can be compared separately.
 
-    Without this, all the run times that are compared could fall on a single day.
+    Otherwise, all the run times that are compared could fall on a single day.
     """
     minute, hour, *days = line.split()
     return [f"{minute} * * * *", f"0 {hour} * * *", f"0 0 {' '.join(days)}"]

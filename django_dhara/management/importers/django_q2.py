@@ -32,7 +32,7 @@ _OPTIONS = (
     "ack_failure", "broker", "cached", "chain", "cluster", "group", "hook", "iter_cached", "iter_count", "save", "sync",
     "task_name", "timeout",
 )  # fmt: skip
-#: Options that prevent an import, because dropping them would leave work undone.
+#: Tasks with these options cannot be imported, because ignoring the option would skip follow-up work.
 _UNSUPPORTED_OPTIONS = {
     "hook": "has a hook. Let the cluster run it, or replace the hook with an @on subscriber.",
     "chain": "is part of a chain. Let the cluster finish it.",
@@ -40,7 +40,8 @@ _UNSUPPORTED_OPTIONS = {
 }
 #: The interval in months for each month-based schedule type.
 _MONTHS = {"M": 1, "BM": 2, "Q": 3, "Y": 12}
-#: The maximum number of repeats. It is limited because the last slot is found by stepping through all slots.
+#: The maximum number of repeats that can be imported. The limit exists because the time of the last run is calculated
+#: by iterating over all runs.
 MAX_REPEATS = 100_000
 _NEVER = "'9000-01-01T00:00Z'"
 
@@ -75,7 +76,7 @@ class _PickleSerializer:
 
 class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
-        """Look in the task registry first, because the pickled path of a function may now be only an alias."""
+        """Resolve a pickled name, trying the task registry first, because a function's old path may be an alias."""
         return registry.known(f"{module}.{name}") or super().find_class(module, name)
 
 
@@ -147,27 +148,27 @@ def _build_schedule_spec(row: Any, notes: list[str]) -> ScheduleSpec:
     return ScheduleSpec(name, recurrence, first_slot)
 
 
-def _build_recurrence(row: Any, first: datetime, notes: list[str]) -> Recurrence:
+def _build_recurrence(row: Any, first_run: datetime, notes: list[str]) -> Recurrence:
     kind, tz = row.schedule_type, _cluster_setting("time_zone", "") if settings.USE_TZ else ""
     intervals = {"I": timedelta(minutes=row.minutes or 1), "H": timedelta(hours=1), "BW": timedelta(weeks=2)}
     if kind == "BW":
         notes.append("It runs every 336 hours, so its time of day shifts when clocks change.")
     if kind in intervals:
-        return every(intervals[kind], start=first)
+        return every(intervals[kind], start=first_run)
     if kind == "C":
         return cron(translate_cron_line(row.cron or "", notes), tz=tz)
-    local = first.astimezone(get_time_zone(tz))
-    return cron(f"{local.minute} {local.hour} {_cron_day_fields(kind, local, notes)}", tz=tz)
+    local_time = first_run.astimezone(get_time_zone(tz))
+    return cron(f"{local_time.minute} {local_time.hour} {_cron_day_fields(kind, local_time, notes)}", tz=tz)
 
 
-def _cron_day_fields(kind: str, first: datetime, notes: list[str]) -> str:
+def _cron_day_fields(kind: str, first_run: datetime, notes: list[str]) -> str:
     """Return the last three fields of the cron line: day of month, month and day of week."""
     if kind in ("D", "W"):
-        return "* * *" if kind == "D" else f"* * {first.isoweekday() % 7}"
-    months = [month for month in range(1, 13) if (month - first.month) % _MONTHS[kind] == 0]
-    day = min(first.day, *(calendar.monthrange(2001, month)[1] for month in months))
-    if day != first.day:
-        notes.append(f"Not every month has a day {first.day}: after its next run it continues on day {day}.")
+        return "* * *" if kind == "D" else f"* * {first_run.isoweekday() % 7}"
+    months = [month for month in range(1, 13) if (month - first_run.month) % _MONTHS[kind] == 0]
+    day = min(first_run.day, *(calendar.monthrange(2001, month)[1] for month in months))
+    if day != first_run.day:
+        notes.append(f"Not every month has a day {first_run.day}, so after the next run it will run on day {day}.")
     return f"{day} {'*' if kind == 'M' else ','.join(map(str, months))} *"
 
 
@@ -176,7 +177,7 @@ TASKS = Table(
     waiting=f"lock < {_NEVER}",
     columns="theirs.*, lock > clock_timestamp() AS is_claimed",
     translate=_translate_task,
-    # A cluster claims a row only if the `lock` column has not changed since the cluster read it.
+    # A django-q2 cluster claims a row only if the `lock` column has not changed since the cluster read the row.
     take=f"lock = {_NEVER}",
     taken=f"lock = {_NEVER}",
     give_back="lock = now()",
@@ -185,7 +186,7 @@ TASKS = Table(
 SCHEDULES = Table(
     name="django_q_schedule",
     waiting="repeats <> 0",
-    order="next_run",  # the order in which a cluster locks them
+    order="next_run",  # the order in which django-q2 locks these rows
     columns="""theirs.*,
                name IN (SELECT name FROM django_q_schedule GROUP BY name HAVING count(*) > 1) AS has_duplicate_name""",
     translate=_translate_schedule,

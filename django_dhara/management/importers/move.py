@@ -32,7 +32,7 @@ from django_dhara.tasks import Call, Task
 from django_dhara.tasks.backends import wake_at_commit
 from django_dhara.tasks.rows import new_task
 
-#: The key in a task's metadata that names the row it came from.
+#: The metadata key under which an imported task records its original row.
 ORIGIN_KEY = "imported_from"
 NOT_MERGED = "Its function is unique, but imported tasks are not merged, so all of them will run."
 
@@ -50,34 +50,34 @@ class Importer:
     report: Report
     #: Whether to apply the changes. If False, this is a dry run that only writes the report.
     applies: bool
-    #: Who may change the new schedules; see `Schedule.Source`.
+    #: The source recorded for the new schedules, which determines where they can be edited; see `Schedule.Source`.
     owner: str
     _notified_queues: set[str] = field(default_factory=set)
 
     def table(self, table: Table) -> None:
         database = self.backend.settings.database
         for rows in table.read(database, lock=self.applies):
-            imported = self._import_batch(table, rows)
-            if imported and table.take:
-                params = {"id": sql.array([*imported]), "schedule": sql.array([*imported.values()])}
+            imported_ids = self._import_batch(table, rows)
+            if imported_ids and table.take:
+                params = {"id": sql.array([*imported_ids]), "schedule": sql.array([*imported_ids.values()])}
                 sql.on(database)(_MARK_MOVED_SQL.format(table=table), params)
 
     def _import_batch(self, table: Table, rows: Sequence[Any]) -> dict[Any, int | None]:
         """Import a batch of rows. Return a mapping of imported row ids to new schedule ids (None for tasks)."""
-        imported: dict[Any, int | None] = {}
+        imported_ids: dict[Any, int | None] = {}
         tasks = []
         for row in rows:
-            prepared = self._prepare_row(table, row)
-            if prepared is None or not self.applies:
+            prepared_row = self._prepare_row(table, row)
+            if prepared_row is None or not self.applies:
                 continue
-            if isinstance(prepared, NewTask):
-                tasks.append(prepared)
-                imported[row.id] = None
+            if isinstance(prepared_row, NewTask):
+                tasks.append(prepared_row)
+                imported_ids[row.id] = None
             else:
-                imported[row.id] = self._create_schedule(*prepared)
+                imported_ids[row.id] = self._create_schedule(*prepared_row)
         if tasks:
             self._insert(tasks)
-        return imported
+        return imported_ids
 
     def _prepare_row(self, table: Table, row: Any) -> NewTask | tuple[Definition, ScheduleSpec] | None:
         """Translate a row and add it to the report. Returns None if the row is not moved."""

@@ -39,7 +39,7 @@ def _import_notes(row: Any, task: Task) -> Iterator[str]:
     if task.priority != row.priority:
         yield f"Its priority is out of range and is clamped to {task.priority}."
     if row.attempts:
-        yield "Its previous attempts count toward max_attempts, but it gets at least one more."
+        yield "Its previous attempts count toward max_attempts, but it will be attempted at least once more."
     if row.lock is not None:
         yield "The function's Limit replaces the lock. It does not count jobs running in procrastinate."
     if row.queueing_lock is not None and task.unique is None:

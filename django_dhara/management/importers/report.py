@@ -57,5 +57,5 @@ def format_count(count: int, kind: str) -> str:
 
 
 def _format_row_ids(rows: Sequence[str], count: int) -> str:
-    more = f" and {count - len(rows):,} more (use -v 2 to list all)" if count > len(rows) else ""
-    return f"id {', '.join(rows)}{more}"
+    suffix = f" and {count - len(rows):,} more (use -v 2 to list all)" if count > len(rows) else ""
+    return f"id {', '.join(rows)}{suffix}"

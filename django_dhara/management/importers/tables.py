@@ -22,7 +22,7 @@ class Table:
 
     name: str
     id_type: str = "bigint"
-    #: The WHERE condition that selects the rows to move, and their order.
+    #: `waiting` is the WHERE condition that selects the rows to move, and `order` is their ORDER BY clause.
     waiting: str
     order: str = "theirs.id"
     #: The columns that are passed to `translate`.
@@ -32,16 +32,18 @@ class Table:
     #: The SET clause that hides a row from the other queue's workers. In it, `schedule` is the id of the schedule that
     #: was created from the row, or NULL.
     take: str
-    #: For --undo: the WHERE condition for a moved row that can be restored, and the SET clause that restores a task.
+    #: Used by --undo. `taken` is the WHERE condition that matches moved rows that can be restored, and `give_back` is
+    #: the SET clause that restores a task.
     taken: str
     give_back: str
-    #: For --undo: SQL for the id (as text) of the schedule that was created from a row, and the SET clause that
-    #: restores the row. The clause can use the parameters `is_on`, `last_slot`, `next_slot` and `slots_left`.
+    #: Used by --undo. `schedule_id` is an SQL expression for the id (as text) of the schedule created from a row, and
+    #: `resume` is the SET clause that restores the row. The clause can use the parameters `is_on`, `last_slot`,
+    #: `next_slot` and `slots_left`.
     schedule_id: str = ""
     resume: str = ""
     #: A statement to run at the end of --undo.
     after_undo: str = ""
-    #: Returns further parameters for `resume` and `after_undo`.
+    #: A callable that returns additional SQL parameters for `resume` and `after_undo`.
     undo_parameters: Callable[[], dict[str, Any]] = dict
 
     def exists(self, database: str) -> bool:
@@ -49,7 +51,7 @@ class Table:
         return bool(table_exists)
 
     def read(self, database: str, *, lock: bool) -> Iterator[list[Any]]:
-        """Return the rows to move, in batches. With `lock`, no worker can claim them until the transaction ends."""
+        """Return the rows to move, in batches. If `lock` is true, the rows stay locked until the transaction ends."""
         clauses = f"FROM {self.name} AS theirs {self.joins} WHERE {self.waiting} ORDER BY {self.order}"
         if lock:
             # A cursor locks each row only when it fetches it. Lock all rows up front instead, so that the query below

@@ -1,4 +1,4 @@
-"""Imports the tasks of django-tasks-db. It has no canceled state, so a moved task is marked FAILED there."""
+"""Imports tasks from django-tasks-db. The original rows are marked FAILED, because it has no canceled state."""
 
 from __future__ import annotations
 

@@ -28,8 +28,8 @@ class ScheduleSpec:
 
     name: str
     when: Recurrence
-    #: The first scheduled time that the other queue has not run yet, which may be in the past. If None, the schedule
-    #: starts at its next scheduled time.
+    #: The first scheduled time that the other queue has not run yet, which may be in the past. If this is None, the
+    #: schedule starts at its next scheduled time.
     first: datetime | None = None
     is_paused: bool = False
 

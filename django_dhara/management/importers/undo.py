@@ -83,17 +83,17 @@ class Undo:
 
     def _restore_tasks(self, table: Table, tasks: Sequence[Any]) -> None:
         query = self._with_row_lock(_RESTORABLE_SQL.format(table=table), "theirs")
-        restorable = {id_ for [id_] in self._execute(query, {"id": sql.array([task.source_id for task in tasks])})}
+        restorable_ids = {id_ for [id_] in self._execute(query, {"id": sql.array([task.source_id for task in tasks])})}
         for task in tasks:
-            if task.source_id in restorable:
+            if task.source_id in restorable_ids:
                 self.report.add("task", task.id, task.function)
             else:
                 self.report.add("stays", task.id, "Its old row was deleted or cannot be requeued. Let Dhara run it.")
         if self.applies:
             self._execute(
-                _RESTORE_SQL.format(table=table, assignments=table.give_back), {"id": sql.array([*restorable])}
+                _RESTORE_SQL.format(table=table, assignments=table.give_back), {"id": sql.array([*restorable_ids])}
             )
-            cancel_all(self._execute, [task.id for task in tasks if task.source_id in restorable], wait=True)
+            cancel_all(self._execute, [task.id for task in tasks if task.source_id in restorable_ids], wait=True)
 
 
 def _slots_left(schedule: Any) -> int | None:
