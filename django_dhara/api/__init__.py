@@ -1,4 +1,4 @@
-"""The HTTP API: `path("dhara/", include("django_dhara.api.urls"))`. It calls the same functions as user code.
+"""The HTTP API: `path("dhara/", include("django_dhara.api.urls"))`. Its endpoints use the public Python API.
 
 urls.py              the URLs, and the handling that all requests share: authentication, body, errors, ETag
 service.py           the django-ninja API, and how an endpoint is declared

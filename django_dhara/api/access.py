@@ -33,7 +33,7 @@ class Caller:
     queues: tuple[str, ...] = ()
 
     def has_access(self, needs: Requirement) -> bool:
-        """Return whether the caller has the token scope or the user permissions that `needs` requires."""
+        """Return whether the caller has the required token scope or user permissions."""
         return self._check_access(needs)
 
     def can_use_queue(self, queue: str) -> bool:
@@ -63,7 +63,7 @@ class Requirement:
         return caller
 
 
-# As in the admin, an action also requires the `view` permission, unless it requires `change`, which implies `view`.
+# As in the admin, every action also requires the `view` permission. The `change` permission implies `view`.
 VIEW_TASKS = Requirement("read", ("dhara.view_task",))
 VIEW_WORKERS = Requirement("read", ("dhara.view_worker",))
 VIEW_QUEUES = Requirement("read", ("dhara.view_queue",))
@@ -122,7 +122,7 @@ def _authenticate_token(request: HttpRequest, secret: tokens.Secret) -> Caller:
 def _parse_names(column: Any) -> tuple[str, ...]:
     """Return the list of names in a JSON column.
 
-    If the value is not a list, return a name that no scope or queue can have, so that the token grants no access.
+    If the value is not a list, return a placeholder that matches no scope or queue, so the token grants no access.
     """
     return tuple(map(str, column)) if isinstance(column, list) else (",",)
 
@@ -141,7 +141,7 @@ class _CsrfCheck(CsrfViewMiddleware):
 def _check_csrf(request: HttpRequest) -> None:
     if request.method in _SAFE_METHODS:
         return
-    # Reject forms first, because Django would read the whole body, however large, to look for a CSRF token.
+    # Reject form submissions first. Otherwise Django would read a body of any size to find the CSRF token.
     if request.content_type in _FORM_CONTENT_TYPES:
         raise Problem("unsupported-media-type", "Send `Content-Type: application/json`.")
     check = _CsrfCheck(lambda request: None)  # type: ignore[arg-type]

@@ -87,7 +87,9 @@ def limit_id_list(values: object) -> object:
     if not isinstance(values, list):
         return values
     if len(values) > MAX_AFTER:
-        raise ValueError(f"may have at most {MAX_AFTER:,} ids, not {len(values):,}; wait for them in several stages")
+        raise ValueError(
+            f"may have at most {MAX_AFTER:,} ids, not {len(values):,}; split the dependencies into several stages"
+        )
     return next((values[: position + 1] for position, value in enumerate(values) if not is_id(value)), values)
 
 
@@ -96,8 +98,8 @@ def is_id(value: object) -> bool:
 
 
 def trim_unknown_fields(data: object, field_names: Container[str]) -> object:
-    """Drop all but the first `MAX_ERRORS` unknown fields of an object, since no more errors than that are reported."""
+    """Keep only the first `MAX_ERRORS` unknown fields of an object, since a response lists at most that many errors."""
     if not isinstance(data, dict):
         return data
-    surplus = set([name for name in data if name not in field_names][MAX_ERRORS:])
-    return {name: value for name, value in data.items() if name not in surplus} if surplus else data
+    excess_fields = set([name for name in data if name not in field_names][MAX_ERRORS:])
+    return {name: value for name, value in data.items() if name not in excess_fields} if excess_fields else data

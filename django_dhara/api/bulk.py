@@ -31,7 +31,7 @@ _VERB_REQUIREMENTS = {"cancel": CANCEL, "revive": RETRY}
 def cancel_tasks(request: HttpRequest, selection: schemas.CancelSelection) -> schemas.Change:
     """Cancel all tasks that currently match the filters.
 
-    Each request works for about half a second. Keep calling the `continue` endpoint until `more` is false.
+    Each request processes tasks for about half a second. Call the `continue` endpoint until `more` is false.
     """
     return _start_change(request, "cancel", selection, selection.status)
 
@@ -40,7 +40,7 @@ def cancel_tasks(request: HttpRequest, selection: schemas.CancelSelection) -> sc
 def retry_tasks(request: HttpRequest, selection: schemas.RetrySelection) -> schemas.Change:
     """Retry all tasks that currently match the filters.
 
-    Each request works for about half a second. Keep calling the `continue` endpoint until `more` is false.
+    Each request processes tasks for about half a second. Call the `continue` endpoint until `more` is false.
     """
     return _start_change(request, "revive", selection, selection.status)
 
@@ -85,7 +85,7 @@ def continue_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
 
 @endpoint("DELETE", "/changes/{uuid:change_id}", tag=_TAG, needs=CHANGE, answers={200: schemas.Change})
 def stop_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
-    """Stop a bulk change. The tasks that it has already changed are not restored.
+    """Stop a bulk change. Changes that were already made are not undone.
 
     This requires the same permissions as starting the change.
     """

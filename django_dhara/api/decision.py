@@ -23,20 +23,20 @@ from django_dhara.tasks import Task, registry
 
 
 class TaskFlow(NamedTuple):
-    """Represents all tasks in the flow that a task belongs to, for an access check."""
+    """The subject of an access check that covers every task in a flow."""
 
     database: str
     task_id: UUID
 
 
 class CallKeys(NamedTuple):
-    """Represents a call's unique or idempotency key, for an access check. These keys apply across all queues."""
+    """The subject of an access check for a call's unique or idempotency key. These keys apply across all queues."""
 
     task: Task
 
 
 class AllQueues:
-    """Represents something that affects every queue, such as a limit, for an access check."""
+    """The subject of an access check for an operation that affects every queue, such as changing a limit."""
 
 
 #: Anything that `allows` can check. A string is the name of a queue. A schedule must have the `queue_option`
@@ -71,7 +71,7 @@ def allows(caller: Caller, subject: Subject) -> bool:
         case models.BulkChange():  # a bulk change only affects the queues of the caller who started it
             return subject.user_name == caller.name
         case models.Worker():
-            return any(_serves(subject, queue) for queue in caller.queues)
+            return any(_serves_queue(subject, queue) for queue in caller.queues)
         case AllQueues():
             return False
         case _:
@@ -97,7 +97,7 @@ def schedule_queue(schedule: Any) -> str | None:
     """Return the queue of a schedule's tasks, or None if the schedule sets no queue and its function is unknown.
 
     Args:
-        schedule: a row whose annotation `queue_option` holds the `queue_name` in its options.
+        schedule: a schedule row annotated with `queue_option`, the value of its `queue_name` option.
     """
     queue: str | None = schedule.queue_option
     return queue or _function_queue(schedule.function)
@@ -122,11 +122,11 @@ def _function_queue(function: str) -> str | None:
     return task.queue_name if task else None
 
 
-def _serves(worker: models.Worker, queue: str) -> bool:
+def _serves_queue(worker: models.Worker, queue: str) -> bool:
     include = queue_names(worker.queues)
     return queue not in queue_names(worker.exclude_queues) and (not include or queue in include)
 
 
 def queue_names(column: Any) -> list[str]:
-    """Return the queue names in a JSON column, ignoring any values that are not strings in a list."""
+    """Return the queue names in a JSON column, which should be a list of strings. Invalid values are ignored."""
     return [name for name in column if isinstance(name, str)] if isinstance(column, list) else []

@@ -25,14 +25,14 @@ from django_dhara.results import TaskResult
 from django_dhara.tasks import Call, Task, registry
 from django_dhara.tasks.backends import backend_of
 
-_UPSTREAM_DELETED = "A task listed in `after` has just been deleted."
+_UPSTREAM_DELETED = "A task listed in `after` was deleted during this request."
 _EXPLICIT_KEYS = {"args", "kwargs"}
 #: Matches the path of the invalid value at the start of an error message from `payload.encode`.
-_PATH = re.compile(r"(args|kwargs)(\S*): (.*)", re.DOTALL)
+_ERROR_PATH_RE = re.compile(r"(args|kwargs)(\S*): (.*)", re.DOTALL)
 
 
 def build_call(item: NewTask, caller: Caller, previous: payload.Encoded | None = None) -> Call:
-    """Build the `Call` that a request describes. `previous` is the stored call that it replaces; see `from_json()`.
+    """Build a `Call` from a request. `previous` is the stored call that is being replaced; see `from_json()`.
 
     Raises:
         Problem: a field is invalid, or the caller does not have access to the queue.
@@ -78,22 +78,22 @@ def _check_queues(task: Task, caller: Caller) -> None:
 
 
 def check_keys(task: Task, caller: Caller, field: str) -> None:
-    """Reject a call whose key would affect calls in a queue that the caller may not use."""
+    """Reject a call if its unique or idempotency key could affect tasks in a queue that the caller may not use."""
     key_kind = "a unique call" if task.unique else "an idempotency key"
     detail = (
-        f"This token is not valid for the queue of {task.module_path}, and {key_kind} would affect the calls in that "
-        "queue. Use a token that is valid for it."
+        f"This token is not valid for the queue of {task.module_path}, and {key_kind} would affect tasks in that "
+        "queue. Use a token with access to that queue."
     )
     decision.require(caller, decision.CallKeys(task), Problem("forbidden", detail, field=field))
 
 
 def computes_keys(task: Task) -> bool:
-    """Return whether a limit of this task computes its key with a callable, which may fail on invalid arguments."""
+    """Return whether any of the task's limits computes its key with a callable, which can fail on bad arguments."""
     return any(callable(limit.per) for limit in task.limits)
 
 
 def get_registered_task(path: str) -> Task:
-    """Return the task that is registered under a dotted path. A path from a request is never imported."""
+    """Return the task that is registered under a dotted path. For safety, the path is never imported."""
     registry.discover()
     task = registry.known(path)
     if not isinstance(task, Task):
@@ -187,7 +187,7 @@ def _write_all(items: Sequence[NewTask], calls: Sequence[Call], caller: Caller) 
 
 
 def check_duplicate(result: TaskResult, caller: Caller, field: str) -> None:
-    """Reject a duplicate of a task that the caller may not access. Call this inside the enqueuing transaction."""
+    """Raise `Problem` if the call duplicates a task that the caller may not access. Call this before committing."""
     if result.duplicate:
         database = scope.backend(result.backend).settings.database
         decision.require_tasks(caller, database, [UUID(result.id)], key_conflict_error(field))
@@ -222,7 +222,7 @@ def check_call(call: Call, raw_payload: dict[str, Any]) -> None:
 
 
 def _visible_upstreams(items: Sequence[NewTask], call: Call, caller: Caller) -> set[UUID]:
-    """Return the `after` ids of the tasks that exist in the call's database and that the caller may access."""
+    """Return the ids listed in `after` that refer to existing tasks that the caller may access."""
     if not (ids := {id_ for item in items for id_ in item.after or ()}):
         return set()
     alias = backend_of(call.task).settings.database
@@ -243,7 +243,7 @@ def _check_after(item: NewTask, upstreams: set[UUID]) -> None:
 def payload_problem(error: ArgumentsError | PayloadError, given: dict[str, Any]) -> Problem:
     """Return the error for a payload that the function or database rejected. `given` is the request's payload."""
     kind = "too-large" if isinstance(error, PayloadTooLarge) else "invalid"
-    match = _PATH.fullmatch(str(error))
+    match = _ERROR_PATH_RE.fullmatch(str(error))
     if match is None:
         return Problem(kind, str(error), field="payload")
     is_explicit = bool(given) and given.keys() <= _EXPLICIT_KEYS
@@ -252,7 +252,7 @@ def payload_problem(error: ArgumentsError | PayloadError, given: dict[str, Any])
 
 
 def _conflicting_position(error: IdempotencyConflict, calls: Sequence[Call]) -> int:
-    """Return the index of the call whose arguments differ from those that were first used with the same key."""
+    """Return the index of the call that reuses an idempotency key with different arguments."""
     positions = [
         position
         for position, call in enumerate(calls)
@@ -260,8 +260,8 @@ def _conflicting_position(error: IdempotencyConflict, calls: Sequence[Call]) -> 
     ]
     backend = backend_of(calls[0].task)
     hashes = {position: build_row(backend, calls[position]).hash for position in positions}
-    stored = _stored_hash(error, backend.settings.database)
-    reference = stored or hashes[positions[0]]
+    stored_hash = _stored_hash(error, backend.settings.database)
+    reference = stored_hash or hashes[positions[0]]
     return next((position for position in positions if hashes[position] != reference), positions[-1])
 
 

@@ -37,12 +37,14 @@ def publish_event(request: HttpRequest, item: event_schemas.NewEvent) -> Status[
 
     Repeating the request publishes another event.
     """
-    caller, declared = get_caller(request), topics.get_declared_topic(item.topic)
-    backend, keep = _event_backend(item, declared), _retention(item, declared)
+    caller, declared_topic = get_caller(request), topics.get_declared_topic(item.topic)
+    backend, keep = _event_backend(item, declared_topic), _retention(item, declared_topic)
     subscribers = topics.subscribers(item.topic)
-    forbidden = Problem("forbidden", "This token cannot access the queue of one of the subscribers.", field="topic")
+    forbidden_error = Problem(
+        "forbidden", "This token cannot access the queue of one of the subscribers.", field="topic"
+    )
     for subscriber in subscribers:
-        decision.require(caller, subscriber.queue_name, forbidden)
+        decision.require(caller, subscriber.queue_name, forbidden_error)
     calls = [_build_call(subscriber, item) for subscriber in subscribers]
     try:
         with _open_transactions(backend, subscribers):
@@ -70,27 +72,29 @@ def _build_call(subscriber: Task, item: event_schemas.NewEvent) -> Call:
     return call
 
 
-def _event_backend(item: event_schemas.NewEvent, declared: topics.Topic | None) -> DharaBackend:
-    """Return the backend that stores an event. A declared topic must use its own, since replays read from it."""
-    if declared and item.backend not in (None, declared.backend):
-        detail = f"Events for topic {item.topic!r} are stored in the backend {declared.backend!r}. Omit `backend`."
+def _event_backend(item: event_schemas.NewEvent, declared_topic: topics.Topic | None) -> DharaBackend:
+    """Return the backend for an event. A declared topic must use its declared backend, so that replays find it."""
+    if declared_topic and item.backend not in (None, declared_topic.backend):
+        detail = (
+            f"Events for topic {item.topic!r} are stored in the backend {declared_topic.backend!r}. Omit `backend`."
+        )
         raise Problem("invalid", detail, field="backend")
-    return scope.backend(declared.backend if declared else item.backend)
+    return scope.backend(declared_topic.backend if declared_topic else item.backend)
 
 
-def _retention(item: event_schemas.NewEvent, declared: topics.Topic | None) -> timedelta:
+def _retention(item: event_schemas.NewEvent, declared_topic: topics.Topic | None) -> timedelta:
     if not 0 <= (item.keep or 0) <= topics.MAX_RETENTION.total_seconds():
         raise Problem("invalid", "keep must be between 0 seconds and 10 years.", field="keep")
-    return max(timedelta(seconds=item.keep or 0), declared.keep if declared else timedelta())
+    return max(timedelta(seconds=item.keep or 0), declared_topic.keep if declared_topic else timedelta())
 
 
 @contextmanager
 def _open_transactions(backend: DharaBackend, subscribers: Sequence[Task]) -> Iterator[None]:
     """Open a transaction on each database that an event writes to. The event's own database commits last."""
     used_aliases = {subscriber.backend for subscriber in subscribers}
-    backends = [backend, *(other for other in scope.backends() if other.alias in used_aliases)]
+    backends = [backend, *(candidate for candidate in scope.backends() if candidate.alias in used_aliases)]
     with ExitStack() as stack:
-        for alias in dict.fromkeys(used.settings.database for used in backends):
+        for alias in dict.fromkeys(used_backend.settings.database for used_backend in backends):
             stack.enter_context(scope.time_limited_transaction(alias))
         yield
 
@@ -117,10 +121,10 @@ def list_topics(request: HttpRequest, query: Query[BackendQuery]) -> event_schem
 
 @endpoint("GET", "/events", tag=_TAG, needs=VIEW_EVENTS, answers={200: event_schemas.Events})
 def list_events(request: HttpRequest, query: Query[event_schemas.EventListQuery]) -> event_schemas.Events:
-    """List the events of a topic. Events are stored for a day, or for the retention period of the topic."""
+    """List the events of a topic. Events are kept for the topic's retention period (one day by default)."""
     scope.reject_unknown_parameters(request, event_schemas.EventListQuery)
-    caller, declared = get_caller(request), topics.get_declared_topic(query.topic)
-    backend = scope.backend(query.backend or (declared.backend if declared else None))
+    caller, declared_topic = get_caller(request), topics.get_declared_topic(query.topic)
+    backend = scope.backend(query.backend or (declared_topic.backend if declared_topic else None))
     alias = backend.settings.database
     rows: Any = models.Event.objects.using(alias).filter(backend=backend.alias, topic=query.topic)
     visible_functions = None if decision.allows(caller, decision.AllQueues()) else scope.allowed_function_names(caller)
@@ -157,7 +161,7 @@ def _serialize_event(row: Any, visible_functions: list[str] | None, subscribers:
 
     Args:
         visible_functions: the functions whose tasks the caller may see, or None to show all tasks.
-        subscribers: the current subscribers, which may differ from those at the time of the event.
+        subscribers: the topic's current subscribers. They may have changed since the event was published.
     """
     tasks = serializers.parse_json_column(row.tasks_text)
     tasks = tasks if isinstance(tasks, dict) else {}

@@ -23,7 +23,7 @@ class Page(NamedTuple):
 
 
 def build_search(query: TaskListQuery | Selection, status: str | None, backend: str, caller: Caller) -> Search | None:
-    """Build the search for a request's filters, within the caller's queues. Returns None if nothing can match.
+    """Build a search from a request's filters, restricted to the caller's queues. Return None if nothing can match.
 
     Raises:
         Problem: the search is too long to store.
@@ -67,7 +67,7 @@ def page(alias: str, asked: Search | None, *, limit: int, cursor: str | None, of
     """Return one page of matching tasks. `asked` is the search to run; if it is None, the page is empty.
 
     Raises:
-        Problem: the cursor is not valid for this list, or the offset is beyond the rows that one request scans.
+        Problem: the cursor is not valid for this list, or the offset is too large for a single request.
         TooSlow: the search takes too long.
     """
     if asked is None:

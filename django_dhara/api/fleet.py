@@ -25,39 +25,39 @@ _MAX_ROWS = 500
 
 @endpoint("GET", "/queues", tag="queues", needs=VIEW_QUEUES, answers={200: schemas.Queues})
 def list_queues(request: HttpRequest, query: Query[schemas.BackendQuery]) -> schemas.Queues:
-    """List up to 500 queues of a backend: those that are in TASKS, have unfinished tasks, or are paused."""
+    """List a backend's queues (up to 500). A queue is listed if it is in TASKS, has unfinished tasks, or is paused."""
     scope.reject_unknown_parameters(request, schemas.BackendQuery)
     backend, caller = scope.backend(query.backend), get_caller(request)
     alias = backend.settings.database
     with scope.time_limited_transaction(alias):
-        waiting = {row.queue: row for row in stats.waiting(alias, backend.alias)}
-        active = {
-            queue: each
-            for (backend_alias, queue), each in fleet.count_active_tasks(alias).items()
+        backlogs = {row.queue: row for row in stats.waiting(alias, backend.alias)}
+        active_counts = {
+            queue: counts
+            for (backend_alias, queue), counts in fleet.count_active_tasks(alias).items()
             if backend_alias == backend.alias
         }
-    names = sorted(_allowed_queues({*waiting, *active, *backend.queues, *caller.queues}, caller))
-    queues = [_serialize_queue(name, backend.alias, waiting.get(name), active.get(name)) for name in names]
+    names = sorted(_allowed_queues({*backlogs, *active_counts, *backend.queues, *caller.queues}, caller))
+    queues = [_serialize_queue(name, backend.alias, backlogs.get(name), active_counts.get(name)) for name in names]
     return schemas.Queues(queues=queues[:_MAX_ROWS])
 
 
 def _serialize_queue(
-    name: str, backend: str, waiting: stats.QueueBacklog | None, active: fleet.ActiveCounts | None
+    name: str, backend: str, backlog: stats.QueueBacklog | None, active_counts: fleet.ActiveCounts | None
 ) -> schemas.Queue:
     return schemas.Queue(
         name=name,
         backend=backend,
-        paused=bool(waiting and waiting.paused_at),
-        paused_at=waiting and waiting.paused_at,
-        ready=waiting.ready if waiting else 0,
-        scheduled=waiting.scheduled if waiting else 0,
-        retrying=waiting.retries if waiting else 0,
-        running=active.running if active else 0,
-        suspects=active.suspects if active else 0,
-        awaiting=waiting.awaiting if waiting else 0,
-        in_line=waiting.in_line if waiting else 0,
-        at_least=bool(waiting and (waiting.is_capped or waiting.is_held_capped)),
-        oldest_ready_at=waiting and waiting.ready_since,
+        paused=bool(backlog and backlog.paused_at),
+        paused_at=backlog and backlog.paused_at,
+        ready=backlog.ready if backlog else 0,
+        scheduled=backlog.scheduled if backlog else 0,
+        retrying=backlog.retries if backlog else 0,
+        running=active_counts.running if active_counts else 0,
+        suspects=active_counts.suspects if active_counts else 0,
+        awaiting=backlog.awaiting if backlog else 0,
+        in_line=backlog.in_line if backlog else 0,
+        at_least=bool(backlog and (backlog.is_capped or backlog.is_held_capped)),
+        oldest_ready_at=backlog and backlog.ready_since,
     )
 
 
@@ -79,8 +79,8 @@ def _set_paused(request: HttpRequest, name: str, query: schemas.BackendQuery, *,
     _check_queue_access(name, caller)
     try:
         with scope.time_limited_transaction(backend.settings.database):
-            verb = tasks.pause if paused else tasks.resume
-            changed = verb(name, backend=backend.alias)
+            set_state = tasks.pause if paused else tasks.resume
+            changed = set_state(name, backend=backend.alias)
     except ValueError as error:
         # The original error lists all of the backend's queues, so hide it from queue-restricted callers.
         raise _queue_not_found(name) if caller.queues else Problem("not-found", str(error)) from None
@@ -88,8 +88,8 @@ def _set_paused(request: HttpRequest, name: str, query: schemas.BackendQuery, *,
         verb_name = "pause" if paused else "resume"
         log_lines.API_QUEUE_CHANGED.log(caller=caller.name, verb=verb_name, queue=name, backend=backend.alias)
     with scope.time_limited_transaction(backend.settings.database):
-        known = fleet.is_known(backend, name)
-    return schemas.Paused(name=name, backend=backend.alias, paused=paused, changed=changed, known=known)
+        is_known = fleet.is_known(backend, name)
+    return schemas.Paused(name=name, backend=backend.alias, paused=paused, changed=changed, known=is_known)
 
 
 def _check_queue_access(name: str, caller: Caller) -> None:
@@ -116,9 +116,9 @@ def list_workers(request: HttpRequest, query: Query[schemas.BackendQuery]) -> sc
     alias = backend.settings.database
     with scope.time_limited_transaction(alias):
         rows = fleet.workers(alias).filter(backend=backend.alias)
-        newest = list(rows.order_by(F("stopped_at").desc(nulls_first=True), "-heartbeat_at", "pk")[: fleet.MAX_ROWS])
+        workers = list(rows.order_by(F("stopped_at").desc(nulls_first=True), "-heartbeat_at", "pk")[: fleet.MAX_ROWS])
     return schemas.Workers(
-        workers=[_serialize_worker(row, caller) for row in newest if decision.allows(caller, row)][:_MAX_ROWS]
+        workers=[_serialize_worker(row, caller) for row in workers if decision.allows(caller, row)][:_MAX_ROWS]
     )
 
 

@@ -51,21 +51,21 @@ def delete_flow(request: HttpRequest, task_id: UUID) -> schemas.FlowChanged:
         raise Problem("wrong-status", str(error)) from None
 
 
-def _change_flow(request: HttpRequest, task_id: UUID, verb: Callable[[Flow], int]) -> schemas.FlowChanged:
+def _change_flow(request: HttpRequest, task_id: UUID, operation: Callable[[Flow], int]) -> schemas.FlowChanged:
     caller = get_caller(request)
     with _open_flow(task_id, caller) as flow:
-        count = verb(flow)
+        count = operation(flow)
     if count:
         target, outcome = f"the flow of {task_id}", f"{count} changed"
         log_lines.API_CHANGED.log(
-            caller=caller.name, verb=verb.__name__, what=target, answer=outcome, task_id=str(task_id), count=count
+            caller=caller.name, verb=operation.__name__, what=target, answer=outcome, task_id=str(task_id), count=count
         )
     return schemas.FlowChanged(id=task_id, changed=count)
 
 
 @contextmanager
 def _open_flow(task_id: UUID, caller: Caller) -> Iterator[Flow]:
-    """Yield a flow inside a transaction. Roll back if it ends up with tasks outside the caller's queues."""
+    """Yield a flow inside a transaction, and roll back if it contains tasks in queues that the caller may not use."""
     alias = tasks.find_task_database(task_id, caller)
     # `Flow` uses the backend only to find the database, so any backend on that database will do.
     backend = next((backend.alias for backend in scope.backends() if backend.settings.database == alias), None)

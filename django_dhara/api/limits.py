@@ -31,10 +31,10 @@ from django_dhara.telemetry import log_lines
 
 _TAG = "limits"
 _CHANGE_RESPONSES = {200: LimitChanged}
-#: The pause options that apply if the request has no body.
+#: The default options for a pause request that has no body.
 _DEFAULT_PAUSE = NewPause(reason=None, until=None)
 
-# A name can contain slashes, so the longer URL patterns come first.
+# A limit's name can contain slashes, so the more specific URL patterns must be declared first.
 
 
 @endpoint("PUT", "/limits/{path:name}/number", tag=_TAG, needs=SET_LIMIT, answers=_CHANGE_RESPONSES)
@@ -90,8 +90,10 @@ def list_limits(request: HttpRequest, query: Query[BackendQuery]) -> limit_schem
     return limit_schemas.Limits(
         limits=[limit_schemas.Limit(**_limit_fields(limit)) for limit in summary.limits],
         paused_functions=[
-            limit_schemas.PausedFunction(type=paused.function, pause=limit_schemas.Pause(**paused.pause._asdict()))
-            for paused in summary.paused_functions
+            limit_schemas.PausedFunction(
+                type=paused_function.function, pause=limit_schemas.Pause(**paused_function.pause._asdict())
+            )
+            for paused_function in summary.paused_functions
         ],
     )
 
@@ -136,10 +138,10 @@ def _read_transaction(alias: str) -> AbstractContextManager[Execute]:
 def _limit_subject(request: HttpRequest, name: str, query: LimitQuery) -> Subject:
     backend = _authorize_backend(request, query)
     with _read_transaction(backend.settings.database) as execute:
-        declared = limit_stats.declared_limits(execute, backend.alias).get(name)
-    if declared is None:
+        declared_limit = limit_stats.declared_limits(execute, backend.alias).get(name)
+    if declared_limit is None:
         raise _limit_not_found(name)
-    if query.key and not declared.rule.per:
+    if query.key and not declared_limit.rule.per:
         raise Problem("invalid", f"The limit {name!r} has no `per`, so it has no keys. Omit `key`.", field="key")
     return Subject(backend.settings.database, backend.alias, name, format_key_value(query.key) if query.key else "")
 
@@ -149,13 +151,13 @@ def _limit_not_found(name: str) -> Problem:
 
 
 def _function_subject(request: HttpRequest, path: str, query: BackendQuery) -> Subject:
-    """Return the `Subject` for a function that is registered, or that is still paused after its code was removed."""
+    """Return the `Subject` for a function. The function must be registered or, if its code was removed, paused."""
     task = registry.known(path) if path in scope.allowed_functions(get_caller(request)) else None
     backend = _authorize_backend(request, query, task.backend if task else None)
     alias = backend.settings.database
-    paused = Override.objects.using(alias).paused().filter(backend=backend.alias, is_function=True, name=path)
+    pause_rows = Override.objects.using(alias).paused().filter(backend=backend.alias, is_function=True, name=path)
     with scope.time_limited_transaction(alias):
-        if not (task or (path.isprintable() and paused.exists())):
+        if not (task or (path.isprintable() and pause_rows.exists())):
             raise Problem("not-found", f"There is no task function {plain(path)!r} in this project.")
     return Subject(alias, backend.alias, path, is_function=True)
 

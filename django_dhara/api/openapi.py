@@ -26,7 +26,7 @@ _HEADERS = {
 }
 _STATUS_HEADERS = {"401": ("WWW-Authenticate",), "405": ("Allow",), "429": ("Retry-After",), "503": ("Retry-After",)}
 #: Matches text in backticks, which is rendered as code. It is applied to HTML that has already been escaped.
-_CODE = re.compile(r"`([^`<>]+)`")
+_INLINE_CODE_RE = re.compile(r"`([^`<>]+)`")
 #: Models that only define query parameters. They are removed from the document's list of schemas.
 _QUERY_MODELS = (
     "TaskListQuery",
@@ -39,7 +39,7 @@ _QUERY_MODELS = (
 )
 #: The order of the tags in the document.
 _TAGS = ("tasks", "changes", "flows", "limits", "schedules", "events", "queues", "workers", "stats")
-#: OpenAPI links from the response for an enqueued task to the endpoints that accept its id.
+#: The OpenAPI `links` of the enqueue response. They point to the endpoints that accept the new task's id.
 _LINKS = {
     name: {"operationId": name, "parameters": {"task_id": "$response.body#/id"}}
     for name in ("get_task", "cancel_task", "retry_task")
@@ -75,7 +75,7 @@ def page_view(request: HttpRequest) -> HttpResponse:
     spec = document(request.path.removesuffix("docs"))
     context = {"api": spec, "operations": list(operations(spec)), "schemas": list(schemas(spec))}
     text = render_to_string("dhara/api.html", context, request)
-    return HttpResponse(_CODE.sub(r"<code>\1</code>", text))
+    return HttpResponse(_INLINE_CODE_RE.sub(r"<code>\1</code>", text))
 
 
 def _check_docs_access(request: HttpRequest) -> None:

@@ -81,7 +81,7 @@ class Problem(Exception):
         self.more = more
 
     def with_field_prefix(self, prefix: str) -> Problem:
-        """Return a copy of this problem for one element of a list, with `prefix` added to its field names."""
+        """Return a copy of this problem with `prefix`, such as the path of a list item, added to its field names."""
         errors = [(f"{prefix}.{field}", message) for field, message in self.errors]
         field = f"{prefix}.{self.field}" if self.field else prefix
         return Problem(self.kind, self.detail, field=field, errors=errors, headers=self.headers, **self.more)
@@ -175,10 +175,10 @@ def _from_validation_errors(errors: Iterable[Mapping[str, Any]]) -> Problem:
 
 def _field_path(loc: Iterable[Any]) -> str:
     """Format a pydantic error location as a field path, without prefixes such as "body" and the view's argument."""
-    source, *rest = loc
+    source, *parts = loc
     if source == "body":
-        rest = rest[1:]
-    text = ""
-    for part in rest:
-        text += f"[{part}]" if isinstance(part, int) else f".{part}" if text else str(part)
-    return text or str(source)
+        parts = parts[1:]
+    path = ""
+    for part in parts:
+        path += f"[{part}]" if isinstance(part, int) else f".{part}" if path else str(part)
+    return path or str(source)

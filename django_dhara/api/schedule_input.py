@@ -22,16 +22,16 @@ _T = TypeVar("_T")
 
 
 class CurrentCall(NamedTuple):
-    """The call of the schedule that a request replaces."""
+    """The function and arguments of the existing schedule that a request is about to replace."""
 
     function: str
-    #: The payload as JSON text, with and without its type notes.
+    #: The payload as JSON text. `stored` includes the type information, and `plain` does not.
     stored: str
     plain: str
 
 
 def build(name: str, item: schedule_schemas.NewSchedule, caller: Caller, current: CurrentCall | None) -> Definition:
-    """Build the definition that a request describes.
+    """Build a schedule definition from a request.
 
     Args:
         current: the call of the existing schedule, if its arguments are typed or the request asks to keep them.
@@ -40,40 +40,47 @@ def build(name: str, item: schedule_schemas.NewSchedule, caller: Caller, current
         Problem: a field is invalid, or the caller does not have access to the queue.
     """
     try:
-        stored = payload.read(current.stored) if current else None
+        stored_payload = payload.read(current.stored) if current else None
     except PayloadError as error:
         raise Problem("invalid", f"The existing schedule is not valid: {error}.", field="payload") from None
-    was_typed = bool(stored and stored.types)
+    was_typed = bool(stored_payload and stored_payload.types)
     is_typed = was_typed if item.typed is None else item.typed
-    # Hidden arguments must not pass to another function, whose redaction rules might reveal them.
-    is_same = current and current.function in registry.names_of(enqueue.get_registered_task(item.type))
+    # Reuse the stored arguments only for the same function. Another function's redaction rules might reveal them.
+    is_same_function = current and current.function in registry.names_of(enqueue.get_registered_task(item.type))
     if (
         current
-        and stored
-        and is_same
+        and stored_payload
+        and is_same_function
         and item.payload in (None, serializers.redacted_payload(current.function, current.plain))
     ):
         if is_typed == was_typed:
-            return _keep_arguments(name, item, caller, stored)
+            return _build_with_stored_arguments(name, item, caller, stored_payload)
         if item.payload is None:
-            raise Problem("invalid", "To change typed, send the arguments as well.", field="typed")
+            raise Problem("invalid", "To change `typed`, you must also send `payload`.", field="typed")
     if item.payload is None:
-        detail = "There is no schedule of this function with this name, so there are no arguments to keep."
+        detail = "`payload` is required, because no schedule with this name exists for this function."
         raise Problem("invalid", detail, field="payload")
-    return _build(name, item.model_copy(update={"typed": is_typed}), caller, stored if is_same else None)
+    return _build(
+        name, item.model_copy(update={"typed": is_typed}), caller, stored_payload if is_same_function else None
+    )
 
 
-def _keep_arguments(
-    name: str, item: schedule_schemas.NewSchedule, caller: Caller, stored: payload.Encoded
+def _build_with_stored_arguments(
+    name: str, item: schedule_schemas.NewSchedule, caller: Caller, stored_payload: payload.Encoded
 ) -> Definition:
-    """Build a definition with the stored arguments. An error must not quote them, because they may be hidden."""
-    update = {"payload": {"args": stored.args, "kwargs": stored.kwargs}, "typed": stored.types is not None}
+    """Build a definition that reuses the stored arguments. Errors must not quote them, since they may be redacted."""
+    overrides = {
+        "payload": {"args": stored_payload.args, "kwargs": stored_payload.kwargs},
+        "typed": stored_payload.types is not None,
+    }
     try:
-        return _build(name, item.model_copy(update=update), caller, stored)._replace(payload=stored.text)
+        return _build(name, item.model_copy(update=overrides), caller, stored_payload)._replace(
+            payload=stored_payload.text
+        )
     except Problem as problem:
         if not problem.field.startswith("payload"):
             raise
-    raise Problem("invalid", "The stored arguments no longer fit the function. Send new ones.", field="payload")
+    raise Problem("invalid", "The stored arguments do not match the function. Send new arguments.", field="payload")
 
 
 def _build(

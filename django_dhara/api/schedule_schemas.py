@@ -62,7 +62,7 @@ class NewSchedule(RequestBody):
     type: Type = Field(description="The dotted path of the function.", examples=["shop.tasks.send_report"])
     payload: dict[str, Any] | None = Field(
         default_factory=dict,
-        description="The arguments, in the same form as for a task. Null keeps those of the existing schedule.",
+        description="The arguments, in the same form as for a task. If null, the existing arguments are kept.",
         examples=[{"shop_id": 42}],
     )
     typed: bool | None = Field(
@@ -139,7 +139,7 @@ class Schedule(ScheduleSummary):
     payload: Payload | dict[str, Any] | None = Field(
         description='The arguments, as redacted by DHARA["REDACT"]. Null if they are hidden or cannot be read.'
     )
-    typed: bool = Field(description="True if some of the arguments have types that JSON does not have.")
+    typed: bool = Field(description="True if any argument has a non-JSON type, such as a datetime.")
     priority: int | None = Field(description="Null if the function's priority applies.")
     overlap: Literal["skip", "allow"]
     missed: int = Field(description="The maximum number of missed runs to catch up on (the most recent ones).")

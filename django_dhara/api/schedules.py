@@ -1,6 +1,6 @@
 """Endpoints that list, show, set, pause, resume, run and remove schedules.
 
-The URLs that end in an action are declared first, because a name may contain slashes.
+URLs that end in an action, such as `/pause`, are declared first, because a schedule's name may contain slashes.
 """
 
 from __future__ import annotations
@@ -113,11 +113,11 @@ def list_schedules(
     except search.CursorError:
         raise Problem("invalid", "The cursor is not valid for this list.", field="cursor") from None
     with scope.time_limited_transaction(backend.settings.database):
-        fetched = list(rows[: query.limit + 1])
-    next_cursor = filters.encode_cursor(fetched[query.limit - 1].name) if len(fetched) > query.limit else None
+        fetched_rows = list(rows[: query.limit + 1])
+    next_cursor = filters.encode_cursor(fetched_rows[query.limit - 1].name) if len(fetched_rows) > query.limit else None
     page = [
         schedule_schemas.ScheduleSummary(**_summary_fields(row))
-        for row in fetched[: query.limit]
+        for row in fetched_rows[: query.limit]
         if decision.allows(caller, row)
     ]
     return schedule_schemas.Schedules(schedules=page, next=next_cursor)
@@ -193,14 +193,14 @@ def _schedule_queryset(backend: DharaBackend) -> QuerySet[Any]:
     rows: QuerySet[Any] = models.Schedule.objects.using(backend.settings.database).filter(backend=backend.alias)
     texts = {f"{name}_text": displayed_text(name) for name in ("payload", "options")}
     status = RawSQL(SCHEDULE_STATUS, (), output_field=CharField())  # noqa: S611 - a constant
-    annotated: QuerySet[Any] = rows.defer("payload", "options").annotate(
+    queryset: QuerySet[Any] = rows.defer("payload", "options").annotate(
         status=status, queue_option=KT("options__queue_name"), ended=KT("payload__ended"), **texts
     )
-    return annotated
+    return queryset
 
 
 def _allowed_queues_filter(caller: Caller) -> Q:
-    """Return a queryset filter equivalent to `decision.allows`. Filtering in Python would leave pages short."""
+    """Return a queryset filter equivalent to `decision.allows`. Filtering in Python would produce partial pages."""
     if decision.allows(caller, decision.AllQueues()):
         return Q()
     uses_function_queue = Q(function__in=scope.allowed_function_names(caller)) & ~Q(options__has_key="queue_name")
@@ -280,10 +280,10 @@ def _check_name(name: str) -> None:
 def _lock_current_call(
     name: str, item: schedule_schemas.NewSchedule, backend: DharaBackend, caller: Caller
 ) -> schedule_input.CurrentCall | None:
-    """Lock the existing schedule and return its call, if the new definition depends on that call."""
+    """Lock the existing schedule and return its function and arguments, if the new definition needs them."""
     rows = _schedule_queryset(backend).filter(name=name).annotate(stored=Cast("payload", TextField()))
-    needed = rows if item.payload is None else rows.filter(payload__ended=NEEDS_NEWER_WORKER)
-    row = needed.select_for_update(no_key=True).first()
+    matching_rows = rows if item.payload is None else rows.filter(payload__ended=NEEDS_NEWER_WORKER)
+    row = matching_rows.select_for_update(no_key=True).first()
     if row is None:
         return None
     _check_owner(row, backend, caller)
@@ -315,17 +315,17 @@ def _try_write_schedule(definition: Definition, backend: DharaBackend, caller: C
 
 def _check_owner(row: Any, backend: DharaBackend, caller: Caller) -> None:
     """Reject a change to a schedule that was created elsewhere, or whose queue the caller may not use."""
-    forbidden = Problem(
+    forbidden_error = Problem(
         "forbidden", f"You do not have permission to change the existing schedule {row.name!r}.", field="name"
     )
-    decision.require(caller, row, forbidden)
+    decision.require(caller, row, forbidden_error)
     if row.source != models.Schedule.Source.PROGRAM:
         raise _other_source_error(row.name, row.source)
-    # A caller who may remove a protected schedule could simply recreate it, so that caller may also change it.
+    # Changing a protected schedule requires permission to remove it, since that is the same as recreating it.
     if not caller.has_access(REMOVE_SCHEDULE) and owners.is_protected(
         sql.on(backend.settings.database), row.backend, row.name
     ):
-        raise forbidden
+        raise forbidden_error
 
 
 def _other_source_error(name: str, source: str) -> Problem:
@@ -404,7 +404,7 @@ def _last_task(row: Any, backend: DharaBackend, caller: Caller) -> Any:
 def _describe_problems(name: str, backend: DharaBackend) -> list[str]:
     alias = backend.settings.database
     problems = find_schedule_problems(sql.on(alias), backend.alias, name)
-    is_served = fleet.workers(alias).filter(backend=backend.alias, status=fleet.Status.ALIVE).exists()
-    served = {backend.alias} if is_served else set[str]()
+    has_live_worker = fleet.workers(alias).filter(backend=backend.alias, status=fleet.Status.ALIVE).exists()
+    served_backends = {backend.alias} if has_live_worker else set[str]()
     with translation.override("en"):
-        return [without_isolates(schedule_problem_item(problem, served).sentence) for problem in problems]
+        return [without_isolates(schedule_problem_item(problem, served_backends).sentence) for problem in problems]

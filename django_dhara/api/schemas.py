@@ -1,4 +1,4 @@
-"""Request and response schemas. In the API, a task's function is called `type`, and its state `status`."""
+"""Request and response schemas. The API uses `type` for a task's function and `status` for its state."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ def _parse_datetime(value: object) -> datetime:
     if not isinstance(value, str):
         raise ValueError("must be a string such as 2030-01-31T08:00:00Z")
     try:
-        parsed = datetime.fromisoformat(value)
+        timestamp = datetime.fromisoformat(value)
     except ValueError:
         raise ValueError("must be a time such as 2030-01-31T08:00:00Z") from None
-    if parsed.tzinfo is None:
+    if timestamp.tzinfo is None:
         raise ValueError("must include a UTC offset, such as Z or +02:00")
-    if not YEARS[0] <= parsed.year <= YEARS[1]:
+    if not YEARS[0] <= timestamp.year <= YEARS[1]:
         raise ValueError(f"must be between the years {YEARS[0]} and {YEARS[1]}")
-    return parsed
+    return timestamp
 
 
 def _parse_deadline(value: object) -> datetime | timedelta:
@@ -76,8 +76,8 @@ def _validate_queue(value: str) -> str:
 
 
 def _format_with_offset(value: datetime) -> str:
-    aware = timezone.make_aware(value, timezone.get_default_timezone()) if timezone.is_naive(value) else value
-    return aware.isoformat()
+    aware_value = timezone.make_aware(value, timezone.get_default_timezone()) if timezone.is_naive(value) else value
+    return aware_value.isoformat()
 
 
 _TIME = {"type": "string", "format": "date-time"}
@@ -143,7 +143,7 @@ class NewTask(RequestBody):
 
 
 class NewTasks(RequestBody):
-    """Tasks to enqueue together: either all are enqueued, or none."""
+    """A list of tasks to enqueue atomically."""
 
     tasks: Annotated[list[NewTask], Field(min_length=1), BeforeValidator(body.check_bulk_size)]
 
@@ -257,9 +257,9 @@ class Task(Summary):
     progress: Any = Field(description="The most recent progress that the task reported.")
     metadata: dict[str, Any] | None
     timeout: float | None = Field(description="The timeout in seconds. Null if the backend's default applies.")
-    keep: float | None = Field(description="The task's own retention in seconds. Null if the backend's applies.")
+    keep: float | None = Field(description="The retention period in seconds. Null if the backend's default applies.")
     erase: bool = Field(description="True if the payload and the result are erased once the task has completed.")
-    erased: bool = Field(description="True if that has happened. The payload is then empty, and the result is null.")
+    erased: bool = Field(description="True once erased. The payload is then empty, and the result is null.")
     parent_id: UUID | None = Field(description="The id of the task that enqueued this task.")
     worker_id: UUID | None = Field(description="The id of the worker that last ran this task.")
     errors: list[Run] = Field(description="The most recent failed and lost runs, oldest first.")
@@ -273,7 +273,7 @@ class Task(Summary):
 
 
 class Enqueued(Task):
-    duplicate: bool = Field(description="True if a task with this idempotency key, or an equal unique task, existed.")
+    duplicate: bool = Field(description="True if an existing task matched the idempotency key or unique key.")
 
 
 class EnqueuedTasks(BaseModel):
@@ -314,7 +314,7 @@ class FlowChanged(BaseModel):
 
 
 class Change(BaseModel):
-    """A bulk change of all tasks that match a search, and its progress."""
+    """The progress of a bulk change, which applies an operation to all tasks that match a search."""
 
     id: UUID
     verb: str = Field(description="The operation: `cancel` or `retry`. The admin can also start other operations.")

@@ -41,9 +41,11 @@ def reject_unknown_parameters(request: HttpRequest, query: type[BaseModel]) -> N
     Raises:
         Problem: the request has an unknown parameter.
     """
-    unknown = sorted(request.GET.keys() - query.model_fields.keys())
-    if unknown:
-        raise Problem("invalid", "There is no such parameter.", errors=[(plain(name), "unknown") for name in unknown])
+    unknown_names = sorted(request.GET.keys() - query.model_fields.keys())
+    if unknown_names:
+        raise Problem(
+            "invalid", "There is no such parameter.", errors=[(plain(name), "unknown") for name in unknown_names]
+        )
 
 
 def time_limited_transaction(alias: str, **settings: str) -> AbstractContextManager[None]:

@@ -59,7 +59,7 @@ def _common_fields(row: models.Task, caller: Caller | None) -> dict[str, Any]:
 
 
 def _visible_reason(row: models.Task, caller: Caller | None) -> str | None:
-    """Return the task's reason. Hide details of upstream tasks from a caller that is limited to some queues."""
+    """Return the task's `reason` field. Details of upstream tasks are hidden from queue-restricted callers."""
     if caller and caller.queues and row.awaits and row.reason not in (None, EXPIRED, NOT_NEEDED):
         return "A task that this task depended on was canceled or deleted."
     return reasons.visible_reason(row)
@@ -79,7 +79,7 @@ def with_text_columns(rows: models.TaskQuerySet) -> Any:
 
 
 def fetch_task_row(alias: str, id_: Any) -> Any:
-    """Fetch a row for `serialize_task`, or return None if it does not exist. This also works on an older schema."""
+    """Fetch a row for `serialize_task`, or None if it does not exist. This works even if migrations are pending."""
     return next(
         iter(reasons.fetch_tasks(with_text_columns(models.Task.objects.using(alias).filter(id=id_)), *LARGE_COLUMNS)),
         None,
@@ -89,11 +89,13 @@ def fetch_task_row(alias: str, id_: Any) -> Any:
 def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schemas.Task:
     """Serialize a row that `with_text_columns` has read from the database `alias`."""
     metadata = _mapping_or_none(parse_json_column(row.metadata_text))
-    own = rare_options.retention(metadata)
+    task_retention = rare_options.retention(metadata)
     return schemas.Task(
         **_common_fields(row, caller),
-        **own._asdict(),
-        payload={"args": [], "kwargs": {}} if own.erased else redacted_payload(row.function, row.payload_text),
+        **task_retention._asdict(),
+        payload={"args": [], "kwargs": {}}
+        if task_retention.erased
+        else redacted_payload(row.function, row.payload_text),
         result=parse_json_column(row.result_text),
         progress=parse_json_column(row.progress_text),
         metadata=metadata,
@@ -172,7 +174,9 @@ def _mapping_or_none(value: Any) -> Any:
 
 
 def _serialize_runs(row: models.Task, alias: str) -> list[schemas.Run]:
-    newest: list[Any] = list(models.Attempt.objects.using(alias).filter(task_id=row.id).order_by("-id")[:_MAX_RUNS])
+    recent_runs: list[Any] = list(
+        models.Attempt.objects.using(alias).filter(task_id=row.id).order_by("-id")[:_MAX_RUNS]
+    )
     return [
         schemas.Run(
             attempt=run.number,
@@ -184,5 +188,5 @@ def _serialize_runs(row: models.Task, alias: str) -> list[schemas.Run]:
             started_at=run.started_at,
             ended_at=run.ended_at,
         )
-        for run in reversed(newest)
+        for run in reversed(recent_runs)
     ]

@@ -68,7 +68,7 @@ def endpoint(
     response = {**answers, **dict.fromkeys((*COMMON_ERROR_STATUSES, *problems), ProblemDocument)}
 
     def declare(function: F) -> F:
-        declared: F = api.api_operation(
+        decorated_view: F = api.api_operation(
             [method],
             path,
             auth=needs,
@@ -79,6 +79,6 @@ def endpoint(
             url_name=function.__name__,
             openapi_extra={"security": [{"token": [needs.scope]}, {"session": list(needs.permissions)}]},
         )(function)
-        return declared
+        return decorated_view
 
     return declare

@@ -71,8 +71,8 @@ def enqueue_tasks(request: HttpRequest, bulk: schemas.NewTasks) -> Status[schema
 def _serialize_results(results: Sequence[TaskResult], caller: Caller) -> list[schemas.Enqueued]:
     """Serialize the results. Held and expiring tasks are fetched again, because `TaskResult` lacks some fields."""
     ids = [UUID(result.id) for result in results if result.state == State.HELD or getattr(result.task, "expires", None)]
-    stored = _fetch_tasks_by_id(scope.backend(results[0].backend).settings.database, ids) if ids else {}
-    return [_serialize_result(result, caller, stored.get(UUID(result.id))) for result in results]
+    rows_by_id = _fetch_tasks_by_id(scope.backend(results[0].backend).settings.database, ids) if ids else {}
+    return [_serialize_result(result, caller, rows_by_id.get(UUID(result.id))) for result in results]
 
 
 def _fetch_tasks_by_id(alias: str, ids: Sequence[UUID]) -> dict[UUID, models.Task]:
@@ -85,22 +85,24 @@ def _fetch_tasks_by_id(alias: str, ids: Sequence[UUID]) -> dict[UUID, models.Tas
         }
 
 
-def _serialize_result(result: TaskResult, caller: Caller, stored: models.Task | None) -> schemas.Enqueued:
+def _serialize_result(result: TaskResult, caller: Caller, stored_row: models.Task | None) -> schemas.Enqueued:
     backend = scope.backend(result.backend)
-    hidden = {} if caller.has_access(VIEW_TASKS) else _HIDDEN
+    hidden_fields = {} if caller.has_access(VIEW_TASKS) else _HIDDEN
     if not result.duplicate:
         task: Any = result.task
-        new = serializers.serialize_enqueued(result, task.max_attempts or backend.settings.max_attempts, caller, stored)
-        return new.model_copy(update=hidden) if stored else new
+        new_task = serializers.serialize_enqueued(
+            result, task.max_attempts or backend.settings.max_attempts, caller, stored_row
+        )
+        return new_task.model_copy(update=hidden_fields) if stored_row else new_task
     alias = backend.settings.database
     with scope.time_limited_transaction(alias):
         row = serializers.fetch_task_row(alias, result.id)
         if row is None or not decision.allows(caller, row):  # the task was deleted or moved after the commit
             raise enqueue.key_conflict_error("idempotency_key")
-        existing = serializers.serialize_task(row, alias, caller)
-    if hidden and getattr(registry.known(row.function), "unique", None):
-        hidden = hidden | _HIDDEN_IF_UNIQUE
-    return schemas.Enqueued(**{**dict(existing), **hidden}, duplicate=True)
+        existing_task = serializers.serialize_task(row, alias, caller)
+    if hidden_fields and getattr(registry.known(row.function), "unique", None):
+        hidden_fields = hidden_fields | _HIDDEN_IF_UNIQUE
+    return schemas.Enqueued(**{**dict(existing_task), **hidden_fields}, duplicate=True)
 
 
 @endpoint("GET", "/tasks", tag=_TAG, needs=VIEW_TASKS, answers={200: schemas.Tasks})
@@ -135,7 +137,7 @@ def get_task(request: HttpRequest, task_id: UUID) -> schemas.Task:
 
 
 def find_task_database(task_id: UUID, caller: Caller) -> str:
-    """Return the database alias of a task, if the caller may use the task's queue.
+    """Return the alias of the database that stores a task, if the caller may use the task's queue.
 
     The task may be moved to another queue afterward, so check access again when you read or change it.
     """
@@ -170,14 +172,14 @@ def retry_task(request: HttpRequest, task_id: UUID) -> schemas.Retried:
     return schemas.Retried(id=task_id, answer="retried")
 
 
-def _change_task(verb: tasks.Verb, task_id: UUID, caller: Caller) -> Tally:
+def _change_task(operation: tasks.Verb, task_id: UUID, caller: Caller) -> Tally:
     alias = find_task_database(task_id, caller)
     with scope.time_limited_transaction(alias):
-        tally = tasks.change(verb, [task_id], database=alias, wait=True)
+        tally = tasks.change(operation, [task_id], database=alias, wait=True)
         decision.require_tasks(caller, alias, [task_id], task_not_found(task_id))
     if tally.missing:
         raise task_not_found(task_id)
-    _log_changes(verb, caller, tally)
+    _log_changes(operation, caller, tally)
     return tally
 
 

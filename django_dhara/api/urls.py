@@ -53,8 +53,10 @@ def guard_view(view: View, *, is_open: Callable[[], bool] = lambda: False) -> Vi
 
 def _raise_for_405(response: HttpResponse) -> HttpResponse:
     if response.status_code == 405:
-        allowed = response["Allow"]
-        raise Problem("method-not-allowed", f"This URL only allows {allowed}.", headers={"Allow": allowed})
+        allowed_methods = response["Allow"]
+        raise Problem(
+            "method-not-allowed", f"This URL only allows {allowed_methods}.", headers={"Allow": allowed_methods}
+        )
     return response
 
 
@@ -65,8 +67,8 @@ def _add_cache_headers(request: HttpRequest, response: HttpResponse) -> HttpResp
     if request.method != "GET" or response.status_code != 200:
         return response
     set_response_etag(response)
-    conditional: HttpResponse | None = get_conditional_response(request, response["ETag"], None, response)
-    return response if conditional is None else conditional
+    conditional_response: HttpResponse | None = get_conditional_response(request, response["ETag"], None, response)
+    return response if conditional_response is None else conditional_response
 
 
 def _not_found(request: HttpRequest) -> HttpResponse:
@@ -74,7 +76,7 @@ def _not_found(request: HttpRequest) -> HttpResponse:
 
 
 def _dispatch_ambiguous_url(action_view: View, detail_view: View, verb: str) -> View:
-    """Return a view for an ambiguous URL, such as `schedules/nightly/run`, which may name the schedule `nightly/run`.
+    """Return a view for an ambiguous URL: in `schedules/nightly/run`, "run" may be an action or part of the name.
 
     The HTTP method determines which view handles the request, since the two views have no method in common.
     """

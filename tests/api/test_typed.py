@@ -146,4 +146,4 @@ def test_unchanged_text_beside_a_typed_argument_stays_text(api):
 def test_an_error_does_not_quote_arguments_that_are_kept(api):
     schedules.set("nightly", cron("@daily"), untyped.bind(secret=DAY))
     Schedule.objects.update(function=ship.module_path)
-    assert "no longer fit" in problem(put(api, payload=None), 400, "payload")["detail"]
+    assert "do not match" in problem(put(api, payload=None), 400, "payload")["detail"]

@@ -20,7 +20,7 @@ _ANY_SIGNATURE = signature(lambda *args, **kwargs: None)
 def accepted_signature(task: Task) -> Signature:
     """Return the signature that calls are checked against.
 
-    `__wrapped__` is not followed past the task's function, because a decorator may supply some of the arguments.
+    If the task's function is decorated, the wrapper's signature is used, since the decorator may supply some arguments.
     """
     checks_arguments = task.app.strict_typing if task.typing is None else task.typing
     try:
@@ -33,10 +33,11 @@ def worker_signature(task: Task) -> Signature:
     """Return the signature of the wrapper function that workers call."""
     default_kind = Parameter.POSITIONAL_OR_KEYWORD
     parameters = accepted_signature(task).parameters.items()
-    stored = [
-        each.replace(name=_STORED_NAMES.get(name, name), kind=max(each.kind, default_kind)) for name, each in parameters
+    stored_parameters = [
+        parameter.replace(name=_STORED_NAMES.get(name, name), kind=max(parameter.kind, default_kind))
+        for name, parameter in parameters
     ]
-    return Signature([Parameter("context", default_kind), *stored])
+    return Signature([Parameter("context", default_kind), *stored_parameters])
 
 
 def encode(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
@@ -46,7 +47,7 @@ def encode(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[
             f"Got args={args!r}, kwargs={kwargs!r}."
         )
     encoded_kwargs = {
-        _STORED_NAMES.get(key, key): _values.encode(each, f"{task.name}: {key}") for key, each in kwargs.items()
+        _STORED_NAMES.get(key, key): _values.encode(value, f"{task.name}: {key}") for key, value in kwargs.items()
     }
     return _values.encode(args, f"{task.name}: args"), encoded_kwargs
 
@@ -58,7 +59,7 @@ def build_order_note(task: Task, args: list[Any], kwargs: dict[str, Any]) -> lis
     entries.
     """
     if len(kwargs) > 1 and not any(
-        each.kind == each.VAR_KEYWORD for each in accepted_signature(task).parameters.values()
+        parameter.kind == parameter.VAR_KEYWORD for parameter in accepted_signature(task).parameters.values()
     ):
         kwargs = _order.in_jsonb_order(kwargs)  # without **kwargs, the order of keyword arguments is irrelevant
     return _order.build_note([kwargs, *reversed(args)])

@@ -1,4 +1,4 @@
-"""Lets `async def` code make Celery's blocking calls, although Django does not allow queries on an event loop."""
+"""Makes Celery's blocking calls work in `async def` code, where Django does not normally allow database queries."""
 
 from __future__ import annotations
 

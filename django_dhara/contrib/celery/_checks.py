@@ -54,7 +54,7 @@ def check_celery(**kwargs: Any) -> list[CheckMessage]:
 
 
 def _suggest_name(name: str, valid_names: Iterable[str]) -> str | None:
-    return next((f"Did you mean {each!r}?" for each in get_close_matches(name, list(valid_names), cutoff=0.8)), None)
+    return next((f"Did you mean {match!r}?" for match in get_close_matches(name, list(valid_names), cutoff=0.8)), None)
 
 
 def _check_task(task: Task) -> Iterator[CheckMessage]:
@@ -70,17 +70,18 @@ def _check_task(task: Task) -> Iterator[CheckMessage]:
 
 
 def _check_time_limits(task: Task) -> Iterator[CheckMessage]:
-    soft, hard = _options.get_option(task, "soft_time_limit"), _options.get_option(task, "time_limit")
-    if isinstance(soft, (int, float)) and isinstance(hard, (int, float)) and soft > hard > 0:
+    soft_limit, hard_limit = _options.get_option(task, "soft_time_limit"), _options.get_option(task, "time_limit")
+    if isinstance(soft_limit, (int, float)) and isinstance(hard_limit, (int, float)) and soft_limit > hard_limit > 0:
         message = (
-            f"The soft_time_limit of {task.name} ({soft}) exceeds its time_limit ({hard}). Celery does not allow this."
+            f"The soft_time_limit of {task.name} ({soft_limit}) exceeds its time_limit ({hard_limit}). "
+            "Celery does not allow this."
         )
         yield Warning(
             message,
             hint="Lower soft_time_limit. Otherwise, both limits take effect when time_limit is reached.",
             id="dhara.W131",
         )
-    if hard and not soft and getattr(task.on_failure, "__func__", None) is not Task.on_failure:
+    if hard_limit and not soft_limit and getattr(task.on_failure, "__func__", None) is not Task.on_failure:
         message = f"Unlike in Celery 5.7, on_failure() is not called if {task.name} exceeds its time_limit."
         hint = "Set a lower soft_time_limit, or use link_error or @django_dhara.on(task.native, 'dead')."
         yield Warning(message, hint=hint, id="dhara.W132")
@@ -100,7 +101,7 @@ def _check_rate(task: Task) -> Iterator[CheckMessage]:
         yield Warning(message, hint="Remove rate_limit.", id="dhara.W102")
     elif rate:
         yield Warning(
-            f"The rate_limit of {task.name} ({limit}) is shared by all workers instead of applying to each one.",
+            f"The rate_limit of {task.name} ({limit}) is shared by all workers. In Celery, it is per worker.",
             hint="To keep the same overall rate, multiply the limit by the number of Celery workers that you ran. "
             "Then add 'dhara.W130' to SILENCED_SYSTEM_CHECKS.",
             id="dhara.W130",
@@ -108,9 +109,9 @@ def _check_rate(task: Task) -> Iterator[CheckMessage]:
 
 
 def _check_settings(app: Celery) -> Iterator[CheckMessage]:
-    for old, new in app.conf.outdated().items():
-        message = f"The setting {old} is honored by django_dhara and Celery 5.7, but Celery 5.6 ignores it."
-        yield Warning(message, hint=f"Rename it to {new}, or remove it.", id="dhara.W110")
+    for old_name, new_name in app.conf.outdated().items():
+        message = f"The setting {old_name} is honored by django_dhara and Celery 5.7, but Celery 5.6 ignores it."
+        yield Warning(message, hint=f"Rename it to {new_name}, or remove it.", id="dhara.W110")
     unused_settings = []
     for name, spelling in sorted(app.conf.given().items()):
         value = app.conf.get(name)
@@ -149,11 +150,13 @@ def _check_entry(app: Celery, name: str, entry: Mapping[str, Any]) -> Iterator[C
 
 def _check_extensions() -> Iterator[CheckMessage]:
     unsupported_signals = [
-        each for name, each in vars(signals).items() if isinstance(each, signals.Signal) and name in REMEDIES
+        value for name, value in vars(signals).items() if isinstance(value, signals.Signal) and name in REMEDIES
     ]
-    unused = [(signal.name, receiver) for signal in unsupported_signals for receiver in signal.receivers.values()]
-    unused += [("steps", step) for step in _relay.boot_steps() if not _relay.is_supported_step(step)]
-    for name, extension in unused:
+    unused_extensions = [
+        (signal.name, receiver) for signal in unsupported_signals for receiver in signal.receivers.values()
+    ]
+    unused_extensions += [("steps", step) for step in _relay.boot_steps() if not _relay.is_supported_step(step)]
+    for name, extension in unused_extensions:
         message = f"{getattr(extension, '__qualname__', extension)} is never called: workers do not support {name}."
         yield Warning(message, hint=REMEDIES[name], id="dhara.W107")
 

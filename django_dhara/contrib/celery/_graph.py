@@ -20,8 +20,8 @@ def find_dead_upstream(task: str) -> TaskResult | None:
     """Return the nearest DEAD task that the given task depends on, directly or indirectly."""
     for edges in _unmet_dependencies(UUID(task)):
         states = _get_states({upstream for _, upstream in edges})
-        if dead := [id_ for id_, state in states.items() if state == State.DEAD]:
-            return _lookup.find(min(dead))
+        if dead_ids := [id_ for id_, state in states.items() if state == State.DEAD]:
+            return _lookup.find(min(dead_ids))
     return None
 
 
@@ -31,35 +31,40 @@ def has_runnable_upstream(task: str) -> bool:
     A dependency that is itself waiting for a failed task cannot run.
     """
     edges = [edge for level in _unmet_dependencies(UUID(task)) for edge in level]
-    unblocked = {upstream for _, upstream in edges} - {owner for owner, _ in edges}
-    return any(state not in _FAILED for state in _get_states(unblocked).values())
+    unblocked_ids = {upstream for _, upstream in edges} - {owner for owner, _ in edges}
+    return any(state not in _FAILED for state in _get_states(unblocked_ids).values())
 
 
 def _unmet_dependencies(task: UUID) -> Iterator[list[tuple[UUID, UUID]]]:
-    """Yield lists of (task, dependency) pairs for the dependencies that have not succeeded, nearest level first.
+    """Yield unmet dependencies breadth-first, as one list of (task, dependency) pairs per level.
 
     Dependencies are the tasks that a task waits for, and the subtasks ("parts") that it has added.
     """
-    seen = owners = {task}
+    seen_ids = owners = {task}
     while edges := _direct_unmet_dependencies(owners):
         yield edges
-        owners = {upstream for _, upstream in edges} - seen
-        seen = seen | owners
+        owners = {upstream for _, upstream in edges} - seen_ids
+        seen_ids = seen_ids | owners
 
 
 def _direct_unmet_dependencies(owners: Collection[UUID]) -> list[tuple[UUID, UUID]]:
     if _lookup.uses_database():
-        unmet = _link_queryset().filter(status__in=(OPEN, DEAD, CANCELED), owner_id__in=owners)
-        return list(unmet.values_list("owner_id", "upstream_id"))
+        unmet_links = _link_queryset().filter(status__in=(OPEN, DEAD, CANCELED), owner_id__in=owners)
+        return list(unmet_links.values_list("owner_id", "upstream_id"))
     entries = map(_lookup.memory_store().find, owners)
-    return [(entry.id, each.id) for entry in entries for each in (*entry.after, *entry.parts) if not _is_done(each)]
+    return [
+        (entry.id, dependency.id)
+        for entry in entries
+        for dependency in (*entry.after, *entry.parts)
+        if not _is_done(dependency)
+    ]
 
 
 def _is_done(entry: Any) -> bool:
     entries = [entry]
-    for each in entries:  # the list grows during the loop
-        entries += each.parts
-    return all(each.state == State.COMPLETED for each in entries)
+    for current_entry in entries:  # the list grows during the loop
+        entries += current_entry.parts
+    return all(current_entry.state == State.COMPLETED for current_entry in entries)
 
 
 def _get_states(ids: Collection[UUID]) -> dict[UUID, str]:
@@ -75,18 +80,22 @@ def find_followers(task: str, celery_id: str, roles: Collection[str]) -> dict[UU
     """
     candidates = _load_metadata(_find_waiting_tasks(UUID(task)))
     return {
-        id_: each for id_, each in candidates.items() if _get_parent_id(each) == celery_id and _get_role(each) in roles
+        id_: metadata
+        for id_, metadata in candidates.items()
+        if _get_parent_id(metadata) == celery_id and _get_role(metadata) in roles
     }
 
 
 def find_children(task: str, celery_id: str) -> dict[UUID, dict[str, Any]]:
-    """Return the metadata of the tasks that this task's function enqueued, excluding later steps of their flows."""
+    """Return the metadata of the tasks that this task enqueued. For a flow, only the first step is included."""
     if _lookup.uses_database():
         candidates = _load_metadata(_lookup.task_queryset().filter(parent_id=task).values_list("id", flat=True))
     else:
         candidates = _load_metadata([entry.id for entry in _lookup.memory_store().entries])
     return {
-        id_: each for id_, each in candidates.items() if _get_parent_id(each) == celery_id and _get_role(each) is None
+        id_: metadata
+        for id_, metadata in candidates.items()
+        if _get_parent_id(metadata) == celery_id and _get_role(metadata) is None
     }
 
 
@@ -113,11 +122,11 @@ def _find_link_owners(ids: Collection[UUID]) -> list[tuple[UUID, str]]:
         return list(_link_queryset().filter(upstream_id__in=ids).values_list("owner_id", "kind"))
     entries = _lookup.memory_store().entries
     links = [
-        (each.id, kind, upstreams)
-        for each in entries
-        for kind, upstreams in (("AFTER", each.after), ("PART", each.parts))
+        (entry.id, kind, upstreams)
+        for entry in entries
+        for kind, upstreams in (("AFTER", entry.after), ("PART", entry.parts))
     ]
-    return [(owner, kind) for owner, kind, upstreams in links if any(each.id in ids for each in upstreams)]
+    return [(owner, kind) for owner, kind, upstreams in links if any(upstream.id in ids for upstream in upstreams)]
 
 
 def _load_metadata(ids: Any) -> dict[UUID, dict[str, Any]]:

@@ -17,15 +17,15 @@ from pkgutil import iter_modules, walk_packages
 from types import FrameType, ModuleType
 from typing import Any
 
-from django_dhara.contrib.celery._missing import MODULES
+from django_dhara.contrib.celery._missing import MODULE_HINTS
 from django_dhara.contrib.celery._unmapped import format_advice, remedy_for
 
 
 def install() -> None:
     package = sys.modules[__package__]
-    names = [each.name for each in walk_packages(package.__path__, f"{__package__}.")]
-    public = [name for name in names if "._" not in name or name.endswith("._state")]  # libraries import `_state`
-    for module in (package, *map(import_module, public)):
+    names = [module_info.name for module_info in walk_packages(package.__path__, f"{__package__}.")]
+    public_names = [name for name in names if "._" not in name or name.endswith("._state")]  # libraries import `_state`
+    for module in (package, *map(import_module, public_names)):
         vars(module)["__getattr__"] = partial(_get_missing_name, module, vars(module).get("__getattr__"))
     sys.meta_path.append(MissingModuleFinder())
 
@@ -61,7 +61,9 @@ class MissingModuleFinder(MetaPathFinder):
         package = getattr(sys.modules.get(parent), "__name__", "")  # "celery" may be an alias of this package
         if f"{package}.".startswith(f"{__package__}.") and _is_import(sys._getframe(1)):  # noqa: SLF001
             advice = format_advice(
-                module_name, _remedy_for_module(package, module_name), (each.name for each in iter_modules(path))
+                module_name,
+                _remedy_for_module(package, module_name),
+                (module_info.name for module_info in iter_modules(path)),
             )
             raise ModuleNotFoundError(f"No module named {name!r}.{advice}", name=name)
 
@@ -72,4 +74,4 @@ def _is_import(caller: FrameType) -> bool:
 
 
 def _remedy_for_module(package: str, name: str) -> str | None:
-    return MODULES.get(f"{package}.{name}".removeprefix(f"{__package__}."))
+    return MODULE_HINTS.get(f"{package}.{name}".removeprefix(f"{__package__}."))

@@ -39,7 +39,7 @@ def _real_celery() -> Any:
 
 
 def _check_unmigrated_tasks() -> Iterator[CheckMessage]:
-    """Warn about tasks that still use Celery's `shared_task`. Without a Celery app, they go to its default broker."""
+    """Warn about tasks that still use Celery's `shared_task`, since they would be sent to Celery's default broker."""
     celery_app = _real_celery().current_app
     if celery_app.main != "default":
         return
@@ -49,7 +49,7 @@ def _check_unmigrated_tasks() -> Iterator[CheckMessage]:
             hint=(
                 "Change their imports. For tasks defined by libraries, call adopt_shared_tasks() from "
                 "django_dhara.contrib.celery at the top of the project's __init__.py, before they are imported. "
-                "Use it instead of assigning to celery.shared_task, because Celery can undo that assignment."
+                "Do this instead of assigning to celery.shared_task, because Celery can undo that assignment."
             ),
             id="dhara.W109",
         )
@@ -58,8 +58,8 @@ def _check_unmigrated_tasks() -> Iterator[CheckMessage]:
 def _check_unmigrated_receivers() -> Iterator[CheckMessage]:
     by_package: dict[str, list[str]] = {}
     for name, signal in vars(sys.modules.get("celery.signals", object)).items():
-        connected = list(_iter_receivers(getattr(signals, name, None)))
-        for receiver in (each for each in _iter_receivers(signal) if each not in connected):
+        connected_receivers = list(_iter_receivers(getattr(signals, name, None)))
+        for receiver in (candidate for candidate in _iter_receivers(signal) if candidate not in connected_receivers):
             module = getattr(receiver, "__module__", None) or type(receiver).__module__
             path = f"{module}.{getattr(receiver, '__qualname__', type(receiver).__name__)}"
             by_package.setdefault(module.partition(".")[0], []).append(f"{path} ({name})")
@@ -105,7 +105,7 @@ def _iter_health_checks(patterns: Iterable[Any]) -> Iterator[Any]:
     for pattern in patterns:
         yield from _iter_health_checks(getattr(pattern, "url_patterns", ()))
         view = getattr(pattern.callback, "view_class", object)
-        if any(each.__module__ == "health_check.views" for each in view.__mro__):
+        if any(base.__module__ == "health_check.views" for base in view.__mro__):
             checks = pattern.callback.view_initkwargs.get("checks", getattr(view, "checks", ()))
             yield from checks if isinstance(checks, (list, tuple)) else ()
 

@@ -41,18 +41,18 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options: Ma
     header = _sending.get_position(task, options).header
     with _lookup.get_backend().atomic():
         result = _sending.send(task, args, kwargs, options)
-        for each in callbacks:
-            each.enqueue(_sending.FlowPosition().following(result, "callbacks"))
+        for callback in callbacks:
+            callback.enqueue(_sending.FlowPosition().following(result, "callbacks"))
         row, position = native_result_of(result), _sending.FlowPosition().following(result, "errbacks")
-        for each in errbacks:
-            relay = _loading.task_named(ERRBACK).si(each, row.id)
+        for errback in errbacks:
+            relay = _loading.task_named(ERRBACK).si(errback, row.id)
             relay.set(queue=row.task.queue_name, headers=options.get("headers"))
             relay.enqueue(replace(position, after=to_after([row, *header]), when="dead"))
     return result
 
 
 def _to_signatures(links: Any) -> list[Signature]:
-    return [signature(each) for each in _options.as_list(links)]
+    return [signature(link) for link in _options.as_list(links)]
 
 
 def relay_failure(self: Task, errback: Mapping[str, Any], row_id: str) -> None:
@@ -65,9 +65,9 @@ def relay_failure(self: Task, errback: Mapping[str, Any], row_id: str) -> None:
     if header_failed and _graph.has_runnable_upstream(row_id):
         raise Snooze(min(context.lease / 2, MAX_PAUSE_SECONDS))
     request = Context(id=self.request.parent_id, root_id=self.request.root_id, args=(), kwargs={})
-    if failed := linked_task if header_failed else dead_task or linked_task:
-        request = _metadata.build_request(failed, _metadata.get_metadata(failed))
-        request.args, request.kwargs = _arguments.decode_from_result(failed)
+    if failed_task := linked_task if header_failed else dead_task or linked_task:
+        request = _metadata.build_request(failed_task, _metadata.get_metadata(failed_task))
+        request.args, request.kwargs = _arguments.decode_from_result(failed_task)
     call = signature(errback)
     if _takes_exception(call):
         call(request, *_build_failure(dead_task, header_failed=header_failed))
@@ -76,39 +76,40 @@ def relay_failure(self: Task, errback: Mapping[str, Any], row_id: str) -> None:
 
 
 def _failed_as_chord_body(linked_task: TaskResult, dead_task: TaskResult | None) -> bool:
-    """Return whether the task is a chord body whose header failed, or was replaced by a group with a DEAD member."""
+    """Return whether the task failed because of a DEAD task in its chord header or in the group that replaced it."""
     if dead_task is None or linked_task.started_at is None:
         return linked_task.started_at is None and (dead_task is None or dead_task.id != linked_task.id)
     linked_group, dead_group = (
-        _metadata.get_metadata(each).get(_metadata.REQUEST, {}).get("group") for each in (linked_task, dead_task)
+        _metadata.get_metadata(task_result).get(_metadata.REQUEST, {}).get("group")
+        for task_result in (linked_task, dead_task)
     )
     return dead_group not in (None, linked_group)
 
 
-def _build_failure(dead: TaskResult | None, *, header_failed: bool) -> tuple[Exception, str | None]:
+def _build_failure(dead_task: TaskResult | None, *, header_failed: bool) -> tuple[Exception, str | None]:
     """Return the exception and the traceback to pass to an errback."""
-    if dead is None or not dead.errors:
+    if dead_task is None or not dead_task.errors:
         return TaskError("The task failed, but has since been retried or deleted."), None
-    cause = _status.rebuild_exception(dead)
+    cause = _status.rebuild_exception(dead_task)
     if not header_failed:
-        return cause, dead.errors[-1].traceback
-    error = ChordError(f"Dependency {_metadata.get_celery_id(dead)} raised {cause!r}")
+        return cause, dead_task.errors[-1].traceback
+    error = ChordError(f"Dependency {_metadata.get_celery_id(dead_task)} raised {cause!r}")
     error.__cause__ = cause
     return error, None
 
 
 def run_eager_callbacks(request: Context, value: Any) -> None:
-    for each in _to_signatures(request.callbacks):
-        each.apply_async((value,), parent_id=request.id, root_id=request.root_id)
+    for callback in _to_signatures(request.callbacks):
+        callback.apply_async((value,), parent_id=request.id, root_id=request.root_id)
 
 
 def run_eager_errbacks(request: Context, error: Exception) -> None:
-    for each in _to_signatures(request.errbacks):
-        if not _takes_exception(each):
-            each.apply((request.id,))
+    for errback in _to_signatures(request.errbacks):
+        if not _takes_exception(errback):
+            errback.apply((request.id,))
             continue
         try:
-            each(request, error, ExceptionInfo(error).traceback)
+            errback(request, error, ExceptionInfo(error).traceback)
         except Exception:  # noqa: BLE001 - project code can raise anything
             log_lines.CELERY_HOOK_FAILED.log(function=request.task, task_id=request.id, exc_info=True)
 
@@ -127,5 +128,5 @@ def _takes_exception(errback: Signature) -> bool:
         parameters = signature_of(partial(function, *errback.args, **errback.kwargs)).parameters.values()
     except ValueError:  # the arguments do not match the signature; calling the errback will report that
         return False
-    kinds = [each.kind for each in parameters if each.kind <= Parameter.VAR_POSITIONAL]
+    kinds = [parameter.kind for parameter in parameters if parameter.kind <= Parameter.VAR_POSITIONAL]
     return len(kinds) > 1 or Parameter.VAR_POSITIONAL in kinds

@@ -55,23 +55,25 @@ def task_named(name: str) -> Task:
 
 def load() -> list[str]:
     """Import and register all tasks. Returns a message for each task or beat entry that had to be skipped."""
-    declared, problems = _state.declared, list[str]()
+    declarations, problems = _state.declared, list[str]()
     for app in _state.apps() if is_used() else ():
         app.import_modules()
         app.finalize()
-    changes, schedules = declared.changes, dict[str, list[Recurrence]]()
+    changes, schedules = declarations.changes, dict[str, list[Recurrence]]()
     for app, name, entry in beat_entries():
         with _collect_errors(problems, f"The beat_schedule entry {name!r}"):
-            if entry.get("task") in declared.tasks:  # a system check reports entries with an unknown task
-                schedules.setdefault(declared.tasks[entry["task"]].name, []).append(_build_recurrence(app, name, entry))
-    declared.schedules = schedules
-    for task in list(declared.tasks.values()):
+            if entry.get("task") in declarations.tasks:  # a system check reports entries with an unknown task
+                schedules.setdefault(declarations.tasks[entry["task"]].name, []).append(
+                    _build_recurrence(app, name, entry)
+                )
+    declarations.schedules = schedules
+    for task in list(declarations.tasks.values()):
         with _collect_errors(problems, f"The task {task.name}"):
             _native.get_native_task(task)
-    for name in BUILT_IN_TASKS if declared.tasks else ():
+    for name in BUILT_IN_TASKS if declarations.tasks else ():
         with _collect_errors(problems, f"The task {name}"):
             _native.get_native_task(task_named(name))
-    declared.loaded = changes
+    declarations.loaded = changes
     return problems
 
 
@@ -84,7 +86,7 @@ def _collect_errors(problems: list[str], label: str) -> Iterator[None]:
 
 
 def beat_entries() -> list[tuple[Celery, str, Any]]:
-    """Return (app, name, entry) for each beat entry. An entry that several apps share is listed once."""
+    """Return (app, name, entry) for each `beat_schedule` entry. Entries shared by several apps are listed once."""
     entries = {}
     for app in _state.apps() if is_used() else ():
         for name, entry in {**(app.conf.beat_schedule or {}), **app.periodic_tasks}.items():
@@ -97,11 +99,13 @@ def _build_recurrence(app: Celery, name: str, entry: Mapping[str, Any]) -> Recur
     arguments = entry.get("args") or (), entry.get("kwargs") or {}
     args, kwargs = _arguments.encode(task, *arguments)
     metadata = _build_entry_metadata(task, options, _arguments.build_order_note(task, args, kwargs))
-    using = _options.without_none(_options.call_options(task, *arguments, options) | {"metadata": metadata})
+    task_options = _options.without_none(_options.call_options(task, *arguments, options) | {"metadata": metadata})
     recurrence = recurrence_of(entry.get("schedule"), timezone=app.timezone, name=name)
     # Validate now, so that a mistake disables only this entry and not its task or the other schedules.
-    build_definition(f"{task.name} {name}", "CODE", recurrence, Call(task.native.using(**using), tuple(args), kwargs))
-    return replace(recurrence, args=args, kwargs=kwargs, using=using)
+    build_definition(
+        f"{task.name} {name}", "CODE", recurrence, Call(task.native.using(**task_options), tuple(args), kwargs)
+    )
+    return replace(recurrence, args=args, kwargs=kwargs, using=task_options)
 
 
 def _build_entry_metadata(task: Task, options: Mapping[str, Any], order: list[Any]) -> Any:

@@ -1,7 +1,7 @@
 """Releases celery-once and celery-singleton locks that are held for tasks that will never run.
 
-Both libraries take a lock outside the database before the enqueue, and release it when the task has run. With a broker,
-the task always runs. In django_dhara, the enqueue can be rolled back, and a whole chain can be canceled.
+Both libraries acquire an external lock before enqueuing a task, and release it after the task has run. With a broker,
+the task always runs. In django_dhara, the transaction can be rolled back, and a whole chain can be canceled.
 """
 
 from __future__ import annotations
@@ -95,10 +95,10 @@ def install_lock_guard(task: Task) -> None:
     task_class: Any = type(task)
     for library in () if issubclass(task_class, _LockGuardMixin) else task_class.__mro__:
         if lock := _LOCK_CLASSES.get(f"{library.__module__}.{library.__name__}"):
-            guarded = type("Guarded", (_LockGuardMixin, library), {"_library": library, "_lock_class": lock})
+            guarded_class = type("Guarded", (_LockGuardMixin, library), {"_library": library, "_lock_class": lock})
             task.__class__ = type(
                 task_class.__name__,
-                (task_class, guarded),
+                (task_class, guarded_class),
                 {"__module__": task_class.__module__, "__doc__": task_class.__doc__},
             )
             signals.task_canceled.connect(_free_finished_task_lock)
@@ -107,7 +107,7 @@ def install_lock_guard(task: Task) -> None:
 
 
 class _LockGuardMixin:
-    """Wraps the library's `apply_async` to release the lock if the enqueue fails or is rolled back.
+    """Wraps the library's `apply_async` to release the lock if enqueuing fails or is rolled back.
 
     It comes after the project's subclasses in the MRO, so it computes the lock key from the final arguments.
     """
@@ -134,7 +134,7 @@ class _LockGuardMixin:
         lock.free_if_abandoned()
         try:
             result = with_lock.apply_async(args, kwargs, *extra_args, **options)
-        except (db.Error, DharaError):  # these errors come from the enqueue, so the library has already taken the lock
+        except (db.Error, DharaError):  # raised while enqueuing, which happens after the library acquires the lock
             lock.free(None)
             raise
         if getattr(result, "enqueued", None) is not None and _lookup.uses_database():

@@ -103,13 +103,19 @@ def _find_by_custom_id(task_id: object) -> Any:
 
 def iter_successors(result: TaskResult) -> Iterator[TaskResult]:
     """Yield the task itself or, if it was replaced, the tasks that replaced it."""
-    pending = [result]
-    for each in pending:  # the list grows during the loop
-        stored: Any = getattr(each, "_return_value", None)  # `return_value` would load a typed result's instances
-        if each.state == State.COMPLETED and not each.reason and _values.get_kind(stored) == _values.REPLACED:
-            map_nested(stored[_values.VALUE], lambda id_: pending.append(get_backend().get_result(id_)))
+    results_to_visit = [result]
+    for task_result in results_to_visit:  # the list grows during the loop
+        return_value: Any = getattr(
+            task_result, "_return_value", None
+        )  # `return_value` would load a typed result's instances
+        if (
+            task_result.state == State.COMPLETED
+            and not task_result.reason
+            and _values.get_kind(return_value) == _values.REPLACED
+        ):
+            map_nested(return_value[_values.VALUE], lambda id_: results_to_visit.append(get_backend().get_result(id_)))
         else:
-            yield each
+            yield task_result
 
 
 def decode(stored: Any) -> Any:
@@ -118,10 +124,10 @@ def decode(stored: Any) -> Any:
 
 
 def _load_result_value(id_: str) -> Any:
-    stored = stored_value(get_backend().get_result(id_))
-    while _values.get_kind(stored) == _values.REPLACED and isinstance(stored[_values.VALUE], str):
-        stored = stored_value(get_backend().get_result(stored[_values.VALUE]))
-    return decode(stored)
+    encoded_value = stored_value(get_backend().get_result(id_))
+    while _values.get_kind(encoded_value) == _values.REPLACED and isinstance(encoded_value[_values.VALUE], str):
+        encoded_value = stored_value(get_backend().get_result(encoded_value[_values.VALUE]))
+    return decode(encoded_value)
 
 
 def stored_value(result: TaskResult) -> Any:
@@ -138,4 +144,4 @@ def get_expiry(task: UUID) -> datetime | None:
 
 
 def map_nested(nested: Any, convert: Callable[[Any], Any]) -> Any:
-    return [map_nested(each, convert) for each in nested] if isinstance(nested, list) else convert(nested)
+    return [map_nested(item, convert) for item in nested] if isinstance(nested, list) else convert(nested)

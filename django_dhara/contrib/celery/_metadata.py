@@ -11,7 +11,7 @@ from django_dhara.contrib.celery._request import Context, FollowerPlaceholder
 if TYPE_CHECKING:
     from django_dhara.compat import TaskResult
 
-#: The metadata keys for the request's attributes, the task's position in its flow, and the key order of its arguments.
+#: The names of the metadata sections: request attributes, position in the flow, and key order of the arguments.
 REQUEST, FLOW, ORDER = "celery", "celery.flow", "celery.order"
 #: The request attributes that list the tasks waiting for this one (its "followers"). The `FLOW` section of the metadata
 #: stores the length of each list.
@@ -27,7 +27,7 @@ def build_metadata(
         FLOW: {name: value for name, value in (flow or {}).items() if value},
         ORDER: order,
     }
-    return {key: each for key, each in parts.items() if each} or None
+    return {key: section for key, section in parts.items() if section} or None
 
 
 def get_metadata(result: TaskResult) -> dict[str, Any]:

@@ -38,7 +38,7 @@ _REPORT_HINT = "Use `manage.py dhara_doctor` for diagnostics, and `manage.py dif
 _VERSION_HINT = "This package is not Celery, so it has no Celery version. Use django_dhara.__version__."
 _STAMPS_HINT = "Pass the value in headers={...}, and read it from self.request.headers."
 _REVOKE_BY_STAMP_HINT = "Store the task ids, and pass them to app.control.revoke()."
-_CURRENT_HINT = (
+_CURRENT_APP_HINT = (
     "Use current_app and current_task. "
     "To change the current app or request, call app.set_current() or task.push_request()."
 )
@@ -61,7 +61,7 @@ def _index_by_name(groups: dict[str, str]) -> dict[str, str]:
 
 #: Missing modules, keyed by their path relative to `celery`. Submodules of a missing package need no entry, because the
 #: import fails at the package.
-MODULES = _index_by_name(
+MODULE_HINTS = _index_by_name(
     {
         "app.amqp contrib.migrate messaging utils.quorum_queues": _BROKER_HINT,
         "app.backends backends.arangodb backends.asynchronous backends.azureblockblob backends.cache "
@@ -105,7 +105,7 @@ MODULES = _index_by_name(
 )
 
 #: Missing names, grouped by the Celery class or module that defines them.
-_NAMES = {
+_GROUPED_ATTRIBUTE_HINTS = {
     "celery": {
         "SERIES VERSION VERSION_BANNER __version__ version_info version_info_t": _VERSION_HINT,
         "bugreport": _REPORT_HINT,
@@ -116,8 +116,8 @@ _NAMES = {
         "periodic_task": _DECORATOR_HINT,
     },
     "celery._state celery.app": {
-        "default_app get_current_worker_task pop_current_task push_current_task set_default_app": _CURRENT_HINT,
-        "disable_trace enable_trace": _CURRENT_HINT,
+        "default_app get_current_worker_task pop_current_task push_current_task set_default_app": _CURRENT_APP_HINT,
+        "disable_trace enable_trace": _CURRENT_APP_HINT,
         "connect_on_app_finalize": "Use app.on_after_finalize.connect.",
         "bugreport": _REPORT_HINT,
         "AppPickler": "Import the app where it is needed, or use current_app.",
@@ -150,11 +150,11 @@ _NAMES = {
     },
     "celery.utils celery.utils.functional": {
         "gen_task_name": "Use app.gen_task_name(name, module).",
-        "get_cls_by_name import_from_cwd instantiate": MODULES["utils.imports"],
-        "nodename nodesplit": MODULES["utils.nodenames"],
+        "get_cls_by_name import_from_cwd instantiate": MODULE_HINTS["utils.imports"],
+        "nodename nodesplit": MODULE_HINTS["utils.nodenames"],
         "worker_direct": "Assign the worker a dedicated queue with dhara_worker --queues.",
         "LRUCache memoize": "Use functools.lru_cache.",
-        "lazy maybe_evaluate mlazy": MODULES["local"],
+        "lazy maybe_evaluate mlazy": MODULE_HINTS["local"],
         "fun_accepts_kwargs head_from_fun": "Use inspect.signature.",
         "dictfilter first firstmethod get_full_cls_name mattrgetter maybe padlist regen uniq": _HELPER_HINT,
         "LOG_LEVELS": "Use logging.getLevelNamesMapping().",
@@ -186,7 +186,7 @@ _NAMES = {
         "on_after_fork": "Use the worker_process_init signal.",
         "on_init": "Override __init__.",
         "select_queues": "Use dhara_worker --queues.",
-        "set_as_current": _CURRENT_HINT,
+        "set_as_current": _CURRENT_APP_HINT,
         "thread_oid": "Use app.oid.",
         "type_checker": "Arguments are checked against the function's signature, unless the task has typing=False.",
         "uses_utc_timezone": "Use app.timezone.",
@@ -227,7 +227,7 @@ _NAMES = {
         "prepare_steps run": "Use apply_async() to enqueue a flow, and .tasks to read its steps.",
     },
     "AsyncResult": {
-        "app": _CURRENT_HINT,
+        "app": _CURRENT_APP_HINT,
         "on_ready": _LINK_HINT,
         "backend supports_native_join": _BACKEND_HINT,
         "revoke_by_stamped_headers": _REVOKE_BY_STAMP_HINT,
@@ -237,7 +237,7 @@ _NAMES = {
         "queue retries worker": "Use result.native, which provides task.queue_name, attempts and worker_ids.",
     },
     "ResultSet": {
-        "app": _CURRENT_HINT,
+        "app": _CURRENT_APP_HINT,
         "on_ready": _LINK_HINT,
         "backend supports_native_join": _BACKEND_HINT,
         "clear discard remove update": "Modify the `results` list directly.",
@@ -258,16 +258,18 @@ _NAMES = {
         "clock hello": (
             "Workers do not exchange messages, and they all use the database's clock. Use ping() or revoked()."
         ),
-        "memdump memsample objgraph": MODULES["utils.debug"],
+        "memdump memsample objgraph": MODULE_HINTS["utils.debug"],
     },
     "crontab": {"remaining_delta": "Use remaining_estimate(last_run_at)."},
     "BaseSchedule": {"to_local utc_enabled": "Use moment.astimezone(schedule.tz)."},
 }
-NAMES = {owner: _index_by_name(groups) for owners, groups in _NAMES.items() for owner in owners.split()}
+ATTRIBUTE_HINTS = {
+    owner: _index_by_name(groups) for owners, groups in _GROUPED_ATTRIBUTE_HINTS.items() for owner in owners.split()
+}
 
 #: Advice for code that reads an unset setting, keyed by the first word of the setting's name. Celery's other settings
 #: are None when unset.
-SETTINGS = _index_by_name(
+SETTING_HINTS = _index_by_name(
     {
         "arangodb azureblockblob cache cassandra cosmosdbsql couchbase database elasticsearch gcs mongodb redis s3": (
             _BACKEND_HINT

@@ -28,8 +28,8 @@ def get_native_task(task: Task) -> tasks.Task:
     options = {"schedule": _state.declared.schedules.get(task.name, []), **_options.task_options(task)}
     with _creation_lock:
         if vars(task).get("_native_options") != options:
-            created = tasks.task(takes_context=True, **options)(_build_worker_function(task))
-            vars(task).update(_native=created, _native_options=options)
+            new_task = tasks.task(takes_context=True, **options)(_build_worker_function(task))
+            vars(task).update(_native=new_task, _native_options=options)
         native: tasks.Task = vars(task)["_native"]
     return native
 
@@ -41,9 +41,9 @@ def using(task: Task, **options: Any) -> DjangoTask:
     if not task.is_foreign:
         return get_native_task(task).using(**options)
     options = _options.without_none(options)
-    if registered := registry.known(task.name):
-        return registered.using(**options)
-    # Avoid `using()` here. It would register the task name, and this project's workers would then claim tasks that they
+    if registered_task := registry.known(task.name):
+        return registered_task.using(**options)
+    # Don't call `using()` here. It would register the task name, and this project's workers would claim tasks that they
     # cannot run.
     if isinstance(options.get("run_after"), timedelta):
         options["delay"] = options.pop("run_after")

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 #: If a task sets only a soft time limit, its hard time limit is at least this many seconds longer.
 GRACE_SECONDS = 60
-#: A value for `expires` that is already in the past.
+#: A datetime in the past, used as `expires` for a call that must never run.
 _PAST_DATETIME = datetime(2000, 1, 1, tzinfo=UTC)
 _RATE_UNITS = {"s": 1, "m": 60, "h": 3600}
 
@@ -71,11 +71,11 @@ def to_timedelta(value: object, option: str) -> timedelta:
 
 def to_datetime(value: Any) -> Any:
     """Make a datetime aware or naive according to USE_TZ. A naive input is assumed to be UTC, as in Celery."""
-    when = datetime.fromisoformat(value) if isinstance(value, str) else value
-    if not isinstance(when, datetime):
-        return when
-    aware = when if when.tzinfo else when.replace(tzinfo=UTC)
-    return aware if settings.USE_TZ else timezone.make_naive(aware, timezone.get_default_timezone())
+    timestamp = datetime.fromisoformat(value) if isinstance(value, str) else value
+    if not isinstance(timestamp, datetime):
+        return timestamp
+    aware_timestamp = timestamp if timestamp.tzinfo else timestamp.replace(tzinfo=UTC)
+    return aware_timestamp if settings.USE_TZ else timezone.make_naive(aware_timestamp, timezone.get_default_timezone())
 
 
 def ensure_aware(when: datetime) -> datetime:
@@ -89,8 +89,8 @@ def get_option(task: Task, name: str) -> Any:
     The settings of all apps are checked, because the project's Celery worker may have been started with any of them.
     """
     value = getattr(task, name)
-    configured = (app.conf[f"task_{name}"] for app in (task.app, *_state.apps()))
-    return next(filter(None, configured), None) if value is None else value
+    setting_values = (app.conf[f"task_{name}"] for app in (task.app, *_state.apps()))
+    return next(filter(None, setting_values), None) if value is None else value
 
 
 def without_none(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -141,7 +141,7 @@ def _limit_options(task: Task) -> dict[str, Any]:
 
 
 def has_own_rate(task: Task) -> bool:
-    return any(getattr(each, "seconds", None) for each in _native_limits(task))
+    return any(getattr(limit, "seconds", None) for limit in _native_limits(task))
 
 
 def _native_limits(task: Task) -> list[Any]:
@@ -159,7 +159,7 @@ def priority_sign(task: Task) -> int:
 
 def _retry_options(task: Task, max_lost: int) -> dict[str, Any]:
     attempts, acks_late = _retries.max_attempts(task), get_option(task, "acks_late")
-    if acks_late and get_option(task, "reject_on_worker_lost"):  # a crashed child process uses up an attempt
+    if acks_late and get_option(task, "reject_on_worker_lost"):  # a child process crash counts as an attempt
         return {
             "backoff": _retries.backoff_with_crash_retry,
             "max_attempts": max(attempts, max_lost),
@@ -184,11 +184,11 @@ def _routing_options(task: Task, options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _time_limits(task: Task, options: Mapping[str, Any]) -> dict[str, Any]:
-    hard, soft = (options.get(name) or get_option(task, name) for name in ("time_limit", "soft_time_limit"))
-    hard, soft = float(hard) if hard else None, float(soft) if soft else None
-    if soft and not hard:
-        hard = max(soft + GRACE_SECONDS, _lookup.get_backend().settings.timeout_seconds)
-    return {"timeout": hard, "soft_timeout": soft and min(soft, hard)}
+    hard_limit, soft_limit = (options.get(name) or get_option(task, name) for name in ("time_limit", "soft_time_limit"))
+    hard_limit, soft_limit = float(hard_limit) if hard_limit else None, float(soft_limit) if soft_limit else None
+    if soft_limit and not hard_limit:
+        hard_limit = max(soft_limit + GRACE_SECONDS, _lookup.get_backend().settings.timeout_seconds)
+    return {"timeout": hard_limit, "soft_timeout": soft_limit and min(soft_limit, hard_limit)}
 
 
 def _find_route(task: Task, call: tuple[Any, ...] | None) -> dict[str, Any]:
@@ -208,8 +208,10 @@ def _find_route(task: Task, call: tuple[Any, ...] | None) -> dict[str, Any]:
 
 
 def _match_route(name: str, routes: Mapping[Any, Any]) -> Any:
-    matching = (key for key in routes if (key.match(name) if isinstance(key, re.Pattern) else fnmatchcase(name, key)))
-    return routes.get(name) or routes.get(next(matching, None))
+    matching_keys = (
+        key for key in routes if (key.match(name) if isinstance(key, re.Pattern) else fnmatchcase(name, key))
+    )
+    return routes.get(name) or routes.get(next(matching_keys, None))
 
 
 def _call_router(task: Task, router: Any, args: Any, kwargs: Any, options: Any) -> Any:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-#: Floats this large or larger are read back from a `jsonb` column as integers.
+#: Floats at or above this threshold are read back from a `jsonb` column as integers.
 _LARGE_NUMBER = 1e16
 
 
@@ -36,8 +36,8 @@ def _iter_note_entries(value: Any) -> Iterator[Any]:
             yield 0 if keys == list(value) else [positions[key] for key in value]
         value = [value[key] for key in keys]
     if isinstance(value, list):
-        for each in value:
-            yield from _iter_note_entries(each)
+        for item in value:
+            yield from _iter_note_entries(item)
     elif _is_large(value):
         yield int(isinstance(value, float))
 
@@ -60,7 +60,7 @@ def _apply_entries(value: Any, entries: Iterator[Any]) -> Any:
                 return {keys[index]: items[keys[index]] for index in positions}
         return {key: items[key] for key in value}
     if isinstance(value, list):
-        return [_apply_entries(each, entries) for each in value]
+        return [_apply_entries(item, entries) for item in value]
     if _is_large(value) and next(entries, 0) == 1:
         with suppress(OverflowError):
             return float(value)

@@ -39,14 +39,14 @@ def _on_worker_started(worker: str, processes: int = 0, **kwargs: Any) -> None:
 
 
 def _warn_about_time_limits() -> None:
-    """Warn that time limits are weaker on threads than in Celery's process pool, which can interrupt any function."""
+    """Warn that threads cannot always enforce time limits, unlike Celery's process pool."""
     tasks, options = _state.declared.tasks.values(), ("time_limit", "soft_time_limit")
-    if names := sorted({task.name for task in tasks if any(_options.get_option(task, each) for each in options)}):
+    if names := sorted({task.name for task in tasks if any(_options.get_option(task, option) for option in options)}):
         log_lines.CELERY_LIMITS_ON_THREADS.log(function=names[0], count=len(names))
 
 
 def _enable_sentry() -> None:
-    """Enable our Sentry integration, since projects rely on Sentry's SDK instrumenting Celery automatically.
+    """Enable the Sentry integration, since Celery projects expect Sentry to report task errors automatically.
 
     SDK versions that are too old for our integration still create an event from the log record of a DEAD task.
     """
@@ -82,7 +82,7 @@ def boot_steps() -> list[Any]:
 
 
 def is_supported_step(step: Any) -> bool:
-    """Return whether workers run this boot step. They run only django-structlog's, which just connects receivers."""
+    """Return whether this boot step is supported. Only django-structlog's step is, as it just connects receivers."""
     is_step_class = isinstance(step, type) and issubclass(step, bootsteps.Step)
     return is_step_class and step.__module__ == "django_structlog.celery.steps"
 
@@ -95,9 +95,11 @@ def _on_task_canceled(task_result: TaskResult, **kwargs: Any) -> None:
     task = _state.declared.tasks.get(task_result.task.module_path)
     if task is None:
         return
-    stored = _lookup.get_backend().get_result(task_result.id)  # reload, since `task_result` may lack the metadata
-    if stored.reason != _status.IGNORED_REASON:
-        request = _metadata.build_request(stored, _metadata.get_metadata(stored))
-        expired = stored.reason == EXPIRED
-        terminated = stored.started_at is not None and not expired
+    stored_result = _lookup.get_backend().get_result(
+        task_result.id
+    )  # reload, since `task_result` may lack the metadata
+    if stored_result.reason != _status.IGNORED_REASON:
+        request = _metadata.build_request(stored_result, _metadata.get_metadata(stored_result))
+        expired = stored_result.reason == EXPIRED
+        terminated = stored_result.started_at is not None and not expired
         signals.task_revoked.send(task, request=request, terminated=terminated, signum=None, expired=expired)

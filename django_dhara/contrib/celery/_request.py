@@ -100,7 +100,7 @@ class FollowerPlaceholder(dict[str, Any]):
 
 
 class ExceptionInfo:
-    """The `einfo` argument that hooks and signal receivers are called with."""
+    """The exception details that are passed to hooks and signal receivers as `einfo`."""
 
     def __init__(self, exception: BaseException) -> None:
         self.exc_info = self.type, self.exception, self.tb = type(exception), exception, exception.__traceback__

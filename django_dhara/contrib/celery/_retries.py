@@ -78,12 +78,14 @@ def merge_arguments(task: Task, args: Sequence[Any] | None, kwargs: Mapping[str,
     """Return the arguments for a retry. A new value replaces the old one, whether it was positional or a keyword."""
     old_args, old_kwargs = task.request.args or (), task.request.kwargs or {}
     if args is not None and kwargs is None:
-        replaced = _positional_names(task)[: len(args)]
-        return args, {name: value for name, value in old_kwargs.items() if name not in replaced}
+        replaced_names = _positional_names(task)[: len(args)]
+        return args, {name: value for name, value in old_kwargs.items() if name not in replaced_names}
     if args is None and kwargs is not None:
         new_kwargs = dict(kwargs)
-        merged = [new_kwargs.pop(name, old) for name, old in zip(_positional_names(task), old_args, strict=False)]
-        return [*merged, *old_args[len(merged) :]], new_kwargs
+        merged_args = [
+            new_kwargs.pop(name, old_value) for name, old_value in zip(_positional_names(task), old_args, strict=False)
+        ]
+        return [*merged_args, *old_args[len(merged_args) :]], new_kwargs
     return (old_args, old_kwargs) if args is None else (args, kwargs)
 
 
@@ -95,9 +97,9 @@ def _positional_names(task: Task) -> list[Any]:
         return []
     positional_or_keyword = Parameter.POSITIONAL_OR_KEYWORD
     return [
-        each.name if each.kind == positional_or_keyword else None
-        for each in parameters
-        if each.kind <= positional_or_keyword
+        parameter.name if parameter.kind == positional_or_keyword else None
+        for parameter in parameters
+        if parameter.kind <= positional_or_keyword
     ]
 
 

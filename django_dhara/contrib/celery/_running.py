@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
 
 def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    """Run a claimed task. Return a value or raise an exception so that the outcome is the same as in Celery."""
+    """Run a task in a worker, and translate its Celery outcome into a return value or an exception."""
     metadata = context.metadata
     request = _build_worker_request(task, context, metadata)
     _keep_times(request, context, metadata)
@@ -96,8 +96,8 @@ def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, An
         context.save_checkpoint("paused")
         raise Snooze(attributes["pause"])
     is_retry = context.failures and _metadata.get_section(metadata, _metadata.FLOW).get("retries_expire")
-    due, started = result.enqueued_at, result.last_attempted_at if is_retry else result.started_at
-    if "lasts" in attributes and due and started and started - due > timedelta(seconds=attributes["lasts"]):
+    due_at, started_at = result.enqueued_at, result.last_attempted_at if is_retry else result.started_at
+    if "lasts" in attributes and due_at and started_at and started_at - due_at > timedelta(seconds=attributes["lasts"]):
         raise Cancel(EXPIRED)
     if request.expires and context.lease > 1:  # the claim query checks the expiry only before the first run
         expiry = _lookup.get_expiry(UUID(result.id))
@@ -108,13 +108,14 @@ def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, An
 
 
 def _with_ordered_inputs(context: RunContext, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    """Return the stored arguments, reloading results of earlier steps if their key order or floats need restoring."""
+    """Return the stored arguments. Results of earlier steps are reloaded if `jsonb` may have changed them."""
     run = _notes.get_run(context)
     if run.inputs != "values" or not (args and _order.may_need_note(args[0])):
         return args, kwargs
     input_results = _lookup.get_backend().read_inputs(run.claim.id)
     values = {
-        id_: each and SimpleNamespace(return_value=_lookup.stored_value(each)) for id_, each in input_results.items()
+        id_: result and SimpleNamespace(return_value=_lookup.stored_value(result))
+        for id_, result in input_results.items()
     }
     return inputs.filled(payload.decode(run.claim.payload), values, run.inputs)
 
@@ -124,13 +125,14 @@ def _cancel_dropped_followers(request: Context, context: RunContext, flow: Mappi
     for name in _metadata.FOLLOWERS:
         followers = request.get(name) or ()
         if followers and not (
-            len(followers) == flow.get(name) and all(isinstance(each, FollowerPlaceholder) for each in followers)
+            len(followers) == flow.get(name)
+            and all(isinstance(follower, FollowerPlaceholder) for follower in followers)
         ):
             FollowerPlaceholder(name).raise_read_only()
     # Don't rely on the counts in the metadata. A unique task can have more tasks waiting for it, because the callbacks
     # and chain steps of duplicate calls are attached to it too.
-    if dropped := [name for name in _metadata.FOLLOWERS if name in vars(request) and not request.get(name)]:
-        _lookup.cancel(list(_graph.find_followers(context.task_result.id, request.id, dropped)))
+    if emptied_attributes := [name for name in _metadata.FOLLOWERS if name in vars(request) and not request.get(name)]:
+        _lookup.cancel(list(_graph.find_followers(context.task_result.id, request.id, emptied_attributes)))
 
 
 def _outcome(task: Task, request: Context, state: str, value: Any, get_arguments: Callable[[], tuple[Any, Any]]) -> Any:
@@ -149,23 +151,25 @@ def _outcome(task: Task, request: Context, state: str, value: Any, get_arguments
 
 def _encode_result(request: Context, value: Any) -> Any:
     try:
-        stored = _values.encode(value.as_tuple() if isinstance(value, (AsyncResult, GroupResult)) else value, "result")
+        encoded_value = _values.encode(
+            value.as_tuple() if isinstance(value, (AsyncResult, GroupResult)) else value, "result"
+        )
     except PayloadError:
         return value  # the worker stores as much of the value as it can, and logs a warning
-    if request.dhara is not None and (order := _order.build_note(stored)):
+    if request.dhara is not None and (order := _order.build_note(encoded_value)):
         _notes.save_note(request.dhara, order=order)
-    return stored
+    return encoded_value
 
 
 def _retry(task: Task, request: Context, retries: list[Retry], arguments: tuple[Any, Any]) -> Any:
     """Retry the same task row if possible, or else enqueue new tasks (for example, if the arguments have changed)."""
-    context, last = request.dhara, retries[-1]
+    context, last_retry = request.dhara, retries[-1]
     assert context is not None
-    calls = [(each.sig or task.signature(*arguments), _retry_delay_seconds(each)) for each in retries]
+    calls = [(retry.sig or task.signature(*arguments), _retry_delay_seconds(retry)) for retry in retries]
     call, seconds = calls[-1]
     is_unchanged = (list(call.args), call.kwargs) == arguments and call.options.keys().isdisjoint(_sending.OPTIONS)
     if len(calls) == 1 and is_unchanged and seconds <= MAX_DELAY and not context.is_last_attempt:
-        raise _retries.set_retry_delay(last.exc if isinstance(last.exc, Exception) else last, seconds)
+        raise _retries.set_retry_delay(last_retry.exc if isinstance(last_retry.exc, Exception) else last_retry, seconds)
     delivery = request.delivery_info
     options = {"queue": delivery["routing_key"], "priority": delivery["priority"]}
     options |= {name: request.get(name) for name in ("headers", "time_limit", "soft_time_limit", "expires")}
@@ -183,8 +187,8 @@ def _retry(task: Task, request: Context, retries: list[Retry], arguments: tuple[
 
 
 def _retry_delay_seconds(retry: Retry) -> float:
-    when = _options.to_datetime(retry.when) - timezone.now() if isinstance(retry.when, datetime) else retry.when
-    return max(_options.to_timedelta(when or 0, "countdown").total_seconds(), 0)
+    delay = _options.to_datetime(retry.when) - timezone.now() if isinstance(retry.when, datetime) else retry.when
+    return max(_options.to_timedelta(delay or 0, "countdown").total_seconds(), 0)
 
 
 def enqueue_replacement(request: Context, replacement: Signature) -> dict[str, Any]:
@@ -194,18 +198,20 @@ def enqueue_replacement(request: Context, replacement: Signature) -> dict[str, A
 
 
 def _successor_position(request: Context, **attributes: Any) -> _sending.FlowPosition:
-    """Return the flow position for a call that retries or replaces this run."""
-    inherited = ("parent_id", "root_id", "group", "group_index", "replaced_task_nesting")
+    """Return the `FlowPosition` for a new task that retries or replaces the current one."""
+    inherited_attributes = ("parent_id", "root_id", "group", "group_index", "replaced_task_nesting")
     return _sending.FlowPosition(
         part_of=request.dhara,
         continues=request.id,
         followers={name: len(request.get(name) or ()) for name in _metadata.FOLLOWERS},
-        attributes={name: request.get(name) for name in inherited} | attributes,
+        attributes={name: request.get(name) for name in inherited_attributes} | attributes,
     )
 
 
 def _replacement_marker(result: object) -> dict[str, Any]:
-    return _values.tag_value(_values.REPLACED, _lookup.map_nested(native_result_of(result), lambda each: each.id))
+    return _values.tag_value(
+        _values.REPLACED, _lookup.map_nested(native_result_of(result), lambda native_result: native_result.id)
+    )
 
 
 # ------------------------------------------------------------------------------------------------------------- eagerly
@@ -223,8 +229,8 @@ def run_eagerly(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], opti
         request.callbacks, request.errbacks = (
             _options.as_list(options.get(key)) or None for key in ("link", "link_error")
         )
-        propagates = task.app.conf.task_eager_propagates if throw is None else throw
-        state, value = _run_with_signals(task, request, lambda *outcome: outcome, propagates=propagates)
+        propagate_errors = task.app.conf.task_eager_propagates if throw is None else throw
+        state, value = _run_with_signals(task, request, lambda *outcome: outcome, propagates=propagate_errors)
         if not (isinstance(value, Retry) and value.sig):
             break
         args, kwargs, retries = value.sig.args, value.sig.kwargs, retries + 1

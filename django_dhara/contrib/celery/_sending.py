@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 #: The `apply_async` options that are supported.
 OPTIONS = ("countdown", "eta", "expires", "queue", "priority", "task_id", "headers", "time_limit", "soft_time_limit")
-#: Options that are safe to ignore, because they configure the broker or control data that is always stored anyway.
+#: Options that are safe to ignore. They either configure the broker or apply to data that is always stored.
 IGNORED_OPTIONS = {"add_to_parent", "compression", "connection", "ignore_result", "retry", "retry_policy", "serializer"}
 #: Options that are copied to the task's request. Celery sets most of them itself, including in serialized signatures.
 _REQUEST_OPTIONS = (
@@ -63,7 +63,7 @@ class FlowPosition:
     after: After | None = None
     #: Arguments to prepend to the call's own: the result of the previous step.
     inputs: tuple[Any, ...] = ()
-    #: The run that this call replaces.
+    #: The run that this call replaces, if any.
     part_of: Context | None = None
     #: The Celery id that this call inherits from the task that it retries or replaces.
     continues: str | None = None
@@ -80,13 +80,17 @@ class FlowPosition:
 
     @property
     def is_required(self) -> bool:
-        """Return True if losing this position would make the task run too early or with the wrong arguments."""
+        """Return True if the task would run too early or with the wrong arguments without this position."""
         return bool(self.after or self.inputs or self.part_of)
 
     def following(self, result: Any, role: str) -> FlowPosition:
         """Return the position of the next step. `result` is the result of enqueuing the step at this position."""
-        previous = native_result_of(result)
-        after, parent, attributes = to_after(previous) if previous else self.after, previous, dict(self.attributes)
+        previous_result = native_result_of(result)
+        after, parent, attributes = (
+            to_after(previous_result) if previous_result else self.after,
+            previous_result,
+            dict(self.attributes),
+        )
         while parent and isinstance(parent, list):
             parent = parent[-1]
         if parent:
@@ -99,7 +103,7 @@ class FlowPosition:
         return replace(
             self,
             after=after,
-            inputs=(previous,),
+            inputs=(previous_result,),
             role=role if parent else self.role,
             attributes=attributes,
             header=header,
@@ -111,7 +115,7 @@ _pending_position: ContextVar[tuple[str, FlowPosition] | None] = ContextVar("dha
 
 @contextmanager
 def use_position(name: str, position: FlowPosition) -> Iterator[None]:
-    """Pass an optional position through a context variable, since a custom `apply_async` may reject extra options."""
+    """Pass the flow position in a context variable, since a custom `apply_async` may reject extra options."""
     token = _pending_position.set((name, position))
     try:
         yield
@@ -120,8 +124,8 @@ def use_position(name: str, position: FlowPosition) -> Iterator[None]:
 
 
 def get_position(task: Task, options: Mapping[str, Any]) -> FlowPosition:
-    name, pending = _pending_position.get() or ("", FlowPosition())
-    position: FlowPosition = options.get("dhara_place") or (pending if name == task.name else FlowPosition())
+    name, pending_position = _pending_position.get() or ("", FlowPosition())
+    position: FlowPosition = options.get("dhara_place") or (pending_position if name == task.name else FlowPosition())
     return position
 
 

@@ -55,7 +55,7 @@ def adopt_shared_tasks() -> None:
 
 
 class _ImportBlocker(MetaPathFinder, Loader):
-    """Blocks imports of the modules in `_BLOCKED_MODULES`, whose own errors would not tell the user what to do."""
+    """Raises a helpful error when one of `_BLOCKED_MODULES` is imported. They would otherwise fail obscurely."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         is_blocked = name in _BLOCKED_MODULES and PathFinder.find_spec(name, path) is not None
@@ -63,7 +63,7 @@ class _ImportBlocker(MetaPathFinder, Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         name = module.__name__
-        # `sentry_sdk.init()` also attempts this import, and only tolerates its own `DidNotEnable` error.
+        # `sentry_sdk.init()` imports its Celery integration automatically, and catches only `DidNotEnable`.
         error = getattr(sys.modules[name.rpartition(".")[0]], "DidNotEnable", ImportError)
         raise error(f"{name} does not work after stand_in_for_celery(). {_BLOCKED_MODULES[name]}")
 

@@ -43,7 +43,7 @@ class Declarations:
     tasks: Tasks = field(default_factory=Tasks)
     #: This package's built-in tasks, created on first use.
     built_in: dict[str, Task] = field(default_factory=dict)
-    #: Maps each extra name under which the project registered a task to the task's real name.
+    #: Maps each task alias to the task's real name.
     aliases: dict[str, str] = field(default_factory=dict)
     #: Functions that were not registered because their task name was already taken, as {function path: task name}.
     shadowed: dict[str, str] = field(default_factory=dict)
@@ -56,7 +56,7 @@ class Declarations:
 
 
 declared = Declarations()
-#: The `Celery` class. The package sets it, because importing it here would be circular.
+#: The `Celery` class. It is assigned from outside this module to avoid a circular import.
 app_class: Any = None
 #: The stack of (task, request) pairs for the calls in progress in this thread, with the innermost call last.
 calls: ContextVar[tuple[tuple[Task, Context], ...]] = ContextVar("dhara_celery_calls", default=())

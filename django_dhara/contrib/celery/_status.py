@@ -38,7 +38,7 @@ class MissingValue(NamedTuple):
 
 def get_status(result: TaskResult) -> Status:
     successors = list(_lookup.iter_successors(result))
-    source = next((each for each in successors if each.state != State.COMPLETED), None)
+    source = next((successor for successor in successors if successor.state != State.COMPLETED), None)
     if source is None:
         return Status(states.SUCCESS, _decode_result(result), source=[result, *successors][-1])
     if source.state == State.HELD:
@@ -73,8 +73,8 @@ def _decode_result(result: TaskResult) -> Any:
 
 
 def build_error_note(error: BaseException) -> dict[str, Any] | None:
-    """Return the data that `rebuild_exception` needs to restore `args`, or None if the message is the only argument."""
-    if is_redacting():  # `args` can reveal more of the task's arguments than the message does
+    """Return the data needed to restore the exception's `args`, or None if its message is its only argument."""
+    if is_redacting():  # the exception's `args` may contain task arguments that its message omits
         return None
     with suppress(Exception):  # a custom `__str__` or `__repr__` may raise; the message is stored separately
         text = str(error)

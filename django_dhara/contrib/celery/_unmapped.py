@@ -7,7 +7,7 @@ from difflib import get_close_matches
 from functools import lru_cache, wraps
 from typing import Any, Never, TypeVar, cast
 
-from django_dhara.contrib.celery._missing import NAMES
+from django_dhara.contrib.celery._missing import ATTRIBUTE_HINTS
 from django_dhara.contrib.celery.exceptions import NotSupported
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -62,7 +62,7 @@ def unsupported_stub(name: str) -> Callable[..., Never]:
 
 
 def map_keywords(**renamed: str | None) -> Callable[[F], F]:
-    """Map Celery's keyword arguments to the decorated function's own names. A keyword mapped to None is rejected."""
+    """Rename Celery's keyword arguments to the decorated function's parameters. Reject those that map to None."""
 
     def decorate(function: F) -> F:
         @wraps(function)
@@ -88,7 +88,9 @@ def missing_attribute(instance: object, name: str) -> Any:
 
 def remedy_for(name: str, owners: Iterable[str]) -> str | None:
     """Return the advice for a name that is missing from one of these classes or modules, or None."""
-    return next((NAMES[owner][name] for owner in owners if name in NAMES.get(owner, ())), REMEDIES.get(name))
+    return next(
+        (ATTRIBUTE_HINTS[owner][name] for owner in owners if name in ATTRIBUTE_HINTS.get(owner, ())), REMEDIES.get(name)
+    )
 
 
 def format_advice(name: str, remedy: str | None, valid_names: Iterable[str]) -> str:
@@ -100,5 +102,5 @@ def format_advice(name: str, remedy: str | None, valid_names: Iterable[str]) -> 
 
 @lru_cache(maxsize=256)  # cached because some libraries call `hasattr` on every task run
 def _did_you_mean(name: str, valid_names: tuple[str, ...]) -> str:
-    candidates = [each for each in valid_names if each != name and not each.startswith("_")]
-    return "".join(f" Did you mean {each!r}?" for each in get_close_matches(name, candidates, n=1, cutoff=0.75))
+    candidates = [candidate for candidate in valid_names if candidate != name and not candidate.startswith("_")]
+    return "".join(f" Did you mean {match!r}?" for match in get_close_matches(name, candidates, n=1, cutoff=0.75))

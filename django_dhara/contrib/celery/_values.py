@@ -55,9 +55,9 @@ def _encode_value(value: Any, path: str) -> Any:
     if value is None or issubclass(type(value), (str, int, float)):
         return value
     if isinstance(value, (list, tuple)):
-        return [_encode_value(each, f"{path}[{index}]") for index, each in enumerate(value)]
+        return [_encode_value(item, f"{path}[{index}]") for index, item in enumerate(value)]
     if isinstance(value, dict):
-        items = {_validate_key(key, path): _encode_value(each, f"{path}[{key!r}]") for key, each in value.items()}
+        items = {_validate_key(key, path): _encode_value(item, f"{path}[{key!r}]") for key, item in value.items()}
         return items if get_kind(items) is None else tag_value("dict", [items[KIND], items[VALUE]])
     return _encode_object(value, path)
 
@@ -95,5 +95,5 @@ def decode(stored: Any, load_replaced: Callable[[Any], Any] = lambda ids: ids) -
     if kind == "dict":
         return tag_value(*decode(stored[VALUE], load_replaced))
     if isinstance(stored, dict):
-        return {key: decode(each, load_replaced) for key, each in stored.items()}
-    return [decode(each, load_replaced) for each in stored] if isinstance(stored, list) else stored
+        return {key: decode(item, load_replaced) for key, item in stored.items()}
+    return [decode(item, load_replaced) for item in stored] if isinstance(stored, list) else stored

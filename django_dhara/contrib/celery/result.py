@@ -31,7 +31,7 @@ __all__ = ["AsyncResult", "EagerResult", "GroupResult", "ResultSet", "allow_join
 
 #: This does nothing, because a task is always allowed to wait for another task's result.
 allow_join_result = nullcontext
-#: How often `get()` polls for changes that send no notification: an earlier step failing, or the task being created.
+#: The polling interval of `get()`. No notification is sent when an earlier step fails or the task is created.
 POLL_SECONDS = 0.5
 
 Observer = Callable[[Status], None]
@@ -127,7 +127,7 @@ class AsyncResult:
     @property
     @blocking
     def children(self) -> list[Any] | None:
-        """The results of the tasks that this task enqueued and, if it succeeded, of its next steps and callbacks."""
+        """The results of the tasks that this task enqueued. After success, next steps and callbacks are included."""
         native = self.native
         if native is None or not native.is_finished:
             return None
@@ -135,15 +135,16 @@ class AsyncResult:
         if native.state == State.COMPLETED:
             children |= _graph.find_followers(native.id, str(self.id), ("chain", "body", "callbacks"))
         return _build_child_results(
-            {str(id_): _metadata.get_section(each, _metadata.REQUEST) for id_, each in children.items()}, str(self.id)
+            {str(id_): _metadata.get_section(metadata, _metadata.REQUEST) for id_, metadata in children.items()},
+            str(self.id),
         )
 
     def collect(self, intermediate: bool = False, **options: Any) -> Iterator[tuple[Any, Any]]:
         """Yield (result, value) for this task and all its descendants, waiting for each to finish."""
         results = [self]
-        for each in results:  # the list grows during the loop
-            yield each, each.get(**options)
-            results += each.children or ()
+        for result in results:  # the list grows during the loop
+            yield result, result.get(**options)
+            results += result.children or ()
 
     def ready(self) -> bool:
         return self.state in states.READY_STATES
@@ -209,11 +210,9 @@ class AsyncResult:
             delivery: Celery's options for reaching its workers, such as `signal`. They are ignored.
         """
         native = self.native
-        to_cancel = (
-            [each for each in _lookup.iter_successors(native) if terminate or each.state in QUEUED] if native else []
-        )
-        if to_cancel:
-            _lookup.cancel([each.id for each in to_cancel])
+        successors = _lookup.iter_successors(native) if native else ()
+        if task_ids := [successor.id for successor in successors if terminate or successor.state in QUEUED]:
+            _lookup.cancel(task_ids)
 
     @blocking
     def forget(self) -> None:
@@ -249,21 +248,21 @@ class AsyncResult:
             # A canceled task may keep a custom state, which is never in READY_STATES, so stop waiting here.
             if status.source and status.source.is_canceled:
                 return revoked_status(status.source)
-            if (remaining := started_at + timeout - monotonic()) <= 0:
+            if (time_left := started_at + timeout - monotonic()) <= 0:
                 state = status.state if status.source else "unknown"
                 raise WaitTimeout(f"Task {self.id} did not finish within {timeout:g} s. Its state is {state}.")
-            _wait_for_change(status.source, min(remaining, interval) if observe else remaining, interval)
+            _wait_for_change(status.source, min(time_left, interval) if observe else time_left, interval)
 
     def _make_observer(
         self, on_message: Callable[..., object] | None, on_interval: Callable[..., object] | None
     ) -> Observer:
-        current = repr((states.PENDING, None))
+        current_status = repr((states.PENDING, None))
 
         def observe(status: Status) -> None:
-            nonlocal current
+            nonlocal current_status
             # Compare reprs, since exceptions compare by identity.
-            previous, current = current, repr((status.state, status.value))
-            if on_message and current != previous:
+            previous_status, current_status = current_status, repr((status.state, status.value))
+            if on_message and current_status != previous_status:
                 on_message(self._build_meta(status))
             if on_interval and status.state not in states.READY_STATES:
                 on_interval()
@@ -275,7 +274,7 @@ def _wait_for_change(source: TaskResult | None, seconds: float, interval: float)
     if source is None:
         sleep(min(seconds, interval))
     elif not _lookup.uses_database():
-        source.wait()  # raises, because no worker runs in-memory tasks
+        source.wait()  # raises an exception, because no worker will ever run an in-memory task
     else:
         with suppress(ResultMissing, TaskFailed, WaitTimeout):
             source.wait(min(seconds, interval) if source.state == State.HELD else seconds)
@@ -331,7 +330,7 @@ class ResultSet:
             self.results.append(result)
 
     def ready(self) -> bool:
-        return all(each.ready() for each in self)
+        return all(member.ready() for member in self)
 
     def waiting(self) -> bool:
         return not self.ready()
@@ -340,32 +339,32 @@ class ResultSet:
         return self.completed_count() == len(self)
 
     def failed(self) -> bool:
-        return any(each.failed() for each in self)
+        return any(member.failed() for member in self)
 
     def completed_count(self) -> int:
-        return sum(each.successful() for each in self)
+        return sum(member.successful() for member in self)
 
     def get(self, timeout: float | None = None, propagate: bool = True, **options: Any) -> list[Any]:
         """Return the members' values in order; see `AsyncResult.get`. The timeout covers the whole set."""
-        end = monotonic() + (inf if timeout is None else timeout)
-        return [each.get(max(end - monotonic(), 0), propagate, **options) for each in self]
+        deadline = monotonic() + (inf if timeout is None else timeout)
+        return [member.get(max(deadline - monotonic(), 0), propagate, **options) for member in self]
 
     join = join_native = get
 
     def revoke(self, **options: Any) -> None:
-        for each in self:
-            each.revoke(**options)
+        for member in self:
+            member.revoke(**options)
 
     def forget(self) -> None:
-        for each in self:
-            each.forget()
+        for member in self:
+            member.forget()
 
 
 class GroupResult(ResultSet):
     """The results of a group. The group itself is not stored."""
 
     save, restore = unsupported_stub("save"), unsupported_stub("restore")
-    #: The tasks whose failure also fails the step after the group.
+    #: The chord header: if one of these tasks fails, the step after the group fails too.
     header: tuple[After, ...] = ()
 
     @map_keywords(ready_barrier=None)
@@ -385,15 +384,15 @@ class GroupResult(ResultSet):
 
     def as_tuple(self) -> tuple[Any, Any]:
         """See `AsyncResult.as_tuple`."""
-        return (self.id, self.parent and self.parent.as_tuple()), [each.as_tuple() for each in self]
+        return (self.id, self.parent and self.parent.as_tuple()), [member.as_tuple() for member in self]
 
 
 def result_from_tuple(r: Any, app: Any = None) -> Any:
     """Rebuild a result from the output of its `as_tuple()`."""
     if isinstance(r, (AsyncResult, ResultSet)):
         return r
-    head, members = r
-    id_, parent_tuple = head if isinstance(head, (list, tuple)) else (head, None)
+    id_and_parent, members = r
+    id_, parent_tuple = id_and_parent if isinstance(id_and_parent, (list, tuple)) else (id_and_parent, None)
     parent = result_from_tuple(parent_tuple) if parent_tuple else None
     if members is None:
         return AsyncResult(id_, parent=parent)
@@ -409,8 +408,12 @@ def with_parents(result: object) -> Iterator[Any]:
 
 def _collect_ids(result: AsyncResult | GroupResult) -> list[str]:
     ids = []
-    for each in with_parents(result):
-        ids += [id_ for member in each for id_ in member.as_list()] if isinstance(each, GroupResult) else [each.id]
+    for step_result in with_parents(result):
+        ids += (
+            [id_ for member in step_result for id_ in member.as_list()]
+            if isinstance(step_result, GroupResult)
+            else [step_result.id]
+        )
     return ids
 
 
@@ -428,13 +431,13 @@ def _build_child_results(requests: dict[str, dict[str, Any]], exclude_id: str) -
 
 def _is_track_started_enabled() -> bool:
     tasks = _state.declared.tasks.values()
-    return any(app.conf.task_track_started for app in _state.apps()) or any(each.track_started for each in tasks)
+    return any(app.conf.task_track_started for app in _state.apps()) or any(task.track_started for task in tasks)
 
 
 def native_result_of(result: object) -> Any:
     """Extract the native result from the return value of `apply_async`; for a group, a list of them."""
     if isinstance(result, ResultSet):
-        return [native_result_of(each) for each in result]
+        return [native_result_of(member) for member in result]
     if isinstance(result, AsyncResult) and (native := result.enqueued or result.native):
         return native
     raise NotSupported(

@@ -57,7 +57,7 @@ class schedstate(NamedTuple):  # noqa: N801 - Celery's name
 
 
 class BaseSchedule:
-    """The base class of schedules. Workers never call its methods; they convert it with `recurrence_of`."""
+    """The base class of schedules. Workers convert schedules with `recurrence_of` instead of calling them."""
 
     #: An optional callable that returns the current time.
     nowfun: Any = None
@@ -104,9 +104,9 @@ class BaseSchedule:
 
     def is_due(self, last_run_at: datetime) -> schedstate:
         """Return whether a run has become due since `last_run_at`, and the seconds until the next run."""
-        remaining = self.remaining_estimate(last_run_at).total_seconds()
-        if remaining > 0:
-            return schedstate(False, remaining)
+        remaining_seconds = self.remaining_estimate(last_run_at).total_seconds()
+        if remaining_seconds > 0:
+            return schedstate(False, remaining_seconds)
         now = self.maybe_make_aware(self.now())
         return schedstate(True, self._next_run_after(now).timestamp() - now.timestamp())
 
@@ -167,15 +167,15 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
             " ".join(_format_field(name, getattr(self, name)) for name in list(_FIELDS)[:-1]) + " *", tz=self.tz
         )
         while slot := recurrence.after(moment):
-            local = slot.astimezone(self.tz)
-            if local.isoweekday() % 7 in self.day_of_week:
-                return local
-            moment = max(slot, local.replace(hour=23, minute=59))
+            local_time = slot.astimezone(self.tz)
+            if local_time.isoweekday() % 7 in self.day_of_week:
+                return local_time
+            moment = max(slot, local_time.replace(hour=23, minute=59))
         raise ScheduleError(f"{self!r} never runs after {moment}.")
 
 
 class schedule(BaseSchedule):  # noqa: N801 - Celery's name
-    """A fixed interval. Workers always align it to the clock, whereas `is_due()` counts from the last run."""
+    """A fixed interval. Workers align runs to the clock, whereas `is_due()` counts from the last run."""
 
     #: If True, `is_due()` rounds down to a whole day, hour or minute, whichever is the largest that fits in the
     #: interval.
@@ -207,10 +207,10 @@ class schedule(BaseSchedule):  # noqa: N801 - Celery's name
     def _next_run_after(self, moment: datetime) -> datetime:
         if self.relative and self.run_every.days > 0:
             return (moment + self.run_every).replace(hour=0, minute=0, second=0, microsecond=0)
-        end = (moment.astimezone(UTC) + self.run_every).astimezone(moment.tzinfo)
+        next_run = (moment.astimezone(UTC) + self.run_every).astimezone(moment.tzinfo)
         if self.relative and self.seconds >= 60:
-            return end.replace(minute=0 if self.seconds >= 3600 else end.minute, second=0, microsecond=0)
-        return end
+            return next_run.replace(minute=0 if self.seconds >= 3600 else next_run.minute, second=0, microsecond=0)
+        return next_run
 
 
 def maybe_schedule(s: Any, relative: bool = False, app: Any = None) -> Any:
@@ -219,7 +219,7 @@ def maybe_schedule(s: Any, relative: bool = False, app: Any = None) -> Any:
 
 
 def _parse_field(name: str, spec: Field) -> frozenset[int]:
-    allowed = _FIELDS[name]
+    allowed_values = _FIELDS[name]
     try:
         if isinstance(spec, str):
             values = frozenset(value for part in spec.split(",") for value in _parse_field_part(name, part.strip()))
@@ -227,9 +227,10 @@ def _parse_field(name: str, spec: Field) -> frozenset[int]:
             values = frozenset([spec] if isinstance(spec, int) else spec)
     except (ValueError, TypeError):
         values = frozenset()
-    if not values or not values.issubset(allowed):
+    if not values or not values.issubset(allowed_values):
         raise ScheduleError(
-            f"crontab({name}={spec!r}): use numbers from {allowed[0]} to {allowed[-1]}, as in '1,3', '1-5' or '*/2'."
+            f"crontab({name}={spec!r}): use numbers from {allowed_values[0]} to {allowed_values[-1]}, "
+            "as in '1,3', '1-5' or '*/2'."
         )
     return values
 
@@ -328,12 +329,12 @@ def _to_nth_weekday_syntax(schedule: Any) -> str:
 
 
 def _format_field(name: str, field_values: Iterable[int]) -> str:
-    values, allowed = sorted(field_values), list(_FIELDS[name])
-    if values == allowed:
+    values, allowed_values = sorted(field_values), list(_FIELDS[name])
+    if values == allowed_values:
         return "*"
-    if len(values) > 2 and values == allowed[:: values[1] - values[0]]:
+    if len(values) > 2 and values == allowed_values[:: values[1] - values[0]]:
         return f"*/{values[1] - values[0]}"
-    spans = [[value for _, value in span] for _, span in groupby(enumerate(values), lambda each: each[1] - each[0])]
+    spans = [[value for _, value in span] for _, span in groupby(enumerate(values), lambda pair: pair[1] - pair[0])]
     return ",".join(f"{span[0]}-{span[-1]}" if len(span) > 1 else str(span[0]) for span in spans)
 
 
@@ -342,4 +343,4 @@ def running_entries() -> set[str]:
     from django_dhara.tasks import registry
 
     registry.discover()
-    return {each.name for schedules in _state.declared.schedules.values() for each in schedules}
+    return {entry.name for schedules in _state.declared.schedules.values() for entry in schedules}

@@ -1,10 +1,10 @@
-"""Spans for enqueues and runs, following OpenTelemetry's messaging conventions, version 1.44 (in development).
+"""Traces enqueuing and running tasks, following OpenTelemetry's messaging conventions 1.44 (in development).
 
 Enqueuing creates a PRODUCER span named `enqueue {queue}`, with the operation type `send`. Running a task creates a
 CONSUMER span named `run {queue}`, with the operation type `process` and a link to the enqueue span.
 
 Each run starts its own trace, because a task may run days after it was enqueued, and may run more than once. With
-`DHARA["TRACE_RUNS_AS_CHILDREN"]` it is a child of the enqueue instead, in the same trace.
+`DHARA["TRACE_RUNS_AS_CHILDREN"]` the run is a child of the enqueue span instead, in the same trace.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class OtelTracer:
     """A tracer for `tracing.use`.
 
     Args:
-        runs_are_children: whether a run's span is a child of the enqueue's span. The two are always linked.
+        runs_are_children: whether a run's span is a child of the enqueue span. The two are always linked.
         provider: the tracer provider; None for the global one, which may be set later.
     """
 
@@ -42,7 +42,7 @@ class OtelTracer:
 
     @contextmanager
     def enqueuing(self, backend: str, rows: Sequence[Enqueuing]) -> Iterator[Carrier]:
-        """Trace one enqueue. A bulk enqueue has a single span, whose context is stored in each of its tasks."""
+        """Trace an enqueue operation. Tasks enqueued in bulk share one span, and each task stores its context."""
         queues, functions = {row.queue for row in rows}, {row.function for row in rows}
         attributes = _base_attributes("enqueue", "send", backend)
         if len(queues) == 1:
@@ -63,7 +63,7 @@ class OtelTracer:
 
     @contextmanager
     def running(self, run: Run) -> Iterator[Callable[[Outcome], None]]:
-        """Trace one run. The span is current while the function runs."""
+        """Trace one run. Its span is the active span while the task's function runs."""
         claim = run.claim
         enqueue_context = propagate.extract(tracing.read_carrier(claim.metadata), context=Context())
         enqueue_span = trace.get_current_span(enqueue_context).get_span_context()

@@ -14,7 +14,7 @@ from sentry_sdk.types import Event, Hint
 from django_dhara.conf import project
 from django_dhara.encoding import private
 
-#: Every SQL statement on our tables contains this prefix.
+#: The prefix of django_dhara's table names, used to recognize its SQL statements.
 _TABLE_PREFIX = "dhara_"
 
 
@@ -37,7 +37,7 @@ def without_arguments(event: Event, hint: Hint) -> Event:
 
 
 def without_payloads(event: Event) -> Event:
-    """Remove the parameters of queries on our tables from any event, since an enqueue puts task arguments there."""
+    """Remove the parameters of queries on django_dhara's tables from an event. They can contain task arguments."""
     for breadcrumb in _breadcrumbs(event):
         if _TABLE_PREFIX in str(breadcrumb.get("message")):
             _drop_query_params(breadcrumb)
@@ -45,7 +45,7 @@ def without_payloads(event: Event) -> Event:
 
 
 def without_private_parts(event: Event) -> Event:
-    """Remove the query parameters that contain an email message. They are not sent even if arguments may be."""
+    """Remove query parameters that contain an email message, even if sending task arguments is allowed."""
     for breadcrumb in _breadcrumbs(event):
         if _TABLE_PREFIX in str(breadcrumb.get("message")) and private.is_in(breadcrumb.get("data")):
             _drop_query_params(breadcrumb)
@@ -53,8 +53,8 @@ def without_private_parts(event: Event) -> Event:
 
 
 def _iter_frames(event: Any) -> Iterator[dict[str, Any]]:
-    for part in ("exception", "threads"):
-        for value in _get_event_items(event, part):
+    for section_name in ("exception", "threads"):
+        for value in _get_event_items(event, section_name):
             yield from (value.get("stacktrace") or {}).get("frames") or []
 
 
@@ -62,9 +62,9 @@ def _breadcrumbs(event: Any) -> list[dict[str, Any]]:
     return _get_event_items(event, "breadcrumbs")
 
 
-def _get_event_items(event: Any, part: str) -> list[dict[str, Any]]:
+def _get_event_items(event: Any, section_name: str) -> list[dict[str, Any]]:
     """Return the items in one section of an event. The SDK stores them as a list, or as a dict with `values`."""
-    section = event.get(part) or []
+    section = event.get(section_name) or []
     return list((section.get("values") or []) if isinstance(section, Mapping) else section)
 
 

@@ -16,7 +16,7 @@ from django.utils.module_loading import module_has_submodule
 
 from django_dhara.contrib import celery
 from django_dhara.contrib.celery import Task, canvas, states, utils
-from django_dhara.contrib.celery._missing import MODULES, NAMES
+from django_dhara.contrib.celery._missing import ATTRIBUTE_HINTS, MODULE_HINTS
 from django_dhara.contrib.celery._unmapped import UNSUPPORTED
 from django_dhara.contrib.celery.contrib.django.task import DjangoTask
 from django_dhara.contrib.celery.utils.dispatch import Signal
@@ -124,9 +124,11 @@ def test_names_listed_as_missing_do_not_exist():
         )
         for name, value in vars(import_module(f"{OURS}.{module}")).items()
     }
-    owners = {name: classes.get(name) or import_module(OURS + name.removeprefix("celery")) for name in NAMES}
-    assert [(owner, name) for owner in NAMES for name in NAMES[owner] if hasattr(owners[owner], name)] == []
-    assert [path for path in MODULES if find_spec(f"{OURS}.{path}")] == []
+    owners = {name: classes.get(name) or import_module(OURS + name.removeprefix("celery")) for name in ATTRIBUTE_HINTS}
+    assert [
+        (owner, name) for owner in ATTRIBUTE_HINTS for name in ATTRIBUTE_HINTS[owner] if hasattr(owners[owner], name)
+    ] == []
+    assert [path for path in MODULE_HINTS if find_spec(f"{OURS}.{path}")] == []
 
 
 def test_a_keyword_of_celery_is_translated_or_refused_by_name(add):

@@ -67,8 +67,10 @@ class Celery:
         self.main, self.task_cls, self.strict_typing = main, task_cls or self.task_cls, strict_typing
         self.conf, self.control = Settings(), Control(self)
         self.conf.read_from(config_source or os.environ.get("CELERY_CONFIG_MODULE") or {}, namespace)
-        renamed = {"broker": "broker_url", "backend": "result_backend"}
-        self.conf.update({renamed.get(name, name): value for name, value in settings.items() if value is not None})
+        setting_names = {"broker": "broker_url", "backend": "result_backend"}
+        self.conf.update(
+            {setting_names.get(name, name): value for name, value in settings.items() if value is not None}
+        )
         self.steps: defaultdict[str, set[type]] = defaultdict(set)
         self.on_configure = getattr(self, "on_configure", None) or Signal("on_configure")
         self.on_after_configure, self.on_after_finalize = Signal("on_after_configure"), Signal("on_after_finalize")
@@ -98,7 +100,7 @@ class Celery:
     def autodiscover_tasks(
         self, packages: Packages = None, related_name: str | None = "tasks", force: bool = False
     ) -> None:
-        """Import `related_name` from each package (default: each installed app) once the tasks are needed."""
+        """Lazily import the module `related_name` from each package (by default, from each installed app)."""
         self._autodiscover_requests.append((packages, related_name))
         _state.declared.changes += 1
         if force:
@@ -207,7 +209,7 @@ class Celery:
     def send_task(
         self, name: str, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> result.AsyncResult:
-        """Enqueue a task by name, even in eager mode. It stays queued until a worker that has its function claims it.
+        """Enqueue a task by name, even in eager mode. Only a worker that defines the task can run it.
 
         `Task.apply_async` also calls this method, so a subclass can add options or headers to all calls.
         """
@@ -262,10 +264,10 @@ def _create_task(
             "Pass options as keyword arguments, such as name=..."
         )
     name = name or app.gen_task_name(function.__name__, function.__module__)
-    if existing := app.tasks.get(name):  # as in Celery, the first registration wins
-        if (existing.__module__, existing.__name__) != (function.__module__, function.__name__):
+    if existing_task := app.tasks.get(name):  # as in Celery, the first registration wins
+        if (existing_task.__module__, existing_task.__name__) != (function.__module__, function.__name__):
             _state.declared.shadowed[f"{function.__module__}.{function.__name__}"] = name
-        return existing
+        return existing_task
     base = base or app.Task
     if not (isinstance(base, type) and issubclass(base, BaseTask)):
         raise TypeError(

@@ -102,7 +102,7 @@ class Inspect:
         )
 
     def reserved(self, safe: bool | None = None) -> Replies:
-        """Return an empty list for each worker: claimed tasks are `active`, and all others are still in their queue."""
+        """Return an empty list for each worker, since every task that a worker has claimed is listed by `active()`."""
         return self._collect_replies(lambda worker: [])
 
     def scheduled(self, safe: bool | None = None) -> Replies:
@@ -111,7 +111,7 @@ class Inspect:
 
     def query_task(self, *ids: Any) -> Replies:
         """Look up tasks by id, if they are `active` or `scheduled`. The ids can also be given as one list."""
-        task_ids = [str(id_) for each in ids for id_ in maybe_list(each) or ()]
+        task_ids = [str(id_) for argument in ids for id_ in maybe_list(argument) or ()]
         return self._collect_replies_with(lambda: _map_row_ids(task_ids), _query_tasks)
 
     def revoked(self) -> Replies:
@@ -138,8 +138,8 @@ class Inspect:
             return []
         from django_dhara.operate import fleet
 
-        backend, alive = _lookup.get_backend(), (fleet.Status.ALIVE, fleet.Status.DRAINING)
-        queryset = fleet.workers(backend.settings.database).filter(backend=backend.alias, status__in=alive)
+        backend, live_statuses = _lookup.get_backend(), (fleet.Status.ALIVE, fleet.Status.DRAINING)
+        queryset = fleet.workers(backend.settings.database).filter(backend=backend.alias, status__in=live_statuses)
         queryset = queryset.filter(name__in=maybe_list(self.destination)) if self.destination else queryset
         pattern = self.pattern if self.matcher == "pcre" else translate(self.pattern or "*")
         workers = [worker for worker in queryset.order_by("name") if re.match(pattern or "", worker.name)][: self.limit]
@@ -179,25 +179,29 @@ def _worker_report(worker: Any) -> str:
 
 def _format_task_info(name: str, attributes: Iterable[str]) -> str:
     task = _state.declared.tasks.get(name) or SimpleNamespace(name=name)
-    values = {each: getattr(task, each, None) for each in attributes if not each.startswith("_")}
-    text = " ".join(f"{each}={value}" for each, value in values.items() if value is not None)
+    values = {attribute: getattr(task, attribute, None) for attribute in attributes if not attribute.startswith("_")}
+    text = " ".join(f"{attribute}={value}" for attribute, value in values.items() if value is not None)
     return f"{name} [{text}]" if text else name
 
 
 def _worker_queues(worker: Any) -> list[dict[str, str]]:
     """List a worker's queues. "default" also appears as "celery", since health checks look for the configured names."""
     conf = _state.get_current_app().conf
-    configured = {getattr(queue, "name", queue) for queue in (conf.task_default_queue, *(conf.task_queues or ()))}
-    all_queues = registry.queues(worker.backend) | {"default" if name == "celery" else name for name in configured}
+    configured_queues = {
+        getattr(queue, "name", queue) for queue in (conf.task_default_queue, *(conf.task_queues or ()))
+    }
+    all_queues = registry.queues(worker.backend) | {
+        "default" if name == "celery" else name for name in configured_queues
+    }
     names = {*(worker.queues or all_queues)} - {*worker.exclude_queues}
-    if "default" in names and "celery" in configured:
+    if "default" in names and "celery" in configured_queues:
         names.add("celery")
     return [{"name": name, "routing_key": name} for name in sorted(names)]
 
 
 def _scheduled_tasks(worker: Any, safe: bool | None) -> list[dict[str, Any]]:
     rows = _lookup.task_queryset().scheduled().filter(backend=worker.backend)
-    # Two queries, so that each can use its own index.
+    # Use two separate queries, so that each can use its own index.
     scheduled = [*rows.trusted()[:MAX_SCHEDULED], *rows.suspects()[:MAX_SCHEDULED]][:MAX_SCHEDULED]
     return [
         {"eta": row.run_at.isoformat(), "priority": row.priority, "request": _describe_task(row, worker, safe)}
@@ -206,9 +210,9 @@ def _scheduled_tasks(worker: Any, safe: bool | None) -> list[dict[str, Any]]:
 
 
 def _map_row_ids(ids: Iterable[str]) -> dict[str, str]:
-    """Map the id of each task's current row to the Celery id that the caller passed."""
+    """Map row ids to the given Celery ids. For a task that was replaced, use the rows of its replacements."""
     results = {id_: result for id_ in ids if (result := _lookup.find(id_))}
-    return {str(each.id): id_ for id_, result in results.items() for each in _lookup.iter_successors(result)}
+    return {str(successor.id): id_ for id_, result in results.items() for successor in _lookup.iter_successors(result)}
 
 
 def _query_tasks(worker: Any, ids: dict[str, str]) -> dict[str, list[Any]]:
@@ -224,10 +228,10 @@ def _query_tasks(worker: Any, ids: dict[str, str]) -> dict[str, list[Any]]:
 def _revoked_ids() -> list[str]:
     """Return the ids of revoked tasks, including those that are still running after `revoke(terminate=True)`."""
     rows = _lookup.task_queryset().filter(backend=_lookup.get_backend().alias).only("id", "metadata")
-    stopping = rows.running().filter(cancel_requested_at__isnull=False)
-    ended = rows.filter(state=State.CANCELED, finished_at__gt=Now() - REVOKED_PERIOD).order_by("-finished_at")
-    ended = ended.filter(Q(reason__isnull=True) | Q(reason=EXPIRED))
-    return list(dict.fromkeys(map(_get_celery_id, [*stopping, *ended[:MAX_SCHEDULED]])))[:MAX_SCHEDULED]
+    stopping_tasks = rows.running().filter(cancel_requested_at__isnull=False)
+    canceled_tasks = rows.filter(state=State.CANCELED, finished_at__gt=Now() - REVOKED_PERIOD).order_by("-finished_at")
+    canceled_tasks = canceled_tasks.filter(Q(reason__isnull=True) | Q(reason=EXPIRED))
+    return list(dict.fromkeys(map(_get_celery_id, [*stopping_tasks, *canceled_tasks[:MAX_SCHEDULED]])))[:MAX_SCHEDULED]
 
 
 def _get_celery_id(row: Any) -> str:
@@ -277,8 +281,8 @@ class Control:
         self, task_id: Any, destination: Any = None, terminate: bool = False, signal: Any = None, **options: Any
     ) -> None:
         """Cancel a task, or a list of them; see `AsyncResult.revoke`."""
-        for each in task_id if isinstance(task_id, Iterable) and not isinstance(task_id, str) else [task_id]:
-            AsyncResult(each).revoke(terminate=terminate, **options)
+        for id_ in task_id if isinstance(task_id, Iterable) and not isinstance(task_id, str) else [task_id]:
+            AsyncResult(id_).revoke(terminate=terminate, **options)
 
     def terminate(self, task_id: Any, destination: Any = None, signal: Any = None, **options: Any) -> None:
         self.revoke(task_id, terminate=True, **options)

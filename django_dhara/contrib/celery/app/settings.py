@@ -11,7 +11,7 @@ from pkgutil import resolve_name
 from typing import Any
 
 from django_dhara.contrib.celery import _state
-from django_dhara.contrib.celery._missing import NAMES, SETTINGS
+from django_dhara.contrib.celery._missing import ATTRIBUTE_HINTS, SETTING_HINTS
 from django_dhara.contrib.celery._unmapped import format_advice
 
 #: The supported settings. Each maps to its default value and its name before Celery 4.
@@ -70,9 +70,11 @@ class Settings(MutableMapping[str, Any]):
         if name in self._changes:
             return self._changes[name]
         source = self._load_source()
-        prefixed = (self._prefix + name.upper(), self._prefix + name) if self._prefix else ()
-        for each in (*prefixed, name, _OLD_NAMES.get(name, key)):
-            value = source.get(each, _MISSING) if isinstance(source, Mapping) else getattr(source, each, _MISSING)
+        prefixed_names = (self._prefix + name.upper(), self._prefix + name) if self._prefix else ()
+        for spelling in (*prefixed_names, name, _OLD_NAMES.get(name, key)):
+            value = (
+                source.get(spelling, _MISSING) if isinstance(source, Mapping) else getattr(source, spelling, _MISSING)
+            )
             if value is not _MISSING:
                 return value
         if name not in self._defaults:
@@ -101,7 +103,7 @@ class Settings(MutableMapping[str, Any]):
         is_celery_setting = name.startswith(_CELERY_PREFIXES) and not name.startswith(LIBRARY_PREFIXES)
         value = self.get(name, None if is_celery_setting else _MISSING)
         if value is _MISSING:
-            remedy = NAMES["Settings"].get(name) or SETTINGS.get(name.partition("_")[0])
+            remedy = ATTRIBUTE_HINTS["Settings"].get(name) or SETTING_HINTS.get(name.partition("_")[0])
             raise AttributeError(
                 f"There is no setting {name!r}.{format_advice(name, remedy, SUPPORTED_SETTINGS)}", name=name
             )
@@ -113,7 +115,7 @@ class Settings(MutableMapping[str, Any]):
     __delattr__ = __delitem__
 
     def given(self) -> dict[str, str]:
-        """Map the name of each setting that the project has set to the spelling that the project used."""
+        """Return the settings that the project defines, as {standard name: name as written in the project}."""
         source = self._load_source()
         keys = source if isinstance(source, Mapping) else dir(source)
         spellings = {
@@ -125,9 +127,16 @@ class Settings(MutableMapping[str, Any]):
 
     def outdated(self) -> dict[str, str]:
         """Map each pre-Celery 4 setting name in use to its new name. This applies only if the app has a namespace."""
-        source, new_names = self._load_source(), {old: self._prefix + name.upper() for name, old in _OLD_NAMES.items()}
+        source, new_names = (
+            self._load_source(),
+            {old_name: self._prefix + name.upper() for name, old_name in _OLD_NAMES.items()},
+        )
         keys = set(source if isinstance(source, Mapping) else dir(source)) if self._prefix else set()
-        return {old: new_names[old] for old in sorted(keys & new_names.keys()) if new_names[old] not in keys}
+        return {
+            old_name: new_names[old_name]
+            for old_name in sorted(keys & new_names.keys())
+            if new_names[old_name] not in keys
+        }
 
     def _load_source(self) -> Any:
         if isinstance(self._source, str):

@@ -94,7 +94,7 @@ class Task:
     #: The decorated function. Class-based tasks do not have this attribute.
     __wrapped__: Callable[..., Any]
 
-    # These are class methods in Celery, so `__getattr__` would not catch them.
+    # Celery defines these as class methods, and `__getattr__` does not handle lookups on the class.
     add_around, annotate, bind = unsupported_stub("add_around"), unsupported_stub("annotate"), unsupported_stub("bind")
     __getattr__ = missing_attribute
 
@@ -216,8 +216,8 @@ class Task:
     @property
     def request(self) -> Context:
         """The current request in this thread. Outside a run, this is a default request that tests may modify."""
-        current = next((request for task, request in reversed(_state.calls.get()) if task is self), None)
-        return current if current is not None else vars(self).setdefault("_default_request", Context())
+        current_request = next((request for task, request in reversed(_state.calls.get()) if task is self), None)
+        return current_request if current_request is not None else vars(self).setdefault("_default_request", Context())
 
     def push_request(self, *values: Any, **named: Any) -> None:
         request = Context(vars(self.request) | dict(*values, **named))
@@ -225,8 +225,8 @@ class Task:
 
     def pop_request(self) -> None:
         calls = _state.calls.get()
-        last = next((call for call in reversed(calls) if call[0] is self), None)
-        _state.calls.set(tuple(call for call in calls if call is not last))
+        last_call = next((call for call in reversed(calls) if call[0] is self), None)
+        _state.calls.set(tuple(call for call in calls if call is not last_call))
 
     def retry(  # noqa: PLR0917 - same parameters as in Celery
         self,
@@ -258,7 +258,7 @@ class Task:
         return retry
 
     def replace(self, sig: Signature) -> Any:
-        """End this run and replace the task with `sig`. Anything that waits for the task gets the result of `sig`."""
+        """End this run and replace the task with `sig`. The result of `sig` becomes this task's result."""
         if type(sig) is chain and not sig.tasks:
             raise ImproperlyConfigured(
                 f"Cannot replace a task with an empty chain. Return a value from {self.name} instead."
@@ -272,7 +272,7 @@ class Task:
         if self.request.dhara is None:
             sig.delay()
         else:
-            # Enqueue the replacement after the run, because raising `Ignore` would roll back an open transaction.
+            # The replacement is enqueued after the run ends, because raising `Ignore` rolls back any open transaction.
             self.request.replaced_by = sig
         raise Ignore(f"Replaced by {sig!r}.")
 

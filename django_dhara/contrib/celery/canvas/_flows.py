@@ -35,7 +35,7 @@ class _Flow(Signature):
     def __init__(self, *tasks: Any, **options: Any) -> None:
         is_list = len(tasks) == 1 and isinstance(tasks[0], Iterable) and not isinstance(tasks[0], Mapping)
         super().__init__(f"celery.{self._kind}", **options)
-        self["tasks"] = [signature(each) for each in (tasks[0] if is_list else tasks)]
+        self["tasks"] = [signature(task) for task in (tasks[0] if is_list else tasks)]
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({', '.join(map(repr, self['tasks']))})"
@@ -72,12 +72,12 @@ class _Flow(Signature):
 
     @property
     def can_be_frozen(self) -> bool:
-        return all(each.can_be_frozen for each in self["tasks"])
+        return all(task.can_be_frozen for task in self["tasks"])
 
     def clone(self, args: Any = None, kwargs: Any = None, **options: Any) -> Self:
-        cloned = super().clone(args, kwargs, **options)
-        cloned["tasks"] = [each.clone() for each in self["tasks"]]
-        return cloned
+        new_flow = super().clone(args, kwargs, **options)
+        new_flow["tasks"] = [task.clone() for task in self["tasks"]]
+        return new_flow
 
     def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         if _state.get_current_app().conf.task_always_eager:
@@ -93,14 +93,18 @@ class _Flow(Signature):
 
 @Signature.register_type("celery.group")
 class group(_Flow):  # noqa: N801 - Celery's name
-    """Calls that run in parallel. The group's result is the list of their results."""
+    """Runs tasks in parallel. The group's result is a list of their results."""
 
     _kind = "group"
 
     def __init__(self, *tasks: Any, **options: Any) -> None:
         super().__init__(*tasks, **options)
-        non_empty = [each for each in self.tasks if not _is_empty(each)]
-        self.tasks = [inner for each in non_empty for inner in (each.members() if isinstance(each, group) else [each])]
+        non_empty_members = [member for member in self.tasks if not _is_empty(member)]
+        self.tasks = [
+            subtask
+            for member in non_empty_members
+            for subtask in (member.members() if isinstance(member, group) else [member])
+        ]
 
     def __call__(self, /, *args: Any, **options: Any) -> Any:
         return self.apply_async(args, **options)
@@ -112,23 +116,23 @@ class group(_Flow):  # noqa: N801 - Celery's name
         return self.clone() if _is_empty(other) else chord(self, other)
 
     def members(self) -> list[Signature]:
-        members = [each.clone(self.args, self.kwargs, **self._options_without()) for each in self.tasks]
-        for each in members:
+        members = [member.clone(self.args, self.kwargs, **self._options_without()) for member in self.tasks]
+        for member in members:
             for name in _LINK_OPTIONS:
-                each.extend_list_option(name, self._links(name))
+                member.extend_list_option(name, self._links(name))
         return members
 
     def set_immutable(self, immutable: bool) -> None:
         super().set_immutable(immutable)
-        for each in self.tasks:
-            each.set_immutable(immutable)
+        for member in self.tasks:
+            member.set_immutable(immutable)
 
     def skew(self, start: float = 1.0, stop: float | None = None, step: float = 1.0) -> Self:
         """Stagger the members with countdowns that increase by `step` but do not exceed `stop`."""
         countdown = start
-        for each, next_countdown in zip(self.tasks, count(start, step), strict=False):
+        for member, next_countdown in zip(self.tasks, count(start, step), strict=False):
             countdown = next_countdown if not stop or next_countdown <= stop else countdown
-            each.set(countdown=countdown)
+            member.set(countdown=countdown)
         return self
 
     @map_keywords(sig="callback")
@@ -144,10 +148,10 @@ class group(_Flow):  # noqa: N801 - Celery's name
     @map_keywords(sig="errback")
     def link_error(self, errback: Signature) -> Any:
         """Call `errback` for each member that fails."""
-        return tuple(each.link_error(signature(errback)) for each in self.tasks)
+        return tuple(member.link_error(signature(errback)) for member in self.tasks)
 
     def freeze(self, _id: str | None = None, **ids: Any) -> GroupResult:
-        return GroupResult(super().freeze(_id, **ids).id, [each.freeze() for each in self.tasks])
+        return GroupResult(super().freeze(_id, **ids).id, [member.freeze() for member in self.tasks])
 
     def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         result = super().apply_async(args, kwargs, **options)
@@ -157,35 +161,35 @@ class group(_Flow):  # noqa: N801 - Celery's name
 
     def apply(self, args: Any = None, kwargs: Any = None, **options: Any) -> GroupResult:
         call = self.clone(args, kwargs, **options)
-        return GroupResult(call.id or uuid(), [each.apply() for each in call.members()])
+        return GroupResult(call.id or uuid(), [member.apply() for member in call.members()])
 
     def enqueue(self, place: FlowPosition) -> GroupResult:
         result = GroupResult(self.id or uuid())
-        # If another step follows, failures in earlier groups trigger that step's errbacks and not those of the members.
+        # If another step follows this group, a failure in an earlier group calls that step's errbacks instead.
         header = () if place.followers.get("chain") else place.header
         member_position = replace(place, continues=None, followers={}, header=header)
         member_position = replace(member_position, inputs=()) if self.immutable else member_position
-        for index, each in enumerate(self.members()):
+        for index, member in enumerate(self.members()):
             attributes = {**place.attributes, "group": result.id, "group_index": index}
-            result.results.append(each.enqueue(replace(member_position, attributes=attributes)))
+            result.results.append(member.enqueue(replace(member_position, attributes=attributes)))
         result.header = (*place.header, to_after(list(_iter_native_results(result))))
         return result
 
 
 @Signature.register_type("celery.chain")
 class chain(_Flow):  # noqa: N801 - Celery's name
-    """Calls that run in sequence, each with the previous one's result. The chain's result is that of the last call."""
+    """Runs tasks in sequence, passing each result to the next task. The last result is the chain's result."""
 
     _kind = "chain"
 
     def __init__(self, *tasks: Any, **options: Any) -> None:
         super().__init__(*tasks, **options)
-        steps = [inner for each in self["tasks"] for inner in (each.steps() if type(each) is chain else [each])]
+        steps = [subtask for task in self["tasks"] for subtask in (task.steps() if type(task) is chain else [task])]
         self["tasks"] = _without_empty(steps)
 
     def __or__(self, other: Signature) -> Any:  # type: ignore[override]
-        *earlier_steps, last = self.tasks or [None]
-        if earlier_steps and _is_empty(last) and not isinstance(other, group):
+        *earlier_steps, last_step = self.tasks or [None]
+        if earlier_steps and _is_empty(last_step) and not isinstance(other, group):
             return chain(self, chord([], other))
         return chain(self, other)
 
@@ -200,9 +204,9 @@ class chain(_Flow):  # noqa: N801 - Celery's name
     def steps(self) -> Iterator[Signature]:
         """Yield a copy of each step, with the relevant arguments and options of the chain applied."""
         tasks, options = _without_empty(self["tasks"]), self._options_without()
-        for index, each in enumerate(tasks):
-            step = each.clone(**options) if index else each.clone(self.args, self.kwargs, **options)
-            is_last, is_header = index == len(tasks) - 1, _contains_only_groups(each)
+        for index, task in enumerate(tasks):
+            step = task.clone(**options) if index else task.clone(self.args, self.kwargs, **options)
+            is_last, is_header = index == len(tasks) - 1, _contains_only_groups(task)
             if is_last:
                 self._configure_last_step(step)
             elif not is_header:
@@ -215,11 +219,11 @@ class chain(_Flow):  # noqa: N801 - Celery's name
     def unchain_tasks(self) -> list[Signature]:
         return list(self.steps())
 
-    def _configure_last_step(self, last: Signature) -> None:
-        if self.id and not last.id:
-            last.id = self.id
+    def _configure_last_step(self, last_step: Signature) -> None:
+        if self.id and not last_step.id:
+            last_step.id = self.id
         for name in _LINK_OPTIONS:
-            last.extend_list_option(name, self._links(name))
+            last_step.extend_list_option(name, self._links(name))
 
     def _steps_to_run(self, *, has_inputs: bool = False) -> list[Signature]:
         """Return the steps to run. A leading empty group is dropped if the chain has arguments for the next step."""
@@ -228,8 +232,8 @@ class chain(_Flow):  # noqa: N801 - Celery's name
             call = self.clone()
             del call.tasks[0]
         steps = list(call.steps())
-        for step, following in zip(steps, [*steps[1:], None], strict=False):
-            if isinstance(step, group) and len(step) == 1 and not (following is not None and following.immutable):
+        for step, next_step in zip(steps, [*steps[1:], None], strict=False):
+            if isinstance(step, group) and len(step) == 1 and not (next_step is not None and next_step.immutable):
                 warn(
                     f"{step!r} has one member and is part of a chain. django_dhara returns its result as a one-item "
                     "list, whereas Celery returns the value itself. "
@@ -238,43 +242,47 @@ class chain(_Flow):  # noqa: N801 - Celery's name
         return steps
 
     def freeze(self, _id: str | None = None, **ids: Any) -> Any:
-        steps, last = _without_empty(self["tasks"]), None
-        for each in steps[:-1]:
-            last = _attach_parent(each.freeze(), last) if each.can_be_frozen else None
+        steps, last_result = _without_empty(self["tasks"]), None
+        for step in steps[:-1]:
+            last_result = _attach_parent(step.freeze(), last_result) if step.can_be_frozen else None
         if steps:
-            last = _attach_parent(steps[-1].freeze(_id or self.id, **ids), last)
-            self.id = last.id
-        return last
+            last_result = _attach_parent(steps[-1].freeze(_id or self.id, **ids), last_result)
+            self.id = last_result.id
+        return last_result
 
     def apply(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
-        call, last = self.clone(args, kwargs, **options), None
+        call, last_result = self.clone(args, kwargs, **options), None
         # As in Celery, an eager chain passes its options to all steps.
         step_options = call._options_without()  # noqa: SLF001
         for step in call._steps_to_run():  # noqa: SLF001
-            last = _attach_parent(step.apply(() if last is None else (last.get(),), **step_options), last)
-            if _ends_chain(last):
+            last_result = _attach_parent(
+                step.apply(() if last_result is None else (last_result.get(),), **step_options), last_result
+            )
+            if _ends_chain(last_result):
                 break
-        return last
+        return last_result
 
     def enqueue(self, place: FlowPosition) -> Any:
         place = replace(place, inputs=()) if self.immutable else place
-        steps, last = self._steps_to_run(has_inputs=bool(place.inputs)), None
-        current = replace(
+        steps, last_result = self._steps_to_run(has_inputs=bool(place.inputs)), None
+        current_position = replace(
             place, continues=None, attributes=_options.without_keys(place.attributes, "group", "group_index")
         )
         for index, step in enumerate(steps):
-            if _ends_chain(last):
+            if _ends_chain(last_result):
                 break
-            current = current.following(last, "chain") if index else current
-            if remaining := len(steps) - index - 1:
-                step_position = replace(current, followers={"chain": remaining + place.followers.get("chain", 0)})
-            else:
-                attributes = {**place.attributes, **current.attributes}
+            current_position = current_position.following(last_result, "chain") if index else current_position
+            if remaining_steps := len(steps) - index - 1:
                 step_position = replace(
-                    current, continues=place.continues, followers=place.followers, attributes=attributes
+                    current_position, followers={"chain": remaining_steps + place.followers.get("chain", 0)}
                 )
-            last = _attach_parent(step.enqueue(step_position), last)
-        return last
+            else:
+                attributes = {**place.attributes, **current_position.attributes}
+                step_position = replace(
+                    current_position, continues=place.continues, followers=place.followers, attributes=attributes
+                )
+            last_result = _attach_parent(step.enqueue(step_position), last_result)
+        return last_result
 
 
 @Signature.register_type("celery.chord")
@@ -289,10 +297,10 @@ class chord(chain):  # noqa: N801 - Celery's name
     def __call__(self, body: Any = None, *args: Any, **options: Any) -> Any:
         if body is not None and not (isinstance(body, Signature) or self.body is None):
             return self.apply_async((body, *args), options)  # `header | body` is called like a chain
-        cloned = self.clone()
+        new_flow = self.clone()
         if body is not None:
-            cloned.body = body
-        return cloned.apply_async(**options)
+            new_flow.body = body
+        return new_flow.apply_async(**options)
 
     def __or__(self, other: Signature) -> Any:  # type: ignore[override]
         return chain.from_pair(self, other)
@@ -330,16 +338,16 @@ class chord(chain):  # noqa: N801 - Celery's name
             call.extend_list_option(name, options.pop(name, None))
         return chain.apply_async(call, args, kwargs, **options)
 
-    def _configure_last_step(self, last: Signature) -> None:
+    def _configure_last_step(self, last_step: Signature) -> None:
         """Pass the chord's id and links to its body.
 
         Unlike a chain, a chord uses `link()` for this, so that each callback runs only once if the body is a group.
         """
-        if self.id and not last.id:
-            last.id = self.id
-        for each in self._links("link"):
-            last.link(each)
-        last.extend_list_option("link_error", self._links("link_error"))
+        if self.id and not last_step.id:
+            last_step.id = self.id
+        for callback in self._links("link"):
+            last_step.link(callback)
+        last_step.extend_list_option("link_error", self._links("link_error"))
 
     def _steps_to_run(self, *, has_inputs: bool = False) -> list[Signature]:
         return list(self.steps())
@@ -358,7 +366,7 @@ def _is_empty(step: object) -> bool:
 
 def _without_empty(steps: list[Signature]) -> list[Signature]:
     """Remove empty groups from a list of steps, except in the first position."""
-    return [each for index, each in enumerate(steps) if not (index and _is_empty(each))]
+    return [step for index, step in enumerate(steps) if not (index and _is_empty(step))]
 
 
 def _contains_only_groups(step: Signature) -> bool:
@@ -367,21 +375,21 @@ def _contains_only_groups(step: Signature) -> bool:
 
 
 def _make_immutable(links: list[Any]) -> list[Signature]:
-    return [signature(each).set(immutable=True) for each in links]
+    return [signature(link).set(immutable=True) for link in links]
 
 
 def _iter_native_results(result: GroupResult) -> Iterator[Any]:
     """Yield the native results of all tasks in a group, including the earlier steps of members that are chains."""
     for member in result:
-        for each in with_parents(member):
-            if isinstance(each, GroupResult):
-                yield from _iter_native_results(each)
-            elif isinstance(each, AsyncResult) and each.enqueued is not None:
-                yield native_result_of(each)
+        for step_result in with_parents(member):
+            if isinstance(step_result, GroupResult):
+                yield from _iter_native_results(step_result)
+            elif isinstance(step_result, AsyncResult) and step_result.enqueued is not None:
+                yield native_result_of(step_result)
 
 
 def _ends_chain(result: object) -> bool:
-    """Return whether the chain stops here, because the step was ignored in eager mode or rejected due to a lock."""
+    """Return whether the chain must stop: the step raised `Ignore` in eager mode, or could not acquire its lock."""
     return isinstance(result, EagerResult) and result.state in (states.IGNORED, states.REJECTED)
 
 

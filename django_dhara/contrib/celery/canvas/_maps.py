@@ -55,11 +55,11 @@ class chunks(group):  # noqa: N801 - Celery's name
         if type(n) is not int or n < 1:
             raise ValueError(f"The chunk size must be a positive integer, not {n!r}.")
         items = iter(it)
-        super().__init__([xstarmap(task, part) for part in iter(lambda: list(islice(items, n)), [])], **options)
+        super().__init__([xstarmap(task, chunk) for chunk in iter(lambda: list(islice(items, n)), [])], **options)
 
     @classmethod
     def from_dict(cls, d: Mapping[str, Any], app: Any = None) -> Signature:
-        """Load chunks that Celery serialized. This package serializes them as a group."""
+        """Rebuild a `chunks` signature that Celery serialized. This package serializes `chunks` as a plain group."""
         return cls(d["kwargs"]["task"], d["kwargs"]["it"], d["kwargs"]["n"], **d.get("options") or {})
 
     @classmethod
@@ -73,10 +73,10 @@ class chunks(group):  # noqa: N801 - Celery's name
 def call_each(task: Mapping[str, Any], it: list[Any]) -> list[Any]:
     """Call a task for each item of a list."""
     function = signature(task).type
-    return [function(each) for each in it]
+    return [function(item) for item in it]
 
 
 def call_each_unpacked(task: Mapping[str, Any], it: list[Any]) -> list[Any]:
     """Call a task for each list of arguments in a list."""
     function = signature(task).type
-    return [function(*each) for each in it]
+    return [function(*args) for args in it]

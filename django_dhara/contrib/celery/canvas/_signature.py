@@ -97,8 +97,8 @@ class Signature(dict[str, Any]):
         subclass = cls.TYPES.get(d.get("subtask_type") or "") or cls.TYPES.get(d["task"])
         if subclass is None and "tasks" in d:  # earlier releases stored the subclass's name as the task name
             subclass = cls.TYPES["celery.chain"]
-        rebuilt: Signature = (subclass or Signature)(d) if subclass in (None, cls) else subclass.from_dict(d, app=app)
-        return rebuilt
+        instance: Signature = (subclass or Signature)(d) if subclass in (None, cls) else subclass.from_dict(d, app=app)
+        return instance
 
     @property
     def subtask_type(self) -> str | None:
@@ -124,18 +124,18 @@ class Signature(dict[str, Any]):
 
     def clone(self, args: Any = None, kwargs: Any = None, **options: Any) -> Self:
         """Return a copy with extra options. Extra arguments are prepended unless the signature is immutable."""
-        cloned = copy(self)
+        new_signature = copy(self)
         args, kwargs = ((), {}) if self.immutable else (args or (), kwargs or {})
-        cloned.update(args=(*args, *self.args), kwargs={**self.kwargs, **kwargs}, options=self.options | options)
-        return cloned
+        new_signature.update(args=(*args, *self.args), kwargs={**self.kwargs, **kwargs}, options=self.options | options)
+        return new_signature
 
     partial = clone
 
     def replace(self, args: Any = None, kwargs: Any = None, options: Any = None) -> Self:
         """Return a copy in which the given arguments or options replace the existing ones."""
-        cloned = self.clone()
-        cloned.update(_options.without_none({"args": args, "kwargs": kwargs, "options": options}))
-        return cloned
+        new_signature = self.clone()
+        new_signature.update(_options.without_none({"args": args, "kwargs": kwargs, "options": options}))
+        return new_signature
 
     def set(self, immutable: bool | None = None, **options: Any) -> Self:
         if immutable is not None:
@@ -179,13 +179,13 @@ class Signature(dict[str, Any]):
         return value
 
     def extend_list_option(self, key: str, value: Any) -> None:
-        if added := _options.as_list(value):
-            self.options = self.options | {key: [*_options.as_list(self.options.get(key)), *added]}
+        if new_values := _options.as_list(value):
+            self.options = self.options | {key: [*_options.as_list(self.options.get(key)), *new_values]}
 
     def flatten_links(self) -> list[Signature]:
         """Return this signature and all its callbacks, recursively."""
         links = _options.as_list(self.options.get("link"))
-        return [self, *(inner for each in links for inner in signature(each).flatten_links())]
+        return [self, *(callback for link in links for callback in signature(link).flatten_links())]
 
     # ------------------------------------------------------------------------------------------------------------ calls
 
