@@ -79,12 +79,12 @@ class FunctionAnnotations:
 
     def __init__(self, function: Callable[..., Any], takes_context: bool) -> None:
         namespace = getattr(unwrap(function), "__globals__", {})
-        found = signature(function)
-        self.result = Annotation("the function's return value", _or_any(found.return_annotation), namespace)
+        declared = signature(function)
+        self.result = Annotation("the function's return value", _or_any(declared.return_annotation), namespace)
         self._positional: list[Annotation] = []
         self._by_name: dict[str, Annotation] = {}
         self._other_positional = self._other_keywords = Annotation("the parameter")
-        for parameter in [*found.parameters.values()][takes_context:]:
+        for parameter in [*declared.parameters.values()][takes_context:]:
             annotation = Annotation(f"the parameter {parameter.name!r}", _or_any(parameter.annotation), namespace)
             if parameter.kind is Parameter.VAR_POSITIONAL:
                 self._other_positional = annotation
@@ -116,7 +116,7 @@ def _or_any(annotation: object) -> object:
 def _namespace_of(cls: type) -> dict[str, Any]:
     """The names that the annotations in a class body can use, including its nested classes and type parameters."""
     nested = {name: value for name, value in vars(cls).items() if isinstance(value, type)}
-    parameters = {each.__name__: each for each in getattr(cls, "__type_params__", ())}
+    parameters = {variable.__name__: variable for variable in getattr(cls, "__type_params__", ())}
     return {cls.__name__: cls, **getattr(sys.modules.get(cls.__module__), "__dict__", {}), **nested, **parameters}
 
 
@@ -135,13 +135,13 @@ def evaluate(source: object, namespace: dict[str, Any], label: str) -> Any:
         try:
             return get_type_hints(holder, namespace, models)["value"]
         except NameError as error:
-            found = [model for model in _installed_models() if model.__name__ == error.name]
-            if len(found) != 1 or error.name in models:
+            matches = [model for model in _installed_models() if model.__name__ == error.name]
+            if len(matches) != 1 or error.name in models:
                 raise UnresolvedAnnotation(
                     f"the annotation of {label} uses {error.name!r}, which is not defined at run time; import it at "
                     "the top of the module, outside of `if TYPE_CHECKING`"
                 ) from error
-            models[found[0].__name__] = found[0]
+            models[matches[0].__name__] = matches[0]
         except Exception as error:
             raise UnresolvedAnnotation(f"the annotation of {label} cannot be evaluated: {error}") from error
 
@@ -156,15 +156,15 @@ def is_named_tuple(cls: object) -> bool:
 
 def _iter_parts(annotation: Any, namespace: dict[str, Any], label: str, seen: list[object]) -> Iterator[object]:
     """Yield an annotation and everything inside it. `seen` ends the recursion in aliases that refer to themselves."""
-    if any(annotation is each for each in seen):
+    if any(annotation is earlier for earlier in seen):
         return
     seen.append(annotation)
     origin = get_origin(annotation)
     if origin is None:
         yield type(annotation) if isinstance(annotation, Enum) else annotation  # `Literal` contains members
     inner = [*get_args(annotation), origin] if origin else [*_iter_definition(annotation, namespace, label)]
-    for each in inner:
-        yield from _iter_parts(each, namespace, label, seen)
+    for part in inner:
+        yield from _iter_parts(part, namespace, label, seen)
 
 
 def _iter_definition(annotation: Any, namespace: dict[str, Any], label: str) -> Iterator[object]:

@@ -148,11 +148,11 @@ def deferred_instance(cls: type[Model], key: Any, database: str) -> Model:
 def _load(cls: type[Model], keys: list[Any], database: str) -> list[Model]:
     rows = cls._base_manager.using(database)  # the default manager may hide rows
     batches = (keys[start : start + BATCH] for start in range(0, len(keys), BATCH))
-    found = {instance.pk: instance for batch in batches for instance in rows.filter(pk__in=batch)}
+    instances = {instance.pk: instance for batch in batches for instance in rows.filter(pk__in=batch)}
     for key in keys:
-        if key not in found:
+        if key not in instances:
             raise InstanceMissing(f"The {cls._meta.label} with the primary key {key} no longer exists.")
-    return [found[key] for key in keys]
+    return [instances[key] for key in keys]
 
 
 def _classes_of_kind(kind: str, annotation: Annotation) -> list[Any]:
@@ -161,12 +161,12 @@ def _classes_of_kind(kind: str, annotation: Annotation) -> list[Any]:
 
 def _find_class(kind: str, name: str, annotation: Annotation) -> Any:
     allowed = _classes_of_kind(kind, annotation)
-    found = [cls for cls in allowed if cls.__qualname__ == name.removeprefix(ONE_OF_SEVERAL)]
-    if not found and not name.startswith(ONE_OF_SEVERAL):
-        found = allowed  # the class was the only one of its kind, and has been renamed
-    if len(found) != 1:
+    matches = [cls for cls in allowed if cls.__qualname__ == name.removeprefix(ONE_OF_SEVERAL)]
+    if not matches and not name.startswith(ONE_OF_SEVERAL):
+        matches = allowed  # the class was the only one of its kind, and has been renamed
+    if len(matches) != 1:
         raise _not_in_annotation(name)
-    return found[0]
+    return matches[0]
 
 
 def _find_model(label: str, annotation: Annotation) -> type[Model]:
@@ -194,7 +194,7 @@ def _parse_datetime(text: str, zone: str | None = None) -> datetime:
         return value
     # The offset says which of two equal wall-clock times is meant when the clocks go back.
     candidates = (value.replace(tzinfo=ZoneInfo(zone), fold=fold) for fold in (0, 1))
-    same = next((each for each in candidates if each.utcoffset() == value.utcoffset()), None)
+    same = next((candidate for candidate in candidates if candidate.utcoffset() == value.utcoffset()), None)
     return same or value.astimezone(ZoneInfo(zone))  # the zone's rules have changed: keep the instant
 
 

@@ -110,9 +110,9 @@ def needs_note(cls: type) -> bool:
 def ambiguous_classes(note: Note) -> list[str]:
     """The class names in a note that the plain value and the annotation alone would not determine."""
     if isinstance(note, dict):
-        return [name for _, each in sorted(note.items()) for name in ambiguous_classes(each)]
+        return [name for _, inner_note in sorted(note.items()) for name in ambiguous_classes(inner_note)]
     if isinstance(note, list):
-        return [name for each in note for name in ambiguous_classes(each)]
+        return [name for inner_note in note for name in ambiguous_classes(inner_note)]
     return [note] if isinstance(note, str) and note.startswith(ONE_OF_SEVERAL) else []
 
 
@@ -152,7 +152,7 @@ class _Converter:
         limit = max(self._walk.left, 0) + 1
         if issubclass(cls, Mapping):
             return self._convert_dict(dict(islice(value.items(), limit)), annotation, depth)
-        kind = next((each.__name__ for each in (tuple, set, frozenset) if issubclass(cls, each)), "list")
+        kind = next((base.__name__ for base in (tuple, set, frozenset) if issubclass(cls, base)), "list")
         return self._convert_items(kind, list(islice(value, limit)), annotation, depth)
 
     def _convert_items(self, kind: str, values: list[Any], annotation: Annotation, depth: int) -> Converted:
@@ -239,7 +239,9 @@ class _Converter:
             if "INITVAR" in repr(field._field_type) and field.default is MISSING:  # noqa: SLF001 - not exposed otherwise
                 reason = f"{class_name(cls)} cannot be rebuilt without its InitVar {field.name!r}; give that a default"
                 raise Refused(reason, PayloadTypeError)
-        plain, notes = self._convert_fields(value, [each for each in names if hasattr(value, each)], annotation, depth)
+        plain, notes = self._convert_fields(
+            value, [attribute for attribute in names if hasattr(value, attribute)], annotation, depth
+        )
         return plain, ["dataclass", name, notes]
 
     def _convert_namedtuple(self, value: Any, annotation: Annotation, depth: int) -> Converted:
@@ -311,7 +313,7 @@ def _find_class(kind: str, cls: type, annotation: Annotation) -> str | None:
     allowed = _classes_of_kind(kind, annotation)
     if cls not in allowed:
         return None
-    if sum(each.__qualname__ == cls.__qualname__ for each in allowed) > 1:
+    if sum(other.__qualname__ == cls.__qualname__ for other in allowed) > 1:
         reason = f"the annotation of {annotation.label} has two classes called {cls.__qualname__}; rename one of them"
         raise Refused(reason, PayloadTypeError)
     return cls.__qualname__ if len(allowed) == 1 else ONE_OF_SEVERAL + cls.__qualname__
