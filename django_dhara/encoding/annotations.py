@@ -27,14 +27,17 @@ class Annotation:
         label: how error messages refer to the annotated parameter or field.
         source: the annotation as it is written, which may be a string.
         namespace: the globals of the module that contains it.
-        outer: for a field, the annotation that mentions the field's class. It supplies the classes for a type variable.
+        type_arguments: for a field, the annotations that a type variable in it may stand for.
     """
 
     def __init__(
-        self, label: str, source: object = Any, namespace: dict[str, Any] | None = None, outer: Annotation | None = None
+        self,
+        label: str,
+        source: object = Any,
+        namespace: dict[str, Any] | None = None,
+        type_arguments: tuple[object, ...] = (),
     ) -> None:
-        self.label, self._source, self._namespace, self._outer = label, source, namespace or {}, outer
-        self._fields: dict[tuple[type, str], Annotation] = {}
+        self.label, self._source, self._namespace, self._type_arguments = label, source, namespace or {}, type_arguments
 
     @cached_property
     def value(self) -> Any:
@@ -45,9 +48,10 @@ class Annotation:
     def classes(self) -> tuple[type, ...]:
         """The classes that the annotation mentions at any depth, such as `Order` in `dict[str, list[Order | None]]`."""
         parts = [*_iter_parts(self.value, self._namespace, self.label, [])]
-        is_generic = self._outer is not None and any(isinstance(part, TypeVar) for part in parts)
-        inherited = self._outer.classes if self._outer and is_generic else ()
-        return tuple(dict.fromkeys([*(part for part in parts if isinstance(part, type)), *inherited]))
+        if any(isinstance(part, TypeVar) for part in parts):
+            for argument in self._type_arguments:
+                parts += _iter_parts(argument, self._namespace, self.label, [])
+        return tuple(dict.fromkeys(part for part in parts if isinstance(part, type)))
 
     def evaluate(self, source: object) -> Any:
         """Evaluate something that this annotation refers to, such as the value of an alias."""
@@ -55,14 +59,19 @@ class Annotation:
 
     def of_field(self, cls: type, name: str) -> Annotation:
         """Return the annotation of a field of `cls`, which is one of this annotation's classes."""
-        if (cls, name) not in self._fields:
-            label = f"the field {cls.__qualname__}.{name}"
-            owner = next((base for base in cls.__mro__ if name in get_annotations(base)), cls)
-            source = get_annotations(owner).get(name, Any)
-            if field := getattr(cls, "__pydantic_fields__", {}).get(name):
-                source = field.annotation
-            self._fields[cls, name] = Annotation(label, source, _namespace_of(owner), self)
-        return self._fields[cls, name]
+        return _field_annotation(cls, name, self.classes)
+
+
+@lru_cache(maxsize=10_000)
+def _field_annotation(cls: type, name: str, outer_classes: tuple[type, ...]) -> Annotation:
+    """The cache is shared, so that a tree of instances does not get an annotation for each of its nodes."""
+    owner = next((base for base in cls.__mro__ if name in get_annotations(base)), cls)
+    source = get_annotations(owner).get(name, Any)
+    if field := getattr(cls, "__pydantic_fields__", {}).get(name):
+        source = field.annotation
+    bases = [base for ancestor in cls.__mro__ for base in vars(ancestor).get("__orig_bases__", ())]
+    arguments = (*outer_classes, *(argument for base in bases for argument in get_args(base)))
+    return Annotation(f"the field {cls.__qualname__}.{name}", source, _namespace_of(owner), arguments)
 
 
 class _AnyClass(Annotation):
@@ -79,6 +88,8 @@ class FunctionAnnotations:
 
     def __init__(self, function: Callable[..., Any], takes_context: bool) -> None:
         namespace = getattr(unwrap(function), "__globals__", {})
+        if parameters := _type_parameters(unwrap(function)):
+            namespace = namespace | parameters
         declared = signature(function)
         self.result = Annotation("the function's return value", _or_any(declared.return_annotation), namespace)
         self._positional: list[Annotation] = []
@@ -116,8 +127,12 @@ def _or_any(annotation: object) -> object:
 def _namespace_of(cls: type) -> dict[str, Any]:
     """The names that the annotations in a class body can use, including its nested classes and type parameters."""
     nested = {name: value for name, value in vars(cls).items() if isinstance(value, type)}
-    parameters = {variable.__name__: variable for variable in getattr(cls, "__type_params__", ())}
-    return {cls.__name__: cls, **getattr(sys.modules.get(cls.__module__), "__dict__", {}), **nested, **parameters}
+    module = getattr(sys.modules.get(cls.__module__), "__dict__", {})
+    return {cls.__name__: cls, **module, **nested, **_type_parameters(cls)}
+
+
+def _type_parameters(owner: object) -> dict[str, Any]:
+    return {variable.__name__: variable for variable in getattr(owner, "__type_params__", ())}
 
 
 def evaluate(source: object, namespace: dict[str, Any], label: str) -> Any:
@@ -168,7 +183,7 @@ def _iter_parts(annotation: Any, namespace: dict[str, Any], label: str, seen: li
 
 
 def _iter_definition(annotation: Any, namespace: dict[str, Any], label: str) -> Iterator[object]:
-    """Yield the annotations that an alias, a NewType, a type variable or a TypedDict stands for."""
+    """Yield the annotations that an alias, a NewType, a type variable, a TypedDict or a generic model stands for."""
     if type(annotation).__name__ == "TypeAliasType":
         yield evaluate(annotation.__value__, namespace, label)
     elif isinstance(annotation, TypeVar):
@@ -179,3 +194,5 @@ def _iter_definition(annotation: Any, namespace: dict[str, Any], label: str) -> 
             yield evaluate(source, _namespace_of(annotation), label)
     elif hasattr(annotation, "__supertype__"):
         yield annotation.__supertype__
+    elif (generic := getattr(annotation, "__pydantic_generic_metadata__", None)) and generic["origin"]:
+        yield from (generic["origin"], *generic["args"])  # `Page(items=...)` is a valid value for `Page[Item]`

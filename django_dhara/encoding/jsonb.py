@@ -355,7 +355,7 @@ _REMEDIES = {
     "numpy.generic": "use value.item()",
     "numpy.ndarray": "use value.tolist()",
     "django.db.models.base.Model": "use value.pk and fetch the object in the task",
-    "django.db.models.query.QuerySet": "use a list of primary keys and fetch the objects in the task",
+    "django.db.models.query.QuerySet": "use list(value), or a list of primary keys",
     "django.utils.functional.Promise": "use str(value)",
     "django.utils.functional.LazyObject": "use the object's primary key, or the value that it wraps",
     "django_dhara.results.TaskResult": "use its id; a result can only be passed directly or inside a list or dict",

@@ -6,9 +6,11 @@ import json
 from base64 import b64decode
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import fields
+from dataclasses import MISSING, fields
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from functools import lru_cache
+from inspect import signature
 from itertools import repeat
 from typing import Any
 from uuid import UUID
@@ -88,12 +90,17 @@ class _Restorer:
             return value  # the function takes the plain value, and would have received that from `enqueue()` too
         return _find_class("enum", name, annotation)(value)
 
+    def _restore_member(self, plain: str, annotation: Annotation, name: str) -> Any:
+        return _find_class("enum", name, annotation)[plain]
+
     def _restore_dataclass(self, plain: dict[str, Any], annotation: Annotation, name: str, notes: Any) -> Any:
         cls = _find_class("dataclass", name, annotation)
         values = self._restore_fields(cls, [field.name for field in fields(cls)], plain, notes, annotation)
-        instance = cls(
-            **{field.name: values[field.name] for field in fields(cls) if field.init and field.name in values}
-        )
+        if _is_created_from_fields(cls):
+            names = [field.name for field in fields(cls) if field.init and field.name in values]
+            instance = cls(**{field: _shallow_copy(values[field]) for field in names})
+        else:
+            instance, values = cls.__new__(cls), _with_defaults(cls, values)
         for field, value in values.items():  # `__post_init__` has already changed these values once, before the enqueue
             object.__setattr__(instance, field, value)
         return instance
@@ -107,12 +114,9 @@ class _Restorer:
     ) -> Any:
         """Rebuild the model without running its validators, which have already run once before the enqueue."""
         cls = _find_class("pydantic", name, annotation)
-        for field, info in cls.model_fields.items():
-            if info.is_required() and field not in plain:
-                raise PayloadError(f"{cls.__qualname__}.{field} is missing. Give new fields a default.")
         names = list(plain) if cls.model_config.get("extra") == "allow" else list(cls.model_fields)
         values = self._restore_fields(cls, names, plain, notes, annotation)
-        return cls.model_construct(_fields_set=values.keys() - unset, **values)
+        return _create_pydantic(cls, values, values.keys() - unset)
 
     def _restore_fields(
         self, cls: type, names: Sequence[str], plain: dict[str, Any], notes: dict[str, Note], annotation: Annotation
@@ -132,17 +136,91 @@ class _Restorer:
     def _restore_models(self, keys: list[Any], annotation: Annotation, label: str, database: str | None) -> list[Model]:
         cls = _find_model(label, annotation)
         database = database or router.db_for_write(cls)  # a replica may not have the row yet
-        instances = [deferred_instance(cls, key, database) for key in keys]
-        return _load(cls, [instance.pk for instance in instances], database) if self._load else instances
+        if self._load:  # a deferred instance would run queries if the model's `__init__` reads its fields
+            return _load(cls, [_primary_key(cls, key) for key in keys], database)
+        return [deferred_instance(cls, key, database) for key in keys]
+
+
+@lru_cache(maxsize=1000)
+def _is_created_from_fields(cls: Any) -> bool:
+    """Whether the constructor of a dataclass takes its fields. That of a pydantic dataclass would validate again."""
+    try:
+        signature(cls).bind(**{field.name: None for field in fields(cls) if field.init})
+    except TypeError:
+        return False
+    return not hasattr(cls, "__pydantic_validator__")
+
+
+def _shallow_copy(value: Any) -> Any:
+    """Protect a field's value from a constructor that changes it in place."""
+    return value.copy() if type(value) in (list, dict, set) else value
+
+
+def _with_defaults(cls: Any, values: dict[str, Any]) -> dict[str, Any]:
+    """Add the defaults of the fields that a dataclass has gained."""
+    defaults = {}
+    for field in fields(cls):
+        if field.name in values:
+            continue
+        default = field.default if field.default_factory is MISSING else field.default_factory()
+        if default is not MISSING and not hasattr(default, "get_default"):
+            defaults[field.name] = default
+        elif default is not MISSING and not default.is_required():  # pydantic's `Field()`
+            defaults[field.name] = _pydantic_default(default, values)
+        elif field.init:
+            raise _missing_field(cls, field.name)
+    return values | defaults
+
+
+def _create_pydantic(cls: Any, values: dict[str, Any], fields_set: set[str]) -> Any:
+    """Create a model as unpickling does. `model_construct()` would take a field's name for another field's alias."""
+    known: dict[str, Any] = {}
+    for name, info in cls.model_fields.items():
+        if name not in values and info.is_required():
+            raise _missing_field(cls, name)
+        known[name] = values[name] if name in values else _pydantic_default(info, known)
+    extra = {name: value for name, value in values.items() if name not in known}
+    instance = cls.__new__(cls)
+    instance.__setstate__(
+        {
+            "__dict__": {name: _shallow_copy(value) for name, value in known.items()},
+            "__pydantic_extra__": extra if cls.model_config.get("extra") == "allow" else None,
+            "__pydantic_fields_set__": fields_set,
+            "__pydantic_private__": None,
+        }
+    )
+    instance.model_post_init(None)  # sets the private attributes
+    vars(instance).update(known)  # `model_post_init()` has already changed these values once, before the enqueue
+    return instance
+
+
+def _pydantic_default(info: Any, values: dict[str, Any]) -> Any:
+    if getattr(info, "default_factory_takes_validated_data", False):  # new in pydantic 2.10
+        return info.default_factory(values)
+    return info.get_default(call_default_factory=True)
+
+
+def _missing_field(cls: type, name: str) -> PayloadError:
+    return PayloadError(f"{cls.__qualname__}.{name} is missing. Give new fields a default.")
 
 
 def deferred_instance(cls: type[Model], key: Any, database: str) -> Model:
     """Return an instance that has only its primary key, given in its plain form. This runs no query."""
-    key_fields = cls._meta.pk_fields
-    parts = zip(key_fields, key if len(key_fields) > 1 else [key], strict=True)
-    values = {field.attname: field.to_python(part) for field, part in parts}
+    values = _key_values(cls, key)
     names = [field.attname for field in cls._meta.concrete_fields if field.attname in values]
     return cls.from_db(database, names, [values[name] for name in names])
+
+
+def _primary_key(cls: type[Model], key: Any) -> Any:
+    values = tuple(_key_values(cls, key).values())
+    return values if len(values) > 1 else values[0]
+
+
+def _key_values(cls: type[Model], key: Any) -> dict[str, Any]:
+    """Return the value of each field of a primary key, which is given in its plain form."""
+    key_fields = cls._meta.pk_fields
+    parts = zip(key_fields, key if len(key_fields) > 1 else [key], strict=True)
+    return {field.attname: field.to_python(part) for field, part in parts}
 
 
 def _load(cls: type[Model], keys: list[Any], database: str) -> list[Model]:
@@ -221,4 +299,4 @@ _SCALARS: dict[str, Callable[..., Any]] = {
     "bytes": b64decode,
 }
 _COLLECTIONS: dict[str, Callable[[list[Any]], Any]] = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
-_OTHER_KINDS = ("dict", "json", "enum", "dataclass", "namedtuple", "pydantic", "model")
+_OTHER_KINDS = ("dict", "json", "enum", "member", "dataclass", "namedtuple", "pydantic", "model")

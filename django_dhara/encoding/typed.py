@@ -10,6 +10,7 @@ beside it, and `restore.py` uses it to rebuild the original value. A note has on
     ["dict", values, keys]                 each is an object with a note for each key, or one note for all keys
     ["json", note]                         a key that is not text, and is stored as JSON text
     ["enum", class, note]                  the plain value is the member's value
+    ["member", class]                      the plain value is the name of an enum member whose value cannot be stored
     ["dataclass", class, {field: note}]    also "namedtuple"
     ["pydantic", class, {field: note}, [fields that were not set explicitly]]
     "validate"                             a pydantic field whose value pydantic converts itself, such as a URL
@@ -226,7 +227,12 @@ class _Converter:
             return (str.__str__(value) if isinstance(value, str) else int(value)), None
         if name is None:
             raise _not_annotated(type(value), annotation, "value.value")
-        plain, note = self.convert(value.value, Annotation(f"the values of {type(value).__qualname__}"), depth + 1)
+        try:
+            plain, note = self.convert(value.value, Annotation(f"the values of {type(value).__qualname__}"), depth + 1)
+        except Refused as refused:
+            if refused.error is not PayloadTypeError:
+                raise
+            return value.name, ["member", name]
         return plain, ["enum", name, note]
 
     def _convert_dataclass(self, value: Any, annotation: Annotation, depth: int) -> Converted:
@@ -258,6 +264,8 @@ class _Converter:
         name = _find_class("pydantic", cls, annotation)
         if name is None:
             raise _not_annotated(cls, annotation, 'value.model_dump(mode="json")')
+        for field in cls.model_fields.keys() & (value.model_extra or {}).keys():
+            raise Refused(f"this {cls.__qualname__} has both a field and an extra value called {field!r}; remove one")
         plain, notes = self._convert_fields(value, [*cls.model_fields, *(value.model_extra or ())], annotation, depth)
         return plain, ["pydantic", name, notes, sorted(plain.keys() - value.model_fields_set)]
 
@@ -339,4 +347,5 @@ def field_adapter(cls: Any, name: str) -> Any:
     """Return pydantic's converter for one field of a pydantic model."""
     from pydantic import TypeAdapter  # an optional dependency, which is installed if there is such a model
 
+    cls.model_rebuild()  # resolves forward references, if this process has not used the model yet
     return TypeAdapter(cls.model_fields[name].annotation)

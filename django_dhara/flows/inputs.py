@@ -10,6 +10,7 @@ from uuid import UUID
 
 from django_dhara.compat import DjangoTask, TaskResult
 from django_dhara.encoding import calls, payload
+from django_dhara.encoding.annotations import is_named_tuple
 from django_dhara.encoding.jsonb import MAX_DEPTH
 from django_dhara.errors import Discard, InstanceMissing, PayloadTypeError, ResultMissing
 from django_dhara.results import read_results
@@ -54,7 +55,8 @@ def _marked(value: Any, ids: dict[str, DjangoTask], seen: dict[int, Any], depth:
             seen[id(value)] = {key: _marked(item, ids, seen, depth - 1) for key, item in value.items()}
         else:
             items = [_marked(item, ids, seen, depth - 1) for item in value]
-            seen[id(value)] = tuple(items) if isinstance(value, tuple) else items
+            create = type(value)._make if is_named_tuple(type(value)) else tuple if isinstance(value, tuple) else list
+            seen[id(value)] = create(items)
     return seen[id(value)]
 
 

@@ -17,11 +17,13 @@ import pytest
 from django.contrib.auth.base_user import AbstractBaseUser
 from django.contrib.auth.models import User
 from django.db import connection
+from django.db.models.signals import post_init
 from django.utils.functional import SimpleLazyObject
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from django_dhara.encoding import calls, payload
+from django_dhara.encoding.annotations import annotations_of
 from django_dhara.errors import InstanceMissing, PayloadError, PayloadTooLarge, PayloadTypeError
 from tests.app.models import Note, Parcel, Seat
 from tests.app.typed import Access, Basket, Color, Holiday, Invoice, Level, Line, Point, Value, echo
@@ -393,3 +395,146 @@ class TestModels:
         assert receive(text.replace("app.note", "app.memo"), Note) == note
         with pytest.raises(PayloadError, match=r"instance of app\.note, which the annotation does not mention"):
             receive(text, User)
+
+
+@dataclass
+class Tagged:
+    tags: list[str]
+
+    def __post_init__(self):
+        self.tags.append("new")
+
+
+@dataclass
+class Money:
+    cents: int
+    currency: str = "EUR"
+    notes: list[str] = field(default_factory=list)
+
+    def __init__(self, euros):
+        self.cents, self.currency, self.notes = euros * 100, "CHF", ["paid"]
+
+
+@pydantic.dataclasses.dataclass
+class Attempt:
+    number: Annotated[int, pydantic.AfterValidator(lambda number: number + 1)] = pydantic.Field(alias="no", lt=2)
+
+
+class Article(pydantic.BaseModel, frozen=True, extra="allow"):
+    name: str = pydantic.Field(alias="title")
+    title: str = pydantic.Field(alias="heading")
+    cls: str = "news"
+
+
+class Counted(pydantic.BaseModel):
+    cents: int
+    tags: list[str] = []
+    _is_ready: bool = False
+
+    def model_post_init(self, context):
+        self.cents *= 100
+        self.tags.append("new")
+        self._is_ready = True
+
+
+class Page(pydantic.BaseModel, Generic[T]):
+    items: list[T]
+
+
+@dataclass
+class ColorBox(Box[Color]): ...
+
+
+class Fee(enum.Enum):
+    LOW = Charge(1)
+    HIGH = Charge(9)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Tagged, Tagged(["a"])),
+        (Money, Money(2)),
+        (Attempt, Attempt(no=1)),
+        (Article, Article(title="a", heading="b", more=ID)),
+        (Counted, Counted(cents=2)),
+        (Page[Color], Page[Color](items=[Color.RED])),
+        (Page[Color], Page(items=[Color.RED])),
+        (ColorBox, ColorBox(Color.RED)),
+        (Fee, Fee.HIGH),
+    ],
+)
+def test_classes_with_their_own_constructors_aliases_or_type_variables_arrive_unchanged(annotation, value):
+    received = round_trip(value, annotation)
+    assert (received, exactly(received)) == (value, exactly(value))
+
+
+def test_a_pydantic_model_is_restored_in_a_process_that_has_not_resolved_its_forward_references(monkeypatch):
+    class Sitemap(pydantic.BaseModel):
+        url: "list[Address]"  # noqa: F821
+
+    monkeypatch.setitem(globals(), "Address", pydantic.HttpUrl)
+    sent = pydantic.create_model("Sent", url=list[pydantic.HttpUrl])(url=["https://example.com/"])
+    assert receive(encode(sent, type(sent)).text, Sitemap).url == sent.url
+
+
+def test_a_dataclass_with_its_own_constructor_can_gain_only_fields_with_a_default():
+    text = encode(Money(2), Money).text
+    received = receive(text.replace('"currency"', '"a"').replace('"notes"', '"b"'), Money)
+    assert vars(received) == {"cents": 200, "currency": "EUR", "notes": []}
+    with pytest.raises(PayloadError, match=r"Money\.cents is missing"):
+        receive(text.replace('"cents"', '"a"'), Money)
+
+
+def test_pydantic_classes_can_gain_fields_with_a_default():
+    @pydantic.dataclasses.dataclass
+    class Tip:
+        amount: int
+        notes: list[str] = pydantic.Field(default_factory=list)
+
+    class Longer(Counted):
+        copy_of_cents: int = pydantic.Field(default_factory=lambda values: values["cents"])
+
+    assert receive(encode(Charge(5), Charge).text, Tip) == Tip(5)
+    assert receive(encode(Counted(cents=2), Counted).text, Longer).copy_of_cents == 200
+
+
+def test_an_extra_value_does_not_replace_the_pydantic_field_of_the_same_name():
+    with pytest.raises(PayloadError, match="has both a field and an extra value called 'name'"):
+        encode(Article(title="a", heading="b", name="c"), Article)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs type parameters")
+def test_classes_are_found_in_the_type_parameters_of_a_function():
+    namespace = {"Color": Color}
+    exec("def paint[C: Color](color: 'C'): ...", namespace)
+    paint = SimpleNamespace(func=namespace["paint"], takes_context=False)
+    assert calls.encode_call(paint, [Color.RED], {}, max_bytes=999).types.args == [["enum", "Color", None]]
+
+
+def test_the_annotations_of_a_recursive_class_are_evaluated_once():
+    parent = annotations_of(taking(Basket))[0].of_field(Basket, "parent").of_field(Basket, "parent")
+    assert parent.of_field(Basket, "parent") is parent
+
+
+def test_a_result_that_is_changed_to_be_storable_keeps_its_types():
+    outcome = calls.encode_return_value(echo, [ID, b"a", float("nan"), "\0"], max_bytes=999)
+    assert calls.stored_result_of(outcome).restore(echo) == [ID, b"a", None, "\ufffd"]
+    assert outcome.warning.startswith("changed to be storable")
+    assert calls.encode_return_value(echo, [ID] * 5, max_bytes=195).type_note is None
+
+
+@pytest.mark.django_db
+def test_a_model_that_reads_its_fields_when_it_is_created_is_loaded_with_one_query(django_assert_num_queries):
+    def remember(instance, **kwargs):
+        instance.original = instance.task, instance.worker
+
+    from tests.app.models import Effect  # another test needs it to be missing from the globals
+
+    effects = [Effect.objects.create(), Effect.objects.create()]
+    post_init.connect(remember, sender=Effect)
+    try:
+        with django_assert_num_queries(1):
+            assert round_trip(effects, list[Effect]) == effects
+    finally:
+        post_init.disconnect(remember, sender=Effect)

@@ -18,7 +18,7 @@ from django_dhara.hooks import Hook
 from django_dhara.models import Task as Row
 from django_dhara.testing import assert_enqueued, assert_not_enqueued, assert_published, assert_scheduled, fire, run_all
 from tests.app.models import Note, Parcel
-from tests.app.typed import Basket, Color, Line, aecho, describe, echo, untyped
+from tests.app.typed import Basket, Color, Line, Point, aecho, describe, echo, untyped
 
 pytestmark = [pytest.mark.fast, pytest.mark.django_db]
 
@@ -228,3 +228,9 @@ def test_a_typed_task_does_not_keep_its_parent_from_being_pruned():
     run_all()
     Row.objects.filter(id=untyped.enqueue(uuid4()).id).update(parent_id=parent.id)
     assert sql.on("default")(f"SELECT {IS_NEEDED} FROM dhara_task WHERE id = %(id)s", {"id": parent.id}) == [(False,)]
+
+
+def test_a_named_tuple_keeps_its_class_beside_a_result():
+    last = echo.enqueue([Point(1, Color.RED), Point(echo.enqueue(2), Color.BLUE)])
+    run_all()
+    assert [(point.x, point.color) for point in last.wait()] == [(1, Color.RED), (2, Color.BLUE)]
