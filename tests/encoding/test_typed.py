@@ -16,7 +16,7 @@ import pydantic
 import pytest
 from django.contrib.auth.base_user import AbstractBaseUser
 from django.contrib.auth.models import User
-from django.db import connection
+from django.db import OperationalError, connection
 from django.db.models.signals import post_init
 from django.utils.functional import SimpleLazyObject
 from hypothesis import example, given, settings
@@ -538,3 +538,50 @@ def test_a_model_that_reads_its_fields_when_it_is_created_is_loaded_with_one_que
             assert round_trip(effects, list[Effect]) == effects
     finally:
         post_init.disconnect(remember, sender=Effect)
+
+
+def test_the_notes_count_toward_the_size_limit():
+    with pytest.raises(PayloadTooLarge):
+        encode(ID, max_bytes=100)
+
+
+def test_an_enum_member_that_is_too_large_is_not_stored_by_name_instead():
+    texts = enum.Enum("Texts", {"LONG": "a" * 1000})
+    with pytest.raises(PayloadTooLarge):
+        encode(texts.LONG, texts, max_bytes=500)
+
+
+def test_a_datetime_keeps_its_instant_if_the_rules_of_its_zone_have_changed():
+    text = encode(datetime(2026, 5, 1, 9, tzinfo=BERLIN)).text.replace("+02:00", "+01:00")
+    assert exactly(receive(text)) == exactly(datetime(2026, 5, 1, 10, tzinfo=BERLIN))
+
+
+@pytest.mark.django_db
+class TestLoading:
+    def test_a_deleted_instance_is_refused(self):
+        (parcel := Parcel.objects.create()).delete()
+        with pytest.raises(PayloadError, match="is not in the database"):
+            encode(parcel)
+
+    def test_a_row_that_the_default_manager_hides_is_loaded(self, monkeypatch):
+        parcel = Parcel.objects.create()
+        monkeypatch.setattr(Parcel._meta, "default_manager", Parcel.objects.none())
+        assert round_trip(parcel) == parcel
+
+    def test_an_instance_is_not_loaded_from_a_replica(self, settings):
+        parcel = Parcel.objects.create()
+        settings.DATABASE_ROUTERS = [SimpleNamespace(db_for_read=lambda model, **hints: "replica")]
+        assert round_trip(parcel)._state.db == "default"
+
+    def test_a_removed_model_of_a_union_is_not_taken_for_the_remaining_one(self):
+        text = encode(Note.objects.create(), Note | User).text.replace("app.note", "app.memo")
+        with pytest.raises(PayloadError, match=r"instance of app\.memo"):
+            receive(text, Note)
+
+    def test_a_database_error_is_not_reported_as_a_value_that_does_not_fit(self):
+        def fail(*args):
+            raise OperationalError
+
+        text = encode(Parcel.objects.create()).text
+        with connection.execute_wrapper(fail), pytest.raises(OperationalError):
+            receive(text)
