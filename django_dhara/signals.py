@@ -21,7 +21,7 @@ from django.dispatch import Signal
 from django.utils.log import RequireDebugFalse, RequireDebugTrue
 
 if TYPE_CHECKING:
-    from django_dhara.run.execution import Run
+    from django_dhara.run.state import Run
 
 #: Sent when the transaction that enqueued a task has committed. Django's `task_enqueued` is sent before the commit.
 #: Arguments: `task_result`.

@@ -182,6 +182,7 @@ ARRIVED = {
     "encoding.tracebacks": {"payload": "clean_text describe_exception"},
     "lifecycle.claim_one": {"lifecycle.take": "Terms"},
     "lifecycle.expire": {"lifecycle.release": "Decided expire"},
+    "lifecycle.running": {"lifecycle.runs": "Renewal Report renew"},
     "lifecycle.wait_again": {"lifecycle.release": "wait_again wait_for_revived"},
     "limits.operations": {"limits": "_of_limit _subject pause reset resume set"},
     "tasks.backends": {
@@ -190,6 +191,7 @@ ARRIVED = {
         "tasks": "backend_of",
     },
     "tasks.calls": {"operations": "checked_calls enqueue_many id_of with_upstreams"},
+    "run.state": {"execution": "Reporter Run"},
     "tasks.options": {"backend": "check_queue", "limits": "TaskLimits"},
     "tasks.rows": {"enqueue_rows": "Row new_task", "lifecycle.insert": "NewTask"},
 }

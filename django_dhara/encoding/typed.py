@@ -149,7 +149,7 @@ class _Converter:
         if issubclass(cls, (str, bytes)) or not issubclass(cls, (Mapping, Sequence, set, frozenset)):
             return normalise_leaf(value, self._walk, depth), None
         if cls not in (dict, list, tuple, set, frozenset):
-            self._walk.converts(f"{class_name(cls)} comes back as a plain JSON type")
+            self._walk.converts(f"{class_name(cls)} would be stored as a plain JSON type")
         limit = max(self._walk.left, 0) + 1
         if issubclass(cls, Mapping):
             return self._convert_dict(dict(islice(value.items(), limit)), annotation, depth)
@@ -223,7 +223,7 @@ class _Converter:
     def _convert_enum(self, value: Enum, annotation: Annotation, depth: int) -> Converted:
         name = _find_class("enum", type(value), annotation)
         if name is None and isinstance(value, (str, int)):  # choices are equal to their values, and often used as such
-            self._walk.converts(f"{class_name(type(value))} comes back as its value unless an annotation mentions it")
+            self._walk.converts(f"{class_name(type(value))} is not annotated, and would arrive as its value")
             return (str.__str__(value) if isinstance(value, str) else int(value)), None
         if name is None:
             raise _not_annotated(type(value), annotation, "value.value")

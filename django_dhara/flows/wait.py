@@ -120,7 +120,7 @@ class Watch:
         """Return whether the task has ended, and the name of its queue."""
         for state, has_ended, queue in self._session.execute(_STATE, {"id": self._task}):
             part = self.find_incomplete_part(self._session.execute) if state == State.COMPLETED else None
-            self._last_status = f"its part {part.id} is {part.state}" if part else f"it is {state}"
+            self._last_status = f"its subtask {part.id} is {part.state}" if part else f"it is {state}"
             return part.has_failed if part else has_ended, queue
         if self.is_in_transaction:
             raise NotCommitted(

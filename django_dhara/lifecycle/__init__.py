@@ -6,7 +6,8 @@ Only this package, `limits/claim.py` (held -> running) and `flows/release.py` (t
     claim.py       pending -> running
     claim_one.py   pending -> running, for a single task by id
     reclaim.py     repeats a claim that a server crash has undone
-    settle.py      writes a run's start, lease renewals, progress and outcome
+    running.py     writes a run's start, lease renewals and progress
+    settle.py      writes a run's outcome
     checkpoint.py  writes a checkpoint in the task function's own transaction
     rescue.py      the reaper's statements: rescue lost runs, and prune old tasks
     expire.py      cancels the tasks that have not started in time
@@ -76,19 +77,16 @@ from django_dhara.lifecycle.rescue import (
     prune,
     rescue,
 )
-from django_dhara.lifecycle.settle import (
-    Ending,
+from django_dhara.lifecycle.running import (
     Renewal,
     Report,
-    SettleResult,
     get_owned_runs,
     record_starts,
     renew,
-    settle,
-    settle_in_transaction,
     store_reports,
     write_heartbeat,
 )
+from django_dhara.lifecycle.settle import Ending, SettleResult, settle, settle_in_transaction
 
 __all__ = [
     "CancelAnswer",

@@ -26,7 +26,7 @@ from django_dhara.lifecycle import RescuedTask
 from django_dhara.models import Task
 from django_dhara.results import append_canceled_error, read_results
 from django_dhara.run.context import build_run_result
-from django_dhara.run.execution import Run
+from django_dhara.run.state import Run
 from django_dhara.schedules.tick import StartedTask
 from django_dhara.signals import has_active_receivers, send_signal
 from django_dhara.states import QUEUED, Discarded, Failed, Outcome, State, TimedOut

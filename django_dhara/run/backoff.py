@@ -14,7 +14,7 @@ from django_dhara.tasks.options import MAX_DELAY
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
-    from django_dhara.run.execution import Run
+    from django_dhara.run.state import Run
 
 
 def get_retry_delay(run: Run, error: BaseException, described: Error) -> float | None:

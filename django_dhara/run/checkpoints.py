@@ -28,7 +28,7 @@ from django_dhara.run import commits
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
-    from django_dhara.run.execution import Run
+    from django_dhara.run.state import Run
 
 
 @dataclass(slots=True, eq=False)

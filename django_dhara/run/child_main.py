@@ -32,8 +32,8 @@ from django_dhara.conf import Options
 from django_dhara.lifecycle import Claim
 from django_dhara.run import announcements, execution, isolation, query_interrupt, stacks
 from django_dhara.run.checkpoints import lease_lost_error
-from django_dhara.run.execution import Run
 from django_dhara.run.executors import call_coroutine
+from django_dhara.run.state import Run
 from django_dhara.states import Outcome
 from django_dhara.tasks import registry
 from django_dhara.telemetry import counters

@@ -29,7 +29,7 @@ from django.db import connections
 from django_dhara import __version__
 from django_dhara.errors import ChildDied, LeaseLost, UnknownFunction
 from django_dhara.run import execution, stacks
-from django_dhara.run.execution import Run
+from django_dhara.run.state import Run
 from django_dhara.states import HandedBack, Outcome
 from django_dhara.telemetry import counters
 

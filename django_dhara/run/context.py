@@ -27,7 +27,7 @@ from django_dhara.tasks.calls import validate_calls
 from django_dhara.telemetry import tracing
 
 if TYPE_CHECKING:
-    from django_dhara.run.execution import Run
+    from django_dhara.run.state import Run
 
 
 class Context(TaskContext):

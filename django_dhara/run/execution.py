@@ -12,19 +12,16 @@ import os
 from asyncio import CancelledError
 from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
-from time import monotonic
 from types import CoroutineType, TracebackType
-from typing import Any, Protocol, TypeVar
-from uuid import UUID
+from typing import Any, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.db import transaction
 
 from django_dhara import hooks, lifecycle
-from django_dhara.compat import DjangoTask, TaskResult, task_backends, task_started
-from django_dhara.conf import Options
+from django_dhara.compat import task_backends, task_started
 from django_dhara.database import sql
 from django_dhara.encoding import calls, payload, rare_options
 from django_dhara.encoding.tracebacks import TRACEBACK
@@ -41,11 +38,12 @@ from django_dhara.errors import (
     UnknownFunction,
 )
 from django_dhara.flows import inputs
-from django_dhara.lifecycle import Claim, Ending
+from django_dhara.lifecycle import Ending
 from django_dhara.limits import keys
 from django_dhara.results import has_typed_value
 from django_dhara.run import backoff, checkpoints, soft_timeout, unstarted
 from django_dhara.run.context import Context, build_run_result
+from django_dhara.run.state import Run
 from django_dhara.signals import calls_user_code, current_run, current_task, has_active_receivers, send_signal
 from django_dhara.states import (
     EXPIRED,
@@ -73,132 +71,6 @@ Ended = TypeVar("Ended")
 UNKNOWN_DELAY_SECONDS = 15.0
 
 _COMPLETED_WITH_NONE = Completed("null")
-
-
-class Reporter(Protocol):
-    """Receives the start, progress and checkpoints of a run.
-
-    In a worker, the control loop is the reporter. In tests, the reporter writes directly to the database.
-    """
-
-    def start(self, run: Run) -> bool:
-        """Record that the function is about to be called. Returns False if the run has lost its lease."""
-
-    def progress(self, run: Run, text: str) -> None: ...
-
-    def checkpoint(self, run: Run, text: str) -> None:
-        """Store a checkpoint, and block until it is stored.
-
-        Raises:
-            LeaseLost: the run has lost its lease.
-        """
-
-
-@dataclass(slots=True, eq=False)
-class Run:
-    """One run of a claimed task in this process. The control loop and the thread that calls the function share it."""
-
-    claim: Claim
-    worker: UUID
-    backend: type
-    alias: str
-    options: Options
-    reporter: Reporter
-    #: When the lease ends, by the monotonic clock of this process. It is measured from just before the claim or renewal
-    #: was sent, so it is never later than the expiry time in the database.
-    lease_ends: float
-    #: A callback that is called just before the task function.
-    on_begin: Callable[[Run], None] = lambda run: None
-    #: Monotonic time at which this process received the claim.
-    taken: float = 0.0
-    #: Monotonic time at which a thread picked up the run, before importing the function.
-    picked: float | None = None
-    #: The `threading.get_ident()` of the thread that picked up the run.
-    thread: int | None = None
-    #: Monotonic times of the function's start and end.
-    started: float | None = None
-    ended: float | None = None
-    task: DjangoTask | None = None
-    args: list[Any] = field(default_factory=list)
-    kwargs: dict[str, Any] = field(default_factory=dict)
-    #: The type information needed to restore `args` and `kwargs` from JSON. It is None once they are restored, and for
-    #: most tasks.
-    types: payload.Types | None = None
-    #: The results of other tasks that are passed as arguments, if any of them has type information. They are inserted
-    #: when the arguments are restored.
-    typed_inputs: dict[str, Any] | None = None
-    #: For `@on(task)`: the id and result of the task that triggered this one.
-    follows: str | None = None
-    followed: TaskResult | None = None
-    #: How the results of other tasks are passed as arguments: "values" or "results". None if there are no such
-    #: arguments.
-    inputs: str | None = None
-    outcome: Outcome | None = None
-    #: The exception that the function raised. Its traceback refers to this run, so the worker clears this field when
-    #: the run has ended.
-    exception: BaseException | None = None
-    #: The task's new state, if the function's own transaction has settled it (`atomic=True`).
-    settled: State | None = None
-    #: When to try again to write this run's outcome, if the database has rejected even a minimal version of it.
-    refused_until: float = 0.0
-    #: True if the database rejected the outcome because of its data, rather than because of a missing table. The worker
-    #: then stops renewing the lease.
-    is_hopeless: bool = False
-    #: True if the function should stop, because the task was canceled or the run has lost its lease.
-    canceled: bool = False
-    #: True if the database is unreachable, so that the lease may expire although this worker is alive.
-    at_risk: bool = False
-    #: True if the control loop has already decided the outcome (timeout or shutdown). The function's result is ignored.
-    abandoned: bool = False
-    #: True if the run has exceeded its timeout and the task will be retried.
-    is_superseded: bool = False
-    #: True once an exception has been raised in the function to stop a superseded run; see `overdue.py`.
-    was_stopped: bool = False
-    #: For an `async def` function: the key by which asgiref identifies the thread for its `sync_to_async` calls.
-    sync_context: Any = None
-    #: True if the run has lost its lease: the database rejected a renewal or another write.
-    lost: bool = False
-    #: True if the worker is about to stop.
-    stopping: bool = False
-    #: True if the function does not exist in this process.
-    unknown: bool = False
-    #: For a function in a child process: its stack trace, captured shortly before its timeout.
-    seen: str = ""
-    #: The checkpoint that the run started from, and the last value passed to `save_checkpoint()`, even if not stored.
-    resumed_at: str | None = None
-    last_saved: str | None = None
-    #: The last value passed to `progress()`, as JSON text.
-    last_progress: str | None = None
-
-    @property
-    def key(self) -> tuple[UUID, int]:
-        return self.claim.id, self.claim.lease
-
-    @property
-    def is_async(self) -> bool:
-        return self.task is not None and self.claim.function in registry.async_paths
-
-    @property
-    def is_atomic(self) -> bool:
-        return isinstance(self.task, Task) and self.task.atomic
-
-    @property
-    def seconds(self) -> float | None:
-        return None if self.started is None else (self.ended or monotonic()) - self.started
-
-    @property
-    def timeout(self) -> float:
-        task_timeout = self.task.timeout if isinstance(self.task, Task) else None
-        return self.claim.timeout or task_timeout or self.options.timeout_seconds
-
-    @property
-    def soft_timeout(self) -> float | None:
-        return rare_options.read(self.claim.metadata, "soft_timeout") or getattr(self.task, "soft_timeout", None)
-
-    @property
-    def survives_loss(self) -> bool:
-        """Whether the task may run again if this run is lost or interrupted."""
-        return (rare_options.read(self.claim.metadata, "max_lost") or getattr(self.task, "max_lost", None)) != 1
 
 
 def run_task(run: Run, call: Callable[[Run], Ended]) -> Ended | Outcome:

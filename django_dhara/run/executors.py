@@ -20,7 +20,7 @@ from types import TracebackType
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 
 from django_dhara.run import execution, isolation, overdue, stacks
-from django_dhara.run.execution import Run
+from django_dhara.run.state import Run
 from django_dhara.states import HandedBack, Outcome
 from django_dhara.telemetry import log_lines
 

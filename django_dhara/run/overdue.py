@@ -17,7 +17,7 @@ from django_dhara.signals import current_run
 from django_dhara.states import Outcome, TimedOut
 
 if TYPE_CHECKING:
-    from django_dhara.run.execution import Run
+    from django_dhara.run.state import Run
 
 
 def supersede_if_retried(run: Run, outcome: Outcome) -> None:

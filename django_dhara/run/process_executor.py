@@ -24,8 +24,8 @@ from django.core.exceptions import ImproperlyConfigured
 
 from django_dhara.run import isolation, stacks
 from django_dhara.run.child_process import ChildProcess
-from django_dhara.run.execution import Run
 from django_dhara.run.executors import DoneCallback, FailCallback, PlainExecutor, start_thread
+from django_dhara.run.state import Run
 from django_dhara.states import Outcome
 
 #: How often a thread checks whether its idle child is alive.

@@ -11,9 +11,9 @@ from time import monotonic
 
 from django.core.exceptions import ImproperlyConfigured
 
-from django_dhara.run.execution import Run
 from django_dhara.run.executors import DoneCallback, FailCallback, start_thread
 from django_dhara.run.process_executor import ProcessExecutor
+from django_dhara.run.state import Run
 from django_dhara.telemetry import log_lines
 
 #: The child process exits after it has been idle for this many seconds.

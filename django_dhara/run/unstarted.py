@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from django_dhara.errors import Discard
 
 if TYPE_CHECKING:
-    from django_dhara.run.execution import Run
+    from django_dhara.run.state import Run
 
 _GENERATOR = "it contains `yield`. Remove the `yield`, or iterate over the generator in another function."
 _COROUTINE = "it is `async def`, but a decorator around it is not. Use a decorator that supports `async def`."

@@ -20,7 +20,7 @@ from django_dhara.stats.histogram import bucket
 from django_dhara.telemetry import counters
 
 if TYPE_CHECKING:
-    from django_dhara.run.execution import Run
+    from django_dhara.run.state import Run
 
 
 class Event(NamedTuple):

@@ -18,7 +18,7 @@ from django_dhara.states import Outcome
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
-    from django_dhara.run.execution import Run
+    from django_dhara.run.state import Run
 
 #: The trace context that links a run to the code that enqueued it, as headers such as `traceparent`.
 Carrier = Mapping[str, str]

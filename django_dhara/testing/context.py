@@ -23,7 +23,8 @@ from django_dhara.lifecycle import Claim
 from django_dhara.limits.rate_tokens import throttle_seconds
 from django_dhara.run.checkpoints import lease_lost_error
 from django_dhara.run.context import Context
-from django_dhara.run.execution import Run, decode
+from django_dhara.run.execution import decode
+from django_dhara.run.state import Run
 from django_dhara.schedules.slots import TaskSlot, as_metadata
 from django_dhara.tasks import Call
 from django_dhara.tasks.backends import backend_of

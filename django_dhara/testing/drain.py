@@ -42,7 +42,7 @@ from django_dhara.lifecycle import Claim
 from django_dhara.limits import rate_tokens
 from django_dhara.results import TaskResult
 from django_dhara.run import announcements, checkpoints, execution
-from django_dhara.run.execution import Run
+from django_dhara.run.state import Run
 from django_dhara.states import Completed, Discarded, Failed, HandedBack, Outcome, Snoozed, State, TimedOut
 from django_dhara.testing import causes
 from django_dhara.testing.backends import MemoryBackend

@@ -36,7 +36,7 @@ from django_dhara.tasks.options import MAX_DELAY
 if TYPE_CHECKING:
     from django_dhara.lifecycle import Claim
     from django_dhara.results import TaskResult
-    from django_dhara.run.execution import Run
+    from django_dhara.run.state import Run
     from django_dhara.tasks import Task
     from django_dhara.unique import Unique
 

@@ -27,7 +27,7 @@ from django_dhara.limits.keys import Lane
 from django_dhara.models import MAX_COUNT, Queue, Task, TaskQuerySet
 from django_dhara.results import TaskResult
 from django_dhara.run import execution
-from django_dhara.run.execution import Run
+from django_dhara.run.state import Run
 from django_dhara.states import QUEUED, Outcome, State
 
 #: Tasks claimed in a test get a long lease, because nothing renews it.

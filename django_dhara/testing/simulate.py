@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from django_dhara.run.context import Context
-from django_dhara.run.execution import Run
+from django_dhara.run.state import Run
 
 
 @dataclass(slots=True, eq=False)

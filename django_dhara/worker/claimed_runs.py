@@ -16,9 +16,9 @@ from uuid import UUID
 from django_dhara.conf import Options
 from django_dhara.lifecycle import Claim, Ending
 from django_dhara.run import announcements, execution, overdue, stacks
-from django_dhara.run.execution import Reporter, Run
 from django_dhara.run.executors import AsyncExecutor, Executor, PlainExecutor, ThreadExecutor
 from django_dhara.run.signal_thread import SignalThread
+from django_dhara.run.state import Reporter, Run
 from django_dhara.run.suspects import SuspectProcess
 from django_dhara.states import HandedBack, Outcome
 from django_dhara.tasks import Task, registry

@@ -5,7 +5,7 @@ from __future__ import annotations
 from time import monotonic
 
 from django_dhara.lifecycle import Ending
-from django_dhara.run.execution import Run
+from django_dhara.run.state import Run
 
 
 class Endings(dict[Run, Ending]):

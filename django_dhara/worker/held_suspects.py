@@ -13,8 +13,8 @@ from collections import Counter
 from collections.abc import Callable
 
 from django_dhara.lifecycle.suspicion import CLEARED, FIRST, REPEATED
-from django_dhara.run.execution import Run
 from django_dhara.run.executors import Executor
+from django_dhara.run.state import Run
 from django_dhara.run.suspects import SuspectProcess
 from django_dhara.worker import memory
 from django_dhara.worker.prefetch import Demand

@@ -27,8 +27,8 @@ from django.db import connections
 
 from django_dhara.conf import Options
 from django_dhara.database.session import serializable_parameters
-from django_dhara.lifecycle.settle import RENEW
-from django_dhara.run.execution import Run
+from django_dhara.lifecycle.running import RENEW
+from django_dhara.run.state import Run
 from django_dhara.telemetry import log_lines
 from django_dhara.worker import lease_backup_process
 from django_dhara.worker.lease_backup_process import LOOP_TIMESTAMP, ROW

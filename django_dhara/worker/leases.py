@@ -13,7 +13,7 @@ from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.session import BUSY_SECONDS, Busy
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle.reclaim import reclaim
-from django_dhara.run.execution import Run
+from django_dhara.run.state import Run
 from django_dhara.worker.batch_size import BatchSize
 
 if TYPE_CHECKING:

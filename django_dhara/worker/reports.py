@@ -11,7 +11,7 @@ from django_dhara import lifecycle
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import Report
 from django_dhara.run.checkpoints import lease_lost_error
-from django_dhara.run.execution import Run
+from django_dhara.run.state import Run
 from django_dhara.telemetry import log_lines
 from django_dhara.worker.settling import UNSTORABLE_ERRORS
 

@@ -23,7 +23,7 @@ from django_dhara.database.session import Busy
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import Claim, Ending, SettleResult
 from django_dhara.run import announcements
-from django_dhara.run.execution import Run
+from django_dhara.run.state import Run
 from django_dhara.signals import has_active_receivers
 from django_dhara.states import FINAL, Completed, Error, HandedBack, State
 from django_dhara.telemetry import counters, log_lines

@@ -224,7 +224,7 @@ def test_a_class_that_the_annotation_does_not_mention_is_refused_with_the_remedy
 
 def test_choices_arrive_as_their_values_unless_the_annotation_mentions_them():
     assert encode([Parcel.Size.SMALL, Level.LOW], list[str | int]) == payload.encode([["S", 1]], {}, max_bytes=99)
-    with pytest.raises(PayloadError, match="comes back as its value unless an annotation mentions it"):
+    with pytest.raises(PayloadError, match="is not annotated, and would arrive as its value"):
         encode(Level.LOW, int, strict=True)
 
 

@@ -173,7 +173,7 @@ def test_a_wait_lasts_until_the_parts_have_ended(any_backend, commits):
     step = grow.enqueue(1)
     for _ in range(2):
         run_one()
-        with pytest.raises(WaitTimeout, match=r"its part .* is PENDING"):
+        with pytest.raises(WaitTimeout, match=r"its subtask .* is PENDING"):
             step.wait(0)
     run_one()
     assert step.wait(0) is None

@@ -15,7 +15,7 @@ from django_dhara.errors import PayloadError, SoftTimeout
 if TYPE_CHECKING:
     from django_dhara.results import TaskResult
     from django_dhara.run.context import Context
-    from django_dhara.run.execution import Run
+    from django_dhara.run.state import Run
 
 _KEY = "celery"
 

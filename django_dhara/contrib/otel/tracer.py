@@ -19,7 +19,7 @@ from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode
 from opentelemetry.util.types import AttributeValue
 
 from django_dhara import __version__
-from django_dhara.run.execution import Run
+from django_dhara.run.state import Run
 from django_dhara.states import Completed, Discarded, Failed, Outcome, TimedOut
 from django_dhara.telemetry import tracing
 from django_dhara.telemetry.tracing import Carrier, Enqueuing

@@ -1,0 +1,153 @@
+"""The statements that a worker sends during a run: they record its start, renew its lease, and store its progress.
+
+Each statement checks the lease number, and changes nothing if the run has lost its lease.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+from uuid import UUID
+
+from django_dhara.database.sql import Execute
+
+_START = """/* dhara:start */
+WITH own_run AS MATERIALIZED (
+    SELECT *, 'RUNNING' AS state FROM unnest(%(id)s::uuid[], %(lease)s::bigint[]) AS own_run(id, lease)
+),
+held AS MATERIALIZED (
+    SELECT own_run.* FROM dhara_task AS task JOIN own_run ON task.id = own_run.id AND task.lease = own_run.lease
+    WHERE task.state = own_run.state ORDER BY task.id FOR NO KEY UPDATE OF task SKIP LOCKED
+)
+UPDATE dhara_task AS task
+SET attempted_at = statement_timestamp(), started_at = coalesce(task.started_at, statement_timestamp())
+FROM held WHERE task.id = held.id AND task.lease = held.lease AND task.state = held.state
+RETURNING task.id, task.lease
+"""
+
+
+def record_starts(execute: Execute, leases: Sequence[tuple[UUID, int]]) -> set[tuple[UUID, int]]:
+    """Record that the functions of these runs are about to be called, and return the runs that may start.
+
+    This is only needed for claims that have `tells_start` set. If such a run is lost before its start is recorded, it
+    does not count as an attempt.
+    """
+    parameters = {"id": [id_ for id_, _ in leases], "lease": [lease for _, lease in leases]}
+    return {(id_, lease) for id_, lease in execute(_START, parameters)}
+
+
+class Renewal(NamedTuple):
+    """The result of a renewal: which leases were renewed, which were refused, and whether the worker's row exists.
+
+    A lease can be in neither set for two reasons. Another transaction may have been locking or changing the row, in
+    which case the lease is renewed next time. The other reason is that the task is already completed. Since the lease
+    number is unchanged, this run must have completed it, either by the COMMIT of an atomic function or by a `settle()`
+    whose response has not arrived yet.
+    """
+
+    renewed: set[tuple[UUID, int]]
+    refused: set[tuple[UUID, int]]
+    registered: bool
+
+
+#: If another transaction has the worker's row locked, it is skipped: waiting for it could cost the worker its leases.
+_HEARTBEAT = """
+    UPDATE dhara_worker SET heartbeat_at = statement_timestamp()
+    WHERE id = (SELECT id FROM dhara_worker WHERE id = %(worker)s FOR NO KEY UPDATE SKIP LOCKED)
+"""
+_RENEW = f"""/* dhara:renew */
+WITH own_run AS MATERIALIZED (
+    SELECT *, 'RUNNING' AS state FROM unnest(%(id)s::uuid[], %(lease)s::bigint[]) AS own_run(id, lease)
+),
+held AS MATERIALIZED (
+    SELECT own_run.* FROM dhara_task AS task JOIN own_run ON task.id = own_run.id AND task.lease = own_run.lease
+    WHERE task.state = own_run.state ORDER BY task.id FOR NO KEY UPDATE OF task SKIP LOCKED
+),
+renewed AS (
+    UPDATE dhara_task AS task SET lease_until = statement_timestamp() + make_interval(secs => %(seconds)s)
+    FROM held WHERE task.id = held.id AND task.lease = held.lease AND task.state = held.state
+    RETURNING task.id, task.lease
+),
+beat AS ({_HEARTBEAT})
+SELECT own_run.id, own_run.lease, (own_run.id, own_run.lease) IN (SELECT id, lease FROM renewed),
+       coalesce(task.state IN ('RUNNING', 'COMPLETED'), false)
+FROM own_run LEFT JOIN dhara_task AS task ON task.id = own_run.id AND task.lease = own_run.lease
+UNION ALL
+SELECT NULL, NULL, EXISTS (SELECT FROM dhara_worker WHERE id = %(worker)s), NULL
+"""
+#: The renewal SQL for the lease backup process. It is passed as text, as that process does not import this package.
+RENEW = _RENEW
+
+
+def renew(execute: Execute, worker: UUID, leases: Sequence[tuple[UUID, int]], *, lease_seconds: float) -> Renewal:
+    """Extend the leases to `lease_seconds` from now, even if they have expired.
+
+    A run has lost its lease only if the renewal is refused.
+    """
+    parameters = {
+        "id": [id_ for id_, _ in leases],
+        "lease": [lease for _, lease in leases],
+        "seconds": lease_seconds,
+        "worker": worker,
+    }
+    renewed, refused, registered = set(), set(), False
+    for id_, lease, is_renewed, is_owned in execute(_RENEW, parameters):
+        if id_ is None:
+            registered = is_renewed
+        elif is_renewed:
+            renewed.add((id_, lease))
+        elif not is_owned:
+            refused.add((id_, lease))
+    return Renewal(renewed, refused, registered)
+
+
+def write_heartbeat(execute: Execute, worker: UUID) -> None:
+    """Write the worker's heartbeat. This touches no task, so it works even if the tasks are locked or slow to write."""
+    execute(f"/* dhara:beat */ {_HEARTBEAT}", {"worker": worker})
+
+
+class Report(NamedTuple):
+    """The progress and the checkpoint of a run, as JSON text. None leaves the stored value unchanged."""
+
+    id: UUID
+    lease: int
+    progress: str | None
+    checkpoint: str | None
+
+
+_REPORT = """/* dhara:report */
+WITH report AS MATERIALIZED (
+    SELECT *, 'RUNNING' AS state
+    FROM unnest(%(id)s::uuid[], %(lease)s::bigint[], %(progress)s::text[]::jsonb[], %(checkpoint)s::text[]::jsonb[])
+         AS report(id, lease, progress, checkpoint)
+),
+held AS MATERIALIZED (
+    SELECT report.* FROM dhara_task AS task JOIN report ON task.id = report.id AND task.lease = report.lease
+    WHERE task.state = report.state ORDER BY task.id FOR NO KEY UPDATE OF task SKIP LOCKED
+)
+UPDATE dhara_task AS task
+SET progress = coalesce(held.progress, task.progress), checkpoint = coalesce(held.checkpoint, task.checkpoint)
+FROM held WHERE task.id = held.id AND task.lease = held.lease AND task.state = held.state
+RETURNING task.id, task.lease
+"""
+
+
+def store_reports(execute: Execute, reports: Sequence[Report]) -> set[tuple[UUID, int]]:
+    """Store the progress and checkpoints of running tasks. Return the runs whose report was stored."""
+    parameters = {
+        "id": [r.id for r in reports],
+        "lease": [r.lease for r in reports],
+        "progress": [r.progress for r in reports],
+        "checkpoint": [r.checkpoint for r in reports],
+    }
+    return {(id_, lease) for id_, lease in execute(_REPORT, parameters)}
+
+
+_OWNED = """/* dhara:owned */
+SELECT id, lease FROM dhara_task WHERE state = 'RUNNING' AND worker_id = %(worker)s
+"""
+
+
+def get_owned_runs(execute: Execute, worker: UUID) -> set[tuple[UUID, int]]:
+    """Return all runs that the database has assigned to the worker, including claims whose response never arrived."""
+    return {(id_, lease) for id_, lease in execute(_OWNED, {"worker": worker})}
