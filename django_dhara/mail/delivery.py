@@ -48,6 +48,7 @@ def deliver(context: Context, mailer: str | None, text: str) -> None:
         Exception: any other failure, which is retried.
     """
     message = QueuedMessage(text)
+    mailer = mailer or options.default_mailer()  # the project may have switched to MAILERS since the enqueue
     backend, envelope = options.wrapped_backend(mailer), _Envelope(context, message.get_message_id())
     with _connected(backend), _classified_errors():
         smtp = getattr(backend, "connection", None)

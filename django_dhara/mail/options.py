@@ -40,6 +40,14 @@ def queueing_mailers() -> Iterator[tuple[str | None, Mapping[str, Any]]]:
             yield alias, mailer.get("OPTIONS", {})
 
 
+def default_mailer() -> str | None:
+    """Return the alias in `MAILERS` that delivers the default mailer's messages, or None if there is no `MAILERS`."""
+    if mailer_settings() is None:
+        return None
+    mailer: str | None = dict(queueing_mailers()).get("default", {"using": "default"}).get("using")
+    return mailer
+
+
 def _is_queueing_path(path: str) -> bool:
     with suppress(ImportError):  # Django reports a missing backend when it is used
         return _is_queueing(import_string(path))

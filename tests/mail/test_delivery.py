@@ -16,7 +16,7 @@ from django_dhara.models import Attempt
 from django_dhara.models import Task as Row
 from django_dhara.testing import run_all
 from tests.support.mail import backend, parse, run_once, send
-from tests.support.mail_settings import LOCMEM
+from tests.support.mail_settings import HAS_MAILERS, LOCMEM
 
 pytestmark = pytest.mark.fast
 ANN, BOB, CY = "ann@example.com", "bob@example.com", "cy@example.com"
@@ -183,3 +183,12 @@ def test_a_worker_whose_backend_wraps_itself_keeps_the_message(smtp, configure):
     configure(f"{EmailBackend.__module__}.EmailBackend")
     assert run_once().state == "PENDING"
     assert "would be enqueued again" in Attempt.objects.get().traceback
+
+
+@pytest.mark.skipif(not HAS_MAILERS, reason="MAILERS is new in Django 6.1")
+def test_a_message_from_before_the_switch_to_mailers_is_delivered(smtp):
+    send()
+    row = Row.objects.get()
+    row.payload["kwargs"]["mailer"] = None
+    Row.objects.update(payload=row.payload)
+    assert (run_once().state, smtp.recipients) == ("COMPLETED", [[ANN]])
