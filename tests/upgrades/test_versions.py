@@ -4,11 +4,13 @@ import signal
 from uuid import uuid4
 
 import pytest
+from psycopg.types.json import Json
 
 from django_dhara.encoding import payload
 from django_dhara.encoding.calls import encode_call
 from django_dhara.models import Task as Row
 from django_dhara.worker import registration
+from tests.app.listed_commands import rehearse
 from tests.app.typed import echo, untyped
 from tests.support.processes import until
 from tests.upgrades import versions
@@ -127,6 +129,21 @@ def test_the_previous_version_leaves_mail_in_the_queue(crews, database, make_tab
     until(lambda: "there is no module 'django_dhara.mail'" in old.log)
     assert old.stop() == 0
     assert database.rows("SELECT state, failures FROM dhara_task WHERE id = %s", id_) == [("PENDING", 0)]
+
+
+def test_the_previous_version_preserves_keep_and_erase_and_leaves_commands(crews, database, make_tables):
+    """`tell` saves a checkpoint and fails once, so the old worker writes the row several times."""
+    make_tables("present")
+    metadata = {"mine": 1, "dhara.options": {"keep": 3600, "erase": True}}
+    id_ = database.add("tell", "secret", metadata=Json(metadata), max_attempts=2)
+    command = database.add("count", function=rehearse.module_path, max_attempts=1)
+    old = crews["previous"].start(DHARA_BACKOFF_BASE_SECONDS=0.1)
+    until(lambda: database.states(id_) == ["COMPLETED"] and rehearse.module_path in old.log)
+    assert old.stop() == 0
+    assert database.task(id_)["metadata"] == metadata
+    assert (database.states(command), database.history(command)) == (["PENDING"], [])
+    assert crews["present"].run("dhara_prune", "--completed-days=0").ends(30) == 0
+    assert database.task(id_)["payload"] == {"args": [], "kwargs": {}}
 
 
 def test_a_task_that_receives_a_typed_result_is_protected_in_the_same_way(db):
