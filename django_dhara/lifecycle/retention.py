@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from math import inf
 from typing import Any, NamedTuple
 
-from django_dhara.database.link_sql import IS_NEEDED
+from django_dhara.database.link_sql import IS_NEEDED, OPEN, has_link
 from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute
 from django_dhara.encoding import rare_options
@@ -30,6 +30,9 @@ UNINDEXED_SECONDS = 120.0
 
 #: SQL condition: the task has no `keep` option, or its `keep` period has ended.
 IS_PAST_KEEP = f"({KEEP_SECONDS} IS NULL OR {KEPT_UNTIL} < timezone('UTC', statement_timestamp()))"
+#: SQL condition: the task has no unfinished subtasks. `wait()` waits for them before it reads the task's result, and
+#: `IS_NEEDED` considers them only if another task waits too.
+_PARTS_HAVE_ENDED = f"NOT {has_link('dhara_task.id', 'PART', OPEN)}"
 
 
 class Section(NamedTuple):
@@ -94,7 +97,7 @@ def has_tasks(execute: Execute, section: Section) -> bool:
 
 def count_unneeded(execute: Execute, section: Section) -> int:
     """Count the tasks that `prune_batch` or `erase_batch` would change without a limit."""
-    unneeded_condition = f"NOT {IS_NEEDED}" if supports_held_tasks(execute) else "true"
+    unneeded_condition = f"{_PARTS_HAVE_ENDED} AND NOT {IS_NEEDED}" if supports_held_tasks(execute) else "true"
     statement = f"SELECT count(*) FROM dhara_task WHERE {section.condition} AND {unneeded_condition}"
     return int(execute(statement, section.parameters)[0][0])
 
@@ -115,7 +118,8 @@ def prune_batch(execute: Execute, section: Section, *, limit: int, since: float 
         since: the previous batch's `last_ended`, which is the time at which its last task's `keep` period ended.
     """
     has_links = supports_held_tasks(execute)
-    lock_query = _lock_sql(section, f"NOT {IS_PINNED} AND {IS_REMOVABLE}" if has_links else "true")
+    is_removable = f"NOT {IS_PINNED} AND {_PARTS_HAVE_ENDED} AND {IS_REMOVABLE}" if has_links else "true"
+    lock_query = _lock_sql(section, is_removable)
     return remove(
         execute, "prune", lock_query, {**section.parameters, "limit": limit, "since": since}, has_links=has_links
     )
@@ -154,7 +158,7 @@ def erase_batch(execute: Execute, section: Section, *, limit: int, since: float 
     """
     if not (has_tasks(execute, section) and supports_held_tasks(execute)):
         return 0, None
-    lock_query = _lock_sql(section, f"NOT {IS_PINNED} AND NOT {IS_NEEDED}")
+    lock_query = _lock_sql(section, f"NOT {IS_PINNED} AND {_PARTS_HAVE_ENDED} AND NOT {IS_NEEDED}")
     lock_parameters, expiry_times = lock(
         execute, "erase", lock_query, {**section.parameters, "limit": limit, "since": since}
     )

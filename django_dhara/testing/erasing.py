@@ -6,14 +6,15 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from django_dhara.encoding import payload, rare_options
-from django_dhara.states import ERASED, Completed, State
+from django_dhara.states import ERASED, FINAL, Completed, State
+from django_dhara.testing import graph
 
 if TYPE_CHECKING:
     from django_dhara.testing.memory import Entry
 
 
 def erase_unneeded(entries: list[Entry]) -> None:
-    """Erase the COMPLETED tasks that have `erase`, except those whose result an unfinished task will receive."""
+    """Erase the COMPLETED tasks that have `erase`, unless an unfinished task or `wait()` may still need them."""
     erasable_entries = [
         entry
         for entry in entries
@@ -24,8 +25,13 @@ def erase_unneeded(entries: list[Entry]) -> None:
     unfinished = [entry for entry in entries if entry.state is not State.COMPLETED]
     needed_ids = {id_ for entry in unfinished for id_ in (*entry.inputs, payload.followed(entry.claim.payload))}
     for entry in erasable_entries:
-        if entry.is_followed and str(entry.id) not in needed_ids:
+        if entry.is_followed and str(entry.id) not in needed_ids and _parts_have_ended(entry):
             _erase(entry)
+
+
+def _parts_have_ended(entry: Entry) -> bool:
+    part = graph.find_incomplete_part(entry)
+    return part is None or part.state in FINAL
 
 
 def _erase(entry: Entry) -> None:

@@ -11,10 +11,11 @@ from django.db import connection, transaction
 from django.db.models import F
 from django.urls import reverse
 
-from django_dhara import Discard, Unique, cancel, revive, task
+from django_dhara import Discard, Unique, cancel, revive, run_now, task
 from django_dhara.compat import InvalidTask, task_backends
 from django_dhara.errors import ResultErased
 from django_dhara.lifecycle import prune_cursor, retention
+from django_dhara.lifecycle.change import copy_all
 from django_dhara.models import Attempt, PruneCursor, Task, UniqueStart
 from django_dhara.states import FINAL, State
 from django_dhara.tasks import registry
@@ -59,6 +60,12 @@ def log_in(context, word: str, user: UUID) -> UUID:
     if context.attempt == 1:
         raise ValueError(word)
     return user
+
+
+@task(takes_context=True)
+def split(context, depth):
+    context.add(split.bind(depth - 1) if depth else use.bind(1))
+    return "split"
 
 
 @pytest.fixture(params=BACKENDS)
@@ -122,6 +129,34 @@ def test_an_invalid_keep_in_a_row_counts_as_missing(keep):
     prune()
     assert Task.objects.get() == young
     assert loaded(young).task.keep is None
+
+
+@pytest.mark.parametrize(
+    "metadata",
+    [
+        "keep",
+        ["dhara.options"],
+        {"dhara.options": "erase"},
+        {"dhara.options": ["keep", "erase"]},
+        {"dhara.options": {"keep": [1], "erase": "true"}},
+    ],
+)
+def test_the_index_accepts_the_metadata_of_other_programs(metadata):
+    young, _old = (a_task(State.COMPLETED, finished_at=ago(days * DAY), metadata=metadata, result=1) for days in (1, 8))
+    prune()
+    assert Task.objects.values_list("id", "result").get() == (young.id, 1)
+
+
+def test_the_options_survive_every_change_of_a_task():
+    unique = use.using(keep=DAY, erase=True, unique=Unique(replace=True), run_after=timedelta(hours=1))
+    unique.enqueue(1)
+    result = unique.enqueue(1)
+    run_now(result)
+    run_now(result)  # the task is due by now, so this call sets a flag in the metadata
+    cancel(result)
+    copy_all(here, {UUID(result.id): uuid4()})
+    revive(result)
+    assert [(ran.erased, ran.task.keep) for ran in run_all()] == [(True, DAY)] * 2
 
 
 def test_a_short_keep_waits_until_the_result_has_been_used():
@@ -253,6 +288,25 @@ def test_erasing_waits_for_the_task_that_gets_the_result(any_backend):
     assert not run_one().erased
     assert run_one().return_value == f"used {SECRET}"
     assert loaded(result).erased
+
+
+def test_erasing_waits_for_the_parts_because_wait_does(any_backend):
+    step = split.using(erase=True).enqueue(1)
+    for _ in range(2):
+        run_one()
+        assert loaded(step).return_value == "split"
+    run_one()
+    assert loaded(step).erased
+
+
+def test_a_short_keep_waits_for_the_parts_because_wait_does():
+    split.using(keep=0).enqueue(1)
+    for _ in range(2):
+        run_one()
+        assert "COMPLETED: 0 would be" in prune("--dry-run")
+        assert "COMPLETED: 0 deleted" in prune()
+    run_one()
+    assert "COMPLETED: 1 deleted" in prune()
 
 
 @pytest.mark.parametrize("backend", [*BACKENDS, "django_dhara.testing.InlineBackend"])
