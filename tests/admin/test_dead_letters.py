@@ -224,7 +224,7 @@ def test_a_page_that_takes_too_long_is_stopped_and_says_so(client, monkeypatch):
             cursor.execute("SELECT pg_sleep(5)")
 
     monkeypatch.setattr(grouping, "load_groups", slow)
-    assert "was canceled" in messages(client.get(DEAD, follow=True))[0]
+    assert "timed out" in messages(client.get(DEAD, follow=True))[0]
 
 
 # What is done to a whole group

@@ -376,7 +376,7 @@ def test_a_list_that_takes_too_long_is_stopped_and_says_so(client, monkeypatch):
     response = client.get(LIST, {"q": "slow"})
     assert response.url == LIST
     monkeypatch.undo()
-    assert "was canceled" in messages(client.get(LIST))[0]
+    assert "timed out" in messages(client.get(LIST))[0]
 
 
 # What is done to a selection

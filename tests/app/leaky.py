@@ -113,7 +113,7 @@ async def aclean_up(folder):
     await amark("cleaned up")
 
 
-@task(soft_timeout=0.2, max_attempts=1)
+@task(soft_timeout=1, max_attempts=1)  # the connection has to be open by then, even on a busy machine
 def query_with_psycopg():
     with psycopg.connect(**connection.get_connection_params(), autocommit=True) as own:
         try:

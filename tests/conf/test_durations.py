@@ -75,6 +75,8 @@ SECONDS_OF = {
     "task.timeout": lambda value: task(timeout=value)(work).timeout,
     "task.soft_timeout": lambda value: task(soft_timeout=value)(work).soft_timeout,
     "task.backoff": lambda value: task(backoff=value)(work).backoff(*FAILURE),
+    "task.keep": lambda value: task(keep=value)(work).keep,
+    "Task.using.keep": lambda value: add.using(keep=value).keep,
     "Task.using.timeout": lambda value: add.using(timeout=value).timeout,
     "Task.using.soft_timeout": lambda value: add.using(soft_timeout=value).soft_timeout,
     "Task.using.run_after": lambda value: add.using(run_after=value).delay.total_seconds(),
@@ -113,10 +115,11 @@ ELSEWHERE = {
     *("AnyLimit.throttle.seconds", "Context.throttle.seconds", "Context.athrottle.seconds", "assert_throttles.seconds"),
     *("replay.since", "replay.patience"),
 }
-#: Parameters that are not durations: numbers in a named unit, callables, and a method that only `wait()` calls.
+#: Parameters that are not durations: numbers in a named unit, callables, and methods that only Dhara itself calls.
 NOT_DURATIONS = {
     *("every.days", "every.hours", "every.minutes", "every.seconds"),
     *("full_jitter.random", "delay_from.backoff", "delay_from.default", "MemoryBackend.watch.seconds"),
+    "MemoryBackend.keep_throttle.seconds",
 }
 
 
@@ -204,7 +207,7 @@ def test_a_schedule_may_be_a_plain_line_or_an_interval():
     ("given", "told"),
     [
         ("nightly", "work: 'nightly' is not a cron line"),
-        (["0 3 * * *", "0 4 * * *"], "give each a different name"),
+        (["0 3 * * *", "0 4 * * *"], "give each one a different name"),
         ({"hour": 3}, "or be a cron line or an interval, not {'hour': 3}"),
         (True, "not True"),
     ],

@@ -298,6 +298,7 @@ NO_ORIGINS = (
     "contrib/",
     "flows/link_tasks",
     "mail/backend",
+    "testing/context",
     "tasks/rows",
     "tasks/celery_hints",
     "tasks/after",

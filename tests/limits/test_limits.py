@@ -431,7 +431,7 @@ def plain(a): ...
         (lambda: limits.pause(sync, key=7), "Pass a limit"),
         (lambda: limits.pause(sync, until="5"), "until must be"),
         (lambda: on(add, "dead")(sync), "cannot use the `per` option"),
-        (lambda: sync.enqueue(add.enqueue(1)), "cannot be the result of another task"),
+        (lambda: sync.enqueue(add.enqueue(1)), "cannot use another task's result"),
     ],
 )
 def test_invalid_limit_arguments_raise_helpful_errors(mistake, words):

@@ -66,7 +66,7 @@ def test_a_pickle_is_loaded_only_with_the_signature_of_the_project(capsys, setti
     [
         (ORMQ, {"payload": signed(), "lock": FIRST}, "A cluster is running it"),
         (ORMQ, {"payload": signed(chain=[("next",)])}, "part of a chain"),
-        (ORMQ, {"payload": signed(args=(FIRST,))}, "datetime"),
+        (ORMQ, {"payload": signed(args=(1j,))}, "complex"),
         (ORMQ, {"payload": signed(dumps=lambda _: b"?")}, "cannot be unpickled"),
         (SCHEDULES, {"args": "len('a')"}, "not Python literals"),
         (SCHEDULES, {"kwargs": "to=len('a')"}, "not Python literals"),

@@ -48,7 +48,7 @@ def test_a_canceled_run_completes_if_it_returns_and_is_canceled_otherwise(crew, 
     assert worker.stop() == 0
     counted = database.rows("SELECT sum(completed), sum(failed), sum(canceled) FROM dhara_minute")
     assert counted == [(1, 0, len(HOWS) - 1)], "a cancel is no failure of the function"
-    worker.says("runs, 0 failed")
+    worker.says("run(s), 0 failed")
 
 
 @pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["threads", "processes"])

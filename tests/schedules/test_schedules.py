@@ -379,7 +379,7 @@ def test_arguments_that_are_not_json_are_refused_when_the_schedule_is_declared()
 
 
 def test_several_schedules_of_a_function_need_names():
-    with pytest.raises(InvalidTask, match="give each a different name"):
+    with pytest.raises(InvalidTask, match="give each one a different name"):
         task(schedule=[every(hours=1, args=[1]), every(hours=2, args=[1])])(add.func)
     with pytest.raises(ArgumentsError):
         task(schedule=every(hours=1))(add.func)

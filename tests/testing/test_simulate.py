@@ -284,7 +284,8 @@ def push_contact(context, contact_id):
         raise Snooze(0)
 
 
-exec(examples("retries.md", "Long functions")[0])  # defines `reindex`
+# This defines `reindex`. The doctor's tests would report its long timeout, because they see every registered task.
+exec(re.sub(r"timeout=(timedelta\(.*?\)|[\d_ *]+)", "timeout=20", examples("retries.md", "Long functions")[0]))
 
 
 @only("real", "Manual")

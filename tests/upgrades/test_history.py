@@ -56,7 +56,7 @@ def test_a_changed_migration_is_refused_until_a_person_accepts_it(planted, datab
     assert line.startswith("CommandError: garden.0002_size has changed since it was applied. ")
     assert REFUSED in line
     assert "name" not in columns(database)
-    assert "garden.0002_size was changed" in planted.run("--plan", code=1)
+    assert "garden.0002_size has changed" in planted.run("--plan", code=1)
     assert "Applying garden.0003_name... OK" in planted.run("--accept", "garden.0002_size")
     assert "No migrations to apply." in planted.run()
     assert database.rows("SELECT name FROM dhara_migration WHERE accepted_at IS NOT NULL") == [("0002_size",)]
@@ -156,7 +156,7 @@ def test_a_squash_is_understood_at_each_of_its_steps(planted, database):
     assert "No migrations to apply." in planted.run()
     # Changes to the squashed migration are detected like any others.
     planted.change("0001_squashed_0002", "size int", "size bigint")
-    assert "garden.0001_squashed_0002 was changed" in planted.run(code=1)
+    assert "garden.0001_squashed_0002 has changed" in planted.run(code=1)
 
 
 def test_a_squash_on_an_empty_database_is_understood(garden, database):

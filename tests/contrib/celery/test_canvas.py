@@ -126,12 +126,12 @@ def test_a_unique_task_can_retry_with_other_arguments(app):
 
 
 def test_reading_a_result_that_could_not_be_stored_raises(app, echo, either_backend):
-    odd = app.task(name="odd")(lambda: {1, 2})
+    odd = app.task(name="odd")(lambda: 1j)
     taker, ignorer = (odd.s() | echo.s()).delay(), (odd.s() | echo.si(7)).delay()
     run_all()
     assert (taker.parent.state, taker.state, ignorer.get()) == ("SUCCESS", "FAILURE", 7)
     for read in (taker.parent.get, lambda: taker.parent.result, taker.get):
-        with pytest.raises(Exception, match=r"could not be stored.*set"):
+        with pytest.raises(Exception, match=r"could not be stored.*complex"):
             read()
 
 
