@@ -1,7 +1,7 @@
 """Reads JSON columns as text for display, leaving out type information and the private part of a payload.
 
-Type information is of no use to a reader, and can contain dictionary keys that `REDACT` would hide. It is removed in
-SQL, so that the text can be truncated and does not have to be parsed in Python.
+The type information is not useful to display, and it can contain dictionary keys that `REDACT` is supposed to hide. It
+is removed in SQL, so that Python does not have to parse the JSON and the text can safely be truncated.
 """
 
 from __future__ import annotations
@@ -26,6 +26,6 @@ _WITHOUT_NOTES = {
 
 
 def displayed_text(column: str) -> Cast:
-    """Return an expression for the text of a JSON column of a task, a schedule or an event."""
+    """Return a query expression that selects a JSON column of a task, schedule or event as text for display."""
     template = _WITHOUT_NOTES.get(column)
     return Cast(Func(column, template=template) if template else column, TextField())

@@ -1,7 +1,8 @@
 """Authorization for `/readyz` and `/metrics`. Access is denied by default.
 
-Probes and scrapers have no session, and a probe must get a response even while the database is down. So in addition to
-API tokens and user permissions, a secret or a list of networks in the settings can grant access.
+Health probes and metrics scrapers have no session, and probes must get a response even while the database is down. For
+that reason, access can be granted not only by an API token or a user permission, but also by a secret or a list of
+networks in the settings.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ def deny_unauthorized(request: HttpRequest, *, whole: bool = False) -> HttpRespo
 
 
 def _find_read_token(secret: tokens.Secret) -> Token | None:
-    """Return the API token for this secret, if it has the `read` scope."""
+    """Return the API token that matches `secret`, or None if there is no such token with the `read` scope."""
     try:
         token = tokens.find(secret)
     except Error:  # tokens cannot be looked up while the database is down
@@ -84,7 +85,7 @@ def unauthenticated_response() -> HttpResponse:
 
 
 def _limited_token_response() -> HttpResponse:
-    """Return the 403 response for a token that is limited to some queues."""
+    """Return the 403 response that is sent when the token is valid for only some queues."""
     detail = (
         "This token is limited to some queues, but this page covers all queues. Send a token for all queues, or "
         "DHARA['OBSERVE_TOKEN']."

@@ -1,6 +1,7 @@
 """Describes why a task is waiting or was canceled, in a form that is safe to show in the admin and the API.
 
-A limit's key and the message of a `Cancel` exception may contain task arguments, so both are hidden if redaction is on.
+Limit keys and the messages of `Cancel` exceptions may contain task arguments, so both are hidden if redaction is
+enabled.
 """
 
 from __future__ import annotations
@@ -19,12 +20,15 @@ from django_dhara.states import EXPIRED, REPLACED, State
 
 #: The placeholder for text that must not be shown.
 HIDDEN = "…"
-#: The time limit, in seconds, for finding out what a task is waiting for.
+#: The timeout, in seconds, for the queries that determine what a task is waiting for.
 TIMEOUT_SECONDS = 1.5
 
 
 def fetch_tasks(tasks: TaskQuerySet, *deferred: str) -> list[Any]:
-    """Read tasks with all columns except `deferred`. Columns that an older schema lacks are set to None."""
+    """Load the tasks with all columns except `deferred`.
+
+    If the database has not been fully migrated yet, the fields for the missing columns are set to None.
+    """
     if supports_held_tasks(sql.on(tasks.db)):
         return list(tasks.defer(None).defer(*deferred))
     rows = list(tasks.defer(*deferred))
@@ -43,7 +47,8 @@ def waits_for(alias: str, task: Task) -> str | None:
     except sql.TooSlow:
         return None
     if text and redaction.is_redacting():
-        # Read the task's limit keys (the `line` column) again, because a worker may have added some in the meantime.
+        # Reload the task's limit keys (the `line` column), because a worker may have added keys since the task was
+        # loaded, and those must be hidden too.
         line = Task.objects.using(alias).filter(id=task.id).values_list("line", flat=True).first()
         for _, value in map(split_key, split_line((task.line or "") + (line or ""))):
             text = text.replace(isolate_name(value), HIDDEN)
@@ -51,12 +56,12 @@ def waits_for(alias: str, task: Task) -> str | None:
 
 
 def limit_keys(task: Task) -> list[tuple[str, str]]:
-    """Return a (name, key) pair for each limit of a task. The key is empty if the limit has no `per`."""
+    """Return a (name, key) pair for each of the task's limits. The key is empty if the limit has no `per` option."""
     pairs = map(split_key, split_line(task.line or ""))
     return [(name, HIDDEN if value and redaction.is_redacting() else value) for name, value in pairs]
 
 
 def visible_reason(task: Task) -> str | None:
-    """Return the task's `reason`, or `HIDDEN` if redaction is on and the task canceled itself."""
+    """Return the task's `reason`, or `HIDDEN` if redaction is enabled and the task function raised `Cancel`."""
     is_from_function = task.state == State.CANCELED and task.reason not in (None, EXPIRED, REPLACED) and not task.awaits
     return HIDDEN if is_from_function and redaction.is_redacting() else task.reason

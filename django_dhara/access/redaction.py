@@ -1,8 +1,8 @@
 """Redacts task arguments with the function that is configured in `DHARA["REDACT"]`.
 
-All code that shows arguments uses this module. If the function cannot be imported, raises an exception or does not
-return a dict, the arguments are hidden and the reason is logged. They are also hidden if the `DHARA` setting has an
-error that could be a misspelled `REDACT`.
+All code that displays arguments uses this module. If the function cannot be imported, raises an exception or does not
+return a dict, the arguments are hidden and the reason is logged. The arguments are also hidden if the `DHARA` setting
+is invalid in a way that suggests a typo in `REDACT`.
 """
 
 from __future__ import annotations
@@ -25,14 +25,15 @@ class DisplayedArguments(NamedTuple):
     text: str
     #: True if the arguments were passed through `REDACT`, so they may differ from those that the task receives.
     is_redacted: bool = False
-    #: True if the `REDACT` function failed, so nothing may be shown.
+    #: True if the `REDACT` function failed, in which case the arguments must not be shown at all.
     is_hidden: bool = False
 
 
 def is_redacting() -> bool:
-    """Return whether redaction is on. It is also on if `DHARA` has an error that could be a misspelled `REDACT`.
+    """Return whether redaction is enabled.
 
-    While it is on, searches by argument must be rejected, because their results would reveal redacted values.
+    To be safe, redaction also counts as enabled if the `DHARA` setting may contain a misspelled `REDACT`. Callers must
+    reject searches by argument while redaction is enabled, because the results would reveal redacted values.
     """
     return bool(project.read_with_fallbacks().redact) or _is_misspelled()
 
@@ -70,7 +71,8 @@ def redact_event_arguments(subscribers: Iterable[str], text: str) -> DisplayedAr
 
 
 def _apply_redaction(function: str, text: str) -> Any:
-    # The arguments of Celery's built-in tasks contain other tasks' calls, which `REDACT` would not recognize.
+    # The arguments of Celery's built-in tasks contain nested calls to other tasks. `REDACT` would not recognize the
+    # arguments of those calls, so hide everything.
     if function in celery_hints.BUILT_IN_TASKS:
         return {"args": ["…"], "kwargs": {}}
     arguments = json.loads(text)
@@ -82,7 +84,9 @@ def _apply_redaction(function: str, text: str) -> Any:
 
 
 def _function_names(function: str) -> list[str]:
-    """Return all names of a function. After a rename, the stored name may differ from the one `REDACT` expects.
+    """Return the current and former names of a task function.
+
+    If the function was renamed, the name stored on a task may differ from the name that `REDACT` checks for.
 
     Raises:
         ImportError: the function is not registered, and a `tasks` module that might define it failed to import.

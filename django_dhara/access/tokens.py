@@ -24,8 +24,8 @@ from django_dhara.models import Token
 from django_dhara.tasks import backends
 from django_dhara.tasks.options import check_queue
 
-#: "read" allows viewing tasks, queues, workers and counts. "enqueue" allows adding tasks. "operate" allows canceling,
-#: retrying, pausing and resuming.
+#: The "read" scope allows viewing tasks, queues, workers and counts. The "enqueue" scope allows adding tasks. The
+#: "operate" scope allows canceling, retrying, pausing and resuming.
 SCOPES = ("read", "enqueue", "operate")
 #: A fixed prefix allows secret scanners to recognize a leaked token.
 PREFIX = "dht_"
@@ -38,7 +38,7 @@ MAX_NAME_LENGTH = 100
 
 
 def alias() -> str:
-    """Return the alias of the database that stores the tokens. This is the first Dhara backend's database."""
+    """Return the alias of the database that stores the tokens, which is the database of the first Dhara backend."""
     return backends.database_aliases()[0]
 
 
@@ -84,7 +84,8 @@ def create(
 class Secret:
     """The credentials sent with a request.
 
-    `repr()` hides the text, because Django's error emails and Sentry both include the local variables of a traceback.
+    The value is left out of `repr()`, so that it does not leak into Django's error emails or Sentry reports, which
+    include local variables.
     """
 
     __slots__ = ("_text",)
@@ -115,7 +116,10 @@ def get_bearer_secret(request: HttpRequest) -> Secret | None:
 
 
 def find(secret: Secret) -> Token | None:
-    """Return the token for a secret, or None if it is unknown, revoked or expired (in database time)."""
+    """Return the token that matches a secret, or None if the token is unknown, revoked or expired.
+
+    Expiry is checked against the database's clock.
+    """
     if not secret.is_token:
         return None
     rows = Token.objects.using(alias()).filter(digest=secret.digest(), revoked_at__isnull=True)

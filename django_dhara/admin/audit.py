@@ -18,7 +18,7 @@ from django.utils.translation import gettext as _
 from django_dhara.admin.databases import time_limit
 from django_dhara.admin.text import age_html, format_name, visible
 
-#: The maximum number of log entries to load for an object, and the timeout for loading them.
+#: The maximum number of log entries to load for an object, and the timeout for that query.
 MAX_ENTRIES, TIMEOUT_SECONDS = 20, 0.5
 
 
@@ -42,7 +42,7 @@ def log_change(user: Any, model: type[Model], key: str, shown: str, message: str
 
 
 def get_log_entries(model: type[Model], key: str, most: int = MAX_ENTRIES) -> Sequence[LogEntry]:
-    """Return an object's admin log entries, newest first. The `most` argument limits how many are returned.
+    """Return an object's admin log entries, newest first. `most` is the maximum number of entries to return.
 
     Raises:
         TooSlow: the query timed out. This can happen because bulk changes write one entry per task, and

@@ -37,7 +37,7 @@ def selected_alias(request: HttpRequest) -> str:
 
 
 def unsupported(request: HttpRequest) -> dict[str, str] | None:
-    """Return the selected database's alias and vendor name if it is unsupported, or None if it is PostgreSQL."""
+    """Return the alias and vendor name of the selected database if it is not PostgreSQL. Otherwise, return None."""
     connection = connections[selected_alias(request)]
     return (
         None if connection.vendor == "postgresql" else {"alias": connection.alias, "product": connection.display_name}

@@ -1,7 +1,7 @@
 """Adds the overview and dead letters to the admin's index page and sidebar.
 
-Django only lists models there, so each entry is a placeholder model without a table. These models are in a separate app
-registry, so Django creates no migrations, permissions or content types for them.
+Django lists only models there, so each entry is a placeholder model without a table. The placeholders are in a separate
+app registry, so Django creates no migrations, permissions or content types for them.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class EntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
 
 class OverviewAdmin(EntryAdmin):
-    """Redirects to Django's index page for the app, whose template is overridden to show the overview."""
+    """Redirects to the admin's index page for this app. That page's template is overridden to show the overview."""
 
     def get_urls(self) -> list[Any]:
         return [path("", self.admin_site.admin_view(self.overview_view), name="dhara_overview_changelist")]

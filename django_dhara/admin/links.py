@@ -24,10 +24,7 @@ def admin_url(site: str | None, view: str, *arguments: Any) -> str:
 
 
 def link_or_text(address: str, shown: SafeString | str) -> SafeString | str:
-    """Return an HTML link, or plain text if there is no URL.
-
-    `address` is the URL, and `shown` is the text of the link.
-    """
+    """Return a link to the URL `address` with the text `shown`. If there is no URL, return just the text."""
     return format_html('<a href="{}">{}</a>', address, shown) if address else shown
 
 

@@ -16,7 +16,7 @@ from django.utils.translation import gettext_lazy
 
 from django_dhara.admin import databases
 
-#: The maximum number of rows that a list page counts and paginates.
+#: The maximum number of rows that a list page counts. Rows beyond this limit are not shown on any page.
 MAX_ROWS = 10_000
 
 
@@ -65,7 +65,7 @@ class DatabaseFilter(Filter):
 
 
 class BoundedChangeList(ChangeList):
-    """A change list that users cannot sort, so that its ordering can always use an index."""
+    """A change list with a fixed ordering. Users cannot re-sort it, so the query can always use an index."""
 
     def __init__(self, request: HttpRequest, *args: Any) -> None:
         self.request = request

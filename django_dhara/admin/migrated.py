@@ -20,7 +20,7 @@ def has_tables(alias: str) -> bool:
 
 
 def needs_tables(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
-    """Decorate a view so that it asks the user to run `migrate` if the selected database lacks the tables."""
+    """Decorate a view so that it asks the user to run `migrate` if the schedule and event tables are missing."""
 
     @wraps(view)
     def wrapper(self: ReadOnlyAdmin, request: HttpRequest, *args: Any, **options: Any) -> HttpResponse:

@@ -1,4 +1,4 @@
-"""The base class for all admin pages in this package. None of them saves objects through Django's change form."""
+"""The base class for all admin pages in this package. These pages never save objects through Django's change form."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     show_full_result_count = False
     show_facets = admin.ShowFacets.NEVER
     sortable_by = ()
-    #: The singular and plural verbose names. They are set here because changing them in the model's `Meta` would
-    #: require a migration.
+    #: The model's singular and plural verbose names. They are set here because changing them in the model's `Meta`
+    #: would require a migration.
     names: ClassVar[tuple[Any, Any]]
     #: The fields in which `escape_object()` escapes invisible characters.
     escaped_fields: ClassVar[tuple[str, ...]] = ()
@@ -143,7 +143,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return HttpResponseRedirect(self.changelist_url)
 
     def handle_non_post(self, request: HttpRequest, page: str) -> HttpResponse:
-        """Respond to a request that used another method on a POST-only URL.
+        """Respond to a non-POST request for a URL that only accepts POST.
 
         Args:
             page: the URL of the page with the button. GET requests are redirected there, because they happen when

@@ -93,7 +93,7 @@ def colored_label(kind: str, sign: str, label: str) -> SafeString:
 
 
 def format_name(text: object, length: int | None = None) -> SafeString:
-    """Return a user-supplied name as HTML. `<bdi>` stops right-to-left text from reordering the text around it.
+    """Return a user-supplied name as HTML, wrapped in `<bdi>` so that right-to-left text cannot reorder nearby text.
 
     Args:
         length: the maximum number of characters to show. A longer name appears in full in the tooltip.
@@ -138,8 +138,8 @@ _MAX_INDENT = 20
 def indent_json(json: str, limit: int) -> str:
     """Pretty-print JSON text, and truncate it after about `limit` characters.
 
-    The text is not parsed, only indented according to its brackets. This also works if it is incomplete, is deeply
-    nested, or contains numbers that are too long for Python.
+    The text is not parsed, only indented according to its brackets. As a result, this also works for JSON that is
+    incomplete, is deeply nested, or contains numbers that are too long for Python.
     """
     parts: list[str] = []
     depth = size = 0

@@ -24,7 +24,7 @@ from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.text import colored_label, format_name, relative_time_html, visible
 from django_dhara.models import Token
 
-#: The permissions that a user needs in order to grant each scope to a token.
+#: Maps each scope to the permissions that a user must have to create a token with that scope.
 _SCOPE_PERMISSIONS = {
     "read": ("view_task", "view_queue", "view_worker", "view_schedule", "view_event", "view_limit"),
     "enqueue": ("add_task", "add_schedule", "change_schedule", "add_event"),
@@ -187,7 +187,7 @@ class TokenAdmin(ReadOnlyAdmin):
 
 
 def _with_caption(caption: str, value: SafeString | str) -> SafeString:
-    """Prefix a value with its column title, which is shown only on narrow screens in place of the table header."""
+    """Prefix a value with its column title. The prefix appears only on narrow screens, which hide the table header."""
     return format_html('<span class="dhara-caption">{}</span> {}', caption, value)
 
 

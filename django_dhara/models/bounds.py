@@ -12,16 +12,16 @@ from django.db.models.lookups import GreaterThanOrEqual, LessThanOrEqual
 #: The range of priorities, as in Django's tasks API (django.tasks.base). Tasks with a higher priority run first.
 MIN_PRIORITY, MAX_PRIORITY = -100, 100
 
-#: The range of timestamps that Python's `datetime` can represent. Without this bound, a row with
-#: `run_at = '-infinity'` would fail to load, and would be claimed again and again along with the rest of its batch.
+#: The range of timestamps that can safely be loaded as a Python `datetime`. Without these bounds, a row with
+#: `run_at = '-infinity'` would fail to load, and workers would keep claiming it and the rest of its batch.
 READABLE = datetime(2, 1, 1, tzinfo=UTC), datetime(9999, 1, 1, tzinfo=UTC)
-#: The upper bounds for counters and lease numbers. They leave headroom, because incrementing a value that is already at
-#: its column type's maximum would overflow and fail the whole claim.
+#: The upper bounds for counters and lease numbers. The bounds are well below the maximums of the column types, because
+#: an overflow while incrementing one row would make the whole claim query fail.
 MAX_COUNT, MAX_LEASE = 10**9, 10**18
 
 
 def readable(name: str, *times: str) -> models.CheckConstraint:
-    """Return a constraint that rejects timestamps outside Python's range, which would make the row fail to load."""
+    """Return a constraint that rejects timestamps outside Python's range. A row with such a value cannot be loaded."""
     return models.CheckConstraint(name=name, condition=Q(**{f"{column}__range": READABLE for column in times}))
 
 

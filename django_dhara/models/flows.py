@@ -8,7 +8,7 @@ from django_dhara.models.bounds import readable
 
 
 class Link(models.Model):
-    """A dependency between two tasks: one (the owner) waits for the other (the upstream).
+    """A dependency between two tasks: the owner task waits for the upstream task.
 
     Either side may also be a set of tasks. A set has no row of its own, and exists only as an id in this table.
     """
@@ -19,9 +19,9 @@ class Link(models.Model):
         WATCH = "WATCH", "A process is waiting for the upstream task's result"
 
     class Status(models.IntegerChoices):
-        """The combined outcome of the upstream task and the tasks that are linked to it with `Kind.PART`.
+        """The combined outcome of the upstream task and any tasks that are linked to it with `Kind.PART`.
 
-        Only COMPLETED is final. The other values may be out of date.
+        Only COMPLETED is final. A link with any other status may not reflect the current state of those tasks.
         """
 
         OPEN = 0
@@ -43,7 +43,8 @@ class Link(models.Model):
     class Meta:
         db_table = "dhara_link"
         default_permissions = ()
-        # This index starts with `status`, so a query for all of an owner's links must list every status to use it.
+        # The first column of this index is `status`. To use the index, a query for all links of an owner must also
+        # filter on `status`, listing every possible value.
         indexes = (models.Index(name="dhara_link_owner", fields=("status", "owner_id", "upstream_id")),)
 
     def __str__(self) -> str:
@@ -51,7 +52,7 @@ class Link(models.Model):
 
 
 class Sweep(models.Model):
-    """Stores the progress of the periodic scan of `Link` rows, and when it is next due. The table has one row."""
+    """Stores the progress of the periodic scan of `Link` rows, and the time of the next scan. The table has one row."""
 
     id = models.SmallIntegerField(primary_key=True)
     place = models.JSONField(

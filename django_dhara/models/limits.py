@@ -1,7 +1,7 @@
 """Models for limits: the rules declared in code, operators' overrides, and the state of each limit key.
 
-Overrides and keys have separate tables. Operators write overrides in transactions that may be long, and workers only
-read them, so a worker never has to wait for a web request.
+Overrides and key state are stored in separate tables, so that a worker never has to wait for a lock held by a web
+request. Operators may write overrides in long transactions, but workers only read that table.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class OverrideQuerySet(models.QuerySet["Override"]):
 
 
 class Override(models.Model):
-    """A manual override that changes or pauses a limit or one of its keys, or pauses a function."""
+    """A manual override. It can change or pause a limit or a single limit key, or it can pause a function."""
 
     id = models.BigAutoField(primary_key=True)
     backend = models.CharField()
@@ -83,7 +83,10 @@ class Override(models.Model):
 
 
 class LimitKey(models.Model):
-    """The state of a recently used limit key. Its running tasks are counted in the task table, not stored here."""
+    """The state of a recently used limit key.
+
+    The number of running tasks for the key is not stored here. It is counted from the task table.
+    """
 
     pk = models.CompositePrimaryKey("key", "backend")
     key = models.CharField(

@@ -69,9 +69,10 @@ class Token(models.Model):
 
 
 class AppliedMigration(models.Model):
-    """A migration of any app that `dhara_migrate` has applied or found to be applied. Only that command reads it.
+    """Records that a migration (of any app) has been applied. Only the `dhara_migrate` command reads this table.
 
-    The table is read before migrations run, so future versions of the code must work with the current columns.
+    The command records both the migrations that it applies and those that were already applied. It reads the table
+    before running any migrations, so future versions of the code must keep working with the current columns.
     """
 
     id = models.BigAutoField(primary_key=True)

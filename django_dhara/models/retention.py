@@ -1,7 +1,7 @@
-"""The index expressions for finished tasks with the `keep` or `erase` option, and the model for the pruner's cursor.
+"""Index expressions for finished tasks that have the `keep` or `erase` option, and the model for the pruner's cursor.
 
-Both options are stored in the metadata. Other programs may write that column too, so the expressions accept any JSON.
-Statements must use the same expressions as the index.
+Both options are stored in the `metadata` column. Other programs may also write to that column, so the expressions must
+not fail on unexpected JSON. A query can use the index only if it uses exactly these expressions.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from django.db import models
 from django_dhara.models.bounds import readable
 
 _KEEP = "(metadata #> '{dhara.options,keep}')"
-#: SQL for a task's `keep` in seconds. It is NULL if the option is missing or invalid.
+#: SQL for a task's `keep` option, in seconds. The value is NULL if the option is missing or invalid.
 KEEP_SECONDS = f"(CASE WHEN {_KEEP} BETWEEN '0' AND '3153600000' THEN {_KEEP}::numeric(13, 3)::float8 END)"
-#: SQL condition: the task is finished and has the `keep` or `erase` option, so it is in the retention index.
+#: SQL for the condition of the retention index: the task is finished and has the `keep` or `erase` option.
 HAS_OWN_RETENTION = "(finished_at IS NOT NULL AND (metadata -> 'dhara.options') ?| '{keep,erase}')"
-#: SQL for the task's section of the retention index. It is 'erase' if the task still has to be erased. Otherwise it is
-#: 'keyed' if the task has an idempotency key, and 'keep' if it does not.
+#: SQL that assigns a task to a section of the retention index. The section is 'erase' if the task has yet to be erased.
+#: Otherwise, it is 'keyed' for a task with an idempotency key and 'keep' for a task without one.
 SECTION = (
     "(CASE WHEN state = 'COMPLETED' AND metadata #> '{dhara.options,erase}' = 'true' THEN 'erase' "
     f"WHEN {KEEP_SECONDS} IS NULL THEN NULL WHEN idempotency_key IS NULL THEN 'keep' ELSE 'keyed' END)"
@@ -29,8 +29,10 @@ KEPT_UNTIL = f"(timezone('UTC', finished_at) + coalesce({KEEP_SECONDS}, 0) * int
 
 
 class PostgresExpression(models.Func):
-    """A raw SQL index expression. On databases other than PostgreSQL, which a project may migrate if it uses a test
-    backend, a placeholder is used instead."""
+    """A raw SQL index expression for PostgreSQL.
+
+    Other databases get a placeholder expression, so that migrations still run in projects that use a test backend.
+    """
 
     def __init__(self, sql: str, output_field: models.Field[Any, Any] | None = None) -> None:
         super().__init__(output_field=output_field or models.CharField())
@@ -41,7 +43,10 @@ class PostgresExpression(models.Func):
 
 
 class PruneCursor(models.Model):
-    """Lets the pruner skip old tasks that have a long `keep`. See `lifecycle/prune_cursor.py`."""
+    """A saved position that lets the pruner skip old tasks with a long `keep` period.
+
+    See `lifecycle/prune_cursor.py`.
+    """
 
     id = models.BigAutoField(primary_key=True)
     backend = models.CharField()

@@ -33,8 +33,8 @@ class Schedule(models.Model):
     source = models.CharField(
         choices=Source.choices, help_text="Where the schedule was defined. This determines where it can be edited."
     )
-    #: This is a separate column rather than a new `Source` value, because the previous release could not display that
-    #: value.
+    #: This flag is a separate column rather than a new `Source` value, because the previous release would not be able
+    #: to display an unknown source.
     by_api = models.BooleanField(
         null=True, help_text="Whether a PROGRAM schedule was created through the HTTP API. Null if unknown."
     )
@@ -60,8 +60,8 @@ class Schedule(models.Model):
     created_at = models.DateTimeField(db_default=Now())
     changed_at = models.DateTimeField(db_default=Now())
     paused_at = models.DateTimeField(null=True)
-    #: For optimistic locking: a worker computes the next slot in Python, and saves it only if the revision is
-    #: unchanged.
+    #: Used for optimistic locking. A worker computes the next run time in Python, and saves the result only if the
+    #: revision has not changed in the meantime.
     revision = models.BigIntegerField(db_default=1)
     next_slot = models.DateTimeField(
         null=True, help_text="The next scheduled time, or null if the schedule will not run again."

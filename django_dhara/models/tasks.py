@@ -1,7 +1,8 @@
 """The models for tasks and their failed runs.
 
-The indexes follow two rules. No index contains `lease_until`, so that PostgreSQL can renew a lease without updating any
-index (a HOT update). `dhara_task_ready` starts with the columns that a claim filters by: backend, queue and priority.
+The indexes follow two rules. First, no index contains `lease_until`, so that PostgreSQL can renew a lease without
+updating any index (a HOT update). Second, `dhara_task_ready` starts with the columns that workers filter on when they
+claim tasks: backend, queue and priority.
 """
 
 from __future__ import annotations
@@ -48,7 +49,10 @@ class TaskQuerySet(models.QuerySet["Task"]):
         return self.pending().filter(run_at__gt=Now())
 
     def held(self) -> TaskQuerySet:
-        """Return all HELD tasks. No single index covers them, so use `awaiting()` and `in_line()` on large tables."""
+        """Return all HELD tasks.
+
+        No single index covers this query, so prefer `awaiting()` and `in_line()` on large tables.
+        """
         return self.filter(state=State.HELD)
 
     def awaiting(self) -> TaskQuerySet:
@@ -64,11 +68,11 @@ class TaskQuerySet(models.QuerySet["Task"]):
         return self.filter(line__isnull=False, awaits__isnull=True, finished_at__isnull=True)
 
     def suspects(self) -> TaskQuerySet:
-        """Return the tasks that were running when a worker died, and so may have caused the crash."""
+        """Return the tasks that were running on a worker when it died. Such a task may have caused the crash."""
         return self.filter(lost__gt=0)
 
     def trusted(self) -> TaskQuerySet:
-        """Return the tasks that were never interrupted by the death of a worker. See also `suspects()`."""
+        """Return the tasks that have never been interrupted by a worker dying. This is the opposite of `suspects()`."""
         return self.filter(lost=0)
 
     def running(self) -> TaskQuerySet:
@@ -100,7 +104,8 @@ _Manager = models.Manager.from_queryset(TaskQuerySet)
 
 
 class TaskManager(_Manager["Task"]):
-    if TYPE_CHECKING:  # the docs use this method, and pyright does not follow `from_queryset()`
+    if TYPE_CHECKING:
+        # The docs use this method, and pyright cannot infer the methods that `from_queryset()` adds.
 
         def cancelable(self) -> TaskQuerySet: ...
 
@@ -139,8 +144,8 @@ class Task(models.Model):
     parent_id = models.UUIDField(null=True, help_text="The id of the task that enqueued this task.")
     enqueued_at = models.DateTimeField(db_default=Now())
 
-    # Frequently updated columns come last, because PostgreSQL writes an updated row to the WAL from its first changed
-    # byte onward.
+    # Frequently updated columns come last to keep the WAL small. When a row is updated, PostgreSQL logs only the part
+    # from the first changed byte onward.
     run_at = models.DateTimeField(db_default=Now(), help_text="The earliest time at which the task may run.")
     failures = models.IntegerField(db_default=0, help_text="The number of runs that failed or timed out.")
     lost = models.IntegerField(db_default=0, help_text="The number of runs whose lease expired.")
@@ -193,8 +198,8 @@ class Task(models.Model):
             ("snooze_task", "Can put pending tasks off"),
         )
         constraints = (
-            # The first release ignores the `awaits` column. This constraint prevents its code from setting a task to
-            # PENDING while the task is still waiting for other tasks.
+            # Code from the first release ignores the `awaits` column. This constraint prevents that code from setting a
+            # task to PENDING while the task is still waiting for other tasks.
             models.CheckConstraint(
                 name="dhara_task_state",
                 condition=Q(state__in=(State.PENDING, State.RUNNING, State.COMPLETED, State.DEAD), awaits__isnull=True)
@@ -259,7 +264,8 @@ class Task(models.Model):
             models.Index(
                 name="dhara_task_finished", fields=("state", "finished_at"), condition=Q(finished_at__isnull=False)
             ),
-            # Covers every column that dead tasks are grouped by, so counting 50,000 of them is an index-only scan.
+            # This index covers every column that is used to group dead tasks, so that even 50,000 dead tasks can be
+            # counted with an index-only scan.
             models.Index(
                 name="dhara_task_dead",
                 fields=("backend", "function", "error_class", "error_fingerprint", "finished_at"),

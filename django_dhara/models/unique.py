@@ -29,7 +29,7 @@ class UniqueKey(models.Model):
 
 
 class UniqueStart(models.Model):
-    """Records the newest task that has started for a `Unique(replace=True)` key, so that older tasks do not run."""
+    """Records the newest started task for each `Unique(replace=True)` key, so that older tasks do not run after it."""
 
     key = models.BinaryField(primary_key=True)
     task_id = models.UUIDField()

@@ -12,7 +12,10 @@ from django_dhara.models.bounds import readable
 
 
 class Worker(models.Model):
-    """A worker process. These rows are used for monitoring and commands, not for rescuing a dead worker's tasks."""
+    """A worker process.
+
+    These rows are used for monitoring and for sending commands. Rescuing a dead worker's tasks does not depend on them.
+    """
 
     id = models.UUIDField(primary_key=True, default=uuid.uuid4)
     backend = models.CharField()
@@ -43,9 +46,9 @@ class Worker(models.Model):
 
 
 class ReaperContact(models.Model):
-    """Records when a backend's reaper, which rescues tasks with expired leases, last reached the database.
+    """Records when a backend's reaper last reached the database. The reaper rescues tasks whose leases have expired.
 
-    A long gap since `seen_at` indicates that the database was unavailable.
+    If `seen_at` is long in the past, the database was probably unavailable.
     """
 
     backend = models.CharField(primary_key=True)

@@ -20,7 +20,7 @@ MAX_NAMED_QUEUES, MAX_NAME_LENGTH = 5, 60
 
 @register.inclusion_tag("admin/dhara/paused.html")
 def paused_queues(request: HttpRequest, asked: Search) -> dict[str, Any]:
-    """Show links to the paused queues whose tasks could match the current search (the `asked` argument)."""
+    """Show links to the paused queues that are relevant to the current search. `asked` is the parsed search."""
     # These imports are local because Django loads all template tag libraries, even in projects without the admin.
     from django_dhara.admin import audit, databases
     from django_dhara.admin.queue_pages.queue_data import make_key
@@ -50,7 +50,7 @@ def paused_queues(request: HttpRequest, asked: Search) -> dict[str, Any]:
 
 
 def _can_match(search: Search, field: str, value: str) -> bool:
-    """Whether the search can match a task whose `field` is `value`."""
+    """Whether the search could match a task that has this `value` in the given `field`."""
     return all(value.lower() in (text.lower() for text in term.texts) for term in search.of(field))
 
 

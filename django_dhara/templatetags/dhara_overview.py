@@ -24,7 +24,7 @@ def in_order(models: Any) -> list[Any]:
 
 @register.simple_tag(takes_context=True)
 def in_its_database(context: Any) -> str:
-    """Return a query string that keeps the selected database in a link, or "" if there is only one database."""
+    """Return the query string that preserves the selected database in a link, or "" if there is only one database."""
     # This import is local because Django loads all template tag libraries, even in projects without the admin.
     from django_dhara.admin import databases
 

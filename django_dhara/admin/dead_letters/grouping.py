@@ -1,8 +1,8 @@
 """Groups dead tasks by function and error. The index `dhara_task_dead` covers the grouping query.
 
-At most `MAX_COUNTED` dead tasks are counted. If there are more, that limit is divided equally among the functions, so
-that a function with a million dead tasks does not hide the others, and the page shows a notice that the counts are
-incomplete.
+At most `MAX_COUNTED` dead tasks are counted. If there are more, the page shows a notice that the counts are incomplete.
+In that case, each function gets an equal share of `MAX_COUNTED`, so that one function with a million dead tasks does
+not crowd out the others.
 """
 
 from __future__ import annotations
@@ -27,11 +27,10 @@ from django_dhara.admin.text import first_line
 from django_dhara.models import Attempt, Task, TaskQuerySet
 from django_dhara.states import State
 
-#: The maximum number of dead tasks to count, and the maximum number of groups to list. When there are too many dead
-#: tasks to count, at
-#: most `MAX_FUNCTIONS` functions are included.
+#: The maximum number of dead tasks to count and of groups to list. If there are more than `MAX_COUNTED` dead tasks,
+#: only the tasks of up to `MAX_FUNCTIONS` functions are counted.
 MAX_COUNTED, MAX_GROUPS, MAX_FUNCTIONS = 200_000, 100, 200
-#: The number of hours in a group's chart, and the number of tasks on each page of a group.
+#: The number of hours that a group's chart covers, and the number of tasks per page in a group's task list.
 CHART_HOURS, TASKS_PER_PAGE = 24, 50
 #: Only this many characters at the end of a traceback are searched for the frame that raised the error.
 TRACEBACK_TAIL_LENGTH = 6000
@@ -91,14 +90,15 @@ class Group:
     backend: str
     function: str
     error_class: str | None
-    #: The error's fingerprint, which is derived from its class and from the place where it was raised.
+    #: The error's fingerprint, which is derived from the exception class and the location where it was raised.
     place: str | None
     count: int
     first: datetime
     last: datetime
     #: The number of tasks that died in each of the last 24 hours, newest first.
     hours: list[int] = field(default_factory=list)
-    #: The id of the group's newest task, the first line of its last error message, and where that error was raised.
+    #: The id of the group's newest task, the first line of that task's last error message, and the location where the
+    #: error was raised.
     task: UUID | None = None
     message: str = ""
     frame: str = ""
@@ -120,8 +120,8 @@ class DeadLetterGroups:
 
     groups: list[Group]
     now: datetime | None = None
-    #: The total number of groups and the total number of tasks. `is_cut` is true if there were too many tasks to count
-    #: them all.
+    #: `number` is the total number of groups, and `tasks` is the total number of tasks. `is_cut` is true if there were
+    #: too many tasks to count them all.
     number: int = 0
     tasks: int = 0
     is_cut: bool = False
@@ -145,9 +145,10 @@ def load_groups(alias: str, *, function: str | None = None, order: str = "last")
 
 @contextmanager
 def _force_index_scan(alias: str) -> Iterator[None]:
-    """Force an index scan. PostgreSQL might otherwise choose a table scan if statistics are stale or VACUUM is due.
+    """Force PostgreSQL to use an index scan.
 
-    The settings apply only to the current transaction, so they also work behind a connection pooler.
+    The planner might otherwise choose a table scan when statistics are stale or the table needs vacuuming. The planner
+    settings are changed only for the current transaction, so this also works behind a connection pooler.
     """
     statement = "SELECT set_config(name, %s, true) FROM unnest(ARRAY['enable_seqscan', 'enable_bitmapscan']) AS name"
     with connections[alias].cursor() as cursor:
@@ -170,9 +171,10 @@ def _query_groups(alias: str, function: str | None, order: str, *, per_function:
 
 
 # For each group, `_SAMPLES_SQL` reads the newest task and its last attempt (one index entry each), and counts the tasks
-# that died in each of the last 24 hours. A NULL error class or fingerprint needs its own IS NULL condition. The time
-# filter also includes the fingerprint: with a condition on `finished_at` alone, PostgreSQL might use the index
-# `dhara_task_finished` and read all dead tasks for each group.
+# that died in each of the last 24 hours. A NULL error class or fingerprint needs a separate IS NULL condition.
+#
+# The time filter compares the fingerprint as well as `finished_at`. If it compared only `finished_at`, PostgreSQL might
+# choose the index `dhara_task_finished` and read all dead tasks once per group.
 _CHART_START = "now() - make_interval(hours => %(hours)s)"
 _SAMPLES_SQL = """/* dhara:dead_samples */
 SELECT wanted.nr, newest.id, last.message, last.traceback, coalesce(day.hours, '{{}}')
@@ -248,7 +250,7 @@ _CURSOR_CONDITION = "(error_fingerprint, finished_at) <= (%s, %s)"
 
 
 def get_task_page(tasks: TaskQuerySet, place: str | None, before: tuple[datetime, UUID] | None) -> list[Any]:
-    """Return a page of tasks, newest first. The list has one extra task if there is a next page.
+    """Return a page of tasks, newest first. If there is a next page, one extra task is included to indicate this.
 
     Args:
         place: the fingerprint of the group.
@@ -267,7 +269,7 @@ def get_task_page(tasks: TaskQuerySet, place: str | None, before: tuple[datetime
 
 @dataclass(slots=True)
 class Sample:
-    """A sample task from a group, with its last attempt, the sections of its traceback and its arguments."""
+    """A sample task from a group, together with its arguments, its last attempt and the parsed traceback."""
 
     task: Any
     attempt: Any = None

@@ -35,7 +35,7 @@ from django_dhara.database.times import to_utc
 
 #: The maximum length of the reason that a user enters when discarding a group.
 MAX_REASON_LENGTH = 300
-#: The width of a bar in a group's chart, the gap between bars, and the maximum height.
+#: The dimensions of a group's chart: the width of a bar, the gap between bars, and the maximum height of a bar.
 BAR_WIDTH, BAR_GAP, HEIGHT = 4, 1, 22
 
 
@@ -73,8 +73,8 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             path(route, self.admin_site.admin_view(self._redirect_on_timeout(view)), name=f"dhara_task_{name}")
             for route, view, name in views
         ]
-        # The admin's index page links to a fixed URL name, so also register the list of groups under that name (see
-        # entries.py).
+        # The admin's index page links to the list of groups by a URL name that Django chooses (see entries.py), so
+        # register the view under that name as well.
         entry = path("dead/", urls[0].callback, name="dhara_deadletter_changelist")
         return [*urls, entry, *super().get_urls()]
 
@@ -252,7 +252,10 @@ def _sort_links(request: HttpRequest, selected: str) -> Iterator[tuple[str, str,
 
 
 def _error_message_context(sample: grouping.Sample | None) -> dict[str, str]:
-    """Return the first line of the newest task's error message, plus the full message if that line omits anything."""
+    """Return the template context for the sample task's error message.
+
+    `message` is the first line. `rest` is the full message, or an empty string if `message` already shows all of it.
+    """
     if sample is None or sample.attempt is None:
         return {}
     text = str(sample.attempt.message_text)
@@ -265,9 +268,9 @@ def _has_permission(request: HttpRequest, verb: TaskAction) -> bool:
 
 
 def search_for_group(key: grouping.Key) -> search.Search | None:
-    """Return a search that matches exactly the tasks in a group.
+    """Return a search query that matches all the tasks in a group and no others.
 
-    Return None if the search would be too long, or if the group's error has no fingerprint.
+    Return None if the query would be too long, or if the group's error has no fingerprint.
     """
     backend, function, error, fingerprint = key
     if fingerprint is None:

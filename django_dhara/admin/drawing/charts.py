@@ -1,8 +1,9 @@
 """Renders charts as SVG on the server.
 
-A chart stretches to fill its container, so its text is drawn outside the stretched area. Lines have a fixed thickness
-and the hatching is horizontal, so that they look the same at any width. Charts do not rely on color alone: each line
-has its own dash pattern and a label at its end, and failures are hatched.
+A chart stretches to fill its container. To avoid distortion at any width, text is drawn outside the stretched area,
+lines have a fixed thickness, and the hatching is horizontal.
+
+Charts do not rely on color alone: each line has its own dash pattern and a label at its end, and failures are hatched.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class Chart:
     #: The labels of the first, middle and last time intervals.
     times: tuple[str, str, str]
     legend: Sequence[tuple[str, str]] = ()
-    #: The values of each line, in seconds. Only charts of durations have them.
+    #: The data points of each line, in seconds. This is set only for charts that show durations.
     lines: Sequence[Sequence[float | None]] = ()
 
     @property
@@ -115,7 +116,7 @@ def _segment_path(points: Sequence[tuple[float, float]]) -> str:
 
 
 def draw_tooltip_columns(texts: Iterable[str]) -> SafeString:
-    """Draw a transparent rectangle over each time interval, with that interval's text as the tooltip."""
+    """Draw a transparent rectangle over each time interval, to provide a tooltip for that interval."""
     return format_html_join(
         "",
         '<rect class="dhara-hit" x="{}" y="0" width="{}" height="{}"><title>{}</title></rect>',
@@ -128,7 +129,7 @@ def _format_coordinate(value: float) -> str:
 
 
 def round_up_axis(highest: float) -> float:
-    """Round up to 1, 2, 3, 4, 5, 6 or 8 times a power of ten."""
+    """Round up to the nearest number that is a power of ten multiplied by 1, 2, 3, 4, 5, 6 or 8."""
     if highest <= 0:
         return 1.0
     power = float(10 ** math.floor(math.log10(highest)))
@@ -165,7 +166,7 @@ class TimeScale:
 
 
 def spread_labels(ends: Iterable[AxisLabel]) -> list[AxisLabel]:
-    """Move the labels at the ends of the lines apart vertically, so that they do not overlap."""
+    """Adjust the vertical positions of the line labels, so that the labels do not overlap."""
     labels: list[AxisLabel] = []
     for label in sorted(ends):
         min_y = labels[-1].y + TEXT_HEIGHT if labels else TEXT_HEIGHT / 2

@@ -1,4 +1,4 @@
-"""Draws the sparkline shown in a table row. It has one bar per minute, with failed runs below the baseline."""
+"""Draws the sparkline shown in a table row: one bar per minute, with failed runs drawn below the baseline."""
 
 from __future__ import annotations
 

@@ -168,13 +168,13 @@ class EventAdmin(ReadOnlyAdmin):
         }
 
     def _subscriber_row(self, path: str, site: str | None) -> tuple[SafeString | str, str]:
-        """Return the subscriber's name as a link to its tasks, and the name of its queue."""
+        """Return the subscriber's name, linked to a list of its tasks, and the name of the subscriber's queue."""
         url = links.admin_url(site, "task_changelist") if site else ""
         url = url and f"{url}?{urlencode({'function': path})}"
         return links.link_or_text(url, format_name(path)), visible(getattr(registry.known(path), "queue_name", ""))
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
-        """Redirect to the topic's page, which already shows its history."""
+        """Redirect to the topic's detail page, which includes the history."""
         return HttpResponseRedirect(self._topic_url(unquote(object_id)))
 
     @needs_tables
@@ -236,7 +236,7 @@ class EventAdmin(ReadOnlyAdmin):
                 "committed. Try again after that transaction ends."
             )
         except (TypeError, ValueError, InvalidTask) as error:
-            # This happens if an event's arguments do not match the subscriber's signature or cannot be stored.
+            # This error occurs if an event's arguments do not match the subscriber's signature or cannot be stored.
             return messages.ERROR, _("Not all events were sent: %s") % visible(error)
         audit.log_change(request.user, Event, key, topic, f"Sent {count} events to {path}.", databases.now(alias))
         return messages.SUCCESS, ngettext("%s event sent.", "%s events sent.", count) % format_number(count)

@@ -89,7 +89,7 @@ def topic_rows(alias: str, known: Subscriptions) -> list[TopicRow]:
         TopicRow(backend=backend, name=name, last_at=last_at, day=last_day_count, subscribers=known.of.get(name, ()))
         for backend, name, last_at, last_day_count in sql.on(alias)(_TOPICS, {})
     ]
-    # Subscriptions do not record a backend, so assume that a topic without events uses the default backend.
+    # Subscriptions do not specify a backend. If a topic has no events yet, assume that it uses the default backend.
     topics_without_events = (
         known.of.keys() - {row.name for row in rows} if "default" in configured_queues(alias) else set()
     )
@@ -105,7 +105,7 @@ def locate_topic(key: str, default: str) -> tuple[str, str, str] | None:
 
 
 def events(alias: str, backend: str, topic: str) -> Any:
-    """Return a topic's events, newest first. Each is annotated with its arguments as (possibly truncated) text."""
+    """Return a topic's events, newest first, annotated with their arguments as text. Long text is truncated."""
     text = displayed_text("payload")
     rows = Event.objects.using(alias).filter(backend=backend, topic=topic).order_by("-published_at", "-id")
     return rows.defer("payload").annotate(text=Left(text, MAX_ARGUMENTS_LENGTH), size=Length(text))
@@ -114,7 +114,7 @@ def events(alias: str, backend: str, topic: str) -> Any:
 def load_started_tasks(alias: str, events: Iterable[Event]) -> dict[UUID, Task]:
     """Return the tasks that these events started, keyed by task id.
 
-    All task databases are searched, because a subscriber's backend may use a different database from the event.
+    All task databases are searched, because a subscriber's tasks may be stored in a different database from the event.
     """
     ids = {id_ for event in events for _, id_ in subscriber_task_ids(event)}
     tasks: dict[UUID, Task] = {}
@@ -156,7 +156,7 @@ def extract_kwargs(text: str) -> str:
 
 
 def count_missing_events(alias: str, backend: str, topic: str, subscriber: str, since: timedelta, most: int) -> int:
-    """Count the stored events that a subscriber has not received. Counting stops at `most + 1`."""
+    """Count the stored events that a subscriber has not received, up to a maximum of `most + 1`."""
     stored_events = Event.objects.using(alias).filter(backend=backend, topic=topic, payload__isnull=False)
     start = databases.now(alias) - since
     return stored_events.filter(published_at__gte=start).exclude(tasks__has_key=subscriber)[: most + 1].count()

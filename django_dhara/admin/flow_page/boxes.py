@@ -18,8 +18,8 @@ from django_dhara.humanize import truncate_name
 from django_dhara.search.flow import Graph, Member
 from django_dhara.states import State
 
-#: A box can represent several tasks in different states. The most urgent of those states determines the box's color and
-#: the task that it links to. The states are listed here from most to least urgent.
+#: Task states, from most to least urgent. If a box represents several tasks, the task with the most urgent state
+#: determines the box's color and link.
 _STATES_BY_URGENCY = (State.DEAD, State.RUNNING, State.PENDING, State.HELD, State.CANCELED, State.COMPLETED)
 _BAR_STATE_ORDER = (State.COMPLETED, State.CANCELED, State.DEAD, State.RUNNING, State.PENDING, State.HELD)
 #: The maximum length of a name in a box (in characters), the width of a progress bar (in pixels), and the minimum width

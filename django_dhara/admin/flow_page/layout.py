@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 from django_dhara.admin.flow_page.steps import Step
 
-#: The size of a box (as in the template), the horizontal and vertical gaps, and the margin around the diagram.
+#: The width and height of a box (these must match the template), the horizontal and vertical gaps between boxes, and
+#: the margin around the diagram.
 WIDTH, HEIGHT, COLUMN_GAP, ROW_GAP, MARGIN = 212, 60, 20, 48, 6
 #: The length of an arrowhead, and the length of the curve at each end of an arrow.
 ARROWHEAD_LENGTH, CURVE_LENGTH = 7, 22
@@ -22,7 +23,7 @@ class Layout(NamedTuple):
     height: int
     #: The top left corner of each step, in reading order.
     corners: dict[Step, tuple[int, int]]
-    #: The SVG path of each arrow, and whether the arrow points to tasks that a running task added to the flow.
+    #: One pair per arrow: the SVG path, and whether the arrow's target was added to the flow by a running task.
     arrows: list[tuple[str, bool]]
 
 
@@ -70,7 +71,7 @@ def _row_top(row: int) -> int:
 
 
 def _position_row(row: list[_Cell], width: int) -> None:
-    """Center each box below its predecessors, as far as the neighboring boxes and the diagram's width allow."""
+    """Center each box below its predecessors, without overlapping other boxes or exceeding the diagram's width."""
     ideal_x = {cell: fmean([other_cell.x for other_cell in cell.above] or [MARGIN + width / 2]) for cell in row}
     row.sort(key=ideal_x.__getitem__)
     left = MARGIN

@@ -1,4 +1,4 @@
-"""Arranges a flow into rows of steps for its diagram. A step is one task, or several that run in parallel."""
+"""Arranges a flow into rows of steps for the diagram. A step is one task, or several tasks that run in parallel."""
 
 from __future__ import annotations
 
@@ -8,9 +8,8 @@ from dataclasses import dataclass, field
 
 from django_dhara.search.flow import Graph, Member
 
-#: The maximum number of rows, and the maximum number of steps per row. If a row has more than `MAX_SEPARATE_BOXES`
-#: tasks of the same
-#: function, they are merged into one box.
+#: The maximum number of rows, and the maximum number of steps per row. If a row contains more than `MAX_SEPARATE_BOXES`
+#: tasks with the same function, those tasks are merged into one box.
 MAX_ROWS, MAX_COLUMNS, MAX_SEPARATE_BOXES = 25, 8, 2
 
 
@@ -20,7 +19,7 @@ class Step:
 
     row: int
     members: list[Member]
-    #: Maps each preceding step to whether that step added this step to the flow while it was running.
+    #: The steps that precede this one. The value is True if the preceding step added this step to the flow at run time.
     after: dict[Step, bool] = field(default_factory=dict, repr=False)
 
 
@@ -33,7 +32,7 @@ def count_by_state(members: Iterable[Member]) -> Counter[str]:
 
 
 def build_steps(graph: Graph, task: str) -> list[Step]:
-    """Return the steps closest to a task, ordered from top to bottom and limited to `MAX_ROWS` rows."""
+    """Return the steps in the rows around `task`, from top to bottom. At most `MAX_ROWS` rows are included."""
     depths = _compute_depths(graph)
     rows: dict[int, list[Member]] = defaultdict(list)
     for id_, member in sorted(graph.members.items()):
@@ -47,8 +46,8 @@ def build_steps(graph: Graph, task: str) -> list[Step]:
     return steps
 
 
-#: The start or end of a task or set of tasks, as an `(id, is_end)` pair. If a task adds other tasks to the flow, they
-#: are called its "parts", and the task ends only when all of its parts have ended.
+#: The start or end of a task (or of a set of tasks), as an `(id, is_end)` pair. The tasks that a running task adds to
+#: the flow are called its "parts". A task is considered to have ended only when all of its parts have ended.
 _Endpoint = tuple[str, bool]
 
 
@@ -63,7 +62,7 @@ def _ordering_constraints(graph: Graph) -> Iterator[tuple[_Endpoint, _Endpoint, 
 
 
 def _compute_depths(graph: Graph) -> dict[str, int]:
-    """Map each task to its row, which is the length of the longest path to the task. Cycles are not followed."""
+    """Map each task id to its row, which is the length of the longest path to the task. Cycles are not followed."""
     successors: dict[_Endpoint, list[tuple[_Endpoint, int]]] = defaultdict(list)
     in_degree: Counter[_Endpoint] = Counter()
     for earlier, later, rows in _ordering_constraints(graph):
@@ -79,7 +78,7 @@ def _compute_depths(graph: Graph) -> dict[str, int]:
             if not in_degree[later]:
                 ready_endpoints.append(later)
     row_by_id = {id_: depths[id_, False] for id_ in graph.members}
-    # Move a task without predecessors down toward the tasks that wait for it, to keep its arrows short.
+    # If a task has no predecessors, move it down toward the tasks that depend on it, to keep the arrows short.
     for id_ in [id_ for id_, row in row_by_id.items() if row == 0 and len(successors[id_, False]) == 1]:
         row_by_id[id_] = max(min((depths[later] for later, _ in successors[id_, True]), default=1) - 1, 0)
     return row_by_id
@@ -115,9 +114,9 @@ def _connect_steps(graph: Graph, steps: dict[str, Step]) -> None:
 
 
 def _leaf_task_ids(root_id: str, parts: dict[str, list[str]]) -> Iterator[str]:
-    """Yield the ids of the most deeply nested tasks inside a task or set of tasks.
+    """Yield the ids of the innermost tasks (the leaves) nested under `root_id`, which is a task or a set of tasks.
 
-    The diagram draws outgoing arrows from these tasks. If a task has no nested tasks, its own id is yielded.
+    The diagram draws outgoing arrows from these tasks. If nothing is nested under `root_id`, yield `root_id` itself.
     """
     seen_ids, stack = {root_id}, [root_id]
     while stack:

@@ -78,7 +78,7 @@ ACTIONS = (
 
 
 class FlowAdmin(TaskActionsAdmin):
-    """The flow views. Their URLs are nested under the page of any task in the flow."""
+    """The flow views. A flow's URL is nested under the URL of a task, which can be any task in the flow."""
 
     def get_urls(self) -> list[Any]:
         view = self.admin_site.admin_view(self.flow_view)
@@ -87,7 +87,7 @@ class FlowAdmin(TaskActionsAdmin):
         return [path("<uuid:task_id>/flow/", view, name="dhara_task_flow"), *buttons, *super().get_urls()]
 
     def flow_view(self, request: HttpRequest, task_id: UUID, action: Action | None = None) -> HttpResponse:
-        """Show the flow, or handle one of its buttons."""
+        """Show the flow page, or handle a click on one of the page's buttons."""
         if not (self.may(request, action.verb) if action else self.has_view_permission(request)):
             raise PermissionDenied
         task = self.get_object(request, str(task_id))

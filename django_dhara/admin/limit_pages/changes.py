@@ -26,8 +26,8 @@ from django_dhara.limits.overrides import MAX_REASON_LENGTH, Subject
 from django_dhara.models import Limit, Override
 from django_dhara.search import times
 
-#: The `object_id` of all admin log entries about pausing or resuming a function. It cannot clash with a limit's id,
-#: because those always contain a colon.
+#: The `object_id` that is used for all admin log entries about pausing or resuming a function. It cannot clash with the
+#: id of a limit, because limit ids always contain a colon.
 FUNCTIONS_LOG_ID = "functions"
 _KEY_SEPARATOR = " Key: "
 
@@ -50,14 +50,14 @@ class ChangeForm(forms.Form):
     """
 
     permission = "dhara.pause_limit"
-    #: The title and submit button label of the form's page. A form with no title is rendered as a single button instead
-    #: of on a page of its own.
+    #: The page title and the label of the submit button. A form without a title has no page of its own, and is rendered
+    #: as a single button.
     title: Any = ""
     button: Any = ""
 
     function = forms.ChoiceField(label=gettext_lazy("Function"))
     key = forms.CharField(label=gettext_lazy("Key"), required=False)
-    #: The id of the key's `Override` row. It identifies the key when the key's value is redacted.
+    #: The id of the `Override` row for the limit key. This id is used to identify a key whose value is redacted.
     override = forms.IntegerField(required=False, widget=forms.HiddenInput)
 
     def __init__(

@@ -35,7 +35,7 @@ from django_dhara.stats import limits
 from django_dhara.stats.limits import LimitsSummary, LimitWithKeys, PausedFunction, TaskUnderLimit
 from django_dhara.tasks import registry
 
-#: The number of keys per page, and the maximum length of the lists of running tasks and held tasks.
+#: The number of limit keys per page, and the maximum number of running tasks and of held tasks to list.
 KEYS_PER_PAGE, MAX_TASKS_SHOWN = 25, 20
 
 
@@ -43,8 +43,8 @@ KEYS_PER_PAGE, MAX_TASKS_SHOWN = 25, 20
 class LimitAdmin(ReadOnlyAdmin):
     """The admin for limits.
 
-    URLs identify a limit by name rather than by primary key, because a limit can have several rows (one for each
-    version of its rule) or none at all.
+    URLs identify a limit by name rather than by primary key, because a limit can have several database rows (one for
+    each version of its declaration) or none at all.
     """
 
     names = (gettext_lazy("limit"), gettext_lazy("limits"))
@@ -190,7 +190,7 @@ class LimitAdmin(ReadOnlyAdmin):
         }
 
     def _function_link(self, request: HttpRequest, alias: str, function: str) -> str:
-        """Return the function's dotted path as a link to its held tasks."""
+        """Return the function's dotted path, linked to the list of the function's held tasks."""
         tasks_url = (
             links.admin_url(self.admin_site.name, "task_changelist") if request.user.has_perm("dhara.view_task") else ""
         )
@@ -207,7 +207,7 @@ class LimitAdmin(ReadOnlyAdmin):
         }
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
-        """Redirect to the limit's page, which already shows its history."""
+        """Redirect to the limit's detail page, which includes the history."""
         return HttpResponseRedirect(self.object_url(object_id))
 
     def change_limit_view(self, request: HttpRequest, object_id: str, verb: str) -> HttpResponse:
@@ -279,7 +279,7 @@ class LimitAdmin(ReadOnlyAdmin):
 
 
 def _parse_limit_id(object_id: str) -> Subject | None:
-    """Return the limit that a URL refers to, or None if its backend does not support limits."""
+    """Return the limit that a URL refers to, or None if the backend in the URL does not support limits."""
     backend, limit = queue_data.parse_key(unquote(object_id)) or ("", "")
     alias = queue_data.database_for_backend(backend)
     return Subject(alias, backend, limit) if alias and supports_held_tasks(sql.on(alias)) else None

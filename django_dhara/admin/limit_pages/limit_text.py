@@ -87,8 +87,8 @@ def key_context(key: KeyState, now: datetime) -> dict[str, Any]:
         else ""
     )
     return {
-        # The row needs a stable HTML id. Otherwise, an automatic refresh could reuse the row for another key just as
-        # the user clicks one of its buttons.
+        # The table row needs a stable HTML id. Without one, an automatic refresh could reuse the row for a different
+        # key just as the user clicks a button in it.
         "id": quote(redact_key_value(key.value) or str(change.id or "")),
         "name": format_key_value(key.value),
         "value": redact_key_value(key.value),

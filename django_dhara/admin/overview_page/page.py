@@ -46,7 +46,7 @@ _LABELS = {
 #: The page's automatic refresh interval for each time range, in seconds.
 _REFRESH = {"5m": 5, "1h": 5, "24h": 15, "7d": 30}
 _DEFAULT_RANGE = "1h"
-#: The percentiles that the cards show below the median.
+#: The percentiles that are shown on a card, below the median.
 _TAIL_PERCENTILES = (("p95", 0.95), ("p99", 0.99))
 
 
@@ -127,8 +127,8 @@ class _AttentionItem(NamedTuple):
             "warning": ("pending", "▲", _("Warning")),
             "notice": ("canceled", "i", _("Note")),
         }[item.level]
-        # If a queue is falling behind, its message already says how long tasks have waited, so do not append the
-        # duration again.
+        # The message for a queue that is falling behind already says how long its tasks have waited, so do not append
+        # the duration to that message.
         start = item.since if item.kind != "behind" else None
         duration_html = format_html(_("for {}"), audit.format_pause(start, now, author)) if start else ""
         return cls(
@@ -154,7 +154,7 @@ def sentence_to_html(sentence: str) -> SafeString:
 
 
 class Card(NamedTuple):
-    """A box with one key figure. `address` is the URL that it links to, and `kind` selects its CSS class."""
+    """A card that shows one key figure. `address` is the URL that it links to, and `kind` selects its CSS class."""
 
     label: str
     value: str
@@ -218,7 +218,7 @@ def _held_card(counts: stats.StatusCounts, links: Links) -> Iterator[Card]:
 
 
 def _idle_ready_detail(overview: Overview) -> str:
-    """Return the detail text for the "Ready" card when no tasks are ready, other than those in paused queues."""
+    """Return the detail text for the "Ready" card when there are no ready tasks outside of paused queues."""
     if any(queue.ready for queue in overview.waiting or ()):
         return _("all in paused queues")
     return "" if overview.waiting is None or any(queue.held for queue in overview.waiting) else _("nothing is waiting")

@@ -72,8 +72,8 @@ class QueueAdmin(ReadOnlyAdmin):
         queues = queue_data.load_queues(alias)
         context = {
             "title": _("Queues"),
-            # The template extends Django's change list template, but only for its layout. `actions_on_top` is set
-            # because Django would otherwise add an inline style.
+            # The template extends Django's change list template only to reuse the layout. Django's template adds an
+            # inline style unless `actions_on_top` is set.
             "cl": {"opts": self.opts},
             "actions_on_top": True,
             "backlog": queues,
@@ -114,7 +114,7 @@ class QueueAdmin(ReadOnlyAdmin):
         return self.render_page(request, "admin/dhara/queue/page.html", context)
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
-        """Redirect to the queue's page, which already shows its history."""
+        """Redirect to the queue's detail page, which includes the history."""
         return HttpResponseRedirect(self._reverse("change", object_id))
 
     def button_view(self, request: HttpRequest, object_id: str, *, paused: bool) -> HttpResponse:
@@ -184,7 +184,10 @@ class QueueAdmin(ReadOnlyAdmin):
         return self._with_database(queues, row, self._reverse("change", quote(row.key)))
 
     def _with_database(self, queues: QueueData, row: QueueRow, url: str) -> str:
-        """Add the database alias to the URL if it cannot be looked up because the queue's backend is not in TASKS."""
+        """Add the database alias to `url` if the queue's backend is not in TASKS.
+
+        For all other queues, the database can be looked up from the backend.
+        """
         if queue_data.database_for_backend(row.backend):
             return url
         return f"{url}?{urlencode({databases.PARAMETER: queues.database})}"
@@ -206,7 +209,7 @@ def set_paused(user: Any, database: str, row: QueueRow, *, paused: bool) -> bool
 
 
 def _delete_if_unused(row: QueueRow) -> bool:
-    """Delete the row of an unused queue, so that a misspelled name does not stay in the list."""
+    """Delete the queue's row if the queue is unused, so that a misspelled queue name does not stay in the list."""
     return operations.delete_unused_queue(row.queue, backend=row.backend)
 
 
@@ -237,7 +240,8 @@ class FormattedQueue:
     def id(self) -> str:
         """The HTML id of the queue's table row.
 
-        The id is stable, so that an automatic refresh cannot swap in another queue just as the user clicks a button.
+        The id is stable, so that an automatic refresh cannot reuse the row for a different queue just as the user
+        clicks a button in it.
         """
         return f"dhara-{url_quote(self.row.key)}"
 
@@ -337,7 +341,7 @@ class FormattedQueue:
 
     @property
     def dead(self) -> SafeString | str:
-        """A link to the queue's dead tasks. It shows no count, because counting would scan every dead task."""
+        """A link to the queue's dead tasks. The link has no count, because counting would scan every dead task."""
         return self._task_list_link(_("Dead tasks"), state=State.DEAD)
 
     @property

@@ -32,12 +32,13 @@ Name = tuple[str, str]
 #: left out first.
 MAX_QUEUES = 1000
 NO_ACTIVE_TASKS = ActiveCounts(0, 0)
-#: The number of one-minute data points that cover the last five minutes, including the current, incomplete minute.
+#: The number of one-minute data points needed to cover the last five minutes. The current, incomplete minute counts as
+#: one of them.
 RECENT_POINTS = 6
 
 
 def make_key(backend: str, queue: str) -> str:
-    """Return the key that identifies a queue in URLs and in the log. It does not depend on a database row."""
+    """Return the key that identifies a queue in URLs and in the admin log, even if the queue has no database row."""
     return f"{quote(backend, safe='')}:{queue}"
 
 
@@ -57,7 +58,7 @@ class QueueRow:
 
     backend: str
     queue: str
-    #: Whether the queue is listed in its backend's QUEUES.
+    #: Whether the queue is listed in the backend's QUEUES setting.
     is_configured: bool = False
     waiting: QueueBacklog | None = None
     held: ActiveCounts = NO_ACTIVE_TASKS
@@ -92,12 +93,12 @@ class QueueRow:
         return bool(self.ready or self.held.suspects or has_limited_tasks) and not self.servers and not self.paused_at
 
     def is_behind(self, now: datetime) -> bool:
-        """Whether a ready task has been waiting for too long even though workers serve the queue."""
+        """Whether a ready task has been waiting for too long, even though the queue has workers."""
         ready_since = self.ready_since if self.servers and not self.paused_at else None
         return ready_since is not None and (now - ready_since).total_seconds() >= BEHIND_SECONDS
 
     def recent_totals(self, steps: int = 0) -> tuple[Tally, float]:
-        """Return the combined statistics of the most recent data points, and the time that they cover in seconds.
+        """Return the sum of the most recent data points, and the number of seconds that they cover.
 
         `steps` is the number of data points to include. By default, all of them are included.
         """
@@ -138,7 +139,7 @@ class QueueData:
 
 
 def configured_queues(database: str) -> dict[str, Iterable[str]]:
-    """Map each backend in TASKS that uses this database to its QUEUES setting."""
+    """Map the alias of each backend that uses this database to that backend's QUEUES setting."""
     return {alias: queues for alias, db_alias, queues in _configured_backends() if db_alias == database}
 
 
@@ -223,6 +224,9 @@ def _read_with_timeout(database: str, load: Callable[[str], T]) -> T:
 
 
 def _load_pause_times(database: str) -> dict[Name, datetime | None]:
-    """Map each queue that has ever been paused to the start of its current pause, or to None if it is not paused."""
+    """Map each queue to the time when it was paused, or to None if it has been resumed.
+
+    Queues that have never been paused are omitted.
+    """
     rows = Queue.objects.using(database).order_by(F("paused_at").desc(nulls_last=True), "backend", "name")
     return {(row.backend, row.name): row.paused_at for row in rows[:MAX_QUEUES]}

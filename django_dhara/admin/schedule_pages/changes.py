@@ -49,7 +49,7 @@ class ScheduleAction:
 def _run_now(row: Any) -> bool:
     backend = schedule_data.find_backend(row.backend)
     if backend is None or row.is_unknown:
-        # A task cannot be enqueued without its function, which defines the queue and other options.
+        # The function must be importable to enqueue the task, because it defines the task's queue and other options.
         return False
     started_task = changes.run_now(sql.on(row.database), row.backend, backend.settings, row.pk)
     if started_task:
@@ -60,8 +60,8 @@ def _run_now(row: Any) -> bool:
 def is_removable(row: Any) -> bool:
     """Return whether a schedule can be deleted.
 
-    It can be deleted if it was added in the admin or if its function no longer exists. Any other schedule would be
-    recreated by the code that defines it.
+    A schedule can be deleted if it was added in the admin or if its function no longer exists. Deleting any other
+    schedule would be pointless, because the code that defines it would recreate it.
     """
     return bool(row.source == Schedule.Source.ADMIN or row.is_unknown)
 
@@ -146,7 +146,7 @@ def apply_action(user: Any, verb: ScheduleAction, rows: Iterable[Any]) -> Iterat
 
 
 def _apply_and_log(user: Any, action: ScheduleAction, row: Any) -> bool:
-    """Change one schedule and write its log entry. Return whether it changed."""
+    """Apply the action to one schedule and log the change. Return whether the schedule changed."""
     with transaction.atomic(using=row.database):
         is_changed = action.run(row)
         if is_changed:

@@ -26,7 +26,7 @@ from django_dhara.schedules.define import define
 
 
 class Conflict(Exception):
-    """Raised when a schedule cannot be saved, because someone else has changed it or its name is already in use.
+    """Raised when a schedule cannot be saved, because it was changed by someone else or the name is already taken.
 
     Args:
         field: the form field that the message belongs to, or None for the whole form.
@@ -38,7 +38,7 @@ class Conflict(Exception):
 
 
 class EditingAdmin(ReadOnlyAdmin):
-    """The views for adding a schedule, and for editing one that was added in the admin."""
+    """The views for adding and editing schedules. Only schedules that were added in the admin can be edited."""
 
     add_form_template = "admin/dhara/schedule/form.html"
 
@@ -157,9 +157,10 @@ def _duplicate_name_message() -> str:
 
 
 def _rename(form: ScheduleForm, database: str) -> None:
-    """Lock the schedule's row and update its name, because `define()` looks up schedules by name.
+    """Lock the schedule's row and update its name.
 
-    The schedule's next run time is preserved, so renaming does not trigger a run.
+    The name must be updated before `define()` is called, because `define()` looks up the schedule by name. The next run
+    time is preserved, so renaming a schedule does not trigger a run.
     """
     rows = Schedule.objects.using(database).filter(pk=form.row.pk, revision=form.cleaned_data["revision"])
     row = rows.select_for_update(no_key=True).first()

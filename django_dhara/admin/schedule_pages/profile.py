@@ -118,7 +118,7 @@ def _option_label(name: str) -> str:
 
 
 def _function_link(row: Any, site: str | None) -> SafeString | str:
-    """Return the schedule's function as a link to its tasks."""
+    """Return the name of the schedule's function, linked to the list of that function's tasks."""
     url = links.admin_url(site, "task_changelist") if site else ""
     query = urlencode({"function": row.function, **databases.query_params(row.database)})
     return links.link_or_text(url and f"{url}?{query}", format_name(row.function))
@@ -131,7 +131,7 @@ def _format_last_run(row: Any, site: str | None) -> SafeString | str:
 
 
 def _format_slot(row: Any, outcome: schedule_data.SlotOutcome, site: str | None) -> dict[str, Any]:
-    """Format one of the schedule's past runs (a slot) for the template."""
+    """Format a past run of the schedule (a `Slot` row) for the template."""
     kind, icon = _OUTCOME_BADGES.get(Slot.Outcome(outcome.row.outcome), ("canceled", "–"))
     return {
         "when": relative_time_html(outcome.row.slot, row.now),

@@ -109,8 +109,8 @@ class ScheduleAdmin(EditingAdmin):
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         """Show the list of schedules.
 
-        If the user has no permission for any action, a POST gets a 403 response instead of Django's "No action
-        selected" message.
+        If the user is not allowed to use any of the actions, respond to a POST with a 403 instead of Django's "No
+        action selected" message.
         """
         if request.method == "POST" and not any(self.may(request, action) for action in ACTIONS.values()):
             raise PermissionDenied
@@ -118,7 +118,7 @@ class ScheduleAdmin(EditingAdmin):
 
     @admin.display(description=gettext_lazy("schedule"))
     def name_(self, row: Any) -> SafeString:
-        """Show the schedule's name, its function if that differs from the name, and its status."""
+        """Show the schedule's name and status. The function is also shown if it differs from the name."""
         link = links.link_or_text(self.schedule_url(row.key), format_name(row.name, NAME_LENGTH))
         function = format_name(row.function) if row.function != row.name else ""
         status = format_html_join(" ", "{}", ((badge,) for badge in badges(row)))
@@ -146,7 +146,7 @@ class ScheduleAdmin(EditingAdmin):
     # Actions
 
     def may(self, request: HttpRequest, verb: ScheduleAction) -> bool:
-        """Whether the user has both the action's permission and the permission to view schedules."""
+        """Whether the user has permission both to view schedules and to perform the action."""
         return request.user.has_perm(f"dhara.{verb.permission}") and self.has_view_permission(request)
 
     def has_run_permission(self, request: HttpRequest) -> bool:
@@ -245,7 +245,7 @@ class ScheduleAdmin(EditingAdmin):
         return HttpResponseRedirect(back_url if self.find(request, object_id) else self.changelist_url)
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
-        """Redirect to the schedule's page, which already shows its history."""
+        """Redirect to the schedule's detail page, which includes the history."""
         return HttpResponseRedirect(self.schedule_url(unquote(object_id)))
 
     @needs_tables

@@ -26,12 +26,16 @@ from django_dhara.stats.schedules import DUE_SINCE
 from django_dhara.tasks import registry
 from django_dhara.tasks.backends import database_aliases, get_dhara_backend
 
-#: The maximum number of functions that the "Needs attention" filter tries to import, to check that they exist.
+#: The "Needs attention" filter imports scheduled functions to check that they exist. This is the maximum number of
+#: functions that it imports.
 MAX_FUNCTIONS = 1000
 
 
 def make_key(alias: str, id_: int) -> str:
-    """Return the key that identifies a schedule in URLs and in the log. Ids are unique only within a database."""
+    """Return the key that identifies a schedule in URLs and in the admin log.
+
+    The id alone is not enough, because schedule ids are unique only within one database.
+    """
     return f"{id_}@{alias}" if len(database_aliases()) > 1 else str(id_)
 
 
@@ -44,7 +48,7 @@ def parse_key(key: str, default: str) -> tuple[str, int] | None:
 
 
 def find(key: str, default: str) -> Any:
-    """Return the schedule with this key, or None if it does not exist. `attach_details()` is applied to it."""
+    """Return the schedule with this key, including the attributes from `attach_details()`, or None if not found."""
     key_parts = parse_key(key, default)
     if key_parts is None or (key_parts[0] != default and not has_tables(key_parts[0])):
         return None
@@ -102,7 +106,7 @@ def arguments(row: Any) -> redaction.DisplayedArguments:
 
 
 class SlotOutcome(NamedTuple):
-    """A past run of a schedule (a slot), the task that it started, and how late that task was enqueued."""
+    """A past run of a schedule (a `Slot` row), with the task that was enqueued for it and how late that happened."""
 
     row: Slot
     task: Task | None
@@ -115,7 +119,7 @@ def history(schedule: Any) -> Any:
 
 
 def slot_outcomes(schedule: Any, slots: Iterable[Slot]) -> list[SlotOutcome]:
-    """Return the task of each past run, and how late it was enqueued. Jitter does not count as lateness."""
+    """Return each past run with its task and how late the task was enqueued. Jitter does not count as being late."""
     rows = list(slots)
     tasks = fetch_tasks_by_id(schedule.database, [row.task_id for row in rows])
     return [SlotOutcome(row, tasks.get(row.task_id), _lateness(schedule, row)) for row in rows]
@@ -138,7 +142,10 @@ def find_backend(alias: str) -> DharaBackend | None:
 
 
 def schedulable_functions(only: str = "") -> list[str]:
-    """Return the dotted paths of all schedulable functions. If `only` is a backend alias, filter by that backend."""
+    """Return the dotted paths of all functions that can be scheduled.
+
+    If `only` is a backend alias, include only the functions that use that backend.
+    """
     with suppress(Exception):  # if a module fails to import, list the functions that were found
         registry.discover()
     tasks = {path: registry.known(path) for path in registry.paths() if path not in registry.internal}

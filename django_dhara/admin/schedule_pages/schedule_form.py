@@ -38,7 +38,7 @@ UNITS = {
     "seconds": gettext_lazy("seconds"),
 }
 _SECONDS = {"days": 86_400, "hours": 3600, "minutes": 60, "seconds": 1}
-#: A valid cron expression. It is used in place of the user's expression while each of the other options is validated.
+#: A valid cron expression that stands in for the user's expression while the other options are validated one by one.
 _VALID_CRON = "0 0 * * *"
 
 
@@ -190,7 +190,7 @@ class ScheduleForm(forms.Form):
 
     def __init__(self, data: Any = None, *, row: Any = None) -> None:
         self.row = row
-        #: `clean()` sets the recurrence (`when`) and the schedule's definition if the input is valid.
+        #: If the input is valid, `clean()` sets `when` (the recurrence) and `definition` (the complete schedule).
         self.when: Recurrence | None = None
         self.definition: Definition | None = None
         super().__init__(data, initial=_initial_data(row) if row else None)
@@ -241,7 +241,8 @@ class ScheduleForm(forms.Form):
             return
         args, kwargs = self.cleaned_data["args"], self.cleaned_data["kwargs"]
         with self._report_errors_on("args" if args or not kwargs else "kwargs"):
-            # Do not pass hidden arguments to a different function, whose redaction rules might reveal them.
+            # Keep the hidden arguments only if the function is unchanged. A different function may have different
+            # redaction rules, which could reveal the arguments.
             if self.hides_arguments and not (args or kwargs) and self._is_same_function():
                 self._keep_arguments(task, self.when)
             elif call := self._build_call(task, args, kwargs):
@@ -261,7 +262,10 @@ class ScheduleForm(forms.Form):
         self.definition = definition._replace(payload=stored_call.text)
 
     def _build_call(self, task: Any, args: list[Any], kwargs: dict[str, Any]) -> Call | None:
-        """Return the `Call`, converting its arguments if the user selected that option. Return None if that fails."""
+        """Return the `Call` for the schedule, or None if it cannot be built.
+
+        The arguments are converted to the function's parameter types if the user selected that option.
+        """
         if self.cleaned_data["typed"]:
             previous_call = (
                 self._stored_call() if self._is_same_function() and payload.is_typed(self.row.payload) else None
@@ -303,12 +307,12 @@ class ScheduleForm(forms.Form):
             self.when = cron(expression, **options) if expression else every(**options)
 
     def _is_same_function(self) -> bool:
-        """Whether the chosen function is the one that the schedule already uses, even if it has since been renamed."""
+        """Whether the chosen function is the schedule's current function. A renamed function counts as the same one."""
         task = schedule_data.resolve_task(self.cleaned_data["function"])
         return bool(self.row and task) and self.row.function in registry.names_of(task)
 
     def _build_task(self) -> Any:
-        """Return the chosen task with the form's queue and priority. Options that are not in the form are kept."""
+        """Return the chosen task with the form's queue and priority applied. Other task options are left unchanged."""
         task = schedule_data.resolve_task(self.cleaned_data["function"])
         if self._is_same_function():
             with self._report_errors_on("function"):

@@ -134,7 +134,7 @@ class Problem(NamedTuple):
 
 
 def failed_to_start(row: Any) -> bool:
-    """Whether a worker tried and failed to enqueue the next run. If so, `due_at` is the time of the next attempt."""
+    """Whether a worker failed to enqueue the schedule's next run. If so, `due_at` is the time of the next attempt."""
     if row.due_at is None or row.next_slot is None:
         return False
     return bool((to_utc(row.due_at) - to_utc(row.next_slot)).total_seconds() > row.jitter_seconds + 0.5)

@@ -156,7 +156,10 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         return HttpResponseRedirect(return_url or self._url_after_action(requested_change, task.pk, outcome))
 
     def _url_after_action(self, requested_change: RequestedChange, id_: UUID, outcome: Outcome) -> str:
-        """Return the URL to redirect to: the task's page, its copy's page, or the list if the task was deleted."""
+        """Return the URL to redirect to after an action.
+
+        This is the page of the task or of its new copy, or the task list if the task was deleted.
+        """
         if requested_change.verb is operations.DELETE and outcome.complete and not outcome.is_kept:
             return self.changelist_url
         return self.object_url(outcome.copies.get(id_, id_))
@@ -194,7 +197,10 @@ def _safe_return_url(request: HttpRequest) -> str:
 def parse_requested_change(
     request: HttpRequest, verb: TaskAction, *, confirmed: bool = False
 ) -> tuple[RequestedChange | None, list[str]]:
-    """Return the requested change and a list of errors. The change is None if it is unconfirmed or invalid."""
+    """Return the requested change and a list of errors.
+
+    The change is None if the input is invalid or the user has not confirmed the action yet.
+    """
     if not (confirmed or "confirmed" in request.POST):
         return None, []
     try:

@@ -92,7 +92,7 @@ def start_bulk_change(request: HttpRequest, alias: str, wish: RequestedChange, a
 
 
 def _write_log_entry(user_id: Any, change: BulkChange, flag: int, message: Callable[[], str]) -> None:
-    """Write an admin log entry. It is stored in the database, so it is always written in English."""
+    """Write an admin log entry. The message is not translated, because it is stored in the database."""
     change.search = visible(change.search)[:150]
     with override("en"):
         LogEntry.objects.log_actions(user_id, [change], flag, message().strip())
@@ -202,7 +202,7 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         return f"{reverse('admin:dhara_task_changelist', current_app=self.admin_site.name)}?{urlencode(parameters)}"
 
     def _changed_tasks_url(self, change: Any) -> str:
-        """Return the URL that lists the changed tasks, or "" if they cannot be identified by a search."""
+        """Return the URL of a task list that shows the changed tasks, or "" if no search can match them."""
         query = search_after_change(change)
         return self._task_list_url(change, str(query)) if query else ""
 
@@ -212,7 +212,7 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         urls = {key: self._view_url(key, change.pk) for key in ("step", "stop")}
         processed_count, posted_total = change.looked_at, request.POST.get("all", "")
         if posted_total.isdecimal() and len(posted_total) < 12:
-            # The page sends the total with each request, which avoids counting the remaining tasks again.
+            # The page posts the total with each request, so the remaining tasks do not have to be counted again.
             remaining_count, remaining_text = (
                 max(int(posted_total) - processed_count, 0),
                 format_number(max(int(posted_total) - processed_count, 0)) if int(posted_total) else "",
@@ -285,7 +285,7 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         return self._progress_response(request, change.pk)
 
     def _get_change_for_post(self, request: HttpRequest, change_id: UUID) -> Any:
-        """Return the bulk change for a POST request, or an `HttpResponse` for any other request method.
+        """Return the bulk change that a POST request refers to. For any other method, return an `HttpResponse`.
 
         Raise `PermissionDenied` if the user may not perform the bulk change's action.
         """
@@ -304,8 +304,8 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         change = self.get_object(request, str(id_))
         context = self._progress_context(request, change)
         html = render_to_string("admin/dhara/bulkchange/progress.html", context, request)
-        # The "stand" key holds the time of the last update. The page's JavaScript compares it between responses to
-        # detect that the bulk change has stalled.
+        # The "stand" key holds the time when the bulk change was last updated. The page's JavaScript compares this
+        # value across responses to detect whether the bulk change has stalled.
         changed_at = to_utc(change.changed_at).isoformat()
         return JsonResponse({"goes_on": context["in_progress"], "html": html, "stand": changed_at})
 
@@ -322,7 +322,7 @@ def _make_log_callback(alias: str, author: Any) -> Callable[[BulkChange, Tally],
     return lambda change, tally: operations.log_changes(_to_requested_change(change, author), alias, tally)
 
 
-#: Maps each action to the search fields whose values it changes.
+#: Maps each action to the search fields that the action modifies.
 _CHANGED_FIELDS = {
     "cancel": ("state", "is", "finished_after", "finished_before"),
     "change_queue": ("queue",),

@@ -41,7 +41,7 @@ from django_dhara.admin.text import (
 from django_dhara.models import Attempt
 from django_dhara.states import FINAL, QUEUED, State
 
-#: The number of tasks per page, and the maximum displayed length of an error and of a queue name.
+#: The number of tasks per page, and the maximum lengths at which error messages and queue names are displayed.
 TASKS_PER_PAGE, MAX_ERROR_LENGTH, MAX_QUEUE_LENGTH = 100, 160, 32
 
 #: The query parameters that the list accepts.
@@ -175,7 +175,7 @@ class TaskChangeList(BoundedChangeList):
 
     @property
     def has_bulk_changes(self) -> bool:
-        """Whether bulk changes are available. A custom admin site may not have their page."""
+        """Whether bulk changes are available. A custom admin site might not include the bulk change pages."""
         return bulk_changes.is_available(self.model_admin.admin_site.name)
 
     @property
@@ -212,7 +212,7 @@ class TaskChangeList(BoundedChangeList):
 
     @property
     def window(self) -> str:
-        """A notice that explains how far back the search scanned, or "" if no notice is needed."""
+        """A notice that says how far back in time the search went, or "" if no notice is needed."""
         scanned_range = self.page.looked
         if self.problem or scanned_range.complete or len(self.result_list) >= TASKS_PER_PAGE:
             return ""

@@ -1,6 +1,6 @@
 """The sidebar filters of the task list.
 
-Each choice is a link to a modified search, so the filters always agree with the search box.
+Each choice is a link that modifies the search text, so the filters and the search box always stay in sync.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ class FilterNames:
     worker: list[str] = field(default_factory=list)
 
 
-# The recursive CTE emulates a skip scan: it reads one index entry for each queue with pending tasks. The other names
-# are taken from the newest tasks and the most recent dead tasks. This is raw SQL because the ORM does not support WITH
-# RECURSIVE.
+# The recursive CTE emulates a skip scan: it reads one index entry for each queue that has pending tasks. All other
+# names are collected from the newest tasks and the most recent dead tasks. This is raw SQL because the ORM does not
+# support WITH RECURSIVE.
 _FILTER_NAMES_SQL = f"""/* dhara:admin_known */
 WITH RECURSIVE waiting AS (
     (SELECT backend, queue FROM dhara_task WHERE {WAITING} ORDER BY backend, queue LIMIT 1)
@@ -97,8 +97,8 @@ class Group(NamedTuple):
 
     title: str
     choices: list[Choice]
-    #: The search field that the filter's text input sets, and an example value. Both are empty if the filter has no
-    #: text input.
+    #: The search field that is set by the filter's text input, and an example value for it. Both are empty if the
+    #: filter has no text input.
     entry: str = ""
     example: str = ""
     #: The current search text, with all terms for this field removed. Submitting the filter's form adds a new term to
@@ -141,7 +141,7 @@ _Options = Iterable[tuple[str, Value]]
 def _build_filter(
     query: Search, build_url: Address, title: str, name: str, options: _Options, example: str = ""
 ) -> Group:
-    """Build a filter whose choices are "All", the given options, and the current value if it is not one of them."""
+    """Build a filter. Its choices are "All" and the given options, plus the current value if that is not among them."""
     active_terms = [term for term in query.terms if term.field == name]
     choices = [Choice(_("All"), build_url(query.replaced(name)), not active_terms)]
     for label, value in options:
@@ -190,8 +190,8 @@ def build_chips(asked: Search, address: Address) -> list[Chip]:
     return [Chip(visible(term), address(asked.without(term))) for term in asked.terms]
 
 
-#: Other pages link to the task list with these query parameters. Each one maps to a function that converts its value to
-#: a search term.
+#: The query parameters that other pages use when they link to the task list. Each parameter is mapped to a function
+#: that converts the parameter's value to a search term.
 PARAMETERS: dict[str, Callable[[str], Any]] = {
     "state": lambda text: f"state:{Value(text.lower())}",
     "is": lambda text: str(Term("is", (Value.of(text),))),

@@ -1,6 +1,6 @@
-"""Suggests a different search when there are no results, by correcting names and adding missing field names.
+"""Suggests an alternative when a search has no results, by fixing misspelled names and adding missing field names.
 
-A suggestion is only a link. Its search does not run unless the user follows it.
+The suggestion is shown as a link. The suggested search does not run unless the user clicks the link.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from django_dhara.search import FIELDS, TEXT, Search, SearchError, Term, Value, 
 
 #: The minimum similarity, from 0 to 1, for a name to be suggested.
 MIN_SIMILARITY = 0.7
-#: The search fields for which `FilterNames` has names to suggest.
+#: The search fields whose values can be corrected using the names in `FilterNames`.
 _NAME_FIELDS = ("function", "error", "queue", "worker")
 #: The search fields whose values are dotted paths. Users can also search for just the part after the last dot.
 _DOTTED_PATH_FIELDS = ("function", "error")

@@ -41,8 +41,8 @@ class TaskAction(NamedTuple):
     permission: str
     #: The name of the operation to pass to `operations.change()`.
     change: operations.Verb
-    #: Maps each possible result to a `(summary text, log message)` pair. If no task was changed, the first summary text
-    #: is shown with a count of 0.
+    #: Maps each possible result of the action to a `(summary text, log message)` pair. If the action changed no tasks,
+    #: the summary text of the first entry is shown with a count of 0.
     answers: Mapping[str, tuple[Any, str]]
     #: The summary text for tasks that were skipped because the action does not apply to them.
     refused: Any
@@ -217,12 +217,12 @@ class Outcome(NamedTuple):
     copies: Mapping[UUID, UUID]
     #: The number of tasks that were skipped because the action does not apply to them.
     refused: int = 0
-    #: Whether a DEAD task was marked as discarded instead of being deleted, because other tasks still need it.
+    #: Whether a DEAD task was only marked as discarded. Such a task is not deleted, because other tasks still need it.
     is_kept: bool = False
 
 
 class RequestedChange(NamedTuple):
-    """An action that a user has requested, with its arguments and the reason that the user entered."""
+    """An action requested by a user, together with the action's arguments and the reason that the user entered."""
 
     verb: TaskAction
     #: The user's primary key, whose type depends on the user model.

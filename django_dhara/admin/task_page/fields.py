@@ -46,7 +46,8 @@ class FormattedAttempt(NamedTuple):
     #: How the run ended, such as "Failed".
     ended: str
     error_class: SafeString
-    #: `message` is the first line of the error message. If the error message is longer, `rest` holds its full text.
+    #: `message` is the first line of the error message. If there is more to the error message, `rest` holds the full
+    #: text.
     message: str
     rest: str
     when: SafeString | str

@@ -22,7 +22,7 @@ OPEN_LEVELS, OPEN_ITEMS = 2, 20
 
 
 class _Number(str):
-    """A JSON number that is kept as a string, because Python may round it or reject it for having too many digits."""
+    """A JSON number that is kept as a string, because Python might round the value or reject it as too long."""
 
     __slots__ = ()
 
@@ -53,8 +53,8 @@ def _is_branch(value: Any) -> bool:
 def _render_children(value: dict[str, Any] | list[Any], level: int, budget: int) -> SafeString:
     """Render the items of a list or object, showing at most `budget` values in total.
 
-    The direct children are counted first. The remaining budget is divided evenly among nested lists and objects, so
-    that one large child cannot crowd out the others.
+    Each direct child uses one unit of the budget. The rest of the budget is divided evenly among the nested lists and
+    objects, so that one large child cannot crowd out the others.
     """
     pairs: Iterable[tuple[Any, Any]] = value.items() if isinstance(value, dict) else enumerate(value)
     items = list(islice(pairs, min(MAX_ITEMS, budget)))

@@ -18,12 +18,13 @@ from django_dhara.models import Command, Task
 from django_dhara.states import QUEUED, State
 from django_dhara.tasks.backends import wake_at_commit
 
-#: How often the page refreshes, in seconds, while a task is running or due, and while waiting for a stack trace.
+#: The page's refresh intervals, in seconds. `PROGRESS_SECONDS` applies while the task is running or due, and
+#: `STACK_SECONDS` applies while the page is waiting for a stack trace.
 PROGRESS_SECONDS, STACK_SECONDS = 2.0, 0.3
 #: The refresh interval, in seconds, for a task that is scheduled for later.
 SCHEDULED_SECONDS = 30.0
-#: The refresh interval, in seconds, for a held task. It is longer than for a running task because counting the upstream
-#: tasks can be slow.
+#: The refresh interval, in seconds, for a held task. Held tasks are refreshed less often than running tasks, because
+#: counting the tasks that they are waiting on can be slow.
 HELD_SECONDS = 5.0
 #: How long to wait for a stack trace before the page reports that the worker has not responded.
 STACK_TIMEOUT_SECONDS = 3.0
@@ -77,7 +78,7 @@ def _ratio_as_percent(done: Any, total: Any) -> float | None:
 
 
 def _to_percent(value: Any) -> float | None:
-    """Treat numbers up to 1 as fractions, and numbers up to 100 as percentages."""
+    """Interpret a number up to 1 as a fraction, and a larger number up to 100 as a percentage."""
     if not _is_number(value) or not 0 <= value <= 100:
         return None
     return float(value * 100 if value <= 1 else value)
@@ -119,7 +120,7 @@ class Stack(NamedTuple):
     asked_at: datetime
     #: Whether the page should keep waiting for the worker's response.
     waits: bool
-    #: Where the function is running, as reported by the worker, and the frames of its stack.
+    #: The function's current location in the code, and its stack frames, as reported by the worker.
     where: str = ""
     pieces: tuple[tracebacks.TracebackSection, ...] = ()
     #: If no stack is available, a message that explains why.

@@ -23,9 +23,8 @@ from django_dhara.schedules.slots import parse_slot
 
 #: The annotations that `find_origin()` needs on a task. `ended` is the id of the task that triggered this one.
 ANNOTATIONS = {"slot": KeyTransform(SLOT_KEY, "metadata"), "ended": KeyTextTransform("ended", "payload")}
-#: Ids contain a timestamp, and an event's id is generated shortly after the ids of the tasks that it enqueues. This is
-#: the maximum expected delay
-#: between the first task's id and the event's id.
+#: The maximum expected difference between the timestamp in a task's id and the timestamp in the id of the event that
+#: created the task. An event's id is generated shortly after the ids of its tasks.
 MAX_PUBLISH_DELAY = timedelta(seconds=5)
 
 
@@ -39,7 +38,7 @@ class Origin(NamedTuple):
 
 
 def find_origin(alias: str, task: Any, site: str) -> Origin | None:
-    """Return the schedule or event that created a task, if it can be found with a cheap query."""
+    """Return the schedule or event that created a task, or None if a cheap query cannot find one."""
     if task.slot:
         return _schedule_origin(alias, task, site)
     is_follower = task.ended not in (None, NEEDS_NEWER_WORKER)
@@ -57,9 +56,9 @@ def _schedule_origin(alias: str, task: Any, site: str) -> Origin | None:
 
 
 def _event_origin(alias: str, task: Any, site: str) -> Origin | None:
-    """Find the event that created a task, among the events whose ids were generated just after the task's id.
+    """Find the event that created a task, by searching the events whose ids were generated just after the task's id.
 
-    This does not find replayed events, because they are older than their tasks.
+    This does not work for a task that was created by a replay, because the replayed event is older than the task.
     """
     if not has_tables(alias):
         return None

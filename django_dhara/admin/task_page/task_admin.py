@@ -1,4 +1,4 @@
-"""`TaskAdmin` and the detail page of a task. The other task pages are implemented in its base classes."""
+"""`TaskAdmin` and the detail page of a task. The base classes of `TaskAdmin` provide the other task pages."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ _BUTTON_CLASSES = {
 
 
 def _action_applicability(task: Any) -> Iterator[tuple[TaskAction, bool]]:
-    """Yield each action, and whether it applies to the task in its current state."""
+    """Yield each action, together with whether the action applies to the task in its current state."""
     is_queued, is_running, can_retry = task.state in QUEUED, task.state == State.RUNNING, task.state in REVIVABLE
     yield RETRY, can_retry
     yield RUN_NOW, is_queued and task.run_at > task.now

@@ -38,10 +38,10 @@ _TITLES = {
     "metadata": gettext_lazy("Metadata"),
 }
 DOCUMENTS = tuple(_TITLES)
-#: A JSON column is shown as text, truncated to `MAX_TEXT_LENGTH` characters. It is also shown as a tree if it is no
-#: longer than `MAX_TREE_LENGTH` characters.
+#: The text view of a JSON column is truncated to `MAX_TEXT_LENGTH` characters. A tree view is also shown if the column
+#: has at most `MAX_TREE_LENGTH` characters.
 MAX_TEXT_LENGTH, MAX_TREE_LENGTH = 20_000, 2_000_000
-#: How many characters of a traceback are shown. They are taken from the end, where the error is.
+#: The maximum number of characters to show from a traceback. The end is kept, because it contains the error.
 MAX_TRACEBACK_LENGTH = 16_000
 MAX_ATTEMPTS_SHOWN, MAX_CHILDREN, MAX_LOG_ENTRIES = 20, 50, 30
 
@@ -81,7 +81,7 @@ class TaskData:
     site: str
     #: The current time on the database server, used to format relative times.
     now: datetime
-    #: The most recent attempts, oldest first. `more_attempts` counts the older ones that are left out.
+    #: The most recent attempts, oldest first. `more_attempts` is the number of older attempts that are not shown.
     attempts: Sequence[Attempt]
     more_attempts: int
     workers: Mapping[UUID, Worker]
@@ -155,7 +155,7 @@ def load_page_data(alias: str, task: Any, site: str) -> TaskData:
 
 
 def load_refresh_data(alias: str, task: Any, site: str) -> TaskData:
-    """Load only the data that is needed to refresh the status section, which takes a few small queries."""
+    """Load only the data needed to refresh the status section. This takes just a few small queries."""
     return TaskData(
         task=task,
         site=site,

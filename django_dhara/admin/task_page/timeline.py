@@ -220,8 +220,8 @@ def _make_event(data: TaskData, when: datetime, kind: str, title: Any, detail: A
 def _enqueue_events(data: TaskData) -> Iterator[Event]:
     task = data.task
     detail: SafeString | str = ""
-    # Releasing a held task in a flow resets its `run_at`. In that case, a later `run_at` does not mean that the caller
-    # requested a delay.
+    # When a held task in a flow is released, its `run_at` is reset. For such a task, a `run_at` that is later than
+    # `enqueued_at` does not mean that the caller requested a delay.
     is_released = data.is_linked and task.run_at <= data.now
     if not (data.attempts or task.started_at or is_released) and task.run_at > task.enqueued_at:
         detail = _("to run %s later") % format_duration((task.run_at - task.enqueued_at).total_seconds())
@@ -229,7 +229,7 @@ def _enqueue_events(data: TaskData) -> Iterator[Event]:
 
 
 def restarted_attempt_ids(scene: TaskData) -> set[int]:
-    """Return the ids of the attempts at which numbering restarted from 1, after a manual retry."""
+    """Return the ids of the attempts that directly follow a manual retry, which restarts the numbering at 1."""
     pairs = pairwise(scene.attempts)
     return {later.pk for earlier, later in pairs if later.number <= earlier.number}
 

@@ -44,19 +44,18 @@ CAUSES = {
     ("release", State.CANCELED): _("the outcome it is waiting for can no longer happen"),
     ("call off", State.CANCELED): _("the function raises Cancel"),
 }
-# A task that is subject to a limit moves to HELD where other tasks would move to PENDING. Reuse the PENDING
-# descriptions for those
-# transitions.
+# A task that is subject to a limit moves to HELD in the cases where other tasks move to PENDING. Those transitions have
+# the same causes, so reuse the PENDING descriptions.
 CAUSES |= {
     (verb, target): CAUSES[verb, State.PENDING] for _source, verb, target in TRANSITIONS if (verb, target) not in CAUSES
 }
 _CANCELED_WHILE_RUNNING = _("someone cancels it, and the current run does not succeed")
-#: The transitions that make a task DEAD if it has no attempts left.
+#: The transitions that lead to the DEAD state if the task has no attempts left.
 _FAILURE_TRANSITIONS = ("fail", "time out", "rescue")
 
 
 def next_states(task: Any) -> list[tuple[SafeString, list[Any]]]:
-    """Return a badge for each possible next state of a task, with the causes that would lead to that state."""
+    """Return a badge for each possible next state of a task, along with a list of what can cause that state."""
     causes_by_state: dict[State, list[Any]] = {}
     for transition in TRANSITIONS:
         if (
@@ -87,15 +86,16 @@ def _matches_wait_conditions(transition: Transition, task: Any) -> bool:
 
 
 def _is_possible(transition: Transition, task: Any) -> bool:
-    """Return whether a transition is possible. Once cancellation is requested, a task is never retried.
+    """Return whether a transition is possible, given the task's remaining attempts and any cancellation request.
 
-    It can then only succeed or be canceled.
+    Once cancellation has been requested, a running task is never retried. It can only succeed or be canceled.
     """
     if transition.source != State.RUNNING or transition.target == State.COMPLETED:
         return True
     if task.cancel_requested_at:
         return transition.target == State.CANCELED
-    # How often a task may lose its worker is limited by a worker setting, not by `max_attempts`.
+    # The number of times that a task can be rescued from a dead worker is limited by a worker setting, not by
+    # `max_attempts`.
     if transition.verb == "rescue" and task.max_attempts > 1:
         return transition.target != State.CANCELED
     if transition.verb in _FAILURE_TRANSITIONS:

@@ -18,7 +18,7 @@ from django_dhara.admin.text import missing_task_message
 from django_dhara.models import Task
 from django_dhara.states import State
 
-#: The name of the query parameter that holds the id of the stack request to show.
+#: The name of the query parameter that selects which stack request to show, by id.
 STACK_PARAMETER = "stack"
 
 
@@ -101,7 +101,7 @@ class TaskPageAdmin(ReadOnlyAdmin):
         return HttpResponseRedirect(f"{url}?{STACK_PARAMETER}={command}#dhara-stack")
 
     def answer_view(self, request: HttpRequest, task_id: UUID, command: int) -> HttpResponse:
-        """Render the stack that the worker sent, or a notice that it has not responded yet."""
+        """Render the stack that the worker sent, or a notice that the worker has not responded yet."""
         if not self.may_see_stacks(request):
             raise PermissionDenied
         task = self._get_viewable_task(request, task_id)

@@ -80,7 +80,7 @@ def describe_status(worker: Any) -> Iterator[SafeString | str]:
 
 
 def format_uptime(worker: Any) -> SafeString:
-    """Format a worker's version and uptime. If it is no longer alive, uptime is measured to its last heartbeat."""
+    """Format a worker's version and uptime. For a worker that is not alive, the uptime ends at the last heartbeat."""
     if worker.status in (Status.ALIVE, Status.DRAINING):
         return format_html(_("{}, up {}"), visible(worker.version), age_html(worker.started_at, worker.now))
     ended_at = worker.stopped_at or worker.heartbeat_at
@@ -113,14 +113,14 @@ def format_queues(worker: Any) -> SafeString | str:
 
 
 def _format_names(names: Any) -> SafeString:
-    """Format names from a JSON column, which may contain any value."""
+    """Format a list of names from a JSON column. The column is not guaranteed to contain a valid list."""
     return format_html_join(
         ", ", "{}", ((format_name(name),) for name in (names if isinstance(names, list) else [names]))
     )
 
 
 def format_slots(worker: Any) -> SafeString | str:
-    """Format slot usage as "busy/total". Async and prefetched tasks beyond the total are shown as "+N"."""
+    """Format slot usage as "busy/total". If async or prefetched tasks exceed the total, show the excess as "+N"."""
     task_count = worker.running[0].number if worker.running else 0
     text = f"{min(task_count, worker.concurrency)}/{worker.concurrency}"
     if task_count <= worker.concurrency:

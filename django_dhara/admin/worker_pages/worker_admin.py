@@ -50,7 +50,7 @@ from django_dhara.stats import LOST_SECONDS, Tally
 class StatusFilter(Filter):
     """Filters workers by status.
 
-    Lost and stopped workers are hidden by default, because every restart adds another one to the list.
+    Lost and stopped workers are hidden by default, because each restart leaves one behind and they would fill the list.
     """
 
     title = gettext_lazy("status")
@@ -86,7 +86,7 @@ class StatusFilter(Filter):
 
 
 class WorkerChangeList(BoundedChangeList):
-    """The worker list. It reads the running tasks of all workers in one query, and their statistics in another."""
+    """The worker list. It loads the running tasks of all workers in one query, and the worker statistics in another."""
 
     def get_results(self, request: HttpRequest) -> None:
         super().get_results(request)
@@ -199,7 +199,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         return self.may(request, Command.Verb.DRAIN)
 
     def may(self, request: HttpRequest, verb: Command.Verb) -> bool:
-        """Whether the user has both the command's permission and the permission to view workers."""
+        """Whether the user has permission both to view workers and to send the command."""
         has_permission: bool = request.user.has_perm(f"{self.opts.app_label}.{PERMISSIONS[verb]}")
         return has_permission and self.has_view_permission(request)
 
@@ -217,7 +217,8 @@ class WorkerAdmin(ReadOnlyAdmin):
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         """Show the list of workers.
 
-        If the user may not drain workers, a POST gets a 403 response instead of Django's "No action selected" message.
+        If the user is not allowed to drain workers, respond to a POST with a 403 instead of Django's "No action
+        selected" message.
         """
         if request.method == "POST" and not self.has_drain_permission(request):
             raise PermissionDenied
@@ -277,7 +278,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         return HttpResponseRedirect(page_url)
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
-        """Redirect to the worker's page, which already shows its history."""
+        """Redirect to the worker's detail page, which includes the history."""
         return HttpResponseRedirect(self._reverse("change", object_id))
 
     def changeform_view(

@@ -17,9 +17,10 @@ from django_dhara.database import sql
 from django_dhara.models import Command, Task
 from django_dhara.stats import RANGES, Point, Tally
 
-#: The maximum number of running tasks shown for a worker, in the list and on its page.
+#: The maximum number of running tasks to show per worker, in the worker list and on the detail page.
 MAX_TASKS_IN_LIST, MAX_TASKS_ON_PAGE = 5, 50
-#: The number of recent rows in the command table to search for a worker's commands, and the number of commands to show.
+#: A worker's commands are looked up in the newest `MAX_COMMANDS_SEARCHED` rows of the command table, and at most
+#: `MAX_COMMANDS_SHOWN` of them are shown.
 MAX_COMMANDS_SEARCHED, MAX_COMMANDS_SHOWN = 10_000, 10
 #: The maximum number of threads to show, and the maximum length of a stack trace. If a stack trace is truncated, its
 #: innermost calls are kept.
@@ -111,8 +112,9 @@ CROSS JOIN LATERAL jsonb_each_text(answer) AS stack(thread, text) ORDER BY threa
 def stacks(alias: str, command: Command) -> list[Stack]:
     """Return the stack traces from a worker's response to a STACKS command, most relevant first.
 
-    Stacks in the project's code come first, since they may show a hanging task. Longer stacks come next, since idle
-    threads have short ones. The main thread is last, because it only runs the worker's control loop.
+    Stacks that include project code come first, since they may show a hanging task. The others are sorted longest
+    first, since idle threads have short stacks. The main thread is last, because it only runs the worker's control
+    loop.
     """
     threads_by_stack: dict[str, list[str]] = defaultdict(list)
     for thread, text in sql.on(alias)(_STACKS, {"id": command.pk}):
