@@ -37,6 +37,7 @@ def _no_subscribers_remain(monkeypatch):
     monkeypatch.setattr(topics, "_retained_topics", {})
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("function", [echo, aecho])
 def test_arguments_and_results_keep_their_types(each_backend, function):
     value = [BASKET, Parcel.objects.create()]

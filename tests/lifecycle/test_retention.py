@@ -336,6 +336,7 @@ def test_the_key_of_an_erased_task_still_prevents_a_duplicate(any_backend):
     assert (again.id, again.duplicate, again.erased) == (first.id, True, True)
 
 
+@pytest.mark.promise
 def test_an_open_transaction_that_uses_the_result_prevents_erasing(sessions):
     [other] = sessions(1)
     upstream = a_finished(options={"erase": True}, function=repeat.module_path, result=1)

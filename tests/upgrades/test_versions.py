@@ -107,6 +107,7 @@ def test_a_rolling_deploy_and_rollback_lose_no_tasks(both, crews, database, make
     assert old.stop(30) == 0
 
 
+@pytest.mark.promise
 def test_the_previous_version_does_not_run_a_task_with_typed_arguments(crews, database, make_tables):
     """Its run fails before the function is called, and the retry succeeds on a new worker."""
     make_tables("present")
