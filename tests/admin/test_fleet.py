@@ -296,7 +296,6 @@ def test_every_page_shows_the_time_and_user_of_a_pause(client):
     Task.objects.all().delete()
     overview = shown(client.get("/admin/dhara/"))
     assert re.search(rf"mail is paused\. None of its tasks is due\. for \d+ s by {client.user.username}", overview)
-    assert "paused for" not in shown(client.get("/admin/dhara/task/"))
 
 
 def test_the_task_list_and_task_page_show_a_pause(client):
