@@ -65,13 +65,14 @@ ENDS: dict[str, tuple[State, ...]] = {
 }
 
 
-#: The topics declared with `keep`, by name, so that `keep` also applies when `publish()` is given only the name.
+#: Maps names to the topics that were declared with `keep`. `publish()` uses this to find a topic's `keep` when it is
+#: called with only the topic's name.
 _retained_topics: dict[str, Topic] = {}
 
 
 @dataclass(frozen=True, slots=True)
 class Topic:
-    """A topic that functions can subscribe to. A plain name is enough, unless you want to keep its events.
+    """A topic that functions can subscribe to. A plain string works too, unless the events must be stored.
 
     Args:
         name: the name of the topic, such as "order.placed".
@@ -181,8 +182,8 @@ def _resolve_topic(topic: str | Topic) -> Topic:
     return topic if isinstance(topic, Topic) else _retained_topics.get(topic) or Topic(topic)
 
 
-#: Empty type information. It marks an event whose arguments are converted according to each subscriber's type
-#: annotations. For all other events, the type information is either missing or non-empty.
+#: An empty `Types` value, used as a marker. It means that the event's arguments must be converted according to each
+#: subscriber's type annotations. Other events never store an empty value, so the marker is unambiguous.
 _CONVERT_BY_ANNOTATIONS = payload.Types([], {})
 
 
@@ -193,12 +194,13 @@ def write_event(
 
     Args:
         keep: how long to keep this event.
-        is_json: whether the calls were converted from `arguments` by `from_json()`. A replay then does the same.
+        is_json: whether the calls were converted from `arguments` by `from_json()`. If so, a replay converts the
+            arguments in the same way.
     """
     backend = get_dhara_backend(alias)
     database = backend.settings.database
     text, max_bytes = None, backend.settings.max_payload_bytes
-    if keep or not calls:  # otherwise the arguments are stored only with the subscribers' tasks
+    if keep or not calls:  # in other cases, only the subscribers' tasks store the arguments
         encoded = encode_call(None, (), arguments, max_bytes=max_bytes)
         text = (with_types(encoded, _CONVERT_BY_ANNOTATIONS, max_bytes) if is_json else encoded).text
     with transaction.atomic(using=database):
@@ -226,11 +228,11 @@ VALUES (%(id)s, %(backend)s, %(topic)s, %(payload)s, %(parent)s, %(tasks)s, stat
 
 #: How many events a replay enqueues per transaction.
 BATCH = 500
-#: How often a replay checks whether the transactions that it waits for have ended.
+#: How often a replay checks whether older transactions have ended.
 POLL_SECONDS = 0.2
 #: Gets a new transaction id. Any transaction that has already written data has a lower id.
 _NEW_TRANSACTION_ID = "/* dhara:replay */ SELECT pg_current_xact_id()::xid::text"
-#: Whether an older transaction is still open. Every transaction holds a lock on its own id until its changes are
+#: Checks whether an older transaction is still open. Every transaction holds a lock on its own id until its changes are
 #: visible. Transactions in the server's other databases are ignored.
 _HAS_OLDER_TRANSACTION = """/* dhara:replay */
 SELECT EXISTS (
@@ -246,9 +248,9 @@ def replay(
 ) -> int:
     """Deliver stored events to a subscriber that missed them, such as a new subscriber or one that has been fixed.
 
-    Each event reaches a subscriber once, even if several processes replay at once. Transactions that are open at the
-    start may have published events that are not visible yet, so this function first waits for those transactions to
-    end. Run it only after all processes have the code with the new subscription.
+    Each event reaches a subscriber once, even if several processes replay at once. Transactions that are already open
+    when the replay starts may have published events that are not visible yet, so this function first waits for those
+    transactions to end. Run it only after the new subscription has been deployed to all processes.
 
     Args:
         since: replay only events published since this datetime. A number of seconds or a timedelta is counted back from
@@ -277,7 +279,8 @@ def replay(
         tasks__has_any_keys=registry.names_of(subscriber)
     )
     count = 0
-    while missed_events.exists():  # a batch is empty if a concurrent replay has just enqueued its events
+    # Do not stop at an empty batch: a concurrent replay may have just enqueued those events, and more may remain.
+    while missed_events.exists():
         count += _replay_batch(missed_events, subscriber)
     return count
 

@@ -12,14 +12,15 @@
     wait.py        `result.wait()`
     explain.py     describes what a task waits for
 
-A waiting task is HELD and has a *link* to each task that it waits for, its *upstreams*. The waiting task is the link's
-*owner*. A large group of upstreams becomes the *parts* of a set, so that n tasks that wait for m others need n + m
-links. Tasks that a running task (a *step*) adds with `context.add()` become its parts in the same way.
+A waiting task is HELD and has a *link* to each of its dependencies, which are called *upstreams*. The waiting task is
+the link's *owner*. A large group of upstreams is stored as a set, and its members are called *parts*. This way, n tasks
+waiting on the same m tasks need only n + m links. A running task (a *step*) can add subtasks with `context.add()`, and
+these are stored as its parts in the same way.
 
 When a task ends, one statement records the outcome on the links to it, and a second statement releases or cancels their
-owners. If the last two upstreams end at the same moment, the one that is recorded later sees both. There is no shared
-counter, so upstreams never contend for the same row. This is only the fast path: if a worker dies in between, the sweep
-does the same work.
+owners. If the last two upstreams end at the same moment, the check that runs after the second one sees both outcomes.
+There is no shared counter, so upstreams never contend for the same row. This is only the fast path: if a worker crashes
+between the two statements, the sweep does the same work.
 """
 
 from django_dhara.flows.operations import Flow, batch, chain

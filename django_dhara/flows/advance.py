@@ -30,10 +30,11 @@ class Advance:
 
     def __init__(self, ended: Iterable[UUID] = (), waiters: Iterable[UUID] = ()) -> None:
         self.ended, self.waiters = set(ended), set(waiters)
-        #: The task sets and tasks in which a member or subtask has just succeeded. Their own status changes only if no
-        #: other member or subtask is unfinished.
+        #: The parents (task sets or tasks) of members and subtasks that have just succeeded. A success changes the
+        #: parent's status only if none of its other members or subtasks is unfinished.
         self.progressed: set[UUID] = set()
-        #: Released and canceled tasks that `run` has not returned yet, for example because a later statement failed.
+        #: Tasks that were released or canceled but have not been returned by `run()` yet, for example because a later
+        #: statement failed.
         self.decided: list[DecidedTask] = []
 
     def __bool__(self) -> bool:
@@ -59,7 +60,7 @@ class Advance:
         self.waiters.update(result.waiters)
 
     def break_cycles(self, execute: Execute, ids: list[UUID]) -> None:
-        """Cancel the subtasks in any dependency cycle that these tasks wait for, and queue the follow-up work."""
+        """Cancel the subtasks in any dependency cycle reachable from these tasks, and queue the follow-up work."""
         if ids and (parts := parts_in_cycles(execute, ids)):
             canceled_tasks = break_cycles(execute, parts)
             self.decided += canceled_tasks

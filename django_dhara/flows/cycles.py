@@ -19,12 +19,12 @@ from django_dhara.models import AWAITING
 #: The maximum number of dependency links that one search for cycles reads. The nearest links are read first.
 MAX_LINKS = 50_000
 
-#: Selects the links to the dependencies that the row `node` is still waiting for.
+#: Selects the links from the row `node` to its unfinished dependencies.
 _UNMET_LINKS = f"""LATERAL (
         SELECT upstream_id, kind FROM dhara_link
         WHERE {NOT_COMPLETED} AND owner_id = node.id
           AND (kind = 'PART' OR (SELECT {AWAITING} FROM dhara_task WHERE id = node.id)) OFFSET 0) AS link"""
-#: Selects everything that the given subtasks wait for, directly or indirectly. Only subtasks that are still waiting are
+#: Selects all direct and indirect dependencies of the given subtasks. Only subtasks that are still waiting are
 #: followed.
 _EDGES = f"""/* dhara:part_edges */
 WITH RECURSIVE node(id) AS (
@@ -40,7 +40,7 @@ SELECT node.id, link.upstream_id, link.kind = 'PART' FROM node CROSS JOIN {_UNME
 
 
 def parts_in_cycles(execute: Execute, ids: Sequence[UUID]) -> list[UUID]:
-    """Return the subtasks in every cycle that these tasks belong to or wait for."""
+    """Return the subtasks in every dependency cycle that is reachable from these tasks."""
     rows = execute(_EDGES, {"id": array(ids)})
     remaining_edges = _remove_dead_ends([(owner, upstream) for owner, upstream, _ in rows])
     cycles = set(_remove_dead_ends([(upstream, owner) for owner, upstream in remaining_edges]))

@@ -63,7 +63,7 @@ def _describe_upstreams(execute: sql.Execute, id_: UUID) -> str:
 
 
 def describe_progress(total: int, done: int, dead: int, function: str) -> str:
-    """Describe how many of a task's dependencies are done. If one of them is dead, `function` is its path."""
+    """Describe how many of a task's dependencies are done. `function` is the path of a dead dependency, if any."""
     if total < MAX_COUNTED:
         text = _("%(done)s of %(total)s done") % {"done": format_number(done), "total": format_number(total)}
     else:

@@ -1,4 +1,4 @@
-"""Wakes workers, sends signals and advances flows after a change to tasks has been committed."""
+"""Runs the follow-up work after task changes are committed: wakes workers, sends signals and advances flows."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def follow_up(database: str, ended: Iterable[UUID], waiters: Iterable[UUID] = ()
 
 
 def announce_decided(database: str, decided: Iterable[DecidedTask]) -> None:
-    """Send `task_canceled` for the canceled tasks, except for failure handlers that were not needed."""
+    """Send `task_canceled` for the canceled tasks, except for failure handlers canceled because nothing failed."""
     announce_canceled(database, [task.id for task in decided if task.reason not in (None, NOT_NEEDED)])
 
 

@@ -37,13 +37,17 @@ def encode(call: Call, options: Options) -> tuple[payload.Encoded, tuple[str, ..
             raise
     encoded = calls.encode_call(call.task, args, kwargs, max_bytes=max_bytes, strict=strict)
     if encoded.types is None and any(map(calls.returns_typed_value, ids.values())):
-        encoded = calls.with_types(encoded, payload.Types([], {}), max_bytes)  # old workers would not convert types
+        # Workers running an older release would not convert the types.
+        encoded = calls.with_types(encoded, payload.Types([], {}), max_bytes)
     form = "values" if getattr(call.task, "when", None) in (None, "succeeded") else "results"
     return replace(encoded, text=f'{encoded.text[:-1]},"inputs":"{form}"}}'), tuple(ids)
 
 
 def _marked(value: Any, ids: dict[str, DjangoTask], seen: dict[int, Any], depth: int) -> Any:
-    """Copy `value`, replacing results with placeholders. `seen` caches the copies, so each container is read once."""
+    """Copy `value`, replacing task results with placeholders.
+
+    `seen` caches the copies, so that each list or dictionary is processed only once.
+    """
     if isinstance(value, TaskResult):  # type: ignore[misc]  # a plain class at run time
         ids[value.id] = value.task
         return {MARK: value.id}
@@ -61,7 +65,7 @@ def _marked(value: Any, ids: dict[str, DjangoTask], seen: dict[int, Any], depth:
 
 
 def form_of(text: str) -> str | None:
-    """Return how the task with this payload receives its inputs: "values", "results", or None without inputs."""
+    """Return how a task receives its inputs: as "values" or as "results". Returns None if it has no inputs."""
     return json.loads(text).get("inputs") if '"inputs"' in text else None
 
 
@@ -93,7 +97,7 @@ def _filled(value: Any, results: Mapping[str, Any], convert: Callable[[Any], Any
 
 
 def read(database: str, task: UUID) -> dict[str, Any]:
-    """Load the results that a task receives as arguments. The return value can be passed to `filled`."""
+    """Load the results that a task receives as arguments. Pass the return value to `filled()`."""
     from django_dhara.models import Link, Task
 
     links = Link.objects.using(database).filter(status__in=Link.Status.values, owner_id=task, argument__isnull=False)

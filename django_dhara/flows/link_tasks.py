@@ -1,4 +1,4 @@
-"""Links new tasks to their dependencies, and subtasks to the task that added them, in the enqueuing transaction."""
+"""Links new tasks to their dependencies, and subtasks to their parent. This runs in the enqueuing transaction."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from django_dhara.tasks.after import After, TaskSet
 if TYPE_CHECKING:
     from django_dhara.tasks.rows import Row
 
-#: Other transactions cannot see the new links until the commit, so both statements lock the rows that could be deleted
-#: in the meantime. Unfinished tasks are not locked, because claims would skip them. Instead, `pin()` protects them from
-#: deletion.
+#: Other transactions cannot see the new links until the commit, so they might delete a linked row in the meantime. Both
+#: statements below lock the rows to prevent that. Unfinished tasks are the exception: locking them would make claims
+#: skip them, so `pin()` protects them from deletion instead.
 _IS_LINKED = "/* dhara:linked_set */ SELECT true FROM dhara_link WHERE upstream_id = %(id)s::uuid LIMIT 1 FOR KEY SHARE"
 _MISSING = """/* dhara:missing */
 SELECT given.id FROM unnest(%(id)s::uuid[]) AS given(id)
@@ -53,7 +53,8 @@ def link_new_tasks(database: str, rows: Sequence[Row | Waiter]) -> None:
     sets = {task_set: task_set.id for row in rows if row.after for task_set in row.after.sets if task_set.members}
     for task_set, id_ in sets.items():
         if not id_ or not execute(_IS_LINKED, {"id": id_}):
-            sets[task_set] = task_set.id = str(uuid4())  # the sweep may be deleting the links of the set's old id
+            # Use a new id, because the sweep may be deleting the old id's links.
+            sets[task_set] = task_set.id = str(uuid4())
             new_links += [NewLink(sets[task_set], member, "PART") for member in task_set.members]
     new_links += [link for row in rows for link in _build_links(row, sets)]
     upstreams = list(dict.fromkeys(link.upstream for link in new_links if not link.is_set))
@@ -70,7 +71,7 @@ def link_new_tasks(database: str, rows: Sequence[Row | Waiter]) -> None:
 
 
 def _build_links(row: Row | Waiter, sets: dict[TaskSet, str]) -> Iterator[NewLink]:
-    """Yield a task's links. Input links come first, because later links to the same task are dropped."""
+    """Yield a task's links. Input links come first, because only the first link to each task is kept."""
     yield from (NewLink(row.id, id_, "AFTER", argument=id_) for id_ in row.inputs)
     if row.after:
         yield from (NewLink(row.id, id_, "AFTER") for id_ in row.after.tasks)
@@ -79,9 +80,9 @@ def _build_links(row: Row | Waiter, sets: dict[TaskSet, str]) -> Iterator[NewLin
         )
 
 
-#: Checks the lease without locking the row. Claims skip locked rows, so a run that hangs before its commit would
-#: otherwise block the next run. If the hung run does commit later, its subtasks are added to those of the newer run, as
-#: happens after any retry.
+#: Checks the running task's lease without locking its row. Claims skip locked rows, so with a lock, a run that hangs
+#: before committing would prevent the task from being retried. If the hung run does commit later, its subtasks are
+#: added to those of the newer run, just as they are after any retry.
 _CHECK_LEASE = """/* dhara:fence */
 SELECT cancel_requested_at IS NOT NULL FROM dhara_task
 WHERE id = %(id)s AND lease = %(lease)s AND coalesce(state = 'RUNNING', false)

@@ -18,9 +18,9 @@ from django_dhara.states import DISCARDED, NOT_NEEDED
 CHANNEL = "dhara ended"
 
 
-#: An SQL condition that checks whether any link has failed. Usually no link has failed, and this check then saves two
-#: lookups per task. After many tasks are revived, the check has to scan many dead index entries, so it is skipped for
-#: fewer than 100 tasks.
+#: An SQL condition that checks whether any link has failed. Usually none has, which lets the statement skip two lookups
+#: per task. The check itself can be slow, because reviving many tasks leaves many dead index entries to scan. It is
+#: therefore only used for batches of at least 100 tasks.
 ANY_FAILED = f"""(cardinality(%(id)s::uuid[]) < 100 OR (
     SELECT true FROM dhara_link WHERE status IN ({DEAD}, {CANCELED}) ORDER BY status LIMIT 1) IS NOT NULL)"""
 #: An SQL condition that is true if the row `task` was canceled, discarded or deleted.
@@ -55,11 +55,11 @@ class MarkResult(NamedTuple):
     """The result of `mark`, which lists the tasks and sets to check next.
 
     Attributes:
-        wholes: the parent sets and tasks in which a member or subtask has changed to a status other than success.
+        wholes: the parents (sets or tasks) of members and subtasks whose new status is anything other than success.
         waiters: the waiting tasks whose dependencies may now be met.
         has_more: whether there were too many links for one statement.
-        progressed: the parent sets and tasks in which every member or subtask that changed has succeeded. They are not
-            in `wholes`.
+        progressed: the parents whose changed members or subtasks have all succeeded. These parents are not listed in
+            `wholes`.
     """
 
     wholes: set[UUID]
@@ -72,15 +72,16 @@ _NEW_STATUS = f"""CASE WHEN evaluated.was_not_needed AND link.kind = 'PART'
                              AND EXISTS (SELECT FROM dhara_task WHERE id = link.owner_id OFFSET 0)
                         THEN {COMPLETED} ELSE evaluated.status END"""
 
+#: The statement below consists of these CTEs:
 #: - `node`: the given tasks and sets that have a link pointing to them.
 #: - `evaluated`: their status, taking their parts into account. A deleted or discarded task counts as canceled.
-#: - `locked`: the links whose status is out of date. A failure handler that was not needed counts as completed if it is
-#:   a subtask of a task.
-#: - `notified`: notifies callers of `result.wait()`. Their link has the smallest possible owner id, so it is the one
-#:   that `node` reads.
+#: - `locked`: the links whose status is out of date. If a subtask is a failure handler that was canceled because
+#:   nothing failed, it counts as completed.
+#: - `notified`: notifies callers of `result.wait()`. That method creates a link with the smallest possible owner id, so
+#:   `node` always finds that link first.
 #:
-#: A set with a dead member keeps its status when its last member ends, so no link changes. The tasks that wait for such
-#: a set are returned anyway.
+#: If a set already has a dead member, its status does not change when its last member ends, so no link is updated. The
+#: statement still returns the tasks waiting on that set.
 _MARK = f"""/* dhara:mark */
 WITH node AS MATERIALIZED (
     SELECT given.id, link.kind = 'WATCH' AS is_watched, {has_link("given.id", "PART", OPEN)} AS has_open,

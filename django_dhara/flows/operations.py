@@ -70,7 +70,10 @@ def chain(*steps: Call | Iterable[Call]) -> Any:
 
 
 def _enqueue_in_bulk(stages: list[list[Call]], database: str) -> Sequence[TaskResult]:
-    """Insert all tasks first and link them afterward, because a call may turn out to duplicate an existing task."""
+    """Insert all the tasks first, and link them afterward.
+
+    The links cannot be created earlier, because a call may turn out to be a duplicate of an existing task.
+    """
     from django_dhara.flows.link_tasks import Waiter, link_new_tasks
 
     first_stage, *later_stages = nonempty_stages = [stage for stage in stages if stage]
@@ -112,7 +115,7 @@ def batch(calls: Iterable[Call], *, then: Call[R], when: When | None = None) -> 
         return enqueue_many([final_call], after=members, when=when)[0]
 
 
-#: All tasks and sets that are connected to the given task by links, in either direction.
+#: Selects all tasks and sets that are connected to the given task by links, in either direction.
 _CONNECTED = f"""/* dhara:flow */
 WITH RECURSIVE node(id) AS (
     SELECT %(id)s::uuid
@@ -129,8 +132,8 @@ _COUNTS = _MEMBERS.format("state, count(*)", "GROUP BY state")
 _STATES = _MEMBERS.format("id, state", "ORDER BY awaits IS NULL, id DESC")
 #: Selects the id and state of every node in the flow, including task sets, whose state is NULL.
 _NODES = f"{_CONNECTED} SELECT id, (SELECT state FROM dhara_task WHERE id = node.id) FROM node"
-#: Deletes the links of the given nodes. A task that started waiting for a set after the flow was read is not among the
-#: nodes, so it keeps its link.
+#: Deletes the links of the given nodes. If a task started waiting for one of the sets after the flow was loaded, that
+#: task is not one of the given nodes, so its link is kept.
 _UNLINK = f"""/* dhara:unlink */
 DELETE FROM dhara_link WHERE ctid = ANY (ARRAY(
     SELECT link.* FROM unnest(%(id)s::uuid[]) AS given(id) CROSS JOIN LATERAL (
@@ -147,7 +150,8 @@ WHERE EXISTS (SELECT FROM dhara_link WHERE upstream_id = given.id AND kind <> 'W
 class Flow:
     """A group of tasks that are connected by dependencies, directly or indirectly.
 
-    Each method reads the flow again, and raises Django's TaskResultDoesNotExist if all of its tasks have been deleted.
+    Each method reloads the flow. If all of the flow's tasks have been deleted, the method raises Django's
+    TaskResultDoesNotExist.
 
     Args:
         member: any task in the flow, given as the result of `enqueue` or as its id.
@@ -178,8 +182,8 @@ class Flow:
     def _cancel(self, *, keeps_locks: bool) -> int:
         seen_ids: set[UUID] = set()
         count = 0
-        # Cancel waiting tasks first, so that none starts because its upstream was canceled. Repeat, because a running
-        # task may add subtasks in the meantime.
+        # Cancel the waiting tasks first. Otherwise, canceling an upstream task could trigger a task that is waiting for
+        # it to end. Repeat the process, because a running task may add subtasks in the meantime.
         while ids := [id_ for id_, state in self._states() if state not in FINAL and id_ not in seen_ids]:
             if seen_ids and keeps_locks:
                 lock_more(self._database, ids, "NO KEY UPDATE")
@@ -191,7 +195,7 @@ class Flow:
     def revive(self) -> int:
         """Retry the dead and canceled tasks, and return the count.
 
-        Tasks that depend on them and have not run yet go back to waiting for them.
+        Dependent tasks that have not run yet go back to waiting for the retried tasks.
         """
         from django_dhara.lifecycle.change import HAS_NO_COPY
         from django_dhara.lifecycle.wait_again import wait_again

@@ -1,4 +1,4 @@
-"""Releases or cancels a waiting task, depending on the outcomes of the tasks that it waits for."""
+"""Releases or cancels a waiting task, based on the outcomes of its dependencies."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from django_dhara.states import IN_CYCLE, NOT_NEEDED
 
 
 def _first_match_sql(condition: str, statuses: str, expression: str = "true") -> str:
-    """Return SQL that finds the first task matching `condition` in the row `failed` or its failed members and subtasks.
+    """Return SQL that finds the first task matching `condition`.
+
+    It searches the row `failed` and that row's failed members and subtasks.
 
     The condition is checked against the current task rows rather than the status stored in the links.
     """
@@ -44,18 +46,20 @@ _IS_UNFINISHED = _first_match_sql(
     f"task.state IN ('PENDING', 'HELD', 'RUNNING') OR {has_link('node.id', 'PART', OPEN)}", _FAILED
 )
 
-#: Releasing a task clears its `awaits` column, so a failure handler's `when="dead"` is saved in its metadata; see
-#: `wait_again`.
+#: Releasing a task clears its `awaits` column, which would lose a failure handler's `when="dead"` option. The option is
+#: therefore saved in the task's metadata; see `wait_again`.
 _METADATA_WITH_WHEN = f"""coalesce(metadata, jsonb_build_object()) || jsonb_build_object(
             '{OPTIONS_KEY}', coalesce(metadata -> '{OPTIONS_KEY}', jsonb_build_object()) || '{{"when": "dead"}}')"""
 
-#: - `failed`: the upstreams whose links are marked DEAD or CANCELED. They may have been revived since, so `fact` checks
-#:   their task rows, once per upstream rather than once per waiter.
-#: - `evaluated`: whether each waiting task can start and, if it never can, the reason.
+#: The statement below consists of these CTEs:
+#: - `failed`: the upstreams whose links are marked DEAD or CANCELED. These tasks may have been revived in the meantime,
+#:   so `fact` checks their current rows. It does this once per upstream rather than once per waiting task.
+#: - `evaluated`: whether each waiting task can start. For a task that can never start, it also gives the reason.
 #: - `locked`: the state is checked again under the lock, so a task is released only once. The UPDATE finds the row by
 #:   its `ctid`, which saves a lookup. A row that has changed in the meantime is left to the sweep.
 #:
-#: A past `run_at` is set to now. Otherwise the task would sort before the position from which claims scan the index.
+#: If `run_at` is in the past, it is set to the current time. Claims resume their index scan from a saved position, and
+#: would miss a task that sorts before that position.
 _RELEASE = f"""/* dhara:release */
 WITH waiter AS MATERIALIZED (
     SELECT id, awaits FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND coalesce({AWAITING}, false)

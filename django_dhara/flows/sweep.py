@@ -1,8 +1,8 @@
-"""The periodic sweep, which checks every link that is not COMPLETED and then every task that waits for others.
+"""The periodic sweep. It checks all links that are not COMPLETED, and then all tasks with unmet dependencies.
 
-It catches up on work that a dead worker left unfinished, on tasks that were finished by a worker running the first
-release of this package, and on rows that were deleted manually. It runs in batches, called *slices*. One worker at a
-time processes a slice, starting where the previous slice ended.
+The sweep handles three cases: a worker crashed before it could advance a flow, a task was finished by a worker running
+this package's first release, or a row was deleted manually. It runs in batches, called *slices*. One worker at a time
+processes a slice, starting where the previous slice ended.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ _AWAITING = f"SELECT id FROM dhara_task WHERE {AWAITING} {{}} ORDER BY id LIMIT"
 #: An SQL condition that is true if there are any links or waiting tasks for the sweep to check.
 HAS_WORK = f"EXISTS (({_UNFINISHED.format('')} 1) OFFSET 0) OR EXISTS (({_AWAITING.format('')} 1) OFFSET 0)"
 
-#: Reads the next batch of links. It also deletes orphaned links, whose owner is neither an existing task nor a set that
-#: a task depends on.
+#: Reads the next batch of links. It also deletes orphaned links. A link is orphaned if its owner is a deleted task, or
+#: a set that no task depends on.
 _LINKS = f"""/* dhara:sweep_links */
 WITH slice AS MATERIALIZED (
     {_UNFINISHED.format("AND (status, owner_id, upstream_id) > (%(status)s, %(owner)s::uuid, %(upstream)s::uuid)")}
@@ -70,7 +70,7 @@ def sweep_slice(execute: Execute, place: SweepCursor, advance: Advance) -> Sweep
 
 
 def sweep_all(execute: Execute) -> list[DecidedTask]:
-    """Run a complete sweep, and all the releases and cancellations that result from it."""
+    """Run a complete sweep, including all the resulting releases and cancellations."""
     advance = Advance()
     cursor: SweepCursor | None = START
     while cursor:
@@ -78,8 +78,8 @@ def sweep_all(execute: Execute) -> list[DecidedTask]:
     return advance.run(execute)
 
 
-#: Reserves the sweep's next batch if it is due. A `due_at` that is too far in the future means that the clock was set
-#: back, so it also counts as due.
+#: Reserves the sweep's next batch if it is due. If `due_at` is too far in the future, the clock must have been set
+#: back, so the batch is treated as due in that case too.
 _RESERVE_SLICE = """/* dhara:sweep_turn */
 INSERT INTO dhara_sweep AS sweep (id, due_at) VALUES (1, statement_timestamp() + make_interval(secs => %(seconds)s))
 ON CONFLICT (id) DO UPDATE SET due_at = excluded.due_at

@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 
 #: The initial delay between polls. The delay doubles after each poll, up to the POLL_SECONDS setting.
 FIRST_POLL_SECONDS = 0.05
-#: The minimum statement timeout, which applies even if the wait has already timed out. It is also the longest delay
-#: between attempts to reconnect during an outage.
+#: The minimum statement timeout. A query gets this much time even if the caller's timeout has already expired. This is
+#: also the longest delay between attempts to reconnect during an outage.
 MIN_STATEMENT_SECONDS = 0.5
 
 _STATE = "/* dhara:wait */ SELECT state, finished_at IS NOT NULL, queue FROM dhara_task WHERE id = %(id)s::uuid"
@@ -87,7 +87,10 @@ class Watch:
                 delay = min(delay * 2, max(self._options.poll_seconds, FIRST_POLL_SECONDS))
 
     async def await_(self) -> None:
-        """Wait on a dedicated thread, because long waits could fill a shared pool and delay other timeouts."""
+        """Wait in a dedicated thread.
+
+        Long waits could exhaust a shared thread pool, and other waits would then miss their timeouts.
+        """
         thread = ThreadPoolExecutor(1, "dhara-wait")
         try:
             await asyncio.wrap_future(thread.submit(self.wait))

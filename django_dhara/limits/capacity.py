@@ -1,7 +1,7 @@
 """Counts how many more tasks may start under each limit key.
 
-A limit's used slots are counted from the running tasks each time, so a slot cannot leak. A rate is a token bucket: its
-row stores the number of tokens at one moment, and the current number is computed from the database's clock.
+The number of slots in use is always computed by counting the running tasks, so slots cannot leak. A rate is a token
+bucket: its row stores the number of tokens at one moment, and the current number is computed from the database's clock.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from django_dhara.limits.keys import make_limit_key, split_key, split_line
 from django_dhara.limits.rules import Rule
 from django_dhara.models import LIMITED, PAUSED
 
-#: If a rate has no `burst`, its bucket holds this many seconds' worth of tokens, so that none are lost when a worker
-#: claims slightly late.
+#: If a rate has no `burst`, its bucket holds this many seconds' worth of tokens. This keeps the bucket from overflowing
+#: and losing tokens when a worker claims slightly late.
 SLACK_SECONDS = 0.05
 
 #: An SQL expression for the current number of tokens in the `dhara_limit_key` row aliased as `known`. The query must
@@ -31,8 +31,8 @@ TOKENS = """least(capacity, known.tokens
 #: capped at about ten years.
 KEPT_UNTIL = """greatest(known.kept_until, statement_timestamp() + make_interval(
         secs => 3600 + least(coalesce((capacity - least(known.tokens - 1, 0)) / per_second, 0), 3e8)))"""
-#: Selects the overrides that apply to the given keys, to their limits and to the function. The result is a single
-#: string, so that the claim statement can easily detect a change.
+#: Selects the overrides for the given keys, their limits and the task function. The result is a single string, so that
+#: the claim statement can easily detect a change.
 OVERRIDES = f"""
     SELECT coalesce(json_agg(json_build_array(is_function, name, value, number, {PAUSED},
                                               extract(epoch FROM paused_until), reason) ORDER BY id), '[]')::text
@@ -44,8 +44,8 @@ OVERRIDES = f"""
         OFFSET 0) AS override
     WHERE EXISTS (SELECT FROM dhara_override WHERE backend = %(backend)s)"""
 #: Selects the tasks that occupy a limit's slots. A PENDING task counts too, because a worker running this package's
-#: first release could start it. ORDER BY leads to a plain index scan, which marks the index entries of finished tasks
-#: so that the next scan skips them.
+#: first release could start it. The ORDER BY makes the planner use a plain index scan. Such a scan marks the index
+#: entries of finished tasks as dead, so later scans can skip them.
 SLOT_HOLDERS = f"""SELECT id, line FROM dhara_task WHERE {LIMITED} AND backend = %(backend)s AND state > 'HELD'
               ORDER BY state"""
 
@@ -85,7 +85,8 @@ class KeyCapacity:
     """The current state of one limit key."""
 
     rule: Rule
-    #: The effective maximum. An override for the key takes precedence, then one for the limit, then the value in code.
+    #: The effective maximum. The order of precedence is: the key's override, the limit's override, and the value
+    #: declared in code.
     number: int | None
     running: int
     pause: Pause | None
@@ -133,7 +134,7 @@ class Capacities(dict[str, KeyCapacity]):
     """The state of several keys, all read at the same moment. Keys of unknown limits are omitted.
 
     Args:
-        function: the path of the task function. Its pause, if it has one, is read too.
+        function: the path of the task function. If the function is paused, that pause is loaded too.
     """
 
     def __init__(
@@ -182,14 +183,15 @@ class Capacities(dict[str, KeyCapacity]):
     def allocate(self, lines: Sequence[str], most: int) -> dict[str, int]:
         """Return how many tasks to claim from each line (a group of waiting tasks with the same limit keys).
 
-        Up to `most` tasks are allocated round-robin, until the keys run out of capacity.
+        Tasks are allocated round-robin until the total reaches the maximum (`most`) or the keys run out of capacity.
         """
         free = {key: state.free for key, state in self.items()}
         allocation: dict[str, int] = {}
         waiting_lines = (
             [] if self.pause else [(line, [key for key in split_line(line) if key in free]) for line in lines]
         )
-        for line, keys in waiting_lines:  # after each allocation, the line is appended again for the next round
+        # The list grows during the loop: each line is appended again after it gets a task.
+        for line, keys in waiting_lines:
             if most and all(free[key] >= 1 for key in keys):
                 allocation[line], most = allocation.get(line, 0) + 1, most - 1
                 for key in keys:
@@ -218,8 +220,9 @@ class Capacities(dict[str, KeyCapacity]):
         return state is not None and state.rule.fifo
 
     def create_missing(self, execute: Execute, keys: Sequence[str]) -> None:
-        """Insert the missing rows of these keys. If another process inserts one first, the claim detects a version
-        mismatch.
+        """Insert a row for each of these keys that does not have one yet.
+
+        If another process inserts the row first, the claim statement detects this as a version mismatch.
 
         Args:
             keys: the limit keys. They must be sorted, so that two workers do not deadlock.

@@ -3,8 +3,9 @@
 A worker reads the keys' capacity (`limits/capacity.py`), decides how many tasks to start from each line (a group of
 waiting tasks with the same keys), and claims them with one statement. This uses optimistic locking: the statement
 requires each key's version (`stamp`) to be unchanged since the read, and then writes a new version. If two workers see
-the same free slot, only one gets it. Nothing else uses up capacity, so the number of used slots can only have fallen
-since the read. No lock is held between statements, so a worker that freezes between them blocks no other worker.
+the same free slot, only one gets it. Only claims use up slots, so an unchanged version guarantees that the slots that
+were read as free are still free. No lock is held between statements, so a worker that freezes at that point does not
+block other workers.
 """
 
 from __future__ import annotations
@@ -35,16 +36,19 @@ _MAY_START = f"""run_at <= statement_timestamp()
 _IN_KEY_GROUP = """backend = %(backend)s AND queue = %(queue)s AND function = %(function)s
         AND priority = %(priority)s AND line = share.line"""
 
+#: The statement below consists of these CTEs:
 #: - `locked`: the keys that have not changed since they were read.
 #: - `share`: how many tasks to claim from each line (a group of tasks with the same keys). A line is only included if
 #:   all of its keys are locked and no override has changed.
-#: - `candidate`: the first tasks of those lines. With `fifo`, the key's oldest task, if it is in this line and due.
-#: - `chosen`: the candidates, with no more suspects than the worker can accept.
+#: - `candidate`: the first tasks of those lines. With `fifo`, the only candidate is the key's oldest task, and only if
+#:   that task is in this line and is due.
+#: - `chosen`: the candidates to claim. Suspects (tasks that may have crashed a worker) are limited to the number that
+#:   this worker can accept.
 #: - `stamped`: gives each used key a new version and subtracts its tokens.
 #:
 #: `coalesce` and `(SELECT 'HELD')` hide conditions from the planner, so that it can only choose the right index. The
-#: rows are returned without their contents, because the server cannot commit while it is blocked sending a large result
-#: to a frozen worker.
+#: statement does not return the tasks' contents, which keeps the result small. If the worker froze, the server would
+#: block while sending a large result and could not commit.
 _CLAIM = f"""/* dhara:take */
 WITH given AS MATERIALIZED (
     SELECT * FROM unnest(%(key)s::text[], %(stamp)s::uuid[], %(per_second)s::float8[], %(capacity)s::float8[])
@@ -138,7 +142,7 @@ def claim_limited(
 
 
 #: Selects limited tasks that are PENDING instead of HELD. This happens when a worker running this package's first
-#: release requeues them after a lost run.
+#: release requeues such a task after its run was lost.
 PENDING_LIMITED = f"SELECT id FROM dhara_task WHERE {LIMITED} AND backend = %(backend)s AND state = 'PENDING'"
 _HOLD_AGAIN = f"""/* dhara:hold_again */
 UPDATE dhara_task SET state = 'HELD'
@@ -148,5 +152,5 @@ RETURNING 1
 
 
 def hold_again(execute: Execute, backend: str, *, limit: int) -> int:
-    """Move limited tasks from PENDING, where they occupy a slot, back to HELD. Returns how many were moved."""
+    """Move limited tasks from PENDING back to HELD, which frees their slots. Returns how many were moved."""
     return len(execute(_HOLD_AGAIN, {"backend": backend, "limit": limit}))

@@ -3,9 +3,9 @@
 Waiting tasks with the same queue, function and priority form a *lane*. Within a lane, tasks with the same limit keys
 form a *line*. The worker finds the lanes, chooses lines, reads their capacity and then claims tasks.
 
-A scan picks up changes made by other processes: new tasks, freed slots and changed limits. The worker scans
-on every poll and wake-up, but less often if there are enough lines for scanning to keep the database busy. A worker
-whose code declares no limits does not scan until the sweep reports that limited tasks are waiting.
+A scan picks up changes made by other processes: new tasks, freed slots and changed limits. The worker normally scans on
+every poll and wake-up. If there are so many lines that scans become slow, it scans less often to reduce the database
+load. A worker whose code declares no limits does not scan until the sweep reports that limited tasks are waiting.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ MAX_TASKS = 250
 #: The minimum interval between scans, as a multiple of the last scan's duration. The first value applies after a
 #: wake-up, and the second applies when polling.
 WAKE_UP_RATIO, POLL_RATIO = 4.0, 25.0
-#: The upper bound on a scan's measured duration. It is needed because the worker may have been frozen during the scan.
+#: The upper bound on a scan's measured duration. Without it, a worker that froze during a scan would wait far too long
+#: before its next scan.
 MAX_COST_SECONDS = 0.2
-#: A search that finds no task stops after this many seconds, so that the worker can do its other work.
+#: The worker stops searching for a task to claim after this many seconds, so that it can get on with its other work.
 SEARCH_SECONDS = 0.02
 
 _FIRST_LANE_WHERE = f"""(SELECT queue, function, priority FROM dhara_task
@@ -55,7 +56,7 @@ WITH RECURSIVE lane AS (
 )
 SELECT *, queue IN (SELECT name FROM dhara_queue WHERE backend = %(backend)s AND paused_at IS NOT NULL) FROM lane
 """
-#: Reads the 100 newest tasks (those with the highest ids), and selects the limit keys (`line`) of the waiting ones.
+#: Checks the 100 newest tasks (those with the highest ids), and selects the limit keys of any that are waiting.
 _NEWEST_LINES = f"""/* dhara:newest_lines */
 SELECT queue, function, priority, line FROM (SELECT * FROM dhara_task ORDER BY id DESC LIMIT 100) AS task
 WHERE {IN_LINE} AND backend = %(backend)s AND run_at <= statement_timestamp() AND line IS NOT NULL ORDER BY id
@@ -63,16 +64,19 @@ WHERE {IN_LINE} AND backend = %(backend)s AND run_at <= statement_timestamp() AN
 
 
 def waiting_lanes(execute: Execute, backend: str) -> dict[Lane, bool]:
-    """Map each lane (queue, function and priority) that has waiting tasks to whether its queue is paused."""
+    """Return a dictionary that says whether each lane's queue is paused.
+
+    A lane is a combination of queue, function and priority. Only lanes with waiting tasks are included.
+    """
     return {Lane(*row[:3]): row[3] for row in execute(_LANES, {"backend": backend})}
 
 
 class LimitClaimer:
-    """Tracks the limited tasks that wait in one worker's queues, and claims them. Times use the monotonic clock."""
+    """Tracks and claims the limited tasks waiting in one worker's queues. Times use the monotonic clock."""
 
     def __init__(self, wanted: QueueSelection, poll_seconds: float) -> None:
         self._selection, self._poll_seconds = wanted, poll_seconds
-        #: Whether the last scan found waiting tasks with limits, or such tasks have been reported since then.
+        #: Whether any limited tasks are waiting, according to the last scan or a later report.
         self.has_waiting_tasks = False
         self._rotations: dict[Lane, RoundRobin] = {}
         self._rules: Mapping[str, rules.Rule] = {}
@@ -100,21 +104,22 @@ class LimitClaimer:
         return min(after_wake_up, self._scanned_at + max(self._poll_seconds, cost * POLL_RATIO))
 
     def due_at(self, left_out: Collection[str]) -> float:
-        """Return when to try claiming a limited task next, ignoring the functions in `left_out`."""
+        """Return the time of the next attempt to claim a limited task, ignoring the functions in `left_out`."""
         return min(
             (rotation.due_at for lane, rotation in self._rotations.items() if lane.function not in left_out),
             default=inf,
         )
 
     def has_work_within(self, left_out: Collection[str], seconds: float) -> bool:
-        """Return whether a scan is due or a task may start within `seconds`. If so, the worker should keep running."""
+        """Return whether the worker should keep running, because a scan is due or a task may start within `seconds`."""
         times = [rotation.opens_at for lane, rotation in self._rotations.items() if lane.function not in left_out]
         return self.is_needed and (not self._wakes_at or min(times, default=inf) < monotonic() + seconds)
 
     def keep_rules(self, seconds: float) -> None:
         """Keep the cached limit definitions (rules) for `seconds`.
 
-        Right after an outage, the workers that declared them appear to be dead, so the rules would be dropped.
+        Right after a database outage, the workers that declared the rules appear to be dead. Reloading the rules at
+        that point would wrongly discard them.
         """
         self._keep_rules_until = monotonic() + seconds if self._rules else 0.0
 
@@ -123,7 +128,7 @@ class LimitClaimer:
         self._wakes_at, self._checks_newest_first = 0.0, self._scan_seconds > SEARCH_SECONDS
 
     def free(self, line: str) -> None:
-        """Unblock the tasks that wait for any of the limit keys in `line`. Called when a run with these keys ends."""
+        """Unblock the tasks waiting on any of the given limit keys. Called when a run that holds these keys ends."""
         for key in split_line(line):
             for rotation in self._rotations.values():
                 rotation.free(key)
@@ -174,7 +179,7 @@ class LimitClaimer:
         return min(due_lanes, key=lambda lane: _lane_sort_key(self._rotations[lane]), default=None)
 
     def claim(self, execute: Execute, terms: ClaimSettings, most: int, left_out: Collection[str] = ()) -> list[Claim]:
-        """Claim up to `most` tasks of one function and queue, without loading their contents.
+        """Claim tasks of one function and queue, without loading their contents. `most` is the maximum number.
 
         Only the highest priority that has due tasks is tried. The functions in `left_out` are excluded.
         """
@@ -223,15 +228,17 @@ class LimitClaimer:
         _requeue_lines(rotation, capacities, waiting_lines + served_lines)
         if outcome.missed:
             rotation.skip_ahead()
-        # A limit is unknown if its module has not been imported yet. Its keys were not checked, so remove them from the
-        # claim. `execution.admit()` then detects that they are missing.
+        # This worker cannot check a limit whose module has not been imported yet. Remove the keys of such limits from
+        # the claim, so that `execution.admit()` can tell that they were not checked.
         for claim in outcome.claims:
             claim.line = "".join(f"{key}\n" for key in split_line(claim.line or "") if key in capacities)
         return outcome.claims
 
     def _unblock_higher_lanes(self, rotation: RoundRobin, capacities: Capacities) -> bool:
-        """Unblock tasks that take precedence over those in `rotation`, if their limit key has capacity again. Return
-        whether any were unblocked."""
+        """Unblock tasks that should run before the tasks in `rotation`. Return whether any were unblocked.
+
+        A task is only unblocked if the limit key that blocked it has capacity again.
+        """
         higher_lanes = [other for other in self._rotations.values() if _lane_sort_key(other) < _lane_sort_key(rotation)]
         return sum(other.free(key) for other in higher_lanes for key, state in capacities.items() if state.free) > 0
 
@@ -253,7 +260,8 @@ def _lane_sort_key(rotation: RoundRobin) -> tuple[int, float]:
 def _requeue_lines(rotation: RoundRobin, capacities: Capacities, lines: list[str]) -> None:
     """Put lines (groups of tasks with the same limit keys) back into the round-robin rotation.
 
-    A key that is at capacity blocks only its own lines if it has a `per` value. Otherwise it blocks the whole rotation.
+    If a key with a `per` value is at capacity, only the lines with that key are blocked. A key without a `per` value is
+    shared by all lines, so it blocks the whole rotation.
     """
     if capacities.pause:
         rotation.block_lane("", capacities.pause.seconds)

@@ -14,8 +14,10 @@ from django_dhara.limits.keys import split_key, split_line
 
 
 def blocking_reasons(execute: Execute, backend: str, function: str, line: str) -> list[str]:
-    """Return the reasons why tasks with the limit keys in `line` cannot start now. The list is empty if no limit or
-    pause blocks them."""
+    """Return the reasons why tasks with the given limit keys (`line`) cannot start now.
+
+    The list is empty if no limit or pause blocks them.
+    """
     capacities = Capacities(execute, backend, rules.current_rules(execute, backend), split_line(line), function)
     pause_reasons = [describe_pause(isolate_name(function), capacities.pause)] if capacities.pause else []
     return [*pause_reasons, *(describe_key(key, capacities[key]) for key in capacities.full_keys(line))]

@@ -2,8 +2,8 @@
 
 A *line* is a group of waiting tasks with the same limit keys, and a *lane* consists of the lines with the same queue,
 function and priority. A lane's lines are served round-robin, so a long line does not delay a short one. A line whose
-key is full is set aside but keeps its position. It comes back when one of this worker's tasks frees the key, when the
-key's waiting time is over, or after the next scan.
+key is full is set aside but keeps its position. The line rejoins the rotation when one of this worker's tasks frees the
+key, when the key is expected to have capacity again, or after the next scan.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from django_dhara.models import IN_LINE
 #: `SLICE` is the number of lines (distinct sets of limit keys) that one query returns. `MAX_LINES` is roughly how many
 #: are kept in memory; a later index scan finds the rest.
 SLICE, MAX_LINES = 2500, 20_000
-#: If more than `SLICE` keys are blocked, they are retried in batches of that size, at this interval.
+#: The interval between periodic retries of blocked keys. At most `SLICE` keys are retried each time.
 RETRY_SECONDS = 2.5
 
 _FIRST_TASK_IN_GROUP = f"""SELECT line, run_at FROM dhara_task
@@ -55,7 +55,8 @@ class RoundRobin:
         #: expected to have capacity again.
         self._blocked: dict[str, list[str]] = {}
         self._unblock_times: list[tuple[float, str]] = []
-        #: The time of the next periodic retry of blocked keys, which happens even if no capacity was reported.
+        #: The time of the next periodic retry of blocked keys, which happens even if nothing indicates that they have
+        #: capacity again.
         self._retry_at = inf
         #: The position of each task group in the rotation. Groups that are currently being tried are in `_popped`, and
         #: all others are in `_positions`.
@@ -66,8 +67,8 @@ class RoundRobin:
         #: Whether to scan again afterward, because new limit keys may have appeared in the part that was already
         #: scanned.
         self._needs_rescan = False
-        #: The key that blocks the whole rotation, and when the block ends. This is a key that all the tasks share and
-        #: that is at capacity, or "" if the function is paused.
+        #: The key that blocks the whole rotation, and the time at which the block ends. This happens when a key shared
+        #: by all the tasks is at capacity. If the function is paused instead, the key is "".
         self._lane_blocked_by, self._lane_blocked_until = "", 0.0
 
     @property
@@ -99,7 +100,7 @@ class RoundRobin:
             self.free(heappop(self._unblock_times)[1])
 
     def free(self, key: str) -> bool:
-        """Unblock the tasks that wait for `key`, which may have capacity again. Returns whether there were any."""
+        """Unblock the tasks waiting on `key`, because it may have capacity again. Returns whether any were waiting."""
         lines = self._blocked.pop(key, ())
         for line in lines:
             heappush(self._ready, (self._positions[line], line))
@@ -138,8 +139,11 @@ class RoundRobin:
         return self._positions[line]
 
     def pop(self, most: int) -> list[str]:
-        """Remove and return up to `most` task groups from the front of the rotation. Unless the caller passes them to
-        `add()` or `block_line()`, they are dropped until the next scan."""
+        """Remove task groups from the front of the rotation and return them.
+
+        `most` is the maximum number of groups. The caller must pass each group to `add()` or `block_line()` to keep it.
+        Otherwise the group is dropped until the next scan.
+        """
         self._unblock_due_keys()
         self._popped = {}
         while self._ready and len(self._popped) < most:
@@ -151,9 +155,11 @@ class RoundRobin:
         return list(self._popped)
 
     def mark_served(self, lines: list[str]) -> list[str]:
-        """Record that tasks were claimed from these groups, which therefore lose their position in the rotation. Return
-        the groups that may be added back. Some are dropped if necessary, to leave space under `MAX_LINES` for groups
-        that have not been served yet."""
+        """Record that tasks were claimed from these groups, which therefore lose their position in the rotation.
+
+        Return the groups that may be added back. If the rotation is close to `MAX_LINES`, some groups are left out to
+        make space for groups that have not been served yet.
+        """
         for line in lines:
             del self._popped[line]
         return lines[: max(MAX_LINES - 1 - len(self._ready) - len(self._popped), 0)]

@@ -1,8 +1,9 @@
 """Builds and parses limit keys, and defines the terms "line" and "lane".
 
-A *key* is the name of a limit, followed by a tab and the value of its `per` if it has one. A *line* consists of the
-waiting tasks that have the same keys: if the first of them cannot start, none can. The column `line` stores a task's
-keys, each followed by a line feed. A *lane* consists of the lines of one function in one queue at one priority.
+A *key* is the name of a limit. If the limit has `per`, the name is followed by a tab and the `per` value. A *line*
+consists of the waiting tasks that have the same keys: if the first of these tasks is blocked by a limit, so are all the
+others. The column `line` stores a task's keys, each followed by a line feed. A *lane* consists of the lines of one
+function in one queue at one priority.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ def make_limit_key(name: str, value: str = "") -> str:
 
 
 def split_key(key: str) -> tuple[str, str]:
-    """Split a key into the name of its limit and its `per` value."""
+    """Split a key into the limit's name and the `per` value."""
     name, _, value = key.partition("\t")
     return name, value
 
@@ -71,8 +72,8 @@ def line_of(
     """Return a call's limit keys, as stored in the `line` column. This runs user code if a limit's `per` is a callable.
 
     Args:
-        before: the task's current `line`. Keys of limits that are not defined in this process are kept, because other
-            workers may have those limits and would add the keys again.
+        before: the task's current `line`. If it has keys for limits that this process does not define, those keys are
+            kept. Other workers may define those limits, and would just add the keys back.
         types: the stored type information, if the arguments are in their stored form.
     """
     if types and any(callable(limit.per) for limit in task.limits):

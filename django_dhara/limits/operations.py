@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @blocking()
 def set(limit: AnyLimit | str, number: int, *, key: object = None, backend: str = "default") -> bool:  # noqa: A001
-    """Override the maximum that the code defines for a limit or a rate. Running tasks are not affected.
+    """Override the maximum of a limit or a rate at run time. Running tasks are not affected.
 
     Args:
         limit: a named limit, or its name.
@@ -56,12 +56,12 @@ def pause(
     until: datetime | timedelta | float | None = None,
     backend: str = "default",
 ) -> bool:
-    """Pause a function, a limit or a key, so that no more of its tasks start. Running tasks continue.
+    """Pause a function, a limit or a key, so that the affected tasks do not start. Running tasks continue.
 
     Args:
         what: a task (with or without limits), a named limit, or the name of a limit.
         key: pause only this value of the limit's `per`.
-        reason: shown with each task that waits because of the pause.
+        reason: a note that is shown on each task blocked by the pause.
         until: when the pause ends automatically: a datetime, or seconds or a timedelta from now.
 
     Returns:

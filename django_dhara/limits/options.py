@@ -92,7 +92,7 @@ class Limit(AnyLimit):
     """Allow at most `number` tasks to run at once, across all workers.
 
     Args:
-        number: the maximum. If it is omitted, there is no maximum, and the limit's only effect is that tasks with
+        number: the maximum. If omitted, any number of tasks may run. The limit then only ensures fairness: tasks with
             different `per` values are started in round-robin order.
         per: the limit applies separately to each value of this argument. It can also be a callable that takes the
             arguments and returns the value.
@@ -115,8 +115,8 @@ class Rate(AnyLimit):
 
     Args:
         seconds: a number or a timedelta.
-        burst: how many tasks may start at once after an idle period. The default is one, or as many as the rate allows
-            in 50 ms if that is more.
+        burst: how many tasks may start at once after an idle period. The default is the number of tasks that the rate
+            allows in 50 ms, but at least one.
         per, name: the same as for `Limit`.
 
     Raises:
@@ -162,7 +162,8 @@ class Rate(AnyLimit):
             while (seconds := await sync_to_async(lambda: next(delays, None))()) is not None:  # noqa: ASYNC110
                 await asyncio.sleep(seconds)
         except (Exception, asyncio.CancelledError):
-            await sync_to_async(delays.close)()  # runs on the same thread, so it waits for a `next()` in progress
+            # This runs in the same thread as `next()`, so it waits for any running `next()` call to finish.
+            await sync_to_async(delays.close)()
             raise
 
     def _token_delays(

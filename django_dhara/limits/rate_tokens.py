@@ -1,7 +1,7 @@
 """Lets a running function take a token from a rate, or throttle a key, for example after an HTTP 429 response.
 
-Both operations commit immediately, even inside a transaction. The external service has seen the call even if the
-transaction is rolled back, and holding a lock on the key's row would block all of the key's tasks.
+Both operations commit immediately, even inside a transaction. There are two reasons: a rollback cannot undo the call to
+the external service, and keeping the key's row locked until the commit would block all tasks with that key.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
     from django_dhara.limits.options import AnyLimit, Rate
 
-#: How often `take()` checks whether a pause has ended, and how often it saves its rate so that the admin can show it.
+#: How often `take()` checks whether a pause has ended, and how often it saves the rate's definition for display in the
+#: admin.
 POLL_SECONDS, DECLARE_SECONDS = 1.0, 3600.0
 #: Whether rates are enforced. `testing.run_all()` sets this to False, so that tests do not wait for tokens.
 is_enforced: ContextVar[bool] = ContextVar("is_enforced", default=True)
@@ -152,7 +153,7 @@ def _parse_retry_after(header: str) -> float:
 def keys_to_throttle(limits: Sequence[AnyLimit], line: str) -> list[str]:
     """Return which of a task's limit keys (`line`) to throttle.
 
-    Rates take precedence over concurrency limits. Among the remaining limits, those with `per` take precedence.
+    Rates are preferred over concurrency limits. Within the chosen kind, limits with `per` are preferred.
     """
     candidates = [limit for limit in limits if limit.seconds] or limits
     names = {limit.name for limit in [limit for limit in candidates if limit.per] or candidates}

@@ -53,7 +53,7 @@ def limits_in_code(backend: str) -> dict[str, DeclaredLimit]:
     return limits
 
 
-#: A killed worker counts as alive for four more lease periods, which gives its replacement time to start.
+#: A killed worker is still treated as alive for four lease periods, so that a replacement worker has time to start.
 _LIVE_WORKERS = """SELECT worker.id FROM jsonb_array_elements_text(known.workers) AS listed(id)
     JOIN dhara_worker AS worker ON worker.id = listed.id::uuid
     WHERE stopped_at IS NULL AND heartbeat_at > statement_timestamp() - make_interval(secs => 4 * lease_seconds)"""
@@ -73,7 +73,7 @@ SET since = CASE WHEN known.workers @> excluded.workers OR EXISTS ({_LIVE_WORKER
 
 
 def declare(execute: Execute, backend: str, limits: Mapping[str, DeclaredLimit], workers: Iterable[UUID] = ()) -> None:
-    """Save these limits, and record that the given workers define them. The rows expire a day later."""
+    """Save these limits, and record that the given workers have declared them. The rows expire a day later."""
     rows = [
         {"name": name, "rule": limit.rule._asdict(), "functions": limit.functions} for name, limit in limits.items()
     ]
@@ -87,8 +87,10 @@ FROM dhara_limit AS known WHERE backend = %(backend)s ORDER BY name, is_live DES
 
 
 def read_declared_limits(execute: Execute, backend: str) -> dict[str, DeclaredLimit]:
-    """Return all stored limits by name. Each has its current rule, or its most recent rule if no live worker declares
-    the limit."""
+    """Return all stored limits by name.
+
+    Each limit comes with its current rule. If no live worker declares the limit, its most recent rule is used instead.
+    """
     return {
         name: DeclaredLimit(Rule(*map(json.loads(rule).get, Rule._fields)), json.loads(functions), is_live)
         for name, rule, functions, is_live in execute(_NEWEST_RULES, {"backend": backend})

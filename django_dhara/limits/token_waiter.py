@@ -1,11 +1,13 @@
-"""Reserves the tokens that callers of `Rate.take()` wait for, and returns those that are not used.
+"""Reserves tokens for callers of `Rate.take()`, and puts unused tokens back into the bucket.
 
-A reservation makes the key's token count negative, so waiters are served in order. A killed process cannot return its
-token, so only the next few tokens can be reserved. Other waiters sleep until there are fewer reservations.
+A reservation makes the key's token count negative, so waiters are served in order. If a process is killed, its reserved
+token is wasted. To limit that waste, only the next few tokens can be reserved. Other waiters sleep until there are
+fewer reservations.
 
-Only the most recently reserved token can go back into the bucket. Otherwise the next reservation would be due at the
-same time as the last one, and together they would exceed the rate. Any other unused token is kept for the next waiter
-in this process, or until the tokens reserved after it have been returned too.
+Only the most recently reserved token can go back into the bucket. If an earlier token were put back, the next
+reservation would be due at the same time as the latest existing one, and the two calls together would exceed the rate.
+Any other unused token is kept as a spare. It either goes to the next waiter in this process, or is put back once all
+later tokens have been returned.
 """
 
 from __future__ import annotations
@@ -26,9 +28,9 @@ from django_dhara.signals import current_run
 AHEAD_SECONDS, AHEAD_TOKENS = 1.0, 2
 #: The minimum delay between two attempts to reserve a token.
 PAUSE_SECONDS = 0.05
-#: The maximum back-off, in seconds. A caller that cannot reserve a token sleeps for 50% to 100% of the time until the
-#: last reserved token is due, so that many callers do not flood the database. That time is capped at this value,
-#: because reserved tokens can be returned early.
+#: The maximum back-off, in seconds. A caller that cannot reserve a token sleeps before it retries, to avoid flooding
+#: the database. It sleeps for 50% to 100% of the time until the last reserved token is due. That time is capped at this
+#: value, because a token may become available sooner if another caller returns one.
 BACK_OFF_SECONDS = 4.0
 
 
@@ -58,8 +60,8 @@ FROM (SELECT %(per_second)s::float8 AS per_second, %(capacity)s::float8 AS capac
 WHERE key = %(key)s AND backend = %(backend)s AND (1 - {TOKENS}) / per_second <= %(within)s::float8
 RETURNING greatest(-tokens / per_second, 0), {_LAST_DUE}
 """
-#: Returning a token does not change the key's version (`stamp`), because a claim that counted fewer tokens still stays
-#: within the rate.
+#: Returning a token does not change the key's version (`stamp`). A concurrent claim then works with a token count that
+#: is too low, which is safe because it cannot exceed the rate.
 _RETURN_TOKEN = f"""/* dhara:return_token */
 UPDATE dhara_limit_key AS known SET tokens = known.tokens + 1
 WHERE key = %(key)s AND backend = %(backend)s AND abs({_LAST_DUE} - %(due)s::float8) * %(per_second)s::float8 < 0.5
@@ -76,7 +78,7 @@ class Waiter:
         self._factor = _random_factor()
 
     def reserve(self, execute: Execute, capacities: Capacities, timeout: float) -> float:
-        """Try to reserve a token. Returns the seconds until it is due or, if none was reserved, until the next attempt.
+        """Try to reserve a token. Returns the seconds until the token is due, or until the next attempt on failure.
 
         A result greater than `timeout` means that no token will be available within that many seconds.
         """
@@ -93,7 +95,7 @@ class Waiter:
             return state.opens_in
         self._factor = _random_factor()
         if state.opens_in > run_time_left:
-            # Sleep until the run's timeout. If that has already passed, sleep until a token is available.
+            # Sleep until the current run times out. If it has already timed out, sleep until a token is available.
             return max(run_time_left or state.opens_in, PAUSE_SECONDS)
         back_off = min(state.opens_in, BACK_OFF_SECONDS) * random.uniform(0.5, 1)
         return max(state.opens_in - horizon * self._factor, back_off, PAUSE_SECONDS)

@@ -1,9 +1,9 @@
 """Bulk changes: apply an operation, in batches, to all tasks that match a search. `BulkChange` stores the progress.
 
-Every client that shows a bulk change also advances it, one step at a time. A step locks the row, continues from the
-cursor, changes the tasks that it finds and stores the new cursor, all in one transaction. As a result, no task is
-skipped or changed twice, even if a server is killed or two browsers run steps at the same time. The cursor starts at
-the newest task and moves toward the oldest, so tasks that are enqueued after the start are not changed.
+A bulk change is carried out one step at a time by any client that displays its progress. A step locks the row,
+continues from the cursor, changes the tasks that it finds and stores the new cursor, all in one transaction. As a
+result, no task is skipped or changed twice, even if a server is killed or two browsers run steps at the same time. The
+cursor starts at the newest task and moves toward the oldest, so tasks that are enqueued later are not changed.
 """
 
 from __future__ import annotations
@@ -108,7 +108,8 @@ def _advance(
         if ids:
             tally = tasks.change(_get_verb(change), ids, database=alias, **change.arguments)
             if (revived_ids := tally.changed.get("revived")) and supports_held_tasks(sql.on(alias)):
-                # Tasks are processed newest first, so an earlier batch may have revived tasks that depend on these.
+                # Tasks are processed newest first, so an earlier batch may already have revived tasks that depend on
+                # the tasks in this batch.
                 wait_for_revived(sql.on(alias), revived_ids, since=change.created_at)
             counts.update(count_outcomes(tally))
             on_changed(change, tally)

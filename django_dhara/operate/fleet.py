@@ -93,7 +93,7 @@ def is_served(alias: str, queue: str, backend: str | None = None) -> bool:
 
 
 def send_command(alias: str, verb: Command.Verb, ids: Iterable[UUID]) -> list[Worker]:
-    """Send workers a command to drain or to report their stack traces. They respond within a second.
+    """Send a command to workers, either to drain or to report their stack traces. Workers respond within a second.
 
     Returns:
         The workers that were sent the command. A worker is skipped if it is stopped or lost, or if the same command is
@@ -155,7 +155,7 @@ class ActiveCounts(NamedTuple):
 MAX_ACTIVE = 10_000
 
 #: Each half of the union reads a small partial index, and its ORDER BY matches that index so that the planner uses it.
-#: This is raw SQL because the ORM cannot limit the number of rows that it counts.
+#: This is raw SQL because the ORM cannot limit the number of rows being counted.
 _ACTIVE_COUNTS = f"""/* dhara:held */
 SELECT backend, queue, count(*) FILTER (WHERE NOT is_suspect), count(*) FILTER (WHERE is_suspect) FROM (
     (SELECT backend, queue, false AS is_suspect FROM dhara_task WHERE state = 'RUNNING'

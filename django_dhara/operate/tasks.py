@@ -52,11 +52,11 @@ def cancel(
 
 @blocking()
 def cancel(task: Any, *, backend: str = "default") -> CancelAnswer | list[CancelAnswer]:
-    """Cancel one or more tasks. Tasks that depend on them succeeding are also canceled.
+    """Cancel one or more tasks. Dependent tasks that require their success are canceled too.
 
     Args:
-        task: the task's id, or the result of `enqueue`. If you pass a list, a list of outcomes is returned, in which a
-            task that no longer exists is reported as "finished".
+        task: the task's id, or the result of `enqueue`. If you pass a list, you get a list of outcomes, and deleted
+            tasks are reported as "finished".
 
     Returns:
         "canceled": the task was waiting and will not run. "requested": it is running, and is notified within a second.
@@ -280,7 +280,8 @@ def pause(queue: str, *, backend: str = "default") -> bool:
 def resume(queue: str, *, backend: str = "default") -> bool:
     """Resume a paused queue, and wake the workers. This also works if the queue has been removed from QUEUES.
 
-    If nothing else uses the queue (for example, its name was misspelled), it is also removed from all lists.
+    If nothing else uses the queue (for example, because its name was misspelled), it also disappears from the lists of
+    queues.
 
     Returns:
         False if the queue was not paused.
@@ -321,8 +322,8 @@ def _check_queue_name(backend: DharaBackend, queue: str) -> None:
     check_queue(queue, "queue")
 
 
-#: RETURNING shows whether this statement changed the row. `update_or_create` would overwrite the time of an earlier
-#: pause.
+#: RETURNING shows whether this statement changed the row. This is raw SQL because `update_or_create()` would overwrite
+#: the time of an earlier pause.
 _PAUSE = """/* dhara:pause */
 INSERT INTO dhara_queue AS queue (backend, name, paused_at) VALUES (%(backend)s, %(queue)s, statement_timestamp())
 ON CONFLICT (backend, name) DO UPDATE SET paused_at = statement_timestamp() WHERE queue.paused_at IS NULL

@@ -41,8 +41,8 @@ SELECT statement_timestamp(),
        {", ".join(DueSchedule._fields).replace("payload, options", "payload::text, options::text")}
 FROM dhara_schedule WHERE id = %(id)s
 """
-#: Records a manual run. `last_task_id` is left unchanged while the task that it refers to is unfinished, because the
-#: next scheduled run must not overlap with that task.
+#: Records a manual run. If the task in `last_task_id` has not finished, that column is left unchanged. The next
+#: scheduled run checks the column to avoid overlapping with that task.
 _RECORD_MANUAL_RUN = """/* dhara:run_schedule */
 WITH taken AS (
     INSERT INTO dhara_slot (schedule_id, slot, outcome, task_id, at)

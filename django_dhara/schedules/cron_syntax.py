@@ -1,4 +1,4 @@
-"""Parses cron expressions ("lines"), including common variants, and warns about those that are often misread.
+"""Parses cron expressions ("lines"), including common variants, and warns about commonly misunderstood ones.
 
 A schedule stores only the syntax that `times.validate_cron_line` accepts, so that workers of the previous release can
 run it. Other forms, such as `22-6`, are rewritten here. A line that needs no rewriting is stored as it was written.
@@ -162,7 +162,8 @@ def cron_warnings(line: str) -> list[str]:
 def _long_step_warning(field: Field, text: str, parsed: CronSim) -> str:
     """Warn about a step value that is so large that the runs are unevenly spaced.
 
-    A minute step, for example, restarts every hour. `*/7` still gives almost equal gaps, but `*/45` does not.
+    For example, a step in the minute field starts again from 0 every hour. `*/7` still gives almost equal gaps, but
+    `*/45` does not.
     """
     match = _STEP.fullmatch(text)
     if match is None:

@@ -92,7 +92,8 @@ OPTIONS = ("queue_name", "priority", "max_attempts", "timeout", "metadata", *rar
 def _overridden_options(task: DjangoTask) -> dict[str, Any]:
     """Return the task options that differ from the function's defaults.
 
-    The other options are not stored, so later changes to them in the code also apply to the schedule.
+    Options that match the defaults are not stored. If a default is later changed in the code, the schedule picks up the
+    new value.
     """
     declared_task = registry.known(task.module_path)
     _check_repeatable(task)
@@ -102,8 +103,8 @@ def _overridden_options(task: DjangoTask) -> dict[str, Any]:
     if options["metadata"]:
         options["metadata"] = json.loads(payload.encode_metadata(options["metadata"], max_bytes=MAX_METADATA_BYTES))
     options = {name: value for name, value in options.items() if value != getattr(declared_task, name, None)}
-    # These options are stored in the metadata, because workers running the previous release reject unknown options but
-    # ignore this metadata key.
+    # Store these options in the metadata for compatibility with the previous release. Its workers reject unknown
+    # options, but ignore this metadata key.
     metadata_options = {name: options.pop(name) for name in (rare_options.KEEP, rare_options.ERASE) if name in options}
     if isinstance(expires := getattr(task, "expires", None), timedelta):
         metadata_options["expires"] = expires.total_seconds()
@@ -198,8 +199,8 @@ _TIMING_COLUMNS = ("cron", "every_seconds", "time_zone", "starts_at", "ends_at",
 _DEFINITION_COLUMNS = ("source", "function", "payload", "options", "makes_up", "may_overlap", *_TIMING_COLUMNS)
 _SAME_TIMES = f"{_row_sql('old', *_TIMING_COLUMNS)} IS NOT DISTINCT FROM {_row_sql('excluded', *_TIMING_COLUMNS)}"
 
-#: Inserts or updates schedules. Unchanged ones are neither written nor locked. If a schedule that failed to start is
-#: changed, it is retried immediately.
+#: Inserts or updates schedules. Unchanged ones are neither written nor locked. Changing a schedule that previously
+#: failed to start causes an immediate retry.
 _DEFINE = f"""/* dhara:define */
 INSERT INTO dhara_schedule AS old (backend, name, {", ".join(_DEFINITION_COLUMNS)}, next_slot, due_at, changed_at)
 SELECT %(backend)s::text, given.name, {", ".join(f"given.{column}" for column in _DEFINITION_COLUMNS)},
@@ -275,7 +276,7 @@ DELETE FROM dhara_slot WHERE schedule_id IN (SELECT id FROM ended)
 
 
 def write_declared(execute: Execute, backend: str) -> None:
-    """Save the schedules that the code declares, and delete those that it no longer declares.
+    """Save the schedules declared in code, and delete those that have been removed from the code.
 
     If processes run different versions of the code, the process that starts last determines the stored schedules.
     Schedules of functions that this process has not imported are kept, because they may belong to a newer or older
@@ -296,8 +297,8 @@ def write_declared(execute: Execute, backend: str) -> None:
         define(execute, backend, definitions)
     except ScheduleError as error:
         problems.append(str(error))
-    # A rejected schedule keeps its existing row.
-    # Unprintable names are left out, because PostgreSQL may be unable to store them.
+    # If a schedule was rejected, its existing row is not deleted. Unprintable names are left out, because PostgreSQL
+    # may be unable to store them.
     names_to_keep = [*(definition.name for definition in definitions), *filter(str.isprintable, code_schedules)]
     execute(_DELETE_UNDECLARED, {"backend": backend, "function": registry.imported(backend), "name": names_to_keep})
     if problems:

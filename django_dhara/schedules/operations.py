@@ -32,8 +32,8 @@ __all__ = ["cron", "every", "get", "pause", "remove", "resume", "run_now", "set"
 def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - called as `schedules.set`
     """Create a schedule, or update the one with this name. This does not start a task.
 
-    A schedule whose times stay the same keeps its next slot. Otherwise it continues with the next future slot.
-    If the cron expression is one that is often misread, a warning is logged that explains what it means.
+    A schedule whose times stay the same keeps its next slot. Otherwise it continues with the next future slot. If the
+    cron expression is a commonly misunderstood one, a warning is logged to explain what it really means.
 
     Args:
         name: a name of up to 255 characters that is unique within the backend.

@@ -109,11 +109,12 @@ class Options(TypedDict, total=False):
     start: datetime | None
     #: The schedule does not run after this time.
     end: datetime | None
-    #: What to do with slots that were missed because no worker was running. "latest": run the newest one. "none": skip
-    #: any that is more than a minute late. "all" or a number: run that many of the newest, up to 1,000.
+    #: What to do with slots that were missed because no worker was running. "latest" runs only the newest one. "none"
+    #: skips every slot that is more than a minute late. "all" runs all of them, and a number runs that many, choosing
+    #: the newest. The maximum is 1,000.
     missed: Literal["latest", "none", "all"] | int
     #: What to do if the schedule's previous task has not ended: "skip" the slot, or "allow" it to run. The default is
-    #: "skip", or "allow" if `missed` runs more than one slot.
+    #: "skip", unless `missed` allows catching up on more than one slot.
     overlap: Literal["skip", "allow"] | None
     #: A random delay of up to this many seconds for each slot, so that not all schedules start at once.
     jitter: float | timedelta
@@ -210,7 +211,10 @@ def _build_recurrence(**fields: Any) -> Recurrence:
 
 
 def _check_jitter(recurrence: Recurrence) -> None:
-    """Reject jitter that could delay a run until the next one is due. The delayed run would count as missed."""
+    """Reject a jitter value that could delay a run until the next run is due.
+
+    A run that was delayed for that long would be treated as missed.
+    """
     slots = pairwise(islice(recurrence.upcoming(datetime(2000, 1, 1, tzinfo=UTC)), 50))
     shortest_gap = min((next_slot - slot for slot, next_slot in slots), default=MAX_INTERVAL)
     if recurrence.jitter >= shortest_gap:

@@ -3,8 +3,8 @@
 Both kinds have the source PROGRAM, so the `by_api` column records the difference.
 
 The previous release's schema has no `by_api` column, so it is NULL in rows that were written by that release. Such a
-row may have come from either the API or `schedules.set()`, so it is neither protected from the API nor replaced by a
-schedule declared in code.
+row may have come from either the API or `schedules.set()`, so the API is allowed to change it, and a schedule declared
+in code never replaces it.
 """
 
 from __future__ import annotations
@@ -47,7 +47,10 @@ SELECT name FROM removed
 
 
 def delete_conflicting_api_schedules(execute: Execute, backend: str, names: Sequence[str]) -> None:
-    """Delete API schedules whose names are also declared in code, so that API clients cannot block those names."""
+    """Delete schedules created through the API if the code declares a schedule with the same name.
+
+    This prevents API clients from taking a name that the code needs.
+    """
     if names and execute(_HAS_COLUMN, {}):
         for (name,) in execute(_DELETE_API_SCHEDULES, {"backend": backend, "name": list(names)}):
             log_lines.SCHEDULE_REPLACED.log(schedule=name)

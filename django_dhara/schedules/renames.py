@@ -1,8 +1,8 @@
 """Prevents duplicate schedules when a function that declares a schedule is renamed with `aliases=`.
 
-The name of such a schedule contains the name of its function, so its row is renamed, keeping its next slot, its paused
-state and its history. If a worker of the old release starts later, it recreates the old row. New workers merge the two
-rows before they start a slot of either, so each slot still starts only one task.
+The schedule's name contains the function's name, so the schedule's row has to be renamed too. The row keeps its next
+slot, its paused state and its history. If a worker of the old release starts later, it recreates the old row. New
+workers merge the two rows before running either schedule, so each slot still enqueues only one task.
 """
 
 from __future__ import annotations
@@ -30,13 +30,15 @@ WHERE id = (SELECT id FROM dhara_schedule WHERE id = %(id)s FOR UPDATE SKIP LOCK
 RETURNING id
 """
 
+#: The statement below consists of these CTEs:
 #: - `former`: the row with the old name. It is skipped if a worker has started one of its slots since this statement
 #:   began, because that slot would not be visible here.
 #: - `current`: the row with the new name. There is none if the code no longer declares this schedule, or if a schedule
 #:   from another source has the name. In that case the former row is just deleted.
 #:
-#: The current row inherits the former row's slots, so that it does not run them again. It also inherits the pause,
-#: unless it has run since the pause began, which means that the former row was paused only for being a duplicate.
+#: The current row inherits the former row's slots, so that it does not run them again. If the former row is paused, the
+#: current row is paused too. The exception is a current row that has run since the pause began: in that case, the
+#: former row was only paused because it was a duplicate.
 _MERGE = """/* dhara:merge_schedules */
 WITH former AS MATERIALIZED (
     SELECT * FROM dhara_schedule

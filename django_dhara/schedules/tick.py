@@ -86,8 +86,8 @@ def due_schedules(
     return [DueSchedule(*row) for row in execute(_DUE, params)]
 
 
-#: The longest delay before a schedule that failed to start is retried. The delay starts short, because another worker
-#: may be able to start the schedule, and doubles with each attempt.
+#: The maximum retry delay for a schedule that failed to start. The delay doubles with each attempt. The first delay is
+#: short, because another worker may be able to start the schedule right away.
 MAX_RETRY_DELAY = timedelta(hours=1)
 
 
@@ -110,14 +110,15 @@ _IS_BUSY = """(
                  AND slot.task_id IS NOT NULL
                  AND (SELECT finished_at IS NULL FROM dhara_task WHERE id = slot.task_id)))"""
 
-#: An open transaction may be inserting the same unique key. No query can detect that, so a short `lock_timeout` makes
-#: the statement give up instead of waiting. The setting lasts only for this statement.
+#: Another transaction may have inserted the same unique key without committing yet. A query cannot see that key, so a
+#: short `lock_timeout` makes the statement give up instead of waiting. The setting lasts only for this statement.
 _ACQUIRE_KEYS = unique_keys.TAKE_KEYS.format(
     condition="task_id IN (SELECT task FROM wanted WHERE starts) AND set_config('lock_timeout', '5ms', true) <> ''"
 )
 _LOCK_TIMEOUT = "55P03"
 _INSERT_TASKS = insert_from_sql(f"{CALLS} JOIN taken ON taken.task_id = call.id")
 
+#: The statement below consists of these CTEs:
 #: - `held`: locks the schedules that have not changed since they were read. Pausing counts as a change.
 #:   `may_start` is true if the previous tasks have ended or overlap is allowed.
 #: - `keyed`: the unique tasks that obtained their key.
@@ -213,7 +214,7 @@ def tick(
 def start_due_slots(
     execute: Execute, backend: str, options: Options, now: datetime, schedules: Mapping[DueSchedule, str | None]
 ) -> TickResult:
-    """Start the due slots, like `tick`, and also report whether any schedule advanced.
+    """Enqueue the tasks for the due slots, like `tick`, and also report whether any schedule advanced.
 
     A schedule remains due if an open transaction has changed it, or is enqueueing its unique task.
 
@@ -239,7 +240,8 @@ def _plan_slots(schedule: DueSchedule, line: str | None, options: Options, now: 
             previous = slot
         return _SlotPlan(schedule, rows, *next_slot_and_start(recurrence, schedule.name, now), now)
     except (ArithmeticError, InvalidTask, LookupError, TypeError, ValueError) as error:
-        # Another program wrote an invalid row, or the function has changed. This must not stop the rest of the batch.
+        # This happens if another program wrote an invalid row or the function has changed. One broken schedule must not
+        # stop the rest of the batch.
         log_lines.SCHEDULE_BROKEN.log_throttled(schedule.id, schedule=schedule.name, reason=error)
         overdue_seconds = (now - to_utc(schedule.next_slot)).total_seconds() - schedule.jitter_seconds
         retry_delay = min(max(1.0, overdue_seconds), MAX_RETRY_DELAY.total_seconds())
@@ -264,7 +266,7 @@ def _try_write_slots(execute: Execute, backend: str, plans: list[_SlotPlan]) -> 
 
 
 def _extend_existing(execute: Execute, plan: _SlotPlan, existing_tasks: dict[bytes, unique_keys.ExistingTask]) -> bool:
-    """If the slot's task duplicates a waiting task, extend that task's expiry. Returns False if a retry is needed."""
+    """If an equal task is already waiting, extend its expiry. Returns False if a retry is needed."""
     for row in plan.rows.values():
         existing_task = existing_tasks.get(row.twin_key or b"")
         if existing_task and existing_task.is_alive and existing_task.is_waiting and existing_task.expires:
@@ -307,7 +309,7 @@ def _write_slots(
 def _is_duplicate_slot(slot: datetime, existing: unique_keys.ExistingTask | None, now: datetime) -> bool:
     """Return whether an equal task is waiting, or has started since the slot was due.
 
-    The second case can happen if the slot was delayed.
+    An equal task may have started already if the slot is being processed late.
     """
     if existing is None:
         return False

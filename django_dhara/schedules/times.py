@@ -2,8 +2,9 @@
 
 Clock changes follow cron's rules. If a fixed time, such as `30 2 * * *`, is skipped when clocks go forward, its slot is
 right after the change. If it occurs twice when clocks go back, it has one slot. If the minute or hour field begins with
-`*`, slots follow real time: the skipped hour has none, and the repeated hour has them twice. After a change of more
-than three hours, such as a move across the date line, skipped times have no slot and repeated times have two.
+`*`, slots follow elapsed time: there are no slots in the skipped hour, and the slots in the repeated hour occur twice.
+After a change of more than three hours, such as a move across the date line, skipped times have no slot and repeated
+times have two.
 
 cronsim finds the matching wall-clock times as if clocks never changed. This module applies the time zone to them.
 """
@@ -104,8 +105,8 @@ class Cron:
         return slot
 
     def _find_next_slot(self, moment: datetime) -> datetime | None:
-        # No time between `searched` and `wall` matches the expression. Keeping track of this avoids repeating the
-        # search in every period for an expression that matches only once in 28 years.
+        # No time between `searched` and `wall` matches the expression. Remembering this range avoids repeating the
+        # search for every period. That matters for rare expressions, which may match only once in 28 years.
         searched_from = wall = NEVER
         for period in _periods_from(self._zone, moment):
             search_from = period.first(self._is_fixed) - SECOND
@@ -233,7 +234,7 @@ def validate_cron_line(text: str, *, shown: str = "") -> str:
     if line.strip().startswith("@"):
         raise ValueError(f"{shown or text!r} is not a cron line. The available shortcuts are {', '.join(NICKNAMES)}")
     fields = line.split()
-    # cronsim accepts six fields and reads the first as seconds, but other schedulers read the sixth as a year.
+    # Six fields are ambiguous: cronsim reads the first as seconds, but other schedulers read the sixth as a year.
     if problem := _syntax_error(line) if len(fields) == 5 else f"{len(fields)} field{'' if len(fields) == 1 else 's'}":
         raise ValueError(f"{shown or text!r} is not a cron line: {problem}. A cron line has five fields: {FIELDS}")
     return " ".join(fields)

@@ -37,8 +37,8 @@ _IS_CONDITIONS = {
     "late": Q(state=State.RUNNING, lease_until__lt=Now()),
     "stopping": Q(state=State.RUNNING, cancel_requested_at__isnull=False),
 }
-#: The `is:` values for HELD tasks. These filters use the `awaits` column, which older schemas lack. They are skipped on
-#: those schemas, which cannot contain HELD tasks anyway.
+#: The filters for the `is:` values that match HELD tasks. They use the `awaits` column, so they are skipped on older
+#: schemas that lack this column. Those schemas cannot contain HELD tasks anyway.
 HELD_KINDS = {"awaiting": Q(awaits__isnull=False), "in_line": Q(awaits__isnull=True)}
 
 _TIME_LOOKUPS = {

@@ -54,8 +54,8 @@ class Graph:
     edges: set[Edge]
     #: Whether the flow may contain more tasks than were loaded or counted.
     is_partial: bool
-    #: Maps the id of each member that was counted but not loaded to the id of a similar member that was loaded. If
-    #: there is no similar member, the id maps to itself.
+    #: Some members are only counted, not loaded. This maps the id of each such member to the id of a similar, loaded
+    #: member, or to itself if there is none.
     counted: dict[str, str] = field(default_factory=dict)
 
 

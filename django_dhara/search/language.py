@@ -2,7 +2,7 @@
 
 A task must match all terms. A term is a field, a colon and one or more values (`state:dead,canceled`), or a bare word,
 which matches the start of an id or part of a function's path. A leading minus negates a term. Quoted values must match
-exactly. Invalid input is never ignored: it raises an error that reports its position and how to correct it.
+exactly. Invalid input is never ignored: the error shows where the mistake is and how to correct it.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ _ANY_PAYLOAD = "payload.…"
 KINDS = ("ready", "scheduled", "retrying", "suspect", "late", "stopping", "awaiting", "in_line")
 STATES = tuple(state.lower() for state in State.values)
 
-#: The words that Django and other task queues use for these states. They are used to suggest the right term.
+#: The names that Django and other task queues use for task states. If a search contains one of these names, the error
+#: message suggests the correct term.
 _SYNONYMS = {
     "state:dead": ("failed", "discarded", "buried"),
     "state:completed": ("successful", "succeeded", "success", "finished", "done"),

@@ -1,9 +1,9 @@
 """Runs a search to return a page of tasks, a count, or the next batch of a full scan.
 
 Each query reads at most one *window*, which is a fixed number of consecutive rows. Pages start at a cursor rather than
-at an OFFSET, which would get slower with each page. If the window runs out before the page is full, the page reports
-this, and the next page starts where the window ended. As a result, every task can be reached without reading the whole
-table at once.
+at an OFFSET, which would get slower with each page. If the window has too few matches to fill the page, the page is
+marked as incomplete, and the next page starts where the window ended. As a result, every task can be reached without
+reading the whole table at once.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from django_dhara.search.language import PAYLOAD, Search
 from django_dhara.search.sources import MAX_SMALL_SOURCE_ROWS, Source, choose_source, remaining_terms, time_from_id
 from django_dhara.search.times import parse_iso_time
 
-#: The window sizes: the maximum number of rows to read for a page. If large payloads make a query time out, it is
-#: retried with the next smaller size.
+#: The window sizes: the maximum number of rows to read for a page. If a query times out because of large payloads, the
+#: query is retried with the next smaller size.
 WINDOWS = (20_000, 2_000, 200)
 #: The time limit, in seconds, for each window size that is tried.
 TIMEOUT_SECONDS = 1.0
@@ -108,9 +108,9 @@ def page(alias: str, search: Search, *, cursor: str = "", size: int = 100, now: 
     return _run_with_time_limit(alias, search, lambda window: _read_page(alias, source, condition, start, size, window))
 
 
-#: The index already returns the rows in order. Without this setting, missing or stale statistics can make the planner
-#: expect only a few rows beyond the cursor, or thousands of tasks with the same finish time. It would then read and
-#: sort all rows.
+#: Disables sorting, because the index already returns the rows in order. With missing or stale statistics, the planner
+#: may wrongly expect only a few rows beyond the cursor, or thousands of tasks with the same finish time. In either case
+#: it would read and sort all rows instead of using the index order.
 _DISABLE_SORT = {"enable_sort": "off"}
 
 
@@ -166,7 +166,8 @@ def _newer_page(keys: Sequence[_Key], start: _Cursor, end: _Key | None, window: 
 def _adjacent_position(position: _Key, step: int) -> _Key:
     """Return the position immediately before or after `position`.
 
-    Cursors are exclusive, so this allows a page in the opposite direction to include the row at `position`.
+    A page never includes the row that its cursor points to. Shifting the cursor lets a page in the opposite direction
+    include the row at `position`.
     """
     return (*position[:-1], UUID(int=min(max(position[-1].int + step, 0), 2**128 - 1))) if position else ()
 

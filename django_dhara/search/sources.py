@@ -187,7 +187,10 @@ def _running_tasks(search: Search, tasks: TaskQuerySet, alias: str) -> TaskQuery
 
 
 def _pending_querysets(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySet, ...]:
-    """Return one queryset for each index of PENDING tasks: ready and scheduled tasks, and tasks with a lost run."""
+    """Return one queryset for each index on PENDING tasks.
+
+    The indexes cover ready tasks, scheduled tasks and tasks with a lost run.
+    """
     pending_tasks = _filter_by_queue(search, tasks.pending())
     return (
         pending_tasks.trusted().order_by("backend", "queue", "priority", "run_at", "id"),
@@ -196,9 +199,9 @@ def _pending_querysets(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySe
 
 
 def _held_querysets(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySet, ...]:
-    """Return querysets for the indexes of HELD tasks: those held by a limit, and those that wait for other tasks.
+    """Return querysets for the indexes of HELD tasks: those held by a limit, and those with unmet dependencies.
 
-    Tasks that wait for other tasks have never run, so they cannot match `is:retrying`.
+    Tasks with unmet dependencies have never run, so they cannot match `is:retrying`.
     """
     parts = [
         ({"in_line", "retrying"}, tasks.in_line().order_by("backend", "queue", "function", "priority", "line")),
@@ -220,7 +223,11 @@ def _filter_by_queue(search: Search, tasks: TaskQuerySet) -> TaskQuerySet:
 
 
 def _filter_by_finish_time(search: Search, tasks: TaskQuerySet, now: datetime) -> TaskQuerySet:
-    """Filter by finish time. An `after` term also applies, because a task cannot finish before it is enqueued."""
+    """Filter by finish time.
+
+    An `after` term refers to the enqueue time, but it is also a lower bound for the finish time, because a task cannot
+    finish before it is enqueued.
+    """
     for term in (*search.of("after"), *search.of("finished_after")):
         tasks = tasks.filter(finished_at__gte=parse_moment(term.texts[0], now))
     for term in search.of("finished_before"):

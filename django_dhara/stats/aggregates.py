@@ -57,8 +57,8 @@ class Tally:
     wait_seconds: float = 0.0
     run: Counter[int] = field(default_factory=Counter)
     wait: Counter[int] = field(default_factory=Counter)
-    #: When the first failure was recorded. This is the start of a one-minute row, or the end of a 15-minute or two-hour
-    #: row.
+    #: The approximate time of the first failure. It is the start of the period for a one-minute row, and the end of the
+    #: period for a 15-minute or two-hour row.
     failing_since: datetime | None = None
 
     @property
@@ -313,7 +313,7 @@ GROUP BY GROUPING SETS ({sets})
 def _read_tallies(
     execute: Execute, window: _Window, sets: tuple[tuple[str, ...], ...]
 ) -> dict[tuple[str, ...], dict[tuple[Any, ...], Tally]]:
-    """Return a dictionary for each grouping set, which maps the values of the set's columns to a `Tally`."""
+    """Return one dictionary per grouping set. Each dictionary maps the set's column values to a `Tally`."""
     tallies: dict[tuple[str, ...], dict[tuple[Any, ...], Tally]] = {
         grouping_set: defaultdict(Tally) for grouping_set in sets
     }
@@ -321,7 +321,8 @@ def _read_tallies(
         tally = tallies[names][values]
         tally.run_seconds, tally.wait_seconds, tally.failing_since = run, wait, since
         tally.counts.update(dict(zip(COUNTED, counts, strict=True)))
-    # `rollup` merges the histograms of a minute into one worker's row, so they cannot be grouped by worker.
+    # Histograms cannot be grouped by worker, because `rollup` merges all workers' histograms for a minute into a single
+    # worker's row.
     histogram_sets = tuple(grouping_set for grouping_set in sets if "worker_id" not in grouping_set)
     if histogram_sets:
         for names, values, (code, count) in _query_grouping_sets(execute, window, _HISTOGRAMS, histogram_sets, "code"):

@@ -1,4 +1,4 @@
-"""Defines `AttentionItem`, which describes a problem that `problems.py` has found, and shortens long lists of them."""
+"""Defines `AttentionItem`, which describes a problem found by `problems.py`, and a helper that shortens long lists."""
 
 from __future__ import annotations
 

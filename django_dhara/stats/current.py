@@ -23,8 +23,8 @@ from django_dhara.stats.aggregates import LIMIT_SECONDS
 #: Task counts are capped at this number, so that counting stays fast on large tables. The admin shows a capped count as
 #: "10,000+".
 COUNT_LIMIT = 10_000
-#: The maximum number of tasks to count for each queue and priority, and the maximum number of such combinations to
-#: count. Those with the earliest due tasks are counted first.
+#: `DEPTH_LIMIT` is the maximum number of tasks to count for each combination of queue and priority. `LANES` is the
+#: maximum number of combinations to count. The combinations with the earliest due tasks are counted first.
 DEPTH_LIMIT, LANES = 2_000, 1_000
 #: The maximum number of (queue, priority) combinations to scan. It also limits how many paused queues are read.
 KNOWN_LANES = 10_000
@@ -98,9 +98,9 @@ class QueueBacklog(NamedTuple):
     #: When the next retry is due.
     next_retry: datetime | None
     paused_at: datetime | None
-    #: The numbers of HELD tasks that wait for other tasks (`awaiting`) and that are held back by a limit or a paused
-    #: function (`in_line`). `in_line` is capped at `DEPTH_LIMIT`. `awaiting` is capped at `MAX_AWAITING` across all
-    #: queues.
+    #: `awaiting` counts the HELD tasks with unmet dependencies. `in_line` counts the HELD tasks that are held back by a
+    #: limit or a paused function. `in_line` is capped at `DEPTH_LIMIT`. `awaiting` is capped at `MAX_AWAITING` across
+    #: all queues.
     awaiting: int = 0
     in_line: int = 0
     is_held_capped: bool = False
@@ -110,9 +110,9 @@ class QueueBacklog(NamedTuple):
         return self.awaiting + self.in_line
 
 
-# Finds each (queue, priority) combination that has waiting tasks with one index lookup, as a claim does, and then runs
-# a few short queries for each. The recursive part uses `backend <=`, because with `backend =` PostgreSQL would restart
-# the index scan at every step. This is raw SQL because the ORM has no WITH RECURSIVE.
+# Finds the (queue, priority) combinations that have waiting tasks, and then runs a few short queries for each. Like a
+# claim, it needs only one index lookup per combination. The recursive part uses `backend <=`, because with `backend =`
+# PostgreSQL would restart the index scan at every step. This is raw SQL because the ORM has no WITH RECURSIVE.
 _WAITING = f"""/* dhara:stats_waiting */
 WITH RECURSIVE lane AS (
     (SELECT backend, queue, priority, run_at FROM dhara_task
@@ -358,7 +358,7 @@ class SnapshotHolder(NamedTuple):
 #: transactions.
 HELD_SECONDS, HELD_TRANSACTIONS = 300, 200_000
 
-# Without the role pg_read_all_stats, PostgreSQL hides the transactions of other roles.
+# PostgreSQL hides the transactions of other roles unless the current user has the pg_read_all_stats role.
 _SNAPSHOT_HOLDERS = f"""/* dhara:stats_holders */
 SELECT * FROM (
     SELECT 'session' AS kind, coalesce(application_name, '') AS name, coalesce(usename, '')::text, pid,

@@ -39,7 +39,7 @@ class HeldProblem(NamedTuple):
 
     reason: Reason
     backend: str
-    #: The number of tasks, and when the problem began. For "keys_paused", this is the number of keys instead.
+    #: The number of affected tasks (or of keys, for "keys_paused"), and the time at which the problem began.
     depth: Depth
     queue: str = ""
     function: str = ""
@@ -53,8 +53,8 @@ class HeldSummary(NamedTuple):
 
     backend: str
     survey: LimitsSummary
-    #: The backlogs that contain due tasks that are not paused. `depth.since` is when the oldest of those tasks became
-    #: due.
+    #: The backlogs with at least one task that is due and not paused. `depth.since` is when the oldest of those tasks
+    #: became due.
     due: list[Backlog]
     behind_dead: list[HeldProblem]
 
@@ -108,8 +108,10 @@ def _due_backlogs(execute: Execute, backend: str, survey: LimitsSummary) -> Iter
 
 
 _OWNER = f"SELECT owner_id FROM dhara_link WHERE status = {DEAD} AND {{}} ORDER BY owner_id DESC LIMIT 1"
-#: - `owner`: a skip scan over the owners of dead links, so a set with a million dead members takes one step.
-#: - `waiting`: the owners that need their upstreams to succeed, grouped by upstream.
+#: The statement below consists of these CTEs:
+#: - `owner`: the owners of DEAD links. This is a skip scan, so even a set with a million dead members needs only one
+#:   index lookup.
+#: - `waiting`: the waiting tasks that require their dependencies (upstreams) to succeed, grouped by upstream.
 #: - `cause`: a dead task in each upstream. A link stays DEAD when its task is revived, so the task's state is checked.
 _BLOCKED_BY_DEAD = f"""/* dhara:stats_behind_dead */
 WITH RECURSIVE owner(id) AS (
@@ -174,7 +176,7 @@ def find_held_problems(held: HeldSummary, now: datetime, is_served: Callable[[st
 def _served_queue_problems(
     summary: HeldSummary, now: datetime, queue: str, lanes: list[Backlog]
 ) -> Iterator[HeldProblem]:
-    """Yield the problems with held tasks in a queue that at least one worker serves.
+    """Yield the problems that affect a queue's held tasks. The queue must have at least one worker.
 
     Each worker registers the limits that its code defines. Workers that run the first release of this package register
     no limits, and never claim held tasks.

@@ -97,7 +97,7 @@ ORDER BY run_at
 def backlogs(execute: Execute, backend: str, name: str | None = None) -> list[Backlog]:
     """Return a backlog for each function, queue and priority that has held tasks.
 
-    If `name` is given, return only the backlogs under that limit, and read more key groups for each of them.
+    If `name` is given, return only the backlogs under that limit, and read more task groups for each backlog.
     """
     result = _read_lanes(
         execute, backend, dict(list(claim_planner.waiting_lanes(execute, backend).items())[:LANES]), MAX_SUMMARY_LINES
@@ -167,7 +167,10 @@ SELECT (SELECT count(*) FROM (SELECT {_FIRST_IN_LINE}) AS few) FROM {_LINES} ORD
 
 
 def count_line_depths(execute: Execute, backend: str, lines: Sequence[Line]) -> dict[Line, Depth]:
-    """Count the tasks in each key group. Groups after the first `COUNTED_LINES` are reported as "one or more"."""
+    """Count the tasks in each group of limit keys.
+
+    Groups after the first `COUNTED_LINES` are reported as "one or more".
+    """
     depths = {line: Depth(1, is_capped=True, since=_due_since(line)) for line in lines}
     if lines_to_count := lines[:COUNTED_LINES]:
         max_count = min(COUNT_LIMIT, COUNTED_TASKS // len(lines_to_count))
@@ -187,7 +190,7 @@ ORDER BY run_at, id LIMIT %(most)s
 def find_oldest_tasks(
     execute: Execute, backend: str, lines: Iterable[Line], most: int
 ) -> list[tuple[Line, UUID, datetime]]:
-    """Return the key group, id and `run_at` of the earliest due tasks in these groups.
+    """Return the limit keys, id and `run_at` of the earliest due tasks in these groups.
 
     `most` is the maximum number of tasks to return.
     """

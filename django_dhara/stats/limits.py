@@ -130,7 +130,11 @@ class LimitState(NamedTuple):
 
 
 class PausedFunction(NamedTuple):
-    """A paused function. `waiting` leaves out tasks that are still PENDING because no worker has seen them yet."""
+    """A paused function.
+
+    `waiting` counts only HELD tasks. The function's other tasks stay PENDING until a worker picks them up and finds
+    that the function is paused.
+    """
 
     backend: str
     function: str
@@ -162,8 +166,8 @@ def declared_limits(execute: Execute, backend: str) -> dict[str, DeclaredLimit]:
     return stored_limits | local_limits | {name: limit for name, limit in stored_limits.items() if limit.is_live}
 
 
-#: Returns a row for each state that a key is in: paused, throttled, running, overridden or used. `rank` identifies the
-#: state, and a lower rank is more important.
+#: Returns one row for each state that applies to a key: paused, throttled, running, overridden or used. `rank`
+#: identifies the state, and a lower rank is more important.
 _KEY_STATES = f"""
     SELECT name, value, rank
     FROM (SELECT name, value, number, {PAUSED} AS is_paused FROM dhara_override

@@ -216,7 +216,7 @@ def _check_current_failures(facts: Facts) -> Iterator[AttentionItem]:
 def _check_past_failures(facts: Facts) -> Iterator[AttentionItem]:
     """Report functions that failed earlier in the period.
 
-    If a function has succeeded recently, the item is only a notice. Otherwise the function may still be broken.
+    If a function has succeeded recently, the item is only a notice. If not, it may still be broken, so it ranks higher.
     """
     for failure in _find_failures(facts):
         if failure.has_recovered:

@@ -51,7 +51,8 @@ def events_for_run(run: Run, ending: Ending, state: State, backend: str) -> Iter
     """Return the events to add to the statistics once a run's outcome has been saved."""
     claim, column = run.claim, _COUNTED_AS.get(ending.outcome.verb)
     if state is State.COMPLETED:
-        column = "completed"  # this includes an atomic run that committed just before losing its connection
+        # This includes a run with `atomic=True` that committed just before its connection was lost.
+        column = "completed"
     elif state is State.CANCELED:
         column = "canceled"  # a canceled task counts as canceled, whatever its function's outcome
     if column:
@@ -129,7 +130,7 @@ class Recorder:
         self._counts[event.backend, event.queue, event.function].add(event)
 
     def add_completed(self, run: Run, seconds: float | None) -> None:
-        """Count a successful run. This is faster than `add`, because it creates no `Event`."""
+        """Count a successful run. This is faster than `add`, because it does not create an `Event`."""
         claim = run.claim
         self._counts[run.alias, claim.queue, claim.function].count("completed", seconds, claim.waited)
 

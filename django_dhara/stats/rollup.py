@@ -1,7 +1,7 @@
 """Merges old statistics into 15-minute rows, and later into two-hour rows, so that a week of data loads quickly.
 
-Each step is a single statement that deletes rows and adds their values to others. It happens completely or not at all,
-so nothing is lost or counted twice, even if several workers do it at once or one of them is killed.
+Each step is a single statement that deletes rows and adds their values to others. The statement is atomic, so nothing
+is lost or counted twice, even if several workers run it at once or one of them is killed.
 """
 
 from __future__ import annotations

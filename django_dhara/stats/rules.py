@@ -1,6 +1,6 @@
 """The rules that decide whether a queue or a function needs attention. The overview and the doctor share them.
 
-The doctor reports an error for any problem that the overview shows as critical. The rules for schedules and for held
+If the overview shows a problem as critical, the doctor reports it as an error. The rules for schedules and for held
 tasks are in `schedules.py` and `held_problems.py`.
 """
 
@@ -18,7 +18,7 @@ FAILED_RUNS, FAILED_SHARE, BROKEN_SHARE = 5, 0.1, 0.5
 
 
 def queue_problem(waited: float, *, is_served: bool) -> Literal["unserved", "behind"] | None:
-    """Return the problem, if any, with an unpaused queue whose oldest task has been ready for `waited` seconds."""
+    """Return an unpaused queue's problem, if any. `waited` is how many seconds its oldest task has been ready."""
     if not is_served:
         return "unserved" if waited >= UNSERVED_SECONDS else None
     return "behind" if waited >= BEHIND_SECONDS else None

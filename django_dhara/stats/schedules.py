@@ -27,8 +27,8 @@ NEXT, MAX_ROWS = 3, 1000
 
 _IN_BACKEND = "(%(backend)s::text IS NULL OR backend = %(backend)s)"
 
-#: The time by which the next slot is due, allowing for the maximum jitter. It is needed because a worker that fails to
-#: start a slot changes `due_at` to the time of the retry.
+#: The latest time at which the next slot can be due, assuming the maximum jitter. `due_at` alone is not enough, because
+#: a worker that fails to start a slot overwrites it with the time of the retry.
 _LATEST_DUE = "next_slot + jitter_seconds * interval '1 second'"
 #: An SQL expression for the time at which the next slot became due.
 DUE_SINCE = f"CASE WHEN due_at IS NOT NULL THEN least(due_at, {_LATEST_DUE}) END"
@@ -96,7 +96,7 @@ def next_slots(execute: Execute, backend: str | None) -> list[UpcomingSlot]:
 
 
 class ScheduleProblem(NamedTuple):
-    """A group of schedules that belong to one function and need attention for the same reason.
+    """A group of schedules that have the same function and the same problem.
 
     The reason is "late" if no worker has started their slot, "skipping" if they keep skipping slots because their last
     task has not ended, and "dead" if their last tasks are DEAD.
@@ -115,8 +115,8 @@ class ScheduleProblem(NamedTuple):
     has_failed: bool = False
 
 
-#: An SQL expression for when the schedule's last task died. It is NULL unless the task before that one is also DEAD or
-#: has been deleted.
+#: An SQL expression for when the schedule's last task died. To ignore one-off failures, it is NULL unless the
+#: schedule's previous task is also DEAD or has been deleted.
 _LAST_TASK_DIED_AT = """(
     SELECT last.finished_at FROM dhara_task AS last
     WHERE last.id = schedule.last_task_id AND last.state = 'DEAD' AND coalesce((

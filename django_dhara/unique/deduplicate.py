@@ -20,9 +20,9 @@ if TYPE_CHECKING:
 
 
 def rows_to_insert(database: str, rows: Sequence[Row], new_task: Callable[[Row], NewTask] = new_task) -> list[Row]:
-    """Return the rows to insert. Each row that duplicates an existing task is given that task's result instead.
+    """Return the rows to insert. Duplicates are left out, and get the existing task's result instead.
 
-    Call this in a transaction, which keeps the keys and the existing tasks locked.
+    Call this in a transaction, so that the keys and the existing tasks stay locked.
 
     Args:
         new_task: returns the column values for a row.
@@ -44,8 +44,10 @@ def group_by_unique_key(rows: Sequence[Row]) -> dict[bytes, list[Row]]:
 
 
 def _choose_call(equal_calls: list[Row]) -> Row:
-    """Choose which of several equal calls supplies the arguments: the last one that has `replace=True`, or the first
-    call if none does."""
+    """Choose which of several equal calls supplies the task's arguments.
+
+    The last call with `replace=True` is used. If there is no such call, the first call is used.
+    """
     return next((row for row in reversed(equal_calls) if row.replaces), equal_calls[0])
 
 

@@ -1,9 +1,9 @@
 """Finds the existing task that a unique call would duplicate; see `Unique`.
 
 `dhara_unique` maps each key to its newest task. `enqueue()` first checks whether that task is still waiting. If so, it
-locks the task until the transaction commits. Claims skip locked tasks, so the run starts later and sees the caller's
-changes. Otherwise `enqueue()` assigns the key to its own new task, unless another transaction has done so since the
-check.
+locks the task until the transaction commits. Claims skip locked tasks, so the task starts only after the commit and
+sees the caller's changes. If no task is waiting, `enqueue()` assigns the key to its own new task, unless another
+transaction has done so since the check.
 
 No index or constraint on the task table involves these keys. Retrying, requeuing or copying a task therefore never
 causes a conflict, and tasks that are not unique have no overhead.
@@ -21,9 +21,9 @@ from django_dhara.models import FIRST_KEY, LIMITED
 from django_dhara.models.retention import KEEP_SECONDS
 from django_dhara.tasks.rows import NewTask, Row
 
-#: If a task is enqueued constantly, some transaction may always have it locked, so that it never starts. Once it is
-#: overdue by this many seconds, a new task takes over its key, and later calls stop locking the old task. This period
-#: doubles with each takeover for as long as the queue has a backlog.
+#: Each duplicate call locks the waiting task, so a constant stream of duplicates could keep the task from ever
+#: starting. To prevent this, a new task takes over the key once the old task is overdue by this many seconds, and later
+#: calls lock the new task instead. The period doubles with each takeover for as long as the queue has a backlog.
 MAX_WAIT_SECONDS = 10.0
 
 
@@ -48,8 +48,8 @@ class ExistingTask(NamedTuple):
 
 #: A task that was claimed but returned to the queue without running still counts as not started.
 _IS_WAITING = "task.state NOT IN ('RUNNING', 'COMPLETED', 'DEAD', 'CANCELED') AND task.started_at IS NULL"
-#: Whether a running task has the same first limit key. If so, the waiting task is overdue because of its limit, and not
-#: because duplicate calls keep it locked.
+#: Checks whether a running task has the same first limit key as the waiting task. If so, the waiting task is overdue
+#: because of its limit, and not because duplicate calls keep it locked.
 _IS_BLOCKED_BY_LIMIT = f"""EXISTS (
     SELECT FROM dhara_task WHERE {LIMITED} AND backend = task.backend AND state > 'HELD'
                                  AND {FIRST_KEY} = split_part(task.line, E'\\n', 1) || E'\\n' OFFSET 0)"""
@@ -125,7 +125,9 @@ class KeyAssignment(NamedTuple):
 
 
 def assign_keys(execute: Execute, takings: Sequence[KeyAssignment], seen: dict[bytes, ExistingTask]) -> set[bytes]:
-    """Assign keys to new tasks. Returns the keys that were assigned; another transaction got the others first.
+    """Assign keys to new tasks.
+
+    Returns the keys that were assigned. A key is missing from the result if another transaction took it first.
 
     Args:
         takings: the keys to assign, each with its new task.
@@ -194,8 +196,8 @@ def extend_expiry(execute: Execute, twin: UUID, calls: Sequence[NewTask], *, wai
     return bool(execute(_EXTEND.format(wait="" if wait else "SKIP LOCKED"), {**parameters, "twin": twin}))
 
 
-#: The record of a task's start is kept for at least this many seconds, because older equal tasks may still be waiting
-#: for a retry.
+#: The record that a task has started is kept for at least this many seconds. An older, equal task may still be waiting
+#: for a retry, and the record shows that it has been superseded.
 MIN_REMEMBERED_SECONDS = 30 * 86_400.0
 
 _HAS_STARTS = "/* dhara:has_unique_starts */ SELECT to_regclass('dhara_unique_start') IS NOT NULL"
@@ -214,8 +216,8 @@ RETURNING task_id
 def record_start(execute: Execute, key: bytes, task: UUID, *, seconds: float) -> bool:
     """Record the start of a task with `Unique(replace=True)`. Returns False if a newer equal task has already started.
 
-    `dhara_unique` cannot be used for this: it has only the newest task, which may still be waiting, and enqueuing
-    transactions keep its rows locked.
+    The `dhara_unique` table cannot be used for this. It stores only the newest task, which may not have started yet,
+    and its rows are locked by enqueuing transactions.
 
     Args:
         seconds: the period during which an older task could still be revived. A longer `keep` extends it.
@@ -225,7 +227,7 @@ def record_start(execute: Execute, key: bytes, task: UUID, *, seconds: float) ->
     return bool(execute(_RECORD_START, {"key": key, "id": task, "seconds": max(seconds, MIN_REMEMBERED_SECONDS)}))
 
 
-#: If a key's task has not ended, the key's expiry is postponed, so that it is not examined again in every round.
+#: If a key's task has not ended, the key's expiry is postponed. Otherwise every cleanup would recheck the key.
 _PRUNE = """/* dhara:prune_dhara_unique */
 WITH old AS MATERIALIZED (
     SELECT key, (SELECT greatest(run_at, statement_timestamp()) + interval '1 day' FROM dhara_task

@@ -87,14 +87,15 @@ class Unique(UniqueOption):
             path: the function's dotted path.
             args: the positional arguments, including a placeholder for the context if the function takes one.
             types: the stored type information for `args` and `kwargs`. Calls are compared in their stored form, so a
-                UUID equals its string. Instances of different classes are never equal, such as an order and an invoice
-                with the same number.
+                UUID equals its string. Instances of different classes are never equal. For example, an order does not
+                equal an invoice with the same number.
         """
         if not self.arguments:
             return blake2b(path.encode(), digest_size=16).digest()
         bound = signature(function).bind(*args, **kwargs)
         bound.apply_defaults()
-        values = [typed.to_plain(bound.arguments[name]) for name in self.arguments]  # this converts default values too
+        # Default values also need to be converted.
+        values = [typed.to_plain(bound.arguments[name]) for name in self.arguments]
         type_notes = signature(function).bind_partial(*types.args, **types.kwargs).arguments if types else {}
         classes = {
             name: value_classes
