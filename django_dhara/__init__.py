@@ -54,8 +54,8 @@ __all__ = [
 
 __version__ = "0.1.0"
 
-#: Maps each public name to its module. The names are imported on first use, because pytest loads this package for its
-#: plugin, and every pytest run would otherwise import Django.
+#: Maps each public name to its module. The names are imported on first use. pytest imports this package to load its
+#: plugin, so importing them eagerly would make every pytest run import Django.
 _MODULES = {
     **dict.fromkeys(("Cancel", "Discard", "Retry", "Snooze"), "errors"),
     **dict.fromkeys(("Flow", "batch", "chain"), "flows"),

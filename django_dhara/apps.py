@@ -41,8 +41,9 @@ class DharaConfig(AppConfig):
 def _exit_on_sigterm() -> None:
     """Make SIGTERM stop our management commands during Django's startup, even when they run as PID 1.
 
-    The kernel ignores signals for PID 1 unless it has a handler, so a container without an init process would keep
-    running until it is killed at the end of its grace period. The commands install their own handlers later.
+    The kernel does not deliver a signal to PID 1 unless the process has a handler for it. Without this handler, a
+    container that has no init process would ignore SIGTERM and be killed at the end of its grace period. The commands
+    install their own handlers later.
     """
     is_dhara_command = len(sys.argv) > 1 and sys.argv[1].startswith("dhara_")
     if os.getpid() == 1 and is_dhara_command and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:

@@ -57,8 +57,8 @@ class QueueBackend(BaseTaskBackend):
         #: `TASKS[alias]` as written in the settings, for the system checks.
         self.params = params
         if not _is_list_of_names(params.get("QUEUES", [])):
-            # Ignore an invalid QUEUES value, which a system check reports. Otherwise, Django would split a string into
-            # a set of single characters.
+            # Ignore an invalid QUEUES value, because Django would split a string into a set of single characters. A
+            # system check reports the mistake.
             params = {**params, "QUEUES": []}
         super().__init__(alias, params)
         self._valid: set[tuple[Any, ...]] = set()
@@ -152,7 +152,7 @@ class QueueBackend(BaseTaskBackend):
         raise NotImplementedError
 
     def read_inputs(self, task: UUID) -> dict[str, TaskResult | None]:
-        """Load the results of other tasks that this task takes as arguments; see `inputs.filled`."""
+        """Load the results of the tasks that were passed to this task as arguments; see `inputs.filled`."""
         raise NotImplementedError
 
     def start_unique(self, task: UUID, key: bytes) -> bool:
@@ -172,7 +172,7 @@ class QueueBackend(BaseTaskBackend):
         raise NotImplementedError
 
     def watch(self, task: str, seconds: float) -> Any:
-        """Return a watcher whose `wait()` and `await_()` methods wait until the task ends; see `TaskResult.wait`."""
+        """Return a watcher that can wait for the task to end, with `wait()` or `await_()`; see `TaskResult.wait`."""
         raise NotImplementedError
 
     async def aget_result(self, result_id: str) -> TaskResult:
@@ -186,7 +186,7 @@ class DharaBackend(QueueBackend):
     def enqueue(  # type: ignore[override]  # django-stubs declares a generic result
         self, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> TaskResult:
-        """Enqueue one call. Subclasses only need to override `enqueue_many()`, which then receives every call."""
+        """Enqueue one call. If a subclass overrides `enqueue_many()`, single calls are also sent through it."""
         _check_installed()
         args = tuple(args)
         try:

@@ -12,7 +12,7 @@ SMALLEST_TIMESTAMP = 10**9
 def to_seconds(value: object) -> float:
     """Return a number or a timedelta as seconds.
 
-    For any other value, return NaN, which is outside every range, so the caller's range check rejects it.
+    For any other value, return NaN. NaN fails every comparison, so the caller's range check rejects the value.
     """
     if isinstance(value, timedelta):
         return value.total_seconds()

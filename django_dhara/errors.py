@@ -82,7 +82,7 @@ class PayloadTooLarge(PayloadError):
 
 
 class InstanceMissing(PayloadError):
-    """A model instance in a task's arguments or result no longer exists. If it is an argument, the task is DEAD."""
+    """A model instance in a task's arguments or result no longer exists. A missing argument makes the task DEAD."""
 
 
 class ResultMissing(PayloadError):
@@ -150,8 +150,8 @@ class TaskFailed(DharaError):
 class Cancel(DharaError):
     """Raise this in a task that has nothing to do, to cancel it.
 
-    The task becomes CANCELED with the message as its reason, and so do the tasks that depend on its success. This does
-    not count as a failure.
+    The task becomes CANCELED, with the exception's message as its reason. Tasks that depend on its success are canceled
+    too. This does not count as a failure.
     """
 
 
@@ -201,7 +201,8 @@ class ChildDied(Recorded):
 class TaskTimeout(Recorded, TimeoutError):
     """The run exceeded its timeout. The traceback, if there is one, shows where the function was at that time.
 
-    If the task will be retried and the function is still running on a thread, its next query raises this exception.
+    If the task will be retried while the timed-out function is still running on a thread, the function's next database
+    query raises this exception.
     """
 
 

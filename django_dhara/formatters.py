@@ -1,7 +1,7 @@
 """Two log formatters: plain text that is safe from log injection, and JSON with one object per line.
 
-Use them in `LOGGING` or with `dhara_worker --log-format`. They format any record, not only ours. They work before
-Django is set up, because logging is configured first.
+Use them in `LOGGING` or with `dhara_worker --log-format`. They can format records from any logger. They do not require
+Django to be set up, because Django configures logging before it loads the apps.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ class LineFormatter(logging.Formatter):
     """Format records as text.
 
     Control characters are escaped, and continuation lines such as a traceback are indented, so that logged data cannot
-    be mistaken for the start of a new record. Records about a run share one form, whether we or Django logged them.
+    be mistaken for the start of a new record. Records about a run have the same format, whether django_dhara or Django
+    logged them.
     """
 
     def __init__(self, fmt: str = "%(asctime)s %(levelname)s %(name)s: %(message)s", **options: Any) -> None:
@@ -58,7 +59,7 @@ class LineFormatter(logging.Formatter):
         cached_text, record.exc_text = (
             record.exc_text,
             None,
-        )  # the record may hold traceback text that another handler's formatter cached
+        )  # ignore any traceback text cached by another handler's formatter
         try:
             return super().format(record)
         finally:

@@ -26,7 +26,7 @@ class Hook:
         return {}
 
     def around_run(self, context: Context) -> AbstractContextManager[object]:
-        """Return a context manager that wraps a run. Its exceptions are treated as if the function had raised them."""
+        """Return a context manager that wraps a run. Any exception that it raises counts as raised by the task."""
         return nullcontext()
 
     @asynccontextmanager

@@ -78,7 +78,7 @@ def format_number(number: float) -> str:
 
 
 def localize_decimal(text: str) -> str:
-    """Put the active language's decimal separator into a formatted number: "7.5" or "7,5"."""
+    """Replace the decimal point in a formatted number with the active language's separator: "7.5" or "7,5"."""
     return text.replace(".", get_format("DECIMAL_SEPARATOR"))
 
 

@@ -79,9 +79,9 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
     progress: Any = field(default=None, compare=False)
     #: The value of `attempts`. It counts failed and lost runs, plus the current or successful run.
     counted: int = field(default=0, compare=False)
-    #: Why the task is CANCELED: it expired, it raised `Cancel`, or its `when` condition cannot be met. None if it was
-    #: canceled on request. A COMPLETED task has a reason if its result could not be stored or was erased, and a DEAD
-    #: task has one if it was discarded.
+    #: The reason for the task's final state. For a CANCELED task: it expired, it raised `Cancel`, or its `when`
+    #: condition cannot be met. The value is None if the task was canceled on request. A COMPLETED task has a reason if
+    #: its result could not be stored or was erased, and a DEAD task has one if it was discarded.
     reason: str | None = field(default=None, compare=False)
     #: True if the task has `erase=True` and its arguments and result have been erased.
     erased: bool = field(default=False, compare=False)
@@ -105,7 +105,7 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
         """Skip Django's normalization, because the arguments are already normalized."""
 
     def __repr__(self) -> str:
-        """Leave out the arguments and the return value, which may be large or secret."""
+        """Return a representation without the arguments and the return value, which may be large or secret."""
         return f"<TaskResult {self.id} {self.task.module_path} {self.state}>"
 
     @property
@@ -115,7 +115,7 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
         Raises:
             ValueError: (as in Django) the task has not succeeded.
             ResultMissing: the task has succeeded, but the value could not be stored. This is a ValueError, too.
-            ResultErased: the value was erased. This is a ResultMissing, too. None is returned even after erasing.
+            ResultErased: the value was erased. This is a ResultMissing, too. It is not raised if the value was None.
             InstanceMissing: the value contains a model instance that no longer exists.
         """
         if self.state == State.COMPLETED and self.reason:
@@ -129,9 +129,10 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
             raise
 
     def as_argument(self) -> R:
-        """Return this result for use as an argument of another task. That task receives this task's return value.
+        """Return a stand-in for this task's return value, to pass as an argument to another task.
 
-        Type checkers see the return value's type, so they can compare it with the other task's parameter.
+        The other task receives the actual return value. Type checkers treat the stand-in as having the return value's
+        type, so they can check it against the other task's parameter.
         """
         return cast("R", self)
 
@@ -183,7 +184,7 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
         return await sync_to_async(self._return_or_raise)(watch)
 
     def _start_watch(self, timeout: object) -> tuple[Any, bool]:
-        """Return an object that waits for the task, and whether the task is already known to have ended."""
+        """Return a watcher for the task, and a flag that is True if the task is already known to have ended."""
         watch = backend_of(self.task).watch(self.id, _timeout_to_seconds(timeout))
         if not watch.is_in_transaction:
             return watch, False
@@ -236,7 +237,7 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
 
 
 def has_typed_value(result: object) -> bool:
-    """Whether reading the result's `return_value` restores types, and may therefore load model instances."""
+    """Return whether the result's `return_value` has a type note. If so, accessing it may load model instances."""
     return isinstance(getattr(result, "_return_value", None), calls.TypedResult)
 
 
@@ -375,7 +376,7 @@ def task_from_row(row: models.Task, *, imports: bool = True) -> DjangoTask:
 
 
 def copy_task(task: DjangoTask, **changes: Any) -> DjangoTask:
-    """Copy a task with other options, without validating them, since they may come from other code or settings."""
+    """Copy a task with different options. They are not validated, since they may come from other code or settings."""
     task_class: Any = type(task)
     copy: DjangoTask = object.__new__(task_class)
     for name in _field_names(task_class):

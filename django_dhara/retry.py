@@ -25,7 +25,7 @@ Backoff: TypeAlias = Callable[[BaseException, "TaskResult"], float | timedelta |
 #: The longest delay, in seconds. A larger value is rejected, because it is probably milliseconds or a timestamp.
 MAX_DELAY = 31 * 24 * 3600.0
 
-#: The delay, in seconds, if both the task's policy and the default one fail.
+#: The delay, in seconds, that is used if both the task's policy and the default policy fail.
 FALLBACK_DELAY = 60.0
 
 
@@ -40,8 +40,8 @@ def full_jitter(
 
     Args:
         attempt: the number of the attempt that failed, from 1; smaller numbers count as 1.
-        base: the upper limit after the first attempt.
-        cap: the highest upper limit. The delay is 0 if `base` or `cap` is not positive.
+        base: the maximum delay after the first attempt.
+        cap: the maximum delay. The delay is 0 if `base` or `cap` is not positive.
         random: returns a number between its two arguments; for tests.
     """
     base, cap = to_seconds(base), to_seconds(cap)
@@ -116,8 +116,8 @@ def exponential(base: float | timedelta = 1.0, cap: float | timedelta = 300.0) -
     """Return a policy with a random delay whose upper limit doubles with each attempt (see `full_jitter`).
 
     Args:
-        base: the upper limit after the first attempt.
-        cap: the highest upper limit.
+        base: the maximum delay after the first attempt.
+        cap: the maximum delay.
 
     Raises:
         ValueError: unless 0 < base <= cap <= `MAX_DELAY`.
@@ -163,7 +163,7 @@ def _check_exception_class(exception_class: object) -> type[BaseException]:
 def _to_policy(value: Backoff | float | timedelta | None) -> Backoff:
     if value is None:
         return NEVER
-    if callable(value) and not hasattr(type(value), "enqueue"):  # calling a task only raises an error
+    if callable(value) and not hasattr(type(value), "enqueue"):  # a task is callable, but it is not a policy
         return value
     if not callable(value) and (isinstance(value, int | float) or to_timedelta(value) is not None):
         return Constant(value)
@@ -175,9 +175,10 @@ def delay_from(
 ) -> tuple[float | None, BaseException | None]:
     """Call a backoff policy and return the delay before the next attempt. This never raises an exception.
 
-    If the policy raises an exception or returns an invalid delay, `default` is used for this attempt, and if that fails
-    too, `FALLBACK_DELAY`. KeyboardInterrupt and SystemExit are caught as well, because the failed run must be settled.
-    NaN, infinity, negative numbers, booleans, other types and anything above `MAX_DELAY` are invalid delays.
+    If the policy raises an exception or returns an invalid delay, `default` is used for this attempt. If `default`
+    fails too, `FALLBACK_DELAY` is used. Even KeyboardInterrupt and SystemExit are caught, because the failed run must
+    still be recorded. NaN, infinity, negative numbers, booleans, other types and anything above `MAX_DELAY` are invalid
+    delays.
 
     Args:
         backoff: the task's policy.

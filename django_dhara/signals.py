@@ -1,8 +1,8 @@
 """The signals that django_dhara sends, in addition to Django's `task_enqueued`, `task_started` and `task_finished`.
 
 The sender is the backend's class. Receivers get the keyword arguments listed here. Signals are sent with `send_robust`:
-if a receiver raises, the exception is logged and has no other effect. Workers send signals after the database has
-accepted the change, from the threads that run functions, never from the control loop.
+if a receiver raises, the exception is logged and has no other effect. Workers send a signal after the database has
+accepted the change. They send it from the threads that run task functions, never from the control loop.
 """
 
 from __future__ import annotations
@@ -52,8 +52,8 @@ worker_started = Signal()
 #: Sent when a worker has stopped claiming tasks and is waiting for its running functions. Arguments: `worker`,
 #: `processes`.
 worker_stopping = Signal()
-#: Sent when a worker has settled its last run. It exits after the receivers have returned. Arguments: `worker`,
-#: `processes`.
+#: Sent when a stopping worker has saved the outcome of its last run. The worker exits after the receivers have
+#: returned. Arguments: `worker`, `processes`.
 worker_stopped = Signal()
 #: Sent in a child process before its first run, with the sender None.
 child_started = Signal()
@@ -113,8 +113,7 @@ def calls_user_code(signal: Signal) -> bool:
     return None in _get_receiver_loggers(signal)
 
 
-#: A cache for `_get_receiver_loggers`: each signal's receivers when it was last checked, and the logger of each
-#: receiver.
+#: A cache for `_get_receiver_loggers`. For each signal, it holds the receivers that were last seen and their loggers.
 _loggers: dict[Signal, tuple[list[Any], list[logging.Logger | None]]] = {}
 
 
@@ -139,10 +138,10 @@ def _find_loggers(receivers: list[Any]) -> Iterator[logging.Logger | None]:
 current_task: ContextVar[UUID | None] = ContextVar("dhara_current_task", default=None)
 #: The current run of `current_task`.
 current_run: ContextVar[Run | None] = ContextVar("dhara_current_run", default=None)
-#: Set in a worker process, where repeated log records are replaced by a summary each minute. Other processes log every
-#: record.
+#: This event is set in worker processes, which replace repeated log records with a summary each minute. Other processes
+#: log every record.
 summaries_enabled = threading.Event()
-#: While a signal is being sent: the log fields of the run that the signal is about.
+#: The log fields of the run for which a signal is currently being sent.
 current_log_fields: ContextVar[Mapping[str, Any]] = ContextVar("dhara_facts", default=MappingProxyType({}))
 
 

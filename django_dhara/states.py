@@ -1,9 +1,9 @@
 """The states of a task, the transitions between them, and the outcomes of a run.
 
-A task is PENDING until a worker claims it. Ready tasks, scheduled tasks and tasks that wait for a retry are all
-PENDING, and differ only in `run_at`. A task is HELD instead while it waits for other tasks, and whenever it is waiting
-and is subject to a limit. A task is RUNNING while a run holds its lease. COMPLETED, DEAD and CANCELED are final, except
-that an operator can revive a DEAD or CANCELED task.
+A task is PENDING until a worker claims it. Ready tasks, scheduled tasks and tasks waiting for a retry are all PENDING,
+and differ only in `run_at`. A waiting task is HELD instead of PENDING if it is waiting for other tasks or is subject to
+a limit. A task is RUNNING while a run holds its lease. COMPLETED, DEAD and CANCELED are final, except that an operator
+can revive a DEAD or CANCELED task.
 
 This module does not use the database. `lifecycle` makes each transition with one guarded UPDATE.
 """
@@ -107,7 +107,7 @@ class Error:
 
 @dataclass(frozen=True, slots=True)
 class Completed:
-    """The function returned. `result` is JSON text. `warning` describes what was changed to store it, or is None."""
+    """The function returned. `result` is JSON text. `warning` is set if the value had to be changed to be stored."""
 
     result: str
     warning: str | None = None
@@ -117,7 +117,7 @@ class Completed:
 
     @property
     def reason(self) -> str | None:
-        """Why the result is missing. None if it was stored, even if it had to be changed."""
+        """The reason why the result is missing, or None if the result was stored, even in a changed form."""
         if self.warning and self.warning.startswith(STORED_AS_NULL):
             return NOT_STORED + self.warning.removeprefix(STORED_AS_NULL)
         return None
@@ -174,8 +174,8 @@ class HandedBack:
 
     The task is PENDING for `delay` seconds, and no attempt is counted.
 
-    If `line` is set, the task becomes HELD with those limit keys instead. This happens if its function is paused, or
-    has limits that were not applied when the task was claimed.
+    `line` holds the task's limit keys. If it is set, the task becomes HELD instead of PENDING. This happens if the
+    function is paused, or has limits that were not applied when the task was claimed.
     """
 
     delay: float = 0.0

@@ -163,7 +163,7 @@ def _check_limits() -> Iterator[CheckMessage]:
 
 
 def _followers_by_path() -> dict[str, dict[str, Task]]:
-    """Map each function's path to its followers: the tasks that use `@on(task)` to run after it ends."""
+    """Map each function's path to its followers, which are the tasks declared with `@on(task)` to run after it."""
     by_path: dict[str, dict[str, Task]] = {}
     for (path, _), followers in registry.followers.items():
         by_path.setdefault(path, {}).update(followers)
@@ -224,7 +224,7 @@ def _find_cycle(start: str, followers: dict[str, Any]) -> list[str]:
 
 
 def _check_subscriber_arguments(topic: str, subscribers: list[Task]) -> Iterator[CheckMessage]:
-    """Check that each subscriber accepts the arguments that the others require.
+    """Check that each subscriber accepts every argument required by the topic's other subscribers.
 
     All subscribers of a topic receive the same arguments.
     """

@@ -40,8 +40,8 @@ def check_undiscovered() -> Iterator[CheckMessage]:
         for name, path in files.items()
         if name not in discovery.always_imported and (declaration := _first_declaration(path))
     }
-    # A module that is missing from `sys.modules` was not imported by task discovery. A module that is present may have
-    # been imported by a view or a test instead, so follow the imports to check whether discovery would also load it.
+    # If a module is not in `sys.modules`, task discovery did not import it. If it is there, it may have been imported
+    # by a view or a test rather than by discovery. Follow the imports to find out whether discovery would load it too.
     reachable_modules = _reachable_modules(files) if any(name in sys.modules for name in declarations) else set()
     for name in sorted(declarations.keys() - reachable_modules):
         line, kind = declarations[name]
@@ -63,7 +63,7 @@ def _project_files() -> Iterator[tuple[str, Path]]:
     folders = {folder for name in packages if "." not in name for folder in _import_folders(name)}
     seen_paths = set()
     # If one folder on `sys.path` is inside another, a file has two possible module names. Scan the inner folder first,
-    # because the name relative to that folder is the one in use.
+    # because the project imports the file by its name relative to the inner folder.
     for folder in sorted(folders, reverse=True):
         for name, path in _walk(folder, "", packages):
             if path not in seen_paths:
@@ -115,7 +115,7 @@ def _is_outside_project(package: str, filenames: set[str]) -> bool:
 
 
 def _first_declaration(path: Path) -> tuple[int, str] | None:
-    """Return the line and a description of the first declaration that works only if workers import the file."""
+    """Return the line number and a description of the file's first declaration that workers need to import."""
     source = _read(path)
     nodes = (
         list(_import_time_nodes(_parse(source)))
@@ -203,8 +203,8 @@ def _reachable_modules(files: dict[str, Path]) -> set[str]:
 def _imported_paths(name: str, path: Path, loaded_modules: set[str]) -> Iterator[str]:
     """Yield the dotted paths that a module imports.
 
-    If the module uses dynamic imports, assume that it imports every module whose name appears in one of its string
-    literals and, if it is a package, all of its submodules.
+    If the module uses dynamic imports, assume that it imports every module named in its string literals. If the
+    importing module is a package, also assume that it imports all of its own submodules.
     """
     source, is_package = _read(path), path.name == "__init__.py"
     tree, package = _parse(source), name if is_package else name.rpartition(".")[0]

@@ -40,8 +40,9 @@ class Options:
 
     #: Number of threads that run synchronous functions. Ten threads that mostly wait for I/O keep one core busy.
     concurrency: int = number_field(10, at_least=1, at_most=1000)
-    #: Number of child processes that run synchronous functions instead of threads; 0 means threads. Each runs one
-    #: function at a time. Use them for CPU-bound Python code, and for timeouts that must be able to stop any function.
+    #: Number of child processes for running synchronous functions; 0 means that threads are used instead. Each process
+    #: runs one function at a time. Use processes for CPU-bound Python code, or if timeouts must be able to stop any
+    #: function.
     processes: int = number_field(0, at_least=0, at_most=1000)
     #: Number of runs after which a child process is replaced, which frees memory that it has leaked; 0 means never.
     max_tasks_per_child: int = number_field(0, at_least=0, at_most=1_000_000_000)
@@ -55,9 +56,9 @@ class Options:
     #: this time.
     lease_seconds: float = number_field(30.0, at_least=0.5, at_most=3600)
     #: How often a worker rescues tasks whose lease has expired and cancels expired tasks. At the same interval, it
-    #: releases any tasks in flows that are still held even though they have nothing left to wait for.
+    #: releases held tasks in flows whose dependencies have all finished.
     sweep_seconds: float = number_field(5.0, at_least=0.1, at_most=3600)
-    #: How often an idle worker polls for tasks. If a notification is lost, its task waits at most this long.
+    #: How often an idle worker polls for tasks. If a notification is lost, the task is delayed by at most this long.
     poll_seconds: float = number_field(1.0, at_least=0.01, at_most=3600)
     #: How long a stopping worker waits for running functions. Keep it below your supervisor's grace period, which is
     #: often 30 s.
@@ -109,9 +110,9 @@ class Options:
     #: How often a worker deletes old rows.
     prune_seconds: float = number_field(60.0, at_least=1, at_most=86_400)
 
-    #: Wait until a claim is on disk before starting its functions. If this is off, tasks start without waiting for that
-    #: disk flush, but a task that has just started when the server crashes may also run on another worker; see
-    #: [Database](../database.md#slow-disks).
+    #: Wait until a claim has been written to disk before starting the claimed tasks. If this is off, tasks start
+    #: sooner, but if the database server crashes just after a task has started, the task may also run on another
+    #: worker; see [Database](../database.md#slow-disks).
     durable_claims: bool = True
     #: Use a prepared statement to enqueue tasks on persistent connections, unless they go through a pooler. Leave this
     #: off if anything runs DISCARD ALL on Django's connections.
@@ -135,14 +136,14 @@ class Options:
 
     @property
     def renew_seconds(self) -> float:
-        """The interval between lease renewals: a third of the lease, which leaves time for two retries."""
+        """The interval between lease renewals. It is a third of the lease, so a failed renewal can be retried twice."""
         return self.lease_seconds / 3
 
     @property
     def deadline_seconds(self) -> float:
         """The timeout for each query in the worker's control loop.
 
-        It is less than a third of the lease duration, which leaves time for two retries.
+        It is less than a third of the lease duration, so a query can be retried twice before the lease expires.
         """
         return min(self.lease_seconds * 0.3, 10.0)
 

@@ -76,9 +76,9 @@ class ProjectSettings:
     api_max_bulk: int = number_field(1000, at_least=1, at_most=10_000)
     #: The timeout for each database query made by the API. If a query times out, the API responds with status 503.
     api_statement_seconds: float = number_field(3.0, at_least=0.1, at_most=60)
-    #: Number of invalid tokens that one IP address may send per minute; 0 means no limit. After that, all its tokens
-    #: are refused until the minute is over. The counts are kept in Django's default cache, so with a local-memory cache
-    #: each process counts separately.
+    #: Number of invalid tokens that one IP address may send per minute; 0 means no limit. After that, every token from
+    #: that address is refused until the minute is over. The counts are kept in Django's default cache, so with a
+    #: local-memory cache each process counts separately.
     api_failures_per_minute: int = number_field(20, at_least=0, at_most=1_000_000)
     #: Show the API's schema and its documentation page to anyone, without requiring a login or a token.
     api_docs_open: bool = False
@@ -137,7 +137,7 @@ def find_problems() -> Iterator[Problem]:
 
 
 def read_with_fallbacks() -> ProjectSettings:
-    """Read the settings, replacing invalid values with defaults. Used by pages and logging, which must not fail."""
+    """Read the settings, replacing invalid values with defaults, so that views and logging never fail on them."""
     values: dict[str, Any] = {}
     for key, raw in _raw_settings().items():
         if name := _setting_name(key):

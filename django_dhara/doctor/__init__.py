@@ -1,9 +1,9 @@
 """The checks behind `dhara_doctor`, which examines the server, tables, queues and workers, and suggests fixes.
 
-Each check is a function that yields `Finding`s. Its argument, `case`, is the `DatabaseContext` or `BackendContext` to
-examine. The problems that a check can find are defined above it, each as a `ProblemType`. All queries have a time limit
-(see `context.py`), and a check that fails is itself reported as a finding, so the doctor finishes even if the server is
-unhealthy.
+Each check is a function that yields `Finding` objects. Its argument, `case`, is the `DatabaseContext` or
+`BackendContext` to examine. Above each check, a `ProblemType` is defined for each problem that it can report. The
+doctor finishes even if the server is unhealthy, because all queries have a time limit (see `context.py`), and an error
+in a check is reported as a finding.
 """
 
 from __future__ import annotations

@@ -3,10 +3,10 @@
 Each query runs in its own read-only transaction, with a statement timeout of two seconds and a lock timeout of half a
 second, so that the doctor does not overload a server that is already struggling.
 
-The queries for waiting tasks and for workers differ from those of `stats`. They read only the first task of each queue
-and priority, whereas `stats` counts the tasks. They find workers whose heartbeats stopped in the last day, not just the
-last hour. They do not use Django's connection, which may be unavailable during an incident. Like `stats`, they count a
-draining worker as alive but as serving no queue.
+The doctor does not reuse the `stats` queries for waiting tasks and workers. Its own queries read only the first task of
+each queue and priority instead of counting all tasks, and they find workers whose heartbeats stopped in the last day
+instead of the last hour. They also avoid Django's connection, which may be unavailable during an incident. As in
+`stats`, a draining worker counts as alive, but not as serving any queue.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _SET_QUERY_LIMITS = f"""/* dhara:doctor */ SELECT set_config('statement_timeout'
 class Limits:
     """The thresholds of the checks. A value beyond its threshold is reported as a finding."""
 
-    #: How long a transaction may hold a snapshot or locks. While it does, vacuum cannot remove dead rows.
+    #: How long a transaction may hold a snapshot or locks. Such a transaction stops vacuum from removing dead rows.
     held_seconds: float = 600.0
     #: How long a session may hold or wait for a table-level lock, which blocks all other sessions.
     table_lock_seconds: float = 5.0
@@ -55,7 +55,7 @@ class Limits:
     deploy_seconds: float = 3600.0
     #: The maximum difference between this machine's clock and the database server's clock.
     skew_seconds: float = 2.0
-    #: How many dead rows a table may have, as a multiple of the number at which autovacuum should start.
+    #: How many dead rows a table may have, as a multiple of the table's autovacuum threshold.
     overdue_vacuums: float = 5.0
     #: The size in bytes below which the index of ready tasks is never reported as too large.
     small_index_bytes: float = 8e6
@@ -77,8 +77,8 @@ class Limits:
     timeout_ms: float = 1000.0
     #: Dead tasks are reported only if at least this many died in the last hour.
     dead_count: int = 10
-    #: Dead tasks are reported only if the last hour's count is more than this many times the hourly average of the
-    #: previous 24 hours.
+    #: Dead tasks are reported only if the last hour's count exceeds the hourly average of the previous 24 hours by more
+    #: than this factor.
     dead_factor: float = 3.0
     #: How many days in advance to report the end of support for the server's version.
     end_of_life_days: int = 0
@@ -132,7 +132,7 @@ class DatabaseContext:
 
     @cached_property
     def unapplied(self) -> list[str]:
-        """The names of unapplied migrations. Until they are applied, the tables may not match the models."""
+        """The names of unapplied migrations. If there are any, the tables may not match the models."""
         modules = [module.name for module in pkgutil.iter_modules(migrations.__path__)]
         # Skip modules whose names start with an underscore, as Django's migration loader does.
         migration_names = sorted(name for name in modules if not name.startswith("_"))

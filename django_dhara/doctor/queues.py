@@ -223,8 +223,8 @@ NOT_PRUNED = ProblemType(
 def check_unpruned_tasks(case: BackendContext) -> Iterator[Finding]:
     """Report finished tasks that should have been deleted a day ago.
 
-    Tasks with an idempotency key may be kept for longer. The query does not distinguish them, so it applies the longer
-    retention period to all tasks. Tasks that have their own `keep` are left out.
+    Tasks with an idempotency key may be kept for longer. The query does not check for a key, so it applies the longer
+    retention period to all tasks. Tasks that set their own `keep` option are ignored.
     """
     for state, seconds in get_retention_periods(case.options):
         max_age = max(seconds, case.options.retain_keyed_seconds) + 86_400

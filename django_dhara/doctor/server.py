@@ -177,7 +177,7 @@ NO_IDLE_TIMEOUT = ProblemType(
     "ALTER DATABASE {database}\n"
     "SET idle_in_transaction_session_timeout = '10min';",
 )  # fmt: skip
-#: One day. A longer idle_in_transaction_session_timeout is treated as no timeout at all.
+#: One day. An idle_in_transaction_session_timeout longer than this is treated as no timeout at all.
 _LONGEST_IDLE_MS = 86_400_000
 
 
@@ -283,7 +283,7 @@ CANNOT_LISTEN = ProblemType(
 
 
 def check_notifications(case: BackendContext) -> Iterator[Finding]:
-    """Send a notification from another session and wait for it, as workers do."""
+    """Check that notifications arrive: listen as a worker does, and send one from another session."""
     options = case.options
     if not options.notify:
         return
@@ -355,7 +355,7 @@ def check_clock_skew(case: DatabaseContext) -> Iterator[Finding]:
 
 
 def reset_instructions(case: DatabaseContext, name: str) -> str:
-    """Return instructions for resetting a setting at the level where it was set: Django, role, database or server."""
+    """Return instructions for resetting a setting where it was set: in Django, or on the role, database or server."""
     if name in str(connections.settings[case.database].get("OPTIONS", {}).get("options", "")):
         return f"Remove {name} from DATABASES['{case.database}']['OPTIONS']['options']."
     overrides = case.rows(

@@ -1,7 +1,8 @@
-"""Finds the classes that a function's annotations mention.
+"""Finds the classes that appear in a function's annotations.
 
-A row refers to an enum, a dataclass or a model only by its name. The name is looked up among these classes and is never
-imported, so a row cannot make a worker create an object that the function does not ask for.
+A stored task refers to an enum, a dataclass or a model by name only. The name is looked up among the annotated classes
+and is never imported. A row therefore cannot make a worker instantiate a class that is not in the function's
+annotations.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from django.apps import apps
 
 
 class UnresolvedAnnotation(TypeError):
-    """An annotation cannot be evaluated, usually because it uses a name that is only imported for type checking."""
+    """Raised when an annotation cannot be evaluated, usually because a name is imported only for type checking."""
 
 
 class Annotation:
@@ -46,7 +47,7 @@ class Annotation:
 
     @cached_property
     def classes(self) -> tuple[type, ...]:
-        """The classes that the annotation mentions at any depth, such as `Order` in `dict[str, list[Order | None]]`."""
+        """All classes in the annotation, at any depth, such as `Order` in `dict[str, list[Order | None]]`."""
         parts = [*_iter_parts(self.value, self._namespace, self.label, [])]
         if any(isinstance(part, TypeVar) for part in parts):
             for argument in self._type_arguments:
@@ -54,7 +55,7 @@ class Annotation:
         return tuple(dict.fromkeys(part for part in parts if isinstance(part, type)))
 
     def evaluate(self, source: object) -> Any:
-        """Evaluate something that this annotation refers to, such as the value of an alias."""
+        """Evaluate another annotation, such as the value of a type alias, in this annotation's namespace."""
         return evaluate(source, self._namespace, self.label)
 
     def of_field(self, cls: type, name: str) -> Annotation:
@@ -64,7 +65,7 @@ class Annotation:
 
 @lru_cache(maxsize=10_000)
 def _field_annotation(cls: type, name: str, outer_classes: tuple[type, ...]) -> Annotation:
-    """The cache is shared, so that a tree of instances does not get an annotation for each of its nodes."""
+    """Return the annotation of a field. It is cached, so that all instances in a nested structure share one object."""
     owner = next((base for base in cls.__mro__ if name in get_annotations(base)), cls)
     source = get_annotations(owner).get(name, Any)
     if field := getattr(cls, "__pydantic_fields__", {}).get(name):
@@ -79,12 +80,13 @@ class _AnyClass(Annotation):
         return self
 
 
-#: Allows every class. It is for values that do not belong to one function, such as the arguments of an event.
+#: An annotation that allows every class. It is used for values that are not tied to one function, such as the arguments
+#: of an event.
 ANY_CLASS: Annotation = _AnyClass("any value")
 
 
 class FunctionAnnotations:
-    """The annotations of a function, by the position or the name of an argument."""
+    """The annotations of a function, which can be looked up by argument position or name."""
 
     def __init__(self, function: Callable[..., Any], takes_context: bool) -> None:
         namespace = getattr(unwrap(function), "__globals__", {})
@@ -113,7 +115,7 @@ class FunctionAnnotations:
 
 
 def annotations_of(task: Any) -> FunctionAnnotations:
-    """Return the annotations of a task's function. They are cached."""
+    """Return the annotations of a task's function. The result is cached."""
     return _cached_annotations(task.func, bool(task.takes_context))
 
 
@@ -125,7 +127,7 @@ def _or_any(annotation: object) -> object:
 
 
 def _namespace_of(cls: type) -> dict[str, Any]:
-    """The names that the annotations in a class body can use, including its nested classes and type parameters."""
+    """Return the namespace for evaluating a class's annotations, including its nested classes and type parameters."""
     nested = {name: value for name, value in vars(cls).items() if isinstance(value, type)}
     module = getattr(sys.modules.get(cls.__module__), "__dict__", {})
     return {cls.__name__: cls, **module, **nested, **_type_parameters(cls)}
@@ -136,10 +138,10 @@ def _type_parameters(owner: object) -> dict[str, Any]:
 
 
 def evaluate(source: object, namespace: dict[str, Any], label: str) -> Any:
-    """Evaluate the strings in an annotation.
+    """Evaluate an annotation, resolving any forward references (strings) in it.
 
-    Projects often import models only under `TYPE_CHECKING`, to avoid a circular import. So an undefined name is looked
-    up among the installed models.
+    Projects often import models only under `TYPE_CHECKING`, to avoid a circular import. If a name is undefined, it is
+    therefore looked up among the installed models.
 
     Raises:
         UnresolvedAnnotation: the message refers to the annotation by `label`.
@@ -170,26 +172,28 @@ def is_named_tuple(cls: object) -> bool:
 
 
 def _iter_parts(annotation: Any, namespace: dict[str, Any], label: str, seen: list[object]) -> Iterator[object]:
-    """Yield an annotation and everything inside it. `seen` ends the recursion in aliases that refer to themselves."""
+    """Yield an annotation and everything nested in it. `seen` prevents infinite recursion in recursive aliases."""
     if any(annotation is earlier for earlier in seen):
         return
     seen.append(annotation)
     origin = get_origin(annotation)
     if origin is None:
-        yield type(annotation) if isinstance(annotation, Enum) else annotation  # `Literal` contains members
+        # The arguments of `Literal` can be enum members. Yield the enum class for those.
+        yield type(annotation) if isinstance(annotation, Enum) else annotation
     inner = [*get_args(annotation), origin] if origin else [*_iter_definition(annotation, namespace, label)]
     for part in inner:
         yield from _iter_parts(part, namespace, label, seen)
 
 
 def _iter_definition(annotation: Any, namespace: dict[str, Any], label: str) -> Iterator[object]:
-    """Yield the annotations that an alias, a NewType, a type variable, a TypedDict or a generic model stands for."""
+    """Yield the annotations underlying an alias, a NewType, a type variable, a TypedDict or a generic model."""
     if type(annotation).__name__ == "TypeAliasType":
         yield evaluate(annotation.__value__, namespace, label)
     elif isinstance(annotation, TypeVar):
         for bound in filter(None, [annotation.__bound__, *annotation.__constraints__]):
             yield evaluate(bound, namespace, label)
-    elif is_typeddict(annotation) or type(annotation).__name__ == "_TypedDictMeta":  # also that of typing_extensions
+    # `is_typeddict()` does not recognize the TypedDict from typing_extensions, so check the metaclass name too.
+    elif is_typeddict(annotation) or type(annotation).__name__ == "_TypedDictMeta":
         for source in get_annotations(annotation).values():
             yield evaluate(source, _namespace_of(annotation), label)
     elif hasattr(annotation, "__supertype__"):

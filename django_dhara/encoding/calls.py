@@ -1,12 +1,14 @@
-"""Encodes and restores the arguments and the result of a call, including values that JSON does not have.
+"""Encodes and restores the arguments and the result of a call, including values of non-JSON types.
 
-A call that has only JSON values is stored by `payload.encode()` alone. Any other call gets two more keys:
+If all arguments are JSON values, `payload.encode()` is all that is needed. Otherwise, the payload has two extra keys:
 
     {"args": ["0193…"], "kwargs": {}, "types": {"args": ["uuid"], "kwargs": {}}, "ended": "…"}
 
-`types` has the notes that `typed.py` describes. `ended` protects the task from workers of the previous release, which
-would ignore `types` and pass text instead of a UUID. They take it for the id of a task that they have to load first, so
-the run fails before the function is called, with `payload.NEEDS_NEWER_WORKER` as the message, and is retried.
+`types` holds the type notes, which record the original Python types; see `typed.py`.
+
+`ended` stops workers of the previous release from running the task. Those workers would ignore `types` and, for
+example, pass a string instead of a UUID. They treat the value of `ended` as the id of a task to load first. Loading it
+fails with the message `payload.NEEDS_NEWER_WORKER` before the function is called, and the task is retried.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ def encode_call(
     """Encode the arguments of a call; see `payload.encode()` for the other parameters and the errors.
 
     Args:
-        task: the task whose annotations name the classes that the arguments may contain. None allows every class.
+        task: the task being called. Only classes in its annotations are allowed. If None, every class is allowed.
     """
     try:
         return payload.encode(args, kwargs, max_bytes=max_bytes, strict=strict)
@@ -51,7 +53,7 @@ def encode_call(
     plain = original | {argument: value for argument, (value, _) in converted.items()}
     encoded = payload.encode(*_split(plain, len(args)), max_bytes=max_bytes, strict=strict)
     notes = {argument: note for argument, (_, note) in converted.items() if note}
-    if not notes:  # only choices that are passed as their values
+    if not notes:  # the only converted values were enum choices, which are passed as plain values
         return encoded
     received = _join(encoded.args, encoded.kwargs) | {argument: original[argument] for argument in notes}
     types = _split(dict.fromkeys(range(len(args))) | notes, len(args))
@@ -70,13 +72,13 @@ def _split(arguments: dict[Any, Any], count: int) -> tuple[list[Any], dict[str, 
 
 
 def with_types(encoded: Encoded, types: Types, max_bytes: int) -> Encoded:
-    """Add the type notes to an encoded call, which also keeps workers of the previous release from running it."""
+    """Add the type notes to an encoded call, and mark it so that workers of the previous release cannot run it."""
     added = compact({"types": types._asdict(), "ended": payload.NEEDS_NEWER_WORKER})
     return replace(encoded, types=types, text=fitting(f"{encoded.text[:-1]},{added[1:]}", "the arguments", max_bytes))
 
 
 def plain_text(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-    """Return the stored form of a call that has been accepted, as JSON text without type notes."""
+    """Return the arguments of an already validated call as JSON text, without type notes."""
     encoded = encode_call(task, args, kwargs, max_bytes=2**31)
     return compact({"args": encoded.args, "kwargs": encoded.kwargs}) if encoded.types else encoded.text
 
@@ -96,9 +98,10 @@ def restore_call(
 def restore_call_if_possible(
     task: Any, args: list[Any], kwargs: dict[str, Any], types: Types | None
 ) -> tuple[list[Any], dict[str, Any]]:
-    """Like `restore_call()`, but return the plain arguments if they do not fit the function's annotations.
+    """Like `restore_call()`, but return the plain arguments if they do not match the function's annotations.
 
-    A task has to stay readable after its function has changed or gone. Its run reports the error.
+    A task must remain readable after its function has been changed or removed. The mismatch is reported when the task
+    runs.
     """
     with suppress(PayloadError):
         return restore_call(task, args, kwargs, types)
@@ -124,7 +127,7 @@ def encode_return_value(task: Any, value: object, *, max_bytes: int) -> Complete
 
 @dataclass(frozen=True, slots=True)
 class TypedResult:
-    """A stored return value that has a type note. It is restored when it is read."""
+    """A stored return value with a type note. Its original types are restored when the value is accessed."""
 
     plain: Any
     note: typed.Note
@@ -140,14 +143,14 @@ def stored_result(plain: Any, note: typed.Note) -> Any:
 
 
 def stored_result_of(outcome: object) -> Any:
-    """Like `stored_result()`, for the outcome of a run. Returns None unless the run has succeeded."""
+    """Like `stored_result()`, but takes the outcome of a run. Returns None if the run did not succeed."""
     if not isinstance(outcome, Completed):
         return None
     return stored_result(json.loads(outcome.result), json.loads(outcome.type_note or "null"))
 
 
 def returns_typed_value(task: Any) -> bool:
-    """Whether the function's return annotation mentions a type that JSON does not have."""
+    """Return whether the function's return annotation includes a non-JSON type."""
     annotation: Annotation = annotations_of(task).result
     with suppress(UnresolvedAnnotation):
         return any(map(typed.needs_note, annotation.classes))

@@ -27,10 +27,10 @@ def from_json(
     max_bytes: int,
     previous: payload.Encoded | None = None,
 ) -> tuple[list[Any], dict[str, Any]]:
-    """Return the arguments with the types of the function's annotations. A value without an annotation is unchanged.
+    """Convert the arguments to the types in the function's annotations. Arguments without one are left unchanged.
 
     Args:
-        max_bytes: the largest size of the arguments as JSON text.
+        max_bytes: the maximum size of the arguments as JSON text.
         previous: the stored call of this function that the arguments replace, if someone is editing one. An argument
             that has not changed keeps its types, even those that the annotations do not determine.
 
@@ -72,7 +72,7 @@ def _convert_edited(value: Any, stored_value: Any, note: typed.Note, annotation:
     """Convert an edited argument. Raise PayloadError if the annotation is too vague to preserve the stored types."""
     try:
         previous_value = restore(stored_value, note, annotation, load=False)
-    except PayloadError:  # the function has changed, so rely on its current annotation
+    except PayloadError:  # the function has changed since the call was stored, so use its current annotation
         return convert_value(value, annotation, root)
     if _are_identical(value, stored_value):
         return previous_value
@@ -81,7 +81,8 @@ def _convert_edited(value: Any, stored_value: Any, note: typed.Note, annotation:
     except PayloadError:  # the stored value does not match the annotation
         return convert_value(value, annotation, root)
     _, new_note = typed.convert(converted_previous, annotation, root, Walk(2**31)) or (None, None)
-    # Tolerate harmless differences: a list that becomes a tuple, or equal values with different time zone names.
+    # When comparing the old and new values, allow harmless differences: a list that becomes a tuple, or equal times
+    # with different time zone names.
     if (
         _note_with_tuples_as_lists(new_note) != _note_with_tuples_as_lists(note)
         and converted_previous != previous_value

@@ -19,17 +19,18 @@ from django_dhara.encoding.annotations import Annotation, UnresolvedAnnotation
 from django_dhara.encoding.jsonb import Refused, Walk, key_path, normalised, storable
 from django_dhara.errors import PayloadError, PayloadTooLarge
 
-#: The limits for one argument: how many values are examined, and how deeply annotated values may be nested.
+#: The limits for one argument: the maximum number of values to examine, and the maximum nesting depth of annotated
+#: values.
 MAX_STEPS, MAX_DEPTH = 200_000, 50
 #: The maximum number of hash collisions among the items of a set or the keys of an object. Without a limit, crafted
 #: collisions would take quadratic time.
 MAX_COLLISIONS = 1000
-#: How many characters of a value an error message quotes.
+#: The maximum number of characters of a value to quote in an error message.
 MAX_QUOTED = 60
 
 
 def convert_value(value: Any, annotation: Annotation, root: str) -> Any:
-    """Convert one JSON value, or raise PayloadError. `root` is the start of the path in the message."""
+    """Convert one JSON value, or raise PayloadError. `root` names the value in error messages."""
     try:
         converted = _Reader(annotation).read(value, annotation.value, _Location(annotation))
     except _Mismatch as mismatch:
@@ -42,7 +43,8 @@ def convert_value(value: Any, annotation: Annotation, root: str) -> Any:
         raise PayloadError(f"{root}: {error}") from error
     if converted is value or typed.convert(converted, annotation, root, Walk(2**31)):
         return converted
-    return normalised(converted, root, Walk(2**31))  # it is stored as plain JSON, and STRICT_JSON would reject a tuple
+    # The value will be stored as plain JSON. Normalize it, because STRICT_JSON would reject a tuple.
+    return normalised(converted, root, Walk(2**31))
 
 
 class _Location(NamedTuple):
@@ -51,7 +53,7 @@ class _Location(NamedTuple):
     #: The annotation of the enclosing parameter or field. Forward references are resolved in its module.
     annotation: Annotation
     path: tuple[str, ...] = ()
-    #: Whether to accept only the stored form of each value.
+    #: If True, a value is accepted only in the exact format in which Dhara would store it.
     exact: bool = False
 
     def at(self, segment: str, annotation: Annotation | None = None) -> _Location:
@@ -75,7 +77,7 @@ def _quote(value: Any) -> str:
 
 
 class _Reader:
-    """Reads one argument. A *hint* is an evaluated annotation, or a part of one."""
+    """Converts one argument. In this class, `hint` is an evaluated annotation or a part of one."""
 
     def __init__(self, annotation: Annotation) -> None:
         self._root, self._steps = annotation, 0
@@ -139,7 +141,8 @@ class _Reader:
         if not isinstance(value, (list, dict)):
             return self._choose_member(value, hint, location)
         key = (id(value), hint, location.exact)
-        if key not in self._unions:  # the value is stored too, so that its id cannot be reused
+        # The cache is keyed by `id(value)`. It keeps a reference to the value, so that Python cannot reuse the id.
+        if key not in self._unions:
             try:
                 self._unions[key] = value, self._choose_member(value, hint, location)
             except _Mismatch as mismatch:
@@ -196,7 +199,7 @@ class _Reader:
         return converted
 
     def _read_key(self, key: str, hint: Any, location: _Location) -> Any:
-        """Read a key of an object. A key that is not text is written as JSON text, such as "[1,2]"."""
+        """Convert a key of a JSON object. Keys that are not strings are given as JSON text, such as "[1,2]"."""
         try:
             return self.read(key, hint, location)
         except _Mismatch:
@@ -266,11 +269,11 @@ class _Reader:
         return _validate(cls, values["root"] if is_root else values, location)
 
     def _read_model(self, value: Any, cls: type, location: _Location) -> Any:
-        """Reject an abstract model. Concrete models never reach this method, because they are read as scalars."""
+        """Reject an abstract model. Concrete models are parsed as primary keys and never reach this method."""
         raise _Mismatch(location, f"{cls.__qualname__} is abstract; annotate a concrete model instead")
 
 
-#: The suffixes of the `_read` methods for the containers. The first base class that matches applies.
+#: Maps each container base class to the suffix of its `_read_*` method. The first matching class is used.
 _CONTAINERS: tuple[tuple[type, str], ...] = (
     (Mapping, "dict"),
     (tuple, "tuple"),
@@ -280,7 +283,7 @@ _CONTAINERS: tuple[tuple[type, str], ...] = (
 
 
 def _definition_of(hint: Any) -> Any:
-    """Return the annotation that a hint refers to, or MISSING if the hint needs no further resolving."""
+    """Return the annotation that a hint refers to, or MISSING if the hint is already fully resolved."""
     alias = get_origin(hint) or hint
     if type(alias).__name__ == "TypeAliasType":
         return _substitute(alias.__value__, hint)
@@ -383,7 +386,8 @@ def _alias_of(cls: Any, name: str) -> str:
 
 
 def _validate(cls: Any, value: Any, location: _Location) -> Any:
-    from pydantic import ValidationError  # an optional dependency, which is installed if there is such a model
+    # pydantic is optional, but it must be installed if a pydantic model exists.
+    from pydantic import ValidationError
 
     try:
         return cls.model_validate(value, strict=False)

@@ -1,8 +1,7 @@
 """Normalizes values for PostgreSQL's jsonb and Python's json. All functions are pure.
 
 PostgreSQL aborts the caller's transaction if it rejects a value, so such values are rejected here, before any SQL runs.
-Values that storage would alter are converted here, so that the result of `enqueue` equals what `get_result` reads
-later:
+Values that would change when stored are converted here, so that `enqueue` and `get_result` return the same values:
 
 - jsonb stores numbers as decimals. Python writes a float of 1e16 or more with an exponent, and jsonb returns it as
   digits without a point, which Python reads as an int. 1e16 becomes 10000000000000000, and 1e23 becomes 10 ** 23 (which
@@ -14,7 +13,7 @@ later:
 - jsonb cannot store NUL characters, lone surrogates, NaN and infinities. It can store integers of more than
   `MAX_DIGITS` digits, but Python does not read them back.
 
-These rules for floats match PostgreSQL 15 and 18 on 300,000 random values.
+The rules for floats were checked against PostgreSQL 15 and 18 with 300,000 random values.
 """
 
 import re
@@ -62,15 +61,15 @@ UNSTORABLE_CHARACTERS = re.compile("[\0\ud800-\udfff]")
 
 
 def storable(text: str) -> str:
-    """Replace characters that PostgreSQL cannot store: NUL with U+FFFD, and a lone surrogate with its escape.
+    """Replace characters that PostgreSQL cannot store: NUL with U+FFFD, and a lone surrogate with an escape sequence.
 
-    Python uses lone surrogates for file names that are not valid UTF-8. The escape still identifies the file.
+    Python uses lone surrogates for file names that are not valid UTF-8. The escaped name still identifies the file.
     """
     return text.replace("\0", "\ufffd").encode("utf-8", "backslashreplace").decode()
 
 
 def scalar(value: object) -> str | None:
-    """Return a small value that needs no normalization as ASCII JSON text. Return None for any other value."""
+    """Encode a value as ASCII JSON text if it is small and needs no normalization. Otherwise, return None."""
     if type(value) is int:
         return str(value) if value.bit_length() < 64 else None
     if type(value) is str:
@@ -111,9 +110,9 @@ def fitting(text: str, root: str, max_bytes: int) -> str:
 class Walk:
     """The conversion rules and the remaining size budget for normalizing one value.
 
-    The size counted for a value never exceeds that of its JSON text, so no value within the limit is rejected. The
-    budget also bounds the work: an object that refers to one list a billion times is rejected after at most `max_bytes`
-    steps.
+    The counted size never exceeds the size of the value's JSON text, so a value within the limit is never rejected. The
+    budget also limits the running time: an object that refers to the same list a billion times is rejected after at
+    most `max_bytes` steps.
     """
 
     __slots__ = ("left", "max_bytes", "mend", "strict")
@@ -144,7 +143,7 @@ class Walk:
 
 
 class Refused(Exception):
-    """The value cannot be stored. As the exception propagates, each enclosing container adds its part of the path."""
+    """Raised when a value cannot be stored. Each enclosing container adds its key or index to the error's path."""
 
     def __init__(self, reason: str, error: type[PayloadError] = PayloadError) -> None:
         super().__init__(reason)
@@ -204,7 +203,8 @@ def _key(key: Any, walk: Walk, depth: int) -> str:
     cls = type(key)
     if issubclass(cls, Sequence | Mapping) and not issubclass(cls, str | bytes):
         raise Refused(f"{class_name(cls)} cannot be a JSON key; use a list of pairs instead", PayloadTypeError)
-    # Use a separate size budget, because 1e300 has 301 digits as a value, but stays the text "1e+300" as a key.
+    # Do not charge this step to the size budget, because it would overcount. As a value, 1e300 is stored with 301
+    # digits, but as a key it is stored as the short text "1e+300".
     plain = _any(key, Walk(sys.maxsize, strict=walk.strict, mend=walk.mend), depth)
     if type(plain) is not str:
         walk.converts(f"a key of type {class_name(cls)} would be stored as a str")
@@ -245,7 +245,8 @@ def _int(value: int, walk: Walk, depth: int) -> int:
 
 
 def _big_int(value: int, walk: Walk) -> int:
-    if value.bit_length() < 4 * MAX_DIGITS:  # str() takes quadratic time; a digit is less than four bits
+    # Rule out huge integers first, because str() takes quadratic time. Each decimal digit needs fewer than four bits.
+    if value.bit_length() < 4 * MAX_DIGITS:
         with suppress(ValueError):  # this process may be configured with a lower digit limit
             digits = len(str(abs(value)))
             if digits <= MAX_DIGITS:

@@ -39,7 +39,8 @@ __all__ = [
 _canonical = JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"), sort_keys=True).encode
 
 
-#: The value of the key "ended" in a payload that has type notes. `calls.py` explains why it is there.
+#: The value of the "ended" key in a payload that has type notes. It stops older workers from running the task; see
+#: `calls.py`.
 NEEDS_NEWER_WORKER = "This task has typed arguments, which need a newer django_dhara."
 
 
@@ -52,12 +53,12 @@ class Types(NamedTuple):
 
 @dataclass(slots=True)
 class Encoded:
-    """The arguments as plain JSON values, and the text that is stored."""
+    """Encoded arguments, both as plain JSON values and as the JSON text that is stored."""
 
     args: list[Any]
     kwargs: dict[str, Any]
     text: str
-    #: None if all arguments are JSON values.
+    #: The type notes, or None if all arguments are JSON values.
     types: Types | None = None
     #: The arguments with their original types, if there are type notes and the call was encoded in this process.
     values: tuple[list[Any], dict[str, Any]] | None = None
@@ -74,7 +75,7 @@ def encode(args: Sequence[Any], kwargs: Mapping[str, Any], *, max_bytes: int, st
     Args:
         args: the positional arguments.
         kwargs: the keyword arguments.
-        max_bytes: the largest size of the JSON text, in bytes.
+        max_bytes: the maximum size of the JSON text, in bytes.
         strict: reject values that storage would alter, instead of converting them.
 
     Raises:
@@ -93,7 +94,7 @@ def encode(args: Sequence[Any], kwargs: Mapping[str, Any], *, max_bytes: int, st
 
 
 def _encode_scalars(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
-    """Encode the common kind of call in which every argument is a small scalar. Returns None for any other call."""
+    """A fast path for the common case in which every argument is a small scalar. Returns None for any other call."""
     texts: list[Any] = [*map(scalar, args)]
     keyword_pairs = (
         [(type(name) is str and scalar(name), scalar(value)) for name, value in kwargs.items()] if kwargs else ()
@@ -105,7 +106,7 @@ def _encode_scalars(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | Non
 
 
 def decode(text: str) -> tuple[list[Any], dict[str, Any]]:
-    """Decode the arguments of a row, `{"args": [...], "kwargs": {...}}`. Any program may have written the row.
+    """Decode a row's arguments, `{"args": [...], "kwargs": {...}}`. The row may have been written by another program.
 
     Args:
         text: the JSON text, as PostgreSQL prints it.
@@ -121,8 +122,8 @@ def decode(text: str) -> tuple[list[Any], dict[str, Any]]:
     except (TypeError, ValueError) as error:
         raise PayloadError(f"the arguments cannot be read: {error}") from error
     args, kwargs = _parts(row)
-    # Counting brackets is much faster than measuring the depth, and almost every payload has fewer brackets than the
-    # limit.
+    # Count the brackets first, which is much faster than measuring the depth. The depth can exceed the limit only if
+    # the number of brackets does, and that is rare.
     if len(text) > MAX_DEPTH and text.count("[") + text.count("{") > MAX_DEPTH and _depth(args, kwargs) > MAX_DEPTH:
         raise PayloadError(f"the arguments are nested more than {MAX_DEPTH} levels deep")
     return args, kwargs
@@ -135,7 +136,7 @@ def followed(text: str) -> str | None:
 
 
 def types_of(text: str) -> Types | None:
-    """Return the type notes of a payload that `decode` accepts, or None if it has none.
+    """Return the type notes of a valid payload, or None if the payload has no notes.
 
     Raises:
         PayloadError: the notes are malformed.
@@ -176,7 +177,7 @@ def encode_value(value: object, name: str, *, max_bytes: int) -> str:
     Args:
         value: any object that JSON can hold.
         name: the name of the value, used as the start of the path in error messages.
-        max_bytes: the largest size of the JSON text, in bytes.
+        max_bytes: the maximum size of the JSON text, in bytes.
 
     Raises:
         PayloadError: as in `encode`.
@@ -210,14 +211,15 @@ def encode_result(value: object, *, max_bytes: int) -> str:
 def storable_result(value: object, *, max_bytes: int) -> tuple[str, str | None]:
     """Return JSON text for any return value, and a one-line warning if the value had to be changed.
 
-    A finished task must not run again because of its return value, so this function never raises. KeyboardInterrupt and
-    SystemExit are caught too (signals stop a worker through handlers that set a flag). NUL characters become U+FFFD,
-    lone surrogates and undecodable bytes become escapes, NaN and infinities become null. A value that JSON cannot hold,
-    or that exceeds `max_bytes`, is stored as null.
+    A finished task must not run again because of its return value, so this function never raises an exception. It even
+    catches KeyboardInterrupt and SystemExit, which is safe because the worker's signal handlers only set a flag.
+
+    NUL characters become U+FFFD, lone surrogates and undecodable bytes become escape sequences, and NaN and infinities
+    become null. A value that JSON cannot represent, or that exceeds `max_bytes`, is stored as null.
 
     Args:
         value: the return value.
-        max_bytes: the largest size of the JSON text, in bytes.
+        max_bytes: the maximum size of the JSON text, in bytes.
     """
     if value is None:
         return "null", None
@@ -282,7 +284,7 @@ _DECODER = JSONDecoder(parse_constant=_refuse_constant)
 
 
 def _loaded(text: str) -> Any:
-    """Parse JSON. Try `raw_decode` first, because for short values `decode` spends half its time on whitespace."""
+    """Parse JSON. Try `raw_decode` first, because `decode` spends half its time skipping whitespace on short values."""
     value, end = _DECODER.raw_decode(text) if text[:1] == "{" else (None, -1)
     return value if end == len(text) else _DECODER.decode(text)
 

@@ -2,9 +2,9 @@
 
     {"args": [], "kwargs": {"subject": "Your password"}, "private": "eAHtwQ…"}
 
-It is not an argument, so results, signals, searches and `REDACT` do not see it, and it does not count towards
-`MAX_PAYLOAD_BYTES`. It is copied, erased and pruned with the rest of the payload. Code that shows the whole column
-reads it with `access.columns.displayed_text()`.
+The private part is not an argument, so it is hidden from results, signals, searches and `REDACT`, and does not count
+toward `MAX_PAYLOAD_BYTES`. It is copied, erased and pruned with the rest of the payload. Code that displays the whole
+payload column uses `access.columns.displayed_text()`, which leaves the private part out.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ KEY = "private"
 
 
 def add(encoded: Encoded, text: str) -> Encoded:
-    """Return an encoded call with `text` as its private part."""
+    """Return a copy of the encoded call with `text` added as its private part."""
     return replace(encoded, text=f'{encoded.text[:-1]},"{KEY}":{json.dumps(text)}}}')
 
 
 def read(payload: str) -> str | None:
-    """Return the private part of a stored payload, or None if it has none."""
+    """Return the private part of a stored payload, or None if there is no private part."""
     text = json.loads(payload).get(KEY)
     return text if isinstance(text, str) else None
 

@@ -8,17 +8,19 @@ from typing import Any, NamedTuple
 
 from django_dhara.encoding.payload import OPTIONS_KEY
 
-#: The task's own retention in seconds, and whether its data is erased once it has COMPLETED.
+#: The metadata keys for the task's retention period in seconds, and for whether to erase its data once it has
+#: COMPLETED.
 KEEP, ERASE = "keep", "erase"
 NAMES = ("max_lost", "soft_timeout", KEEP, ERASE)
 #: This key replaces `ERASE` once the task's data has been erased.
 IS_ERASED = "erased"
 ERASED_PAYLOAD = '{"args": [], "kwargs": {}}'
-#: The unique key of a task with `Unique(replace=True)`, in hexadecimal.
+#: The metadata key that holds the unique key, in hexadecimal, of a task with `Unique(replace=True)`.
 REPLACE_KEY = "replace_key"
-#: Set if `run_now()` was called for a task that was already due or running. Its next snooze or retry is due at once.
+#: This key is set if `run_now()` was called for a task that was already due or running. The task's next snooze or retry
+#: then has no delay.
 RUN_NOW = "run_now"
-#: The type note of a COMPLETED task's result, if it has one; see `typed.py`.
+#: The metadata key that holds the type note of a COMPLETED task's result; see `typed.py`.
 RESULT_TYPE = "result_type"
 
 
@@ -80,7 +82,7 @@ class Retention(NamedTuple):
 
 
 def retention(metadata: Any) -> Retention:
-    """Read the options from a row's metadata (already parsed). Like the index, this ignores invalid values."""
+    """Read `keep` and `erase` from a row's parsed metadata. Ignore invalid values, as the database index does."""
     keep, erased = _get(metadata, KEEP), _get(metadata, IS_ERASED) is True
     is_valid = type(keep) in (int, float) and 0 <= keep <= 36_500 * 86_400
     return Retention(keep if is_valid else None, erased or _get(metadata, ERASE) is True, erased)
@@ -104,7 +106,8 @@ def with_option_sql(metadata: str, name: str, value: str) -> str:
 def is_last_loss(row: str) -> str:
     """Return an SQL condition that is true if one more lost run would make this task DEAD.
 
-    The values are compared as jsonb, because a cast that failed for one row would fail the whole statement.
+    The values are compared as jsonb rather than cast to numbers, because one invalid value would make the cast, and so
+    the whole statement, fail.
     """
     return f"""coalesce(
         CASE WHEN {row}.metadata IS NOT NULL

@@ -26,7 +26,7 @@ from django_dhara.encoding.annotations import Annotation
 from django_dhara.encoding.typed import ONE_OF_SEVERAL, Note, field_adapter, kind_of
 from django_dhara.errors import InstanceMissing, PayloadError, SoftTimeout, TaskTimeout
 
-#: How many model instances one query loads.
+#: The maximum number of model instances to load in one query.
 BATCH = 1000
 
 
@@ -39,13 +39,13 @@ def restore(plain: Any, note: Note, annotation: Annotation, *, load: bool) -> An
 
     Raises:
         InstanceMissing: a model instance no longer exists.
-        PayloadError: the value does not fit the annotation, because the code has changed since it was stored.
+        PayloadError: the value does not match the annotation, because the code has changed since it was stored.
     """
     try:
         return _Restorer(load).restore(plain, note, annotation)
     except (InstanceMissing, DatabaseError, InterfaceError, SoftTimeout, TaskTimeout):
         raise
-    except Exception as error:  # the constructors of the classes are user code, and any program may write rows
+    except Exception as error:  # constructors run user code, and the row may have been written by another program
         if load and isinstance(error, SynchronousOnlyOperation):
             raise
         cause = error if isinstance(error, PayloadError) else f"{type(error).__name__}: {error}"
@@ -87,7 +87,8 @@ class _Restorer:
     def _restore_enum(self, plain: Any, annotation: Annotation, name: str, note: Note) -> Any:
         value = self.restore(plain, note, annotation)
         if isinstance(value, (str, int)) and not _classes_of_kind("enum", annotation):
-            return value  # the function takes the plain value, and would have received that from `enqueue()` too
+            # The annotation has no enum, so the function expects the plain value. `enqueue()` passes it the same way.
+            return value
         return _find_class("enum", name, annotation)(value)
 
     def _restore_member(self, plain: str, annotation: Annotation, name: str) -> Any:
@@ -101,7 +102,8 @@ class _Restorer:
             instance = cls(**{field: _shallow_copy(values[field]) for field in names})
         else:
             instance, values = cls.__new__(cls), _with_defaults(cls, values)
-        for field, value in values.items():  # `__post_init__` has already changed these values once, before the enqueue
+        # Overwrite any changes made by `__post_init__`. It already ran on these values before the task was enqueued.
+        for field, value in values.items():
             object.__setattr__(instance, field, value)
         return instance
 
@@ -112,7 +114,7 @@ class _Restorer:
     def _restore_pydantic(
         self, plain: dict[str, Any], annotation: Annotation, name: str, notes: Any, unset: list[str]
     ) -> Any:
-        """Rebuild the model without running its validators, which have already run once before the enqueue."""
+        """Rebuild a pydantic model without running its validators, which already ran before the task was enqueued."""
         cls = _find_class("pydantic", name, annotation)
         names = list(plain) if cls.model_config.get("extra") == "allow" else list(cls.model_fields)
         values = self._restore_fields(cls, names, plain, notes, annotation)
@@ -121,7 +123,7 @@ class _Restorer:
     def _restore_fields(
         self, cls: type, names: Sequence[str], plain: dict[str, Any], notes: dict[str, Note], annotation: Annotation
     ) -> dict[str, Any]:
-        """Restore the stored fields that the class still has."""
+        """Restore the stored fields, skipping any that have since been removed from the class."""
         return {
             name: field_adapter(cls, name).validate_json(json.dumps(plain[name]))
             if notes.get(name) == "validate"
@@ -136,14 +138,18 @@ class _Restorer:
     def _restore_models(self, keys: list[Any], annotation: Annotation, label: str, database: str | None) -> list[Model]:
         cls = _find_model(label, annotation)
         database = database or router.db_for_write(cls)  # a replica may not have the row yet
-        if self._load:  # a deferred instance would run queries if the model's `__init__` reads its fields
+        # Do not build deferred instances first: they would run extra queries if the model's `__init__` reads a field.
+        if self._load:
             return _load(cls, [_primary_key(cls, key) for key in keys], database)
         return [deferred_instance(cls, key, database) for key in keys]
 
 
 @lru_cache(maxsize=1000)
 def _is_created_from_fields(cls: Any) -> bool:
-    """Whether the constructor of a dataclass takes its fields. That of a pydantic dataclass would validate again."""
+    """Return whether a dataclass can be rebuilt by passing its fields to its constructor.
+
+    This is False for a pydantic dataclass, because its constructor would validate the values again.
+    """
     try:
         signature(cls).bind(**{field.name: None for field in fields(cls) if field.init})
     except TypeError:
@@ -152,12 +158,12 @@ def _is_created_from_fields(cls: Any) -> bool:
 
 
 def _shallow_copy(value: Any) -> Any:
-    """Protect a field's value from a constructor that changes it in place."""
+    """Copy a list, dict or set, so that a constructor cannot modify the original in place."""
     return value.copy() if type(value) in (list, dict, set) else value
 
 
 def _with_defaults(cls: Any, values: dict[str, Any]) -> dict[str, Any]:
-    """Add the defaults of the fields that a dataclass has gained."""
+    """Fill in default values for fields that were added to the dataclass after the value was stored."""
     defaults = {}
     for field in fields(cls):
         if field.name in values:
@@ -173,7 +179,10 @@ def _with_defaults(cls: Any, values: dict[str, Any]) -> dict[str, Any]:
 
 
 def _create_pydantic(cls: Any, values: dict[str, Any], fields_set: set[str]) -> Any:
-    """Create a model as unpickling does. `model_construct()` would take a field's name for another field's alias."""
+    """Create a pydantic model the way unpickling does.
+
+    `model_construct()` is not used, because it can mistake the name of one field for the alias of another.
+    """
     known: dict[str, Any] = {}
     for name, info in cls.model_fields.items():
         if name not in values and info.is_required():
@@ -189,8 +198,9 @@ def _create_pydantic(cls: Any, values: dict[str, Any], fields_set: set[str]) -> 
             "__pydantic_private__": None,
         }
     )
-    instance.model_post_init(None)  # sets the private attributes
-    vars(instance).update(known)  # `model_post_init()` has already changed these values once, before the enqueue
+    instance.model_post_init(None)  # initializes the private attributes
+    # Overwrite any changes made by `model_post_init()`. It already ran on these values before the task was enqueued.
+    vars(instance).update(known)
     return instance
 
 
@@ -205,7 +215,7 @@ def _missing_field(cls: type, name: str) -> PayloadError:
 
 
 def deferred_instance(cls: type[Model], key: Any, database: str) -> Model:
-    """Return an instance that has only its primary key, given in its plain form. This runs no query."""
+    """Return a model instance with only its primary key set, without a query. `key` is the primary key as JSON."""
     values = _key_values(cls, key)
     names = [field.attname for field in cls._meta.concrete_fields if field.attname in values]
     return cls.from_db(database, names, [values[name] for name in names])
@@ -217,7 +227,7 @@ def _primary_key(cls: type[Model], key: Any) -> Any:
 
 
 def _key_values(cls: type[Model], key: Any) -> dict[str, Any]:
-    """Return the value of each field of a primary key, which is given in its plain form."""
+    """Convert a primary key from its JSON form to a mapping of field names to values."""
     key_fields = cls._meta.pk_fields
     parts = zip(key_fields, key if len(key_fields) > 1 else [key], strict=True)
     return {field.attname: field.to_python(part) for field, part in parts}
@@ -241,7 +251,8 @@ def _find_class(kind: str, name: str, annotation: Annotation) -> Any:
     allowed = _classes_of_kind(kind, annotation)
     matches = [cls for cls in allowed if cls.__qualname__ == name.removeprefix(ONE_OF_SEVERAL)]
     if not matches and not name.startswith(ONE_OF_SEVERAL):
-        matches = allowed  # the class was the only one of its kind, and has been renamed
+        # The annotation had only one class of this kind when the value was stored, so assume that it was renamed.
+        matches = allowed
     if len(matches) != 1:
         raise _not_in_annotation(name)
     return matches[0]
@@ -256,7 +267,7 @@ def _find_model(label: str, annotation: Annotation) -> type[Model]:
         return cls
     if len(allowed) != 1 or label.startswith(ONE_OF_SEVERAL):
         raise _not_in_annotation(label)
-    return allowed[0]  # the model has been renamed
+    return allowed[0]  # assume that the only model in the annotation was renamed
 
 
 def _not_in_annotation(name: str) -> PayloadError:
@@ -270,10 +281,11 @@ def _parse_datetime(text: str, zone: str | None = None) -> datetime:
     value = datetime.fromisoformat(text)
     if zone is None:
         return value
-    # The offset says which of two equal wall-clock times is meant when the clocks go back.
+    # When the clocks go back, the same local time occurs twice. Use the stored UTC offset to pick the right one.
     candidates = (value.replace(tzinfo=ZoneInfo(zone), fold=fold) for fold in (0, 1))
     same = next((candidate for candidate in candidates if candidate.utcoffset() == value.utcoffset()), None)
-    return same or value.astimezone(ZoneInfo(zone))  # the zone's rules have changed: keep the instant
+    # If neither offset matches, the time zone's rules have changed. Keep the same moment in time.
+    return same or value.astimezone(ZoneInfo(zone))
 
 
 def _parse_time(text: str, zone: str | None = None) -> time:

@@ -1,8 +1,8 @@
-"""Reads single values, such as a date, an enum member or a primary key, from JSON that a person or a program wrote.
+"""Parses single values, such as a date, an enum member or a primary key, from JSON input.
 
-Each `read` function takes the JSON value and `exact`. With `exact=True`, it accepts only the form in which such a value
-is stored; this mode is used to choose between the members of a union. The function raises an exception if the value is
-invalid.
+Each `read` function takes the JSON value and an `exact` flag, and raises an exception if the value is invalid. With
+`exact=True`, it accepts only the format in which Dhara stores such a value. This mode is used to choose between the
+members of a union.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _T = TypeVar("_T")
 class Scalar(NamedTuple):
     """Describes how to parse the values of one class from JSON."""
 
-    #: Completes the sentence "expected …" in an error message.
+    #: A description of the valid values. It follows the word "expected" in error messages.
     expected: str
     read: Callable[[Any, bool], Any]
 
@@ -114,7 +114,7 @@ def _read_date(value: Any, exact: bool) -> date:
 
 def _read_time(value: Any, exact: bool) -> time:
     text = _text(value, exact, r"\d\d:\d\d")
-    _require(":" in text)  # Python would read "2026" as 20:26
+    _require(":" in text)  # without a colon, Python would parse "2026" as 20:26
     return time.fromisoformat(f"0{text}" if text[1:2] == ":" else text)
 
 
@@ -133,7 +133,7 @@ def _read_timedelta(value: Any, exact: bool) -> timedelta:
     text = _text(value, exact, "-?P")
     if re.fullmatch(r"(\d+ ?[wdhms] ?)+", text):
         return timedelta(seconds=sum(int(n) * _SECONDS[unit] for n, unit in re.findall(r"(\d+) ?([wdhms])", text)))
-    _require(re.search(r"\d", text))  # Django would read "" as zero
+    _require(re.search(r"\d", text))  # Django would parse an empty string as a zero duration
     return _found(dateparse.parse_duration(text))
 
 
@@ -154,7 +154,7 @@ SCALARS: dict[type, Scalar] = {
 
 
 def choice_of(options: tuple[Any, ...]) -> Scalar:
-    """Return a reader for one of several values, such as those of a `Literal`. An enum member may be given by name."""
+    """Return a parser for a fixed set of values, such as those of a `Literal`. Enum members may be given by name."""
     options_by_json = {_to_json(to_plain(option)): option for option in reversed(options)}
     options_by_lowercase = {text.lower(): option for text, option in options_by_json.items()}
     options_by_lowercase |= {
@@ -178,7 +178,7 @@ def _to_json(value: Any) -> str:
 
 @lru_cache(maxsize=1000)
 def member_of(cls: type[Enum]) -> Scalar:
-    """Return a reader for an enum. Flags can be combined, as a number or as text such as "READ|WRITE"."""
+    """Return a parser for an enum. Combined flags may be given as a number or as text, such as "READ|WRITE"."""
     choice = choice_of(tuple(cls.__members__.values()))
 
     def read(value: Any, exact: bool) -> Any:
@@ -192,7 +192,7 @@ def member_of(cls: type[Enum]) -> Scalar:
 
 
 def instance_of(cls: type[Model]) -> Scalar:
-    """Return a reader for a primary key. It builds an instance with all other fields deferred, without a query."""
+    """Return a parser for a primary key. It builds a model instance with all other fields deferred, without a query."""
     meta = cls._meta
     is_composite = len(meta.pk_fields) > 1
 
@@ -203,7 +203,8 @@ def instance_of(cls: type[Model]) -> Scalar:
         instance = deferred_instance(cls, value, router.db_for_write(cls))
         for field, part in zip(meta.pk_fields, parts, strict=True):
             key = getattr(instance, field.attname)
-            _require(key is not None and (type(part) is str or not isinstance(key, UUID)))  # Django reads 7 as a UUID
+            # Require a string for a UUID key, because Django would also accept an integer such as 7.
+            _require(key is not None and (type(part) is str or not isinstance(key, UUID)))
             _require(not exact or (type(key) is int) == (type(part) is int))
         return instance
 

@@ -14,8 +14,8 @@ from django_dhara._moved import released_name
 from django_dhara.encoding.jsonb import storable
 from django_dhara.states import Error
 
-#: Limits for `describe_exception`: how many exceptions it shows (including causes and group members), and how many
-#: notes and frames it shows for each.
+#: Limits for `describe_exception`: the number of exceptions to show (including causes and group members), and the
+#: number of notes and frames to show for each exception.
 EXCEPTIONS_SHOWN = 20
 NOTES_SHOWN = 10
 OUTER_FRAMES_SHOWN = 15
@@ -36,12 +36,12 @@ _class_name = type.__dict__["__name__"].__get__
 def clean_text(text: str, *, max_bytes: int) -> str:
     """Return the text in a form that PostgreSQL can store, truncated in the middle if it is too long.
 
-    NUL characters become U+FFFD, and lone surrogates become escapes (`\\udcff`). A longer text keeps both ends, and a
-    line between them says how many bytes were left out.
+    NUL characters become U+FFFD, and lone surrogates become escape sequences (`\\udcff`). If the text is too long, its
+    middle is replaced by a line that says how many bytes were left out.
 
     Args:
         text: any text.
-        max_bytes: the largest size of the result, in bytes.
+        max_bytes: the maximum size of the result, in bytes.
     """
     text = str.__str__(text)
     if not text.isascii() or "\0" in text:
@@ -64,7 +64,7 @@ def describe_exception(exc: BaseException, *, max_bytes: int) -> Error:
 
     Args:
         exc: the exception.
-        max_bytes: the largest size of the traceback, in bytes. The message gets at most a quarter of it.
+        max_bytes: the maximum size of the traceback, in bytes. The message gets at most a quarter of it.
     """
     class_path = _class_path(exc)
     report = _safe_text(lambda: _report(exc, _Budget(EXCEPTIONS_SHOWN, max_bytes // 4)), "the traceback")
@@ -184,7 +184,7 @@ def _members(exc: BaseException, budget: _Budget) -> str:
 
 
 def _fingerprint(exc: BaseException, class_path: str) -> str:
-    # Without a traceback, the location is a placeholder text.
+    # If the location cannot be read from the traceback, a fixed placeholder is hashed instead.
     location = _safe_text(lambda: _error_location(exc.__traceback__), "the place")
     return blake2b(f"{class_path}|{location}".encode("utf-8", "replace"), digest_size=8).hexdigest()
 

@@ -1,7 +1,7 @@
-"""Converts values that JSON does not have, such as UUIDs, dates and dataclasses, to plain JSON and a *type note*.
+"""Converts non-JSON values, such as UUIDs, dates and dataclasses, to plain JSON plus a *type note*.
 
-The plain value is stored where any other argument is, so that it can be searched and redacted. The note is stored
-beside it, and `restore.py` uses it to rebuild the original value. A note has one of these forms:
+The plain value is stored like any other argument, so that it can be searched and redacted. The note records the
+original type and is stored next to the value. `restore.py` uses it to rebuild the value. A note has one of these forms:
 
     null                                   the plain value needs no conversion
     "uuid"                                 also "date", "time", "datetime", "timedelta", "decimal", "float", "bytes"
@@ -16,10 +16,11 @@ beside it, and `restore.py` uses it to rebuild the original value. A note has on
     "validate"                             a pydantic field whose value pydantic converts itself, such as a URL
     ["model", label, database]             the plain value is the primary key; the database is usually null
 
-`class` is the name of a class in the annotation. This format is stored, so it can only be extended.
+`class` is the name of a class in the annotation. Notes are stored in the database, so new forms may be added, but
+existing ones must not change.
 
-msgspec and cattrs convert by annotations alone. They cannot restore a value without one, tell `date | datetime` or
-`UUID | str` apart, or keep the name of a time zone.
+msgspec and cattrs are not used, because they rely on annotations alone. They cannot restore an unannotated value,
+distinguish the members of `date | datetime` or `UUID | str`, or preserve the name of a time zone.
 """
 
 from __future__ import annotations
@@ -49,22 +50,22 @@ from django_dhara.encoding.jsonb import Refused, Walk, class_name, key_path, nor
 from django_dhara.errors import PayloadError, PayloadTypeError
 
 Note: TypeAlias = Any
-#: A plain value and its note.
+#: A plain JSON value and its type note.
 Converted: TypeAlias = tuple[Any, Note]
 
-#: Precedes a class name if the annotation allowed other classes of the same kind. A name without it also matches a
-#: class that has been renamed since.
+#: A prefix for the class name in a note, added if the annotation allowed several classes of the same kind. Without the
+#: prefix, there was only one candidate, so the value can be restored even if the class is later renamed.
 ONE_OF_SEVERAL = "|"
 
 
 def convert(value: object, annotation: Annotation, root: str, walk: Walk) -> Converted | None:
-    """Return the plain form of a value and its note, or None if the value contains only types that JSON has.
+    """Return a value as plain JSON with its type note, or None if the value contains only JSON types.
 
-    The plain form has not been checked against the rules of `jsonb` yet.
+    The caller must still check the plain value against the rules in `jsonb.py`.
 
     Args:
         root: the name of the value, used as the start of the path in error messages.
-        walk: the size limit, and whether to refuse values that would come back changed.
+        walk: the size limit, and whether to reject values that would change when stored.
 
     Raises:
         PayloadError: the value cannot be stored.
@@ -90,7 +91,10 @@ def to_plain(value: Any) -> Any:
 
 
 def kind_of(cls: type) -> str | None:
-    """The first word of the note for instances of a class, if an annotation has to mention the class."""
+    """Return the kind of class, such as "enum" or "model", or None if the class does not need an annotation.
+
+    The kind is the first item in the type note for an instance of the class.
+    """
     if issubclass(cls, Enum):
         return "enum"
     if issubclass(cls, Model):
@@ -103,13 +107,13 @@ def kind_of(cls: type) -> str | None:
 
 
 def needs_note(cls: type) -> bool:
-    """Whether JSON has no equivalent for instances of this class, but a note can restore them."""
+    """Return whether instances of this class are non-JSON values that can be restored with a type note."""
     is_builtin = issubclass(cls, (UUID, date, time, timedelta, Decimal, set, frozenset))
     return is_builtin or kind_of(cls) not in (None, "namedtuple")
 
 
 def ambiguous_classes(note: Note) -> list[str]:
-    """The class names in a note that the plain value and the annotation alone would not determine."""
+    """Return the class names in a note that cannot be inferred from the plain value and the annotation alone."""
     if isinstance(note, dict):
         return [name for _, inner_note in sorted(note.items()) for name in ambiguous_classes(inner_note)]
     if isinstance(note, list):
@@ -118,7 +122,7 @@ def ambiguous_classes(note: Note) -> list[str]:
 
 
 class _Converter:
-    """Converts one value. `is_typed` says afterward whether it contained anything that JSON does not have."""
+    """Converts one value. After the conversion, `is_typed` is True if the value contained any non-JSON type."""
 
     def __init__(self, walk: Walk) -> None:
         self.is_typed = False
@@ -130,7 +134,8 @@ class _Converter:
             self._walk.charge(len(value) if cls is str else 0)
             return value, None
         if cls is float:
-            return value, "float" if 1e16 <= abs(value) < inf else None  # jsonb would return an int
+            # Large floats need a note, because jsonb would return them as integers.
+            return value, "float" if 1e16 <= abs(value) < inf else None
         if cls is bytes:
             self._walk.charge(len(value))
             return b64encode(value).decode(), "bytes"
@@ -165,7 +170,8 @@ class _Converter:
         except Refused as refused:
             refused.pieces.append(f"[{len(items)}]")
             raise
-        if kind in ("set", "frozenset"):  # equal sets must give equal rows, for `Unique` and idempotency keys
+        # Sort the items, so that equal sets are stored identically. `Unique` and idempotency keys rely on this.
+        if kind in ("set", "frozenset"):
             items.sort(key=lambda item: json.dumps(item, sort_keys=True))
         notes = [note for _, note in items]
         notes = notes[:1] if _are_equal(notes) else notes
@@ -214,15 +220,19 @@ class _Converter:
             return self.convert(value, annotation.of_field(cls, name), depth + 1)
         except Refused as refused:
             if refused.error is PayloadTypeError and kind_of(cls) == "pydantic" and name in cls.model_fields:
-                with suppress(Exception):  # pydantic cannot convert it either, so the first error is the one to report
+                # Fall back to pydantic's own serialization. If that fails too, raise the original error.
+                with suppress(Exception):
                     plain = field_adapter(cls, name).dump_python(value, mode="json", warnings=False)
-                    if field_adapter(cls, name).validate_json(json.dumps(plain)) == value:  # a secret would be masked
+                    # Check that the value survives a round trip. A secret does not, because pydantic masks it.
+                    if field_adapter(cls, name).validate_json(json.dumps(plain)) == value:
                         return plain, "validate"
             raise
 
     def _convert_enum(self, value: Enum, annotation: Annotation, depth: int) -> Converted:
         name = _find_class("enum", type(value), annotation)
-        if name is None and isinstance(value, (str, int)):  # choices are equal to their values, and often used as such
+        # An enum member based on str or int, such as a Django choice, equals its value. If the enum is not in the
+        # annotation, pass the plain value.
+        if name is None and isinstance(value, (str, int)):
             self._walk.converts(f"{class_name(type(value))} is not annotated, and would arrive as its value")
             return (str.__str__(value) if isinstance(value, str) else int(value)), None
         if name is None:
@@ -252,7 +262,7 @@ class _Converter:
 
     def _convert_namedtuple(self, value: Any, annotation: Annotation, depth: int) -> Converted:
         name = None
-        with suppress(Refused):  # a named tuple is also a plain sequence, which needs no annotation
+        with suppress(Refused):  # without a usable annotation, a named tuple is stored as a plain sequence
             name = _find_class("namedtuple", type(value), annotation)
         if name is None:
             return self._convert_container(value, annotation, depth)
@@ -315,7 +325,7 @@ def _classes_of_kind(kind: str, annotation: Annotation) -> list[type]:
 
 
 def _find_class(kind: str, cls: type, annotation: Annotation) -> str | None:
-    """Return the name by which a note refers to the class, or None if the annotation does not mention it."""
+    """Return the name to store in the type note for this class, or None if the class is not in the annotation."""
     if annotation is ANY_CLASS:
         return ONE_OF_SEVERAL + cls.__qualname__
     allowed = _classes_of_kind(kind, annotation)
@@ -337,7 +347,7 @@ def _are_equal(notes: list[Note]) -> bool:
 
 
 def _shortest(notes: dict[str, Note]) -> Any:
-    """Return one note for all keys if that is possible, or else the notes by key."""
+    """Return a single note if all keys have the same one. Otherwise, return the non-empty notes by key."""
     values = list(notes.values())
     return values[0] if _are_equal(values) else {key: note for key, note in notes.items() if note}
 
@@ -345,7 +355,8 @@ def _shortest(notes: dict[str, Note]) -> Any:
 @lru_cache(maxsize=1000)
 def field_adapter(cls: Any, name: str) -> Any:
     """Return pydantic's converter for one field of a pydantic model."""
-    from pydantic import TypeAdapter  # an optional dependency, which is installed if there is such a model
+    # pydantic is optional, but it must be installed if a pydantic model exists.
+    from pydantic import TypeAdapter
 
     cls.model_rebuild()  # resolves forward references, if this process has not used the model yet
     return TypeAdapter(cls.model_fields[name].annotation)

@@ -83,7 +83,7 @@ class Enqueued(Sequence[TaskResult]):
 
     @cached_property
     def upstreams(self) -> After:
-        """Return these tasks as a value for `after`. It is cached, so that all dependent tasks share one set."""
+        """These tasks as a value for `after`. It is cached, so that all dependent tasks share one `TaskSet`."""
         return after_from_ids(row.result.id if row.result else row.id for row in self._rows)
 
     def _get_result(self, row: Row) -> TaskResult:
@@ -154,8 +154,8 @@ def _insert_rows(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: l
 def explain_bulk_conflict(error: IdempotencyConflict, rows: Sequence[Row]) -> IdempotencyConflict:
     """Return the error to raise for an idempotency conflict in a bulk enqueue.
 
-    If `error` names a task from the same bulk enqueue, that task was rolled back, so the new error describes the two
-    conflicting calls instead.
+    If `error` refers to a task from the same bulk enqueue, that task has been rolled back and its id is useless. In
+    that case, return a new error that describes the two conflicting calls.
     """
     position = next((number for number, row in enumerate(rows) if row.id == str(error.task_id)), None)
     if position is None:
@@ -204,22 +204,23 @@ _SKIPPED_PACKAGES = frozenset(
 
 
 def _caller_stacklevel() -> int:
-    """Return the `stacklevel` of the code that enqueues. Python shows a warning once for each place in the code."""
+    """Return the `stacklevel` of the code that called `enqueue()`, so that a warning is shown once per call site."""
     level, frame = 0, currentframe()
     while frame and frame.f_globals.get("__name__", "").partition(".")[0] in _SKIPPED_PACKAGES:
         level, frame = level + 1, frame.f_back
     return level
 
 
-#: How many times a bulk enqueue with idempotency keys is retried after a deadlock. It can deadlock with a transaction
-#: that inserts the same keys in several separate calls.
+#: How many times a bulk enqueue with idempotency keys is retried after a deadlock. A deadlock can occur if another
+#: transaction inserts the same keys with several separate `enqueue()` calls.
 MAX_DEADLOCKS = 5
 
 
 class _ExistingTaskPruned(Exception):
-    """An existing task that had one of the keys of this bulk enqueue was pruned in the meantime.
+    """Raised when an existing task that held one of a bulk enqueue's keys is pruned during the enqueue.
 
-    Inserting that key now would break the sort order of the keys and could deadlock, so the bulk enqueue starts over.
+    Keys must be inserted in sorted order to avoid deadlocks. It is too late to insert the freed key in order, so the
+    bulk enqueue starts over.
     """
 
 
@@ -245,8 +246,8 @@ def _insert_many(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: l
 def _insert_chunks(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row], *, is_sorted: bool) -> None:
     """Insert the rows in chunks.
 
-    Rows that were sorted by key all get the same enqueue time, so that they run in the order of their ids, which is the
-    order of the calls.
+    If the rows were sorted by key, they all get the same enqueue time. They then run in the order of their ids, which
+    is the original order of the calls.
     """
     now = None
     for start in range(0, len(rows), CHUNK):
@@ -263,9 +264,9 @@ def _insert(
     while missing:
         _insert_new_rows(connection, backend, missing, now)
         # The remaining rows were skipped because their idempotency keys are already in use. Read the existing tasks in
-        # a second statement, because the INSERT may have waited for one of them to commit, and cannot see that row in
-        # its own snapshot. If the row is pruned between the two statements, the second finds nothing and the INSERT is
-        # retried.
+        # a second statement, because the INSERT's snapshot does not include a task that was committed while the INSERT
+        # was waiting for it. If an existing task is pruned between the two statements, the second statement finds
+        # nothing, and the INSERT is retried.
         skipped_rows = [row for row in missing if row.enqueued_at is None]
         if not skipped_rows:
             return
@@ -278,7 +279,7 @@ def _insert(
 def _insert_new_rows(
     connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row], now: datetime | None = None
 ) -> None:
-    """Insert the rows whose keys are not in use yet. Set `enqueued_at` on those rows, and reset it on the others."""
+    """Insert the rows whose keys are not in use yet. Set `enqueued_at` on inserted rows, and clear it on the rest."""
     execute = partial(sql.run, connection, prepare=backend.settings.prepared_enqueues and len(rows) == 1)
     target = execute, backend.alias, current_task.get()
     times: Mapping[str, datetime]
@@ -319,10 +320,10 @@ def _read_existing_tasks(connection: BaseDatabaseWrapper, rows: list[Row]) -> No
 
 
 def as_duplicate(row: Row, existing: Any, result: TaskResult) -> TaskResult:
-    """Return a copy of `result` marked as a duplicate, for a `row` whose key belongs to the task `existing`.
+    """Return a copy of `result` marked as a duplicate. Used when the task `existing` already has the row's key.
 
     Raises:
-        IdempotencyConflict: `existing` has other arguments. Arguments that were erased cannot be compared.
+        IdempotencyConflict: `existing` has different arguments. This is not checked if they were erased.
     """
     if not result.erased and bytes(existing.payload_hash or b"") != row.hash:
         raise IdempotencyConflict(
@@ -362,7 +363,7 @@ _COUNT_ATTRIBUTE = "dhara_enqueued"
 
 
 def on_commit(connection: BaseDatabaseWrapper, tasks: int, committed: Callable[[bool], None]) -> None:
-    """Call `committed` after the transaction commits. Its argument is True if the transaction enqueued only one task.
+    """Call `committed` after the transaction commits, passing True if the transaction enqueued only one task.
 
     `tasks` is the number of tasks that are being enqueued.
     """

@@ -28,7 +28,7 @@ def build_row(backend: QueueBackend, call: Call, *, has_caller: bool = True) -> 
 
 
 def build_rows(backend: QueueBackend, calls: Sequence[Call]) -> list[Row]:
-    """Like `build_row`, for many calls. Work that depends only on the task is done once per task."""
+    """Like `build_row`, but for many calls. Work that does not depend on the arguments is done once per task."""
     tasks, options = {id(call.task): call.task for call in calls}, backend.settings
     builders = {key: _make_builder(backend, task) for key, task in tasks.items()}
     return [_encode_and_build(call, builders[id(call.task)], options) for call in calls]

@@ -81,13 +81,13 @@ def _new_handler() -> _ConsoleHandler:
 
 
 def _log_finished_tasks(task_logger: logging.Logger, is_debug: bool) -> bool:
-    """Print a record for each DEAD task, and with DEBUG on, for each completed one.
+    """Print a log record for each DEAD task. If DEBUG is on, also print one for each completed task.
 
-    By default, with DEBUG on, Django prints two records per task without a timestamp, and the django-tasks backport
-    prints none.
+    This replaces the default output. With DEBUG on, Django prints two records per task without a timestamp, and the
+    django-tasks backport prints nothing.
 
     Returns:
-        Whether DEAD tasks are printed here. They are not if the project has configured this logger itself.
+        True if DEAD tasks will be printed, or False if the project has configured this logger itself.
     """
     parent_handlers = logging.getLogger("django").handlers if task_logger.name.startswith("django.") else []
     if task_logger.handlers or any(handler.formatter for handler in parent_handlers):

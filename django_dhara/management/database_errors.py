@@ -16,8 +16,8 @@ from django_dhara.telemetry.log_lines import one_line
 
 #: SQLSTATE for missing privileges.
 NOT_ALLOWED = "42501"
-#: SQLSTATE prefixes which mean that the server is reachable but cannot do the work, because of a lack of resources, a
-#: lock, an operator's intervention or a system error.
+#: SQLSTATE prefixes of errors from a server that is reachable but cannot run the query. The cause is a lack of
+#: resources, a lock, an operator's intervention or a system error.
 _BUSY_SQLSTATES = ("40", "53", "54", "55", "57014", "58")
 
 

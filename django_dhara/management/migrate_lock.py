@@ -1,12 +1,12 @@
 """An advisory lock that lets only one `dhara_migrate` run at a time.
 
-The lock is held by the database session that runs the migrations, so it lasts exactly as long as they do. If the
-process is killed, the server first ends the running statement and then releases the lock. If a separate session held
-the lock, it could be released while, for example, an index was still being built. If the session is lost, the migration
+The lock is held by the database session that runs the migrations, so it is held for exactly as long as they run. If the
+process is killed, the server ends the running statement before it releases the lock. A lock held by a separate session
+could be released too early, for example while an index was still being built. If the session is lost, the migration
 fails instead of continuing without the lock.
 
-A waiting process polls with `pg_try_advisory_lock`. A blocking call would hold a snapshot while it waits. `CREATE INDEX
-CONCURRENTLY` in the other process waits for all older snapshots, so the two would deadlock.
+A waiting process polls with `pg_try_advisory_lock`, because a blocking call could deadlock: it would hold a snapshot
+while waiting for the lock, and `CREATE INDEX CONCURRENTLY` in the lock holder waits for all older snapshots to end.
 """
 
 from __future__ import annotations
@@ -123,7 +123,7 @@ class Lock:
             raise CommandError(_LOCK_LOST_MESSAGE.format(alias=self._connection.alias, reason=reason)) from error
 
     def release(self) -> None:
-        """Release the lock and reset application_name. Ignore errors, since closing the session does the same."""
+        """Release the lock and reset application_name. Ignore errors, because closing the session also does both."""
         with suppress(Error), self._connection.cursor() as cursor:
             cursor.execute("SELECT pg_advisory_unlock(%s)", [LOCK_KEY])
             cursor.execute("RESET application_name")

@@ -1,8 +1,8 @@
 """A digest of a migration file that does not change when the file is merely reformatted.
 
-It ignores comments, docstrings, layout, quotes and the order of imports. It also ignores the position in the migration
-graph (`dependencies`, `run_before`, `replaces`), because squashing changes it in files whose operations stay the same.
-The syntax tree is serialized by this module, because the output of `ast.dump` depends on the version of Python.
+The digest ignores comments, docstrings, layout, quotes and the order of imports. It also ignores `dependencies`,
+`run_before` and `replaces`, because squashing can change these attributes without changing the operations. This module
+serializes the syntax tree itself, because the output of `ast.dump` depends on the version of Python.
 """
 
 from __future__ import annotations

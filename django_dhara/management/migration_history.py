@@ -22,9 +22,9 @@ from django.db.models.functions import Now
 from django_dhara.management import migration_digest
 from django_dhara.models import AppliedMigration
 
-#: Our migrations that were rewritten after their release without changing what they do in PostgreSQL. This maps the
-#: digest of the current file to that of the released file. The released digest is the one that is stored and compared,
-#: so the previous release still recognizes these migrations.
+#: Dhara's own migrations that were rewritten after their release without changing their effect on the database. This
+#: maps the digest of each current file to the digest of the released file. The released digest is used for storing and
+#: comparing, so that the previous release still recognizes these migrations.
 REWRITTEN = {
     # 0001_initial
     "1:353fffb8dff5dbf33bbeb1c9381dbfaaf2d05a1065582f05c88cf4a237b93118":
@@ -93,9 +93,10 @@ class History:
 
     @property
     def newer(self) -> list[MigrationName]:
-        """Applied migrations that have no file and are newer than all known ones, probably from a newer release.
+        """Applied migrations that have no file and are newer than all known migrations.
 
-        The same thing happens if someone deletes the newest migration files; the two cases cannot be distinguished.
+        They probably come from a newer release. They may also be the result of someone deleting the newest migration
+        files; the two cases cannot be distinguished.
         """
         last_known_id = max((row_id for name, row_id in self.applied.items() if name in self.files), default=0)
         return [name for name in self.missing if self.applied[name] > last_known_id]

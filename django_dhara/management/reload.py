@@ -1,11 +1,12 @@
 """Restarts a worker when its code changes, and keeps the process alive while the code is broken.
 
-Django's own `run_with_reloader` would run the worker's loop in a thread, which receives no signals, and would install
-its own SIGTERM handler. Here the loop stays in the main thread. Another thread watches the files and starts a drain,
-after which the process replaces itself.
+Django's own `run_with_reloader` is not used. It would install its own SIGTERM handler and run the worker's loop in a
+background thread, where signals are not received. Here the loop stays in the main thread, and another thread watches
+the files. When a file changes, the worker drains and the process restarts itself.
 
-Broken code can raise before the command is even imported, so `wait_for_fix()` has three callers: the command, for tasks
-and system checks; `handle_uncaught()`, for the loading of apps; and `rerun.py`, for everything after a restart.
+Broken code can raise an exception before the command is even imported, so `wait_for_fix()` is called from three places.
+The command calls it for errors in task modules and system checks, `handle_uncaught()` for errors while apps are
+loading, and `rerun.py` for any error after a restart.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class Reloader(autoreload.StatReloader):
                 return
 
     def notify_file_changed(self, path: str | os.PathLike[str]) -> None:
-        """Record the change, unless a signal receiver such as the template loader has already handled it."""
+        """Record the changed file, unless a `file_changed` receiver, such as the template loader's, has handled it."""
         if not any(is_handled for _, is_handled in autoreload.file_changed.send(sender=self, file_path=path)):
             self.changed = Path(path)
 
@@ -142,7 +143,7 @@ def _get_mtimes(modules: set[Path]) -> dict[Path, float]:
     folders = {folder for folder in {path.parent for path in modules} if not str(folder).startswith(library_paths)}
     mtimes = {}
     for path in modules.union(*(folder.glob("[!.]*.py") for folder in folders)):
-        with suppress(OSError):  # skip a missing file; recreating it then counts as a change
+        with suppress(OSError):  # skip missing files; creating one later is detected as a change
             mtimes[path] = path.stat().st_mtime
     return mtimes
 

@@ -1,8 +1,8 @@
 """The script that a worker executes to restart itself on auto-reload. Its arguments are the original command line.
 
-It runs `manage.py` (or `-m django`) as Python would, so it can also catch errors that occur before Django loads any
-app, such as a syntax error in the settings. It does not import Django beforehand, because `manage.py` may monkey-patch
-modules.
+This script runs `manage.py` (or `-m django`) the way Python would. That lets it catch errors that occur before Django
+loads any app, such as a syntax error in the settings. It does not import Django first, because `manage.py` may need to
+monkey-patch modules before Django is imported.
 """
 
 import runpy

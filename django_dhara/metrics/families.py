@@ -68,7 +68,7 @@ class WorkerFamilies(Collector):
         self._worker = worker
 
     def describe(self) -> Iterable[Metric]:
-        """Return no descriptions, so that the registry does not call `collect()` to check for duplicate names."""
+        """Return no descriptions. Without this method, the registry would call `collect()` to find the metric names."""
         return ()
 
     def collect(self) -> Iterator[Metric]:
@@ -199,7 +199,7 @@ def counter(name: str, text: str, labels: Sequence[str], values: Mapping[tuple[s
 
 
 def with_zeros(counted: Mapping[_Key, _Value], keys: Iterable[_Key], zero: _Value) -> dict[_Key, _Value]:
-    """Add a zero for each key that has no count, as long as the total stays within METRICS_MAX_SERIES."""
+    """Add a zero for each key that has no count, without exceeding METRICS_MAX_SERIES keys in total."""
     capacity = max(counters.max_series - len(counted), 0)
     return {**counted, **dict.fromkeys(sorted(set(keys) - counted.keys())[:capacity], zero)}
 

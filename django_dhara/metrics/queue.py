@@ -171,7 +171,8 @@ def find_unreachable_databases(aliases: list[str]) -> dict[str, Exception]:
 def _probe(alias: str) -> Disconnected | None:
     """Try to connect to the database. Return the exception if it does not respond, and None otherwise.
 
-    Other errors are left for Django's connection to report, because that connection may still be open.
+    Other errors are ignored here. Django's existing connection may still work, and will report the error if it does
+    not.
     """
     session = Session(alias, "dhara metrics", deadline_seconds=PROBE_TIMEOUT_SECONDS)
     try:
@@ -232,8 +233,8 @@ _GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
 
 #: Unknown values are omitted rather than reported as 0. The index is looked up by name, so its size is unknown if it
 #: was partitioned or renamed. Row counts are unknown if `track_counts` is off. The age of the oldest transaction is
-#: unknown if some sessions are hidden from this database user, but it is still reported if a visible transaction is
-#: already older than `HELD_SECONDS`.
+#: unknown if some sessions are hidden from this database user, unless a visible transaction is already older than
+#: `HELD_SECONDS`.
 _TABLE_METRICS_SQL = f"""/* dhara:metrics_tables */
 SELECT 'dhara_table_rows', kind, n FROM pg_stat_user_tables
 CROSS JOIN LATERAL (VALUES ('live', n_live_tup), ('dead', n_dead_tup)) AS tuple(kind, n)

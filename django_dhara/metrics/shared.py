@@ -44,7 +44,7 @@ def _share_counter(name: str, text: str, counts: counters.Counts) -> None:
 
 
 class SharedFamilies(Collector):
-    """Collects the numbers of enqueued tasks and published events of all web processes from the shared files.
+    """Reads the counts of enqueued tasks and published events from the files that all web processes share.
 
     Other counters in those files are ignored.
     """

@@ -38,7 +38,8 @@ class After:
             yield from task_set.members
 
 
-#: A placeholder (an empty set) for tasks that are inserted as HELD and linked later in the same transaction.
+#: A placeholder value (an empty set) for a task that is inserted as HELD and gets its dependencies later in the same
+#: transaction.
 LINKED_LATER = After(sets=(TaskSet(()),))
 
 

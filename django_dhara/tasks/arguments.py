@@ -19,7 +19,8 @@ class _CachedSignature(NamedTuple):
     """The arguments that a function accepts."""
 
     signature: Signature | None
-    #: The calls already found to be valid, each as the number of positional arguments followed by the keyword names.
+    #: The argument patterns that have already passed the check. Each is the number of positional arguments followed by
+    #: the keyword names.
     forms: set[tuple[object, ...]]
 
 

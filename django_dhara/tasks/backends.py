@@ -76,7 +76,7 @@ def get_dhara_backend(alias: str) -> DharaBackend:
 def backend_class() -> type[DharaBackend]:
     """Return `DharaBackend`, for `isinstance` checks and as a signal sender.
 
-    It is imported lazily, because its module imports this one.
+    The class is imported lazily to avoid a circular import.
     """
     from django_dhara.backend import DharaBackend
 

@@ -54,7 +54,7 @@ def enqueue_many(calls: Iterable[Call[R]], *, after: Any = None, when: When | No
 
 
 def validate_calls(calls: Iterable[Call], place: str) -> list[Call]:
-    """Return the calls as a list, or raise TypeError if an item is not a Call. `place` is the caller's name."""
+    """Return the calls as a list, or raise TypeError if an item is not a Call. `place` is used in the message."""
     value: object = calls
     items: list[Any] = list(value) if isinstance(value, Iterable) else [value]
     for call in items:
@@ -64,7 +64,7 @@ def validate_calls(calls: Iterable[Call], place: str) -> list[Call]:
 
 
 def with_upstreams(calls: list[Call], upstreams: After | None, when: When | None) -> list[Call]:
-    """Return the calls with `upstreams` added. Calls usually share one task, so each task is copied only once."""
+    """Return the calls with the dependencies `upstreams` added. A task used by several calls is copied only once."""
     copies: dict[int, Task] = {}
     for key, task in {id(call.task): call.task for call in calls}.items():
         if not isinstance(task, Task):

@@ -96,7 +96,7 @@ def missing_attribute(thing: object, name: str) -> Never:
 
 
 def refuse_call(task: Any, /, *args: object, **kwargs: object) -> Never:
-    """A `__call__` implementation that says how to run a task. In Celery, a task can be called like its function.
+    """A `__call__` implementation that explains how to run a task, for users who call it directly as in Celery.
 
     Raises:
         TypeError: always.

@@ -45,9 +45,9 @@ MAX_SCHEDULED_BYTES = 1_000_000
 class Task(DjangoTask, Generic[P, R]):
     """A function that can be enqueued. Create it with `@task`; `using()` returns a copy with other options.
 
-    It has the fields of Django's Task (func, priority, backend, queue_name, run_after, takes_context) and those below.
-    An option that is None falls back to the backend's OPTIONS. `Task[P, R]` has the function's parameters and return
-    type.
+    It has the fields of Django's Task (func, priority, backend, queue_name, run_after, takes_context) plus the fields
+    below. An option that is None falls back to the backend's OPTIONS. In `Task[P, R]`, `P` is the function's parameters
+    and `R` is its return type.
     """
 
     #: Number of failed runs after which the task is DEAD. If it is 1, `max_lost` also defaults to 1.
@@ -62,7 +62,7 @@ class Task(DjangoTask, Generic[P, R]):
     max_lost: int | None = field(default=None, compare=False)
     #: Run the function and settle the task in one transaction on the queue's database.
     atomic: bool = field(default=False, compare=False)
-    #: A JSON object for your own use. The context and the admin show it.
+    #: A JSON object for your own use. It is available in the task's context and shown in the admin.
     metadata: Mapping[str, Any] | None = field(default=None, compare=False)
     #: If this function already has a task with this key, even a finished one, `enqueue()` returns that task instead.
     idempotency_key: str | None = field(default=None, compare=False)
@@ -77,7 +77,7 @@ class Task(DjangoTask, Generic[P, R]):
     limits: Sequence[AnyLimit] = field(default=(), compare=False)
     #: The tasks that must end before this one starts.
     after: After | None = field(default=None, compare=False)
-    #: How the tasks in `after` must end: "succeeded" (the same as None), "dead" or "ended".
+    #: The outcome required of the tasks in `after`: "succeeded" (the same as None), "dead" or "ended".
     when: When | None = field(default=None, compare=False)
     #: The task is CANCELED if it has not started by this time. A timedelta is measured from when the task is enqueued.
     expires: datetime | timedelta | None = field(default=None, compare=False)
@@ -237,7 +237,8 @@ def _unpickled(path: str, options: dict[str, Any]) -> Task:
     try:
         decorated = import_string(path)
     except ImportError as error:
-        decorated = registry.known(options.get("stored_name") or "")  # the function of a `command()` has no path
+        # A `command()` task cannot be imported by path, so look it up in the registry by name.
+        decorated = registry.known(options.get("stored_name") or "")
         if decorated is None:
             raise ValueError(f"Expected {path!r} to point to a Task instance.") from error
     if not isinstance(decorated, Task):
@@ -357,7 +358,8 @@ def _clean_schedules(task: Task) -> tuple[Recurrence, ...]:
     except ScheduleError as error:
         raise InvalidTask(f"{task.module_path}: {error}") from None
     for schedule in schedules:
-        bind_arguments(task, tuple(schedule.args), schedule.kwargs, values=False)  # its module is still being imported
+        # Skip the value checks, which may import modules, because the task's module is still being imported.
+        bind_arguments(task, tuple(schedule.args), schedule.kwargs, values=False)
         encode_call(task, schedule.args, schedule.kwargs, max_bytes=MAX_SCHEDULED_BYTES)
     names = [schedule.name for schedule in schedules]
     if len(schedules) > 1 and ("" in names or len({*names}) < len(names)):

@@ -14,8 +14,9 @@ from django_dhara.conf import project
 #: These modules are always imported. "*" stands for each installed app.
 DEFAULT_MODULES = ("*.tasks", "*.topics")
 
-#: Modules that are known to be imported by Django's setup or by discovery. A module that this process happened to
-#: import before discovery, for example from a view, can be missing; `checks/undiscovered.py` allows for that.
+#: Modules that are known to be imported by Django's setup or by task discovery. The set may be incomplete: a module is
+#: not recorded if something else, such as a view, imported it before discovery ran. `checks/undiscovered.py` takes this
+#: into account.
 always_imported: set[str] = set()
 #: The modules that discovery imported explicitly, by name.
 roots: set[str] = set()

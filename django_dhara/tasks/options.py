@@ -30,11 +30,11 @@ MAX_DELAY = timedelta(days=36_500)
 
 
 class LimitOption:
-    """The base class of `Limit` and `Rate`. It lets a task recognize them without importing `limits/`."""
+    """The base class of `Limit` and `Rate`. It lets this module recognize them without importing `limits/`."""
 
 
 class UniqueOption:
-    """The base class of `Unique`. It lets a task recognize that option without importing `unique/`."""
+    """The base class of `Unique`. It lets this module recognize that option without importing `unique/`."""
 
     __slots__ = ()
 
@@ -68,7 +68,7 @@ def convert_options(task: Task) -> None:
 
 
 def time_or_delay(value: object, option: str) -> datetime | timedelta:
-    """Return a datetime as it is, and seconds or a timedelta as a timedelta.
+    """Return a datetime unchanged, and convert seconds or a timedelta to a timedelta.
 
     Raises:
         InvalidTask: (Django's) the value is none of these.

@@ -39,7 +39,7 @@ _import_error = ""
 
 
 def register(task: Task) -> None:
-    """Add a decorated task. A copy made by `using()` does not replace it.
+    """Register a decorated task. A copy made by `using()` does not replace the registered task.
 
     Raises:
         InvalidTask: (Django's) another function has its name or one of its aliases.
@@ -108,8 +108,8 @@ def _get_module_level_task(task: DjangoTask) -> DjangoTask:
 def queues(backend: str) -> set[str]:
     """Return the default queues of this backend's tasks.
 
-    If a module cannot be imported, its queues are missing and no error is raised: an operator must be able to pause a
-    queue while the code is broken.
+    If a module cannot be imported, its queues are left out and no error is raised, so that an operator can still pause
+    a queue while the code is broken.
     """
     with suppress(Exception):
         discover()
@@ -127,12 +127,12 @@ def with_schedules(backend: str) -> list[Any]:
 
 
 def imported(backend: str) -> list[str]:
-    """Return the paths of this backend's tasks whose modules are already imported."""
+    """Return the paths of this backend's tasks. Only modules that are already imported are considered."""
     return [path for path, task in list(_tasks.items()) if task.backend == backend]
 
 
 def aliases(backend: str) -> list[str]:
-    """Return the aliases of this backend's tasks whose modules are already imported."""
+    """Return the aliases of this backend's tasks. Only modules that are already imported are considered."""
     return [alias for alias, path in list(_aliases.items()) if path in _tasks and _tasks[path].backend == backend]
 
 

@@ -1,9 +1,9 @@
 """Builds the row of a new task from its options. All ways of creating a task use `RowBuilder`.
 
 Tasks are created by calls (`enqueue/rows.py`), by schedules (`schedules/tick.py`) and by `@on`
-(`lifecycle/followers.py`). Two shortcuts produce the same rows: `enqueue/plain.py` inserts calls that have none of the
-rarer options, and copying a task reuses the columns of a row that was built here. `tests/enqueue/test_origins.py`
-compares them all.
+(`lifecycle/followers.py`). Two code paths bypass `RowBuilder` but produce the same rows: `enqueue/plain.py` inserts
+calls that use only the common options, and copying a task reuses the columns of an existing row.
+`tests/enqueue/test_origins.py` checks that all of them agree.
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ class Row:
     unique: Unique | None = None
     #: The hash that identifies a unique task. Calls with the same hash are duplicates.
     twin_key: bytes | None = None
-    #: The new task waits for the tasks in `after`, and for `inputs`: the tasks whose results are among its arguments.
+    #: The new task waits for the tasks in `after` and in `inputs`. `inputs` holds the tasks whose results are passed to
+    #: it as arguments.
     after: After | None = None
     inputs: tuple[str, ...] = ()
     #: The `when` condition, if the task has to wait for other tasks.
@@ -173,7 +174,7 @@ def _compute_line(task: Task, row: Row) -> str:
 
 
 def one_time_options(task: DjangoTask) -> list[str]:
-    """Return the names of the task's options that apply only to a single call, not to a schedule or an `@on` task."""
+    """Return the names of the options set on this task that are not valid for a schedule or an `@on` task."""
     names = [name for name in ("idempotency_key", "run_after", "after", "when") if getattr(task, name, None)]
     return [*names, "expires"] if isinstance(getattr(task, "expires", None), datetime) else names
 
@@ -199,7 +200,7 @@ class NewTask(NamedTuple):
     max_attempts: int
     timeout: float | None
     metadata: str | None
-    #: The task is inserted as HELD if either of these is set.
+    #: The limit keys (`line`) and the `when` condition (`awaits`). If either is set, the task is inserted as HELD.
     line: str | None = None
     awaits: str | None = None
     #: When the task expires, as a time or as seconds from now.

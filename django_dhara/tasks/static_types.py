@@ -30,7 +30,7 @@ else:
 
 
 class TaskOptions(TypedDict, total=False):
-    """The options of `@task`, apart from `takes_context`. A test compares them with the function's parameters."""
+    """The options of `@task`, except `takes_context`. A test checks that they match the parameters of `task()`."""
 
     priority: int
     queue_name: str

@@ -11,8 +11,9 @@ from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-#: The maximum number of (queue, function) pairs with their own time series; the rest are counted as `OTHER`. Queues can
-#: be created at run time, and each new name would add a permanent series. Set by `DHARA["METRICS_MAX_SERIES"]`.
+#: The maximum number of (queue, function) pairs with their own time series; the rest are counted as `OTHER`. A limit is
+#: needed because queues can be created at run time, and each new name would add a permanent series. The value is set by
+#: `DHARA["METRICS_MAX_SERIES"]`.
 max_series = 200
 OTHER = "other"
 

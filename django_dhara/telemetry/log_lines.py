@@ -23,7 +23,7 @@ from django_dhara.encoding.payload import plain
 #: Longer field values are truncated. The full text of an error is in the database.
 MAX_CHARACTERS = 500
 #: The initial and the maximum pause, in seconds, between repeats of a throttled message. The pause doubles each time
-#: the message is logged, and is reset when the message has not occurred for twice its current pause.
+#: the message is logged. It is reset once the message has not occurred for twice the length of the current pause.
 PAUSE_SECONDS, MAX_PAUSE_SECONDS = 10.0, 600.0
 #: The maximum number of distinct messages that the throttle tracks. Beyond that, the oldest is dropped.
 MAX_THROTTLED_MESSAGES = 1000
@@ -44,9 +44,9 @@ class LogThrottle:
         self._states: dict[Hashable, _ThrottleState] = {}
 
     def due(self, reason: Hashable) -> int | None:
-        """Return None to suppress the message, or else the number of repeats suppressed since it was last logged.
+        """Return None if the message should be suppressed. Otherwise, return the number of suppressed repeats.
 
-        `reason` is the key that identifies repeats of the same message.
+        Repeats are counted from the last time the message was logged. `reason` is the key that identifies the message.
         """
         now = self._clock()
         with self._lock:
@@ -432,7 +432,7 @@ _mail = logging.getLogger("django_dhara.mail")
 MAIL_PARTLY_REFUSED = Event(
     "mail.partly_refused", WARNING, "The mail server refused some recipients of task %(task_id)s: %(reason)s", _mail
 )
-# This is only a WARNING, because an ERROR would trigger another email, to the site's admins.
+# This is only a WARNING, because an ERROR would make Django try to send another email, to the site's admins.
 MAIL_DROPPED = Event(
     "mail.dropped",
     WARNING,

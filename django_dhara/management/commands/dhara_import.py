@@ -14,8 +14,8 @@ from django_dhara.management.importers.tables import Table
 from django_dhara.management.importers.undo import Undo
 from django_dhara.tasks import registry
 
-#: How long the import waits for a row lock. Workers hold these locks only briefly. The timeout is needed because, while
-#: the import is waiting, workers cannot access the rows that the import has already locked.
+#: How long the import waits for a row lock. Workers hold these locks only briefly. The wait must be limited, because a
+#: waiting import keeps the locks that it already has, and those block the workers.
 LOCK_TIMEOUT = "10s"
 
 

@@ -200,8 +200,8 @@ def _get_connection(alias: str) -> BaseDatabaseWrapper:
 
 def _check_option_conflicts(options: dict[str, Any]) -> None:
     if options["check"]:
-        # --check may have been set by an environment variable that is meant for a health probe. Fail rather than
-        # silently ignore the user's other options.
+        # Fail rather than silently ignore the other options. The user may not have meant to use --check, because it can
+        # be set by an environment variable intended for a health probe.
         conflicts = [name for name in ("accept", "plan", "fake", "fake_initial", "migration_name") if options[name]]
         for name in conflicts:
             raise CommandError(f"--check is read-only and checks entire apps, so it cannot be combined with {name}.")

@@ -133,8 +133,8 @@ def _resolve_subject(backend: DharaBackend, options: dict[str, Any]) -> tuple[st
 def _check_function(backend: DharaBackend, path: str) -> None:
     """Reject a misspelled function path.
 
-    A path that is currently paused is accepted, because the function may have been removed since. A path whose module
-    fails to import is also accepted, because it cannot be checked.
+    A path that is currently paused is accepted, because its function may have been removed after it was paused. A path
+    whose module fails to import is also accepted, because it cannot be checked.
     """
     paused_overrides = Override.objects.using(backend.settings.database).paused()
     if paused_overrides.filter(backend=backend.alias, is_function=True, name=path).exists():

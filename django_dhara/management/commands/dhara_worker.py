@@ -238,7 +238,7 @@ def _select_queues(alias: str, known_queues: set[str], options: dict[str, Any]) 
 def _end_process(code: int) -> NoReturn:
     """Exit the process without waiting for other threads.
 
-    Task functions that the worker has abandoned, or threads that they started, may keep running for longer than the
+    Abandoned task functions, and any threads that they started, could otherwise keep the process alive beyond the
     supervisor's grace period. Functions registered with `atexit` are called as usual.
     """
     for signum in (signal.SIGTERM, signal.SIGINT):

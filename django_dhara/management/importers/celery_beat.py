@@ -32,7 +32,7 @@ from django_dhara.schedules.options import Recurrence
 
 _RUNS_FROM_CODE_MESSAGE = "Workers run this beat_schedule entry automatically."
 _OPTIONS = ("queue", "priority", "exchange", "routing_key", "expire_seconds")
-#: The options that are imported for `contrib.celery` tasks. For other tasks, only the queue is imported.
+#: The Celery options that are imported for `contrib.celery` tasks. For other tasks, only the queue is imported.
 _SUPPORTED_OPTIONS = {"queue", "priority", "headers", "expires", "expire_seconds", "time_limit", "soft_time_limit"}
 
 
@@ -41,7 +41,8 @@ def _translate_row(row: Any) -> Translation:
     _check_is_needed(row)
     options = {name: getattr(row, name) for name in _OPTIONS} | {"headers": _decode_json(row.headers or "{}")}
     if row.one_off:
-        options["expire_seconds"] = None  # otherwise the expiry would be measured from the time of the import
+        # A one-off row becomes a task. Drop its relative expiry, which would be counted from the time of the import.
+        options["expire_seconds"] = None
     translation = _translate_call(row.task, _decode_json(row.args or "[]"), _decode_json(row.kwargs or "{}"), options)
     if row.clocked_time:
         return _as_one_off_task(row, translation, to_utc(max(row.clocked_time, row.start_time or row.clocked_time)))
@@ -221,8 +222,8 @@ ROWS = Table(
     schedule_id=f"substring(description FROM {_MARK})",
     resume=f"""enabled = %(is_on)s, description = {_UNMARKED},
                last_run_at = coalesce({_BEAT_TIME_SQL.format("%(last_slot)s::timestamptz")}, last_run_at)""",
-    # Rows that mirror `beat_schedule` entries are not imported. Update their last run time anyway. Otherwise, Celery
-    # beat would treat every run that was due since the switch to Dhara as missed.
+    # Rows that mirror `beat_schedule` entries are not imported, but their last run time must still be updated.
+    # Otherwise, Celery beat would treat every run that was due since the switch to Dhara as missed.
     after_undo=f"""UPDATE django_celery_beat_periodictask AS theirs
                    SET last_run_at = greatest(last_run_at, {_BEAT_TIME_SQL.format("last_slot")})
                    FROM dhara_schedule AS ours WHERE ours.name = theirs.task || ' ' || theirs.name""",

@@ -14,8 +14,8 @@ from django_dhara.management.importers.translation import RowNotMovable
 from django_dhara.schedules.options import cron
 
 NOT_COMPARED = "Its run times could not be compared with django-q2's. Install croniter to compare them."
-#: The number of run times (slots) to compare for each part of a cron expression, and the date to start from. 400 daily
-#: runs cover more than a year.
+#: The number of run times to compare for each part of a cron expression, and the date at which the comparison starts.
+#: With 400, even a daily schedule is compared over more than a year.
 SLOTS, START = 400, datetime(2024, 1, 1, tzinfo=UTC)
 
 
@@ -36,10 +36,12 @@ def translate_cron_line(line: str, notes: list[str]) -> str:
 
 
 def _rewrite_line(line: str) -> str:
-    """Rewrite the line to account for the two known differences between croniter and cron.
+    """Rewrite a cron expression to account for the two known differences between croniter and cron.
 
-    In croniter, an open range of weekdays, such as `1/2`, ends on Saturday; in cron it ends on Sunday. If both day
-    fields are set, croniter runs when either matches, while cron requires both if one begins with `*`, as `*/2` does.
+    In croniter, an open range of weekdays, such as `1/2`, ends on Saturday; in cron it ends on Sunday.
+
+    If both day fields are set, croniter runs when either one matches. Cron requires both to match if one of them begins
+    with `*`, as in `*/2`.
     """
     match line.split():
         case [minute, hour, day, month, weekday]:

@@ -56,7 +56,7 @@ def _translate_task(row: Any) -> Translation:
 
 
 def _load_signed_payload(payload: str) -> Any:
-    """Unpickle a task, but only if it has the project's signature, because loading a pickle can run any code."""
+    """Unpickle a task only if it is signed with the project's key, because unpickling can run arbitrary code."""
     try:
         return signing.loads(payload, salt=_cluster_setting("name", "default"), serializer=_PickleSerializer)  # type: ignore[arg-type]
     except signing.BadSignature:
@@ -76,7 +76,7 @@ class _PickleSerializer:
 
 class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
-        """Resolve a pickled name, trying the task registry first, because a function's old path may be an alias."""
+        """Resolve a pickled name. Try the task registry first, because the name may be an alias of a moved function."""
         return registry.known(f"{module}.{name}") or super().find_class(module, name)
 
 
@@ -162,7 +162,7 @@ def _build_recurrence(row: Any, first_run: datetime, notes: list[str]) -> Recurr
 
 
 def _cron_day_fields(kind: str, first_run: datetime, notes: list[str]) -> str:
-    """Return the last three fields of the cron line: day of month, month and day of week."""
+    """Return the last three fields of the cron expression: day of month, month and day of week."""
     if kind in ("D", "W"):
         return "* * *" if kind == "D" else f"* * {first_run.isoweekday() % 7}"
     months = [month for month in range(1, 13) if (month - first_run.month) % _MONTHS[kind] == 0]

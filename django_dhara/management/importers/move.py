@@ -1,8 +1,8 @@
 """Moves the rows of a table into our queue.
 
-Each row is locked, copied to Dhara's tables and hidden from the old queue's workers in one transaction. It therefore
-belongs to exactly one queue at any time, and a second import skips it, regardless of what has happened to the imported
-task or schedule.
+A single transaction locks each row, copies it to Dhara's tables and hides it from the old queue's workers. The row
+therefore belongs to exactly one queue at any time. A second import skips the row, regardless of what has happened to
+the imported task or schedule.
 """
 
 from __future__ import annotations
@@ -149,9 +149,9 @@ class Importer:
         return schedule.values_list("id", flat=True).get()
 
     def _insert(self, tasks: Sequence[NewTask]) -> None:
-        """Insert the tasks directly.
+        """Insert the tasks directly, without calling `enqueue`.
 
-        `enqueue` would keep every task in memory until the commit, and would merge the calls of a unique function.
+        `enqueue` would keep every task in memory until the commit, and would merge duplicate calls of a `Unique` task.
         """
         database, alias = self.backend.settings.database, self.backend.alias
         insert(sql.on(database), alias, None, tasks)

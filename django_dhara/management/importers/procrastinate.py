@@ -53,7 +53,8 @@ JOBS = Table(
                                  WHERE other.lock = theirs.lock AND other.status = 'doing') AS is_blocked""",
     translate=_translate,
     take="status = 'cancelled'",
-    # procrastinate allows only one waiting job per queueing lock.
+    # Do not restore a job if another waiting or restored job has the same queueing lock, because procrastinate allows
+    # only one waiting job per lock.
     taken="""status = 'cancelled' AND NOT EXISTS (
         SELECT FROM procrastinate_jobs AS other
         WHERE other.queueing_lock = theirs.queueing_lock AND other.status = 'todo') AND NOT EXISTS (

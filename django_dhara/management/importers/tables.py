@@ -54,8 +54,8 @@ class Table:
         """Return the rows to move, in batches. If `lock` is true, the rows stay locked until the transaction ends."""
         clauses = f"FROM {self.name} AS theirs {self.joins} WHERE {self.waiting} ORDER BY {self.order}"
         if lock:
-            # A cursor locks each row only when it fetches it. Lock all rows up front instead, so that the query below
-            # sees every claim that a worker made before the import.
+            # A cursor does not lock a row until the row is fetched. Lock all rows up front instead, so that the query
+            # below sees every claim that the old queue's workers made before the import.
             clauses += " FOR UPDATE OF theirs"
             sql.on(database)(f"SELECT count(*) FROM (SELECT {clauses}) AS locked", {})
         return fetch_batches(database, f"SELECT {self.columns} {clauses}", {})

@@ -1,4 +1,4 @@
-"""Imports tasks from django-tasks-db. The original rows are marked FAILED, because it has no canceled state."""
+"""Imports tasks from django-tasks-db. That package has no canceled state, so the original rows are marked FAILED."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from django_dhara.tasks.backends import backend_of
 
 
 class RowNotMovable(Exception):
-    """Raised when a row cannot be moved and so stays in the old queue. The message gives the reason and what to do."""
+    """Raised when a row cannot be moved and stays in the old queue. The message explains why and what to do."""
 
 
 class RowNotNeeded(Exception):
