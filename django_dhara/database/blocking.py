@@ -1,7 +1,8 @@
 """Improves the error raised by a blocking call in async code, so that it suggests the async alternative.
 
-Django raises `SynchronousOnlyOperation` when a query runs on an event loop. Only its message is changed here, so calls
-that need no database, such as those of the test backends, keep working in async code.
+Django raises `SynchronousOnlyOperation` when a query runs on an event loop. This module only rewrites that error's
+message and adds no check of its own. Calls that need no database, such as those to the test backends, therefore keep
+working in async code.
 """
 
 from __future__ import annotations
@@ -17,8 +18,9 @@ R = TypeVar("R")
 
 
 def blocking(async_name: str | None = None) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """Decorate a public function that queries the database. If such calls are nested, the error message names the
-    outermost function.
+    """Decorate a public function that queries the database, to improve the error that it raises in async code.
+
+    If one decorated function calls another, the error message names the outermost function.
 
     Args:
         async_name: the name of the function's async version, if it has one.

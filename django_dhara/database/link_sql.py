@@ -11,14 +11,15 @@ NOT_COMPLETED = f"status IN ({OPEN}, {DEAD}, {CANCELED})"
 def has_link(owner: str, kind: str, status: int) -> str:
     """Return an SQL condition that is true if the task `owner` has a link of this kind and status.
 
-    The index is scanned backward, because the first members of a large set finish first.
+    The index is scanned backward, because the earliest members of a large set of tasks tend to finish first.
     """
     return f"""((SELECT true FROM dhara_link WHERE status = {status} AND owner_id = {owner} AND kind = '{kind}'
                  ORDER BY upstream_id DESC LIMIT 1) IS NOT NULL)"""
 
 
-#: SQL condition: a failure handler is still waiting for the set or workflow step that the row `link` belongs to. This
-#: is evaluated for each dead member of a set, so it checks only a limited number of the tasks that wait for the set.
+#: SQL condition: a failure handler is still waiting on the task set or workflow step that the row `link` belongs to.
+#: The condition is evaluated for every dead member of a set. To keep it cheap, it checks only a limited number of the
+#: tasks waiting on that set.
 _HAS_HELD_HANDLER = """EXISTS (
             WITH RECURSIVE ancestor(id) AS (
                 SELECT link.owner_id
@@ -36,9 +37,10 @@ _HAS_HELD_HANDLER = """EXISTS (
 #: - Its outcome is not recorded in a link yet, or it has unfinished subtasks. (A missing row would count as canceled.)
 #: - It is DEAD, and a failure handler that waits for it, directly or through a set or step, has not been released.
 #: - Its result is an argument of a task that has not completed, and so may still run or be revived. This does not apply
-#:   if it has failed and that failure prevents the other task from starting.
-#: - One of its followers (`@on(task)`) has not completed. Followers have no links, but their parent is the task that
-#:   they follow, and the parent of a copy is its original. Their payloads are small, so large payloads are skipped.
+#:   if this task has failed and its failure prevents the other task from starting.
+#: - One of its followers (`@on(task)`) has not completed. Followers have no links, so they are found by `parent_id`.
+#:   The parent of a copy is its original, so a copied follower keeps the original follower in the same way. Large
+#:   payloads are not read, because a follower's payload is always small.
 IS_NEEDED = f"""(EXISTS (
     SELECT FROM dhara_link AS link
     WHERE link.upstream_id = dhara_task.id AND (
@@ -68,8 +70,9 @@ OWN_LINKS = f"""SELECT ctid FROM dhara_link WHERE {ANY_STATUS} AND owner_id = dh
 UNLINK = """, unlinked AS (
     DELETE FROM dhara_link WHERE ctid = ANY (ARRAY(SELECT place FROM own WHERE id IN (SELECT id FROM deleted)))
 )"""
-#: A CTE that reopens the links to the revived tasks in the CTE `held`. Links still marked as failed would be checked
-#: again whenever another member of their set ends. Locked links are skipped here, and reopened by the sweep.
+#: A CTE that reopens the links to revived tasks, which are listed in the CTE `held`. If these links stayed marked as
+#: failed, they would be rechecked whenever another member of the same set ended. Locked links are skipped here; the
+#: periodic sweep reopens them later.
 REOPEN = f""", reopened AS (
     UPDATE dhara_link SET status = {OPEN} WHERE ctid = ANY (ARRAY(
         SELECT link.* FROM held CROSS JOIN LATERAL (
@@ -77,8 +80,8 @@ REOPEN = f""", reopened AS (
             FOR NO KEY UPDATE SKIP LOCKED) AS link))
 )"""
 #: CTEs that update links after tasks are copied. The statement must define the CTE `copied`. A copy replaces its
-#: original as a dependency, and waits for the same tasks. Tasks that have already been released stay linked to the
-#: original. Either end of a link, or both, may have been copied.
+#: original as a dependency, and waits on the same tasks as the original. Tasks that have already been released stay
+#: linked to the original. Either end of a link, or both, may have been copied.
 RELINK = f""", redirected AS (
     UPDATE dhara_link AS link SET upstream_id = copied.id, status = {OPEN}
     FROM copied WHERE link.upstream_id = copied.parent_id AND (

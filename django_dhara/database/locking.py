@@ -19,8 +19,8 @@ from django_dhara.database import sql
 
 Strength = Literal["UPDATE", "NO KEY UPDATE"]
 
-#: The pause, in seconds, before each attempt to lock the remaining rows. A worker holds a row lock for only one
-#: statement, so short pauses are enough.
+#: The pauses, in seconds, before each attempt to lock the remaining rows. Short pauses are enough, because a worker
+#: holds a row lock for only one statement.
 PAUSES = (0.0, 0.0, 0.005, 0.02, 0.05, 0.1)
 
 _LOCK_ONE = "/* dhara:lock_one */ SELECT true FROM dhara_task WHERE id = %(id)s FOR {}"
@@ -51,7 +51,7 @@ def lock_tasks(database: str, ids: Iterable[UUID], strength: Strength) -> Iterat
 
 
 def lock_more(database: str, ids: list[UUID], strength: Strength) -> None:
-    """Lock more tasks in a transaction that already holds row locks, and therefore must not wait for others.
+    """Lock additional tasks without waiting. The transaction already holds row locks, so waiting could deadlock.
 
     Raises:
         RowsLocked: another transaction has locked one of the rows.

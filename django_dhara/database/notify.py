@@ -1,8 +1,8 @@
-"""Wakes workers: NOTIFY after a commit, LISTEN in the worker. Wake-ups are only a hint; polling finds every task.
+"""Wakes workers with PostgreSQL's NOTIFY and LISTEN. This only reduces latency: polling still finds every task.
 
-NOTIFY is never sent in the caller's transaction, because it would hold a global lock until the commit is flushed to
-disk. It is sent after the commit on the same connection, at most once every 10 ms for each queue. A woken worker claims
-again after 10, 20 and 50 ms, to find the tasks that were enqueued in between.
+NOTIFY is never sent inside the caller's transaction, because there it would hold a global lock until the commit is
+flushed to disk. It is sent after the commit on the same connection, at most once every 10 ms for each queue. A woken
+worker claims again after 10, 20 and 50 ms, to find the tasks that were enqueued in between.
 
 The payload is the name of the queue. If the transaction enqueued only one task, a second notification contains the
 task's id.
@@ -35,16 +35,16 @@ FOLLOW_UP_CLAIM_SECONDS = (0.010, 0.020, 0.050)
 #: If the test token does not arrive within this many seconds, LISTEN does not work on this connection.
 SELF_TEST_SECONDS = 2.0
 
-#: A listener that has received no notifications for this many seconds is tested again. All listeners receive each
-#: other's test tokens, so there is about one test per interval, regardless of the number of workers.
+#: A listener is tested again after this many seconds without a notification. Every listener also receives the other
+#: listeners' test tokens, so only about one test runs per interval, however many workers there are.
 REPEAT_SECONDS = 60.0
 
 _NOTIFY = "SELECT pg_notify(%(channel)s, queue) FROM unnest(%(queues)s::text[]) AS queue"
 _NOTIFY_ONE = "SELECT pg_notify(%(channel)s, %(queue)s)"
 _NOTIFY_TASK = f"{_NOTIFY_ONE}, pg_notify(%(channel)s, %(task)s)"
 _TOKEN_PREFIX = "\x01"
-#: Workers that run Dhara's first release ignore this notification, because they mistake it for another worker's test
-#: token.
+#: Workers running Dhara's first release safely ignore this notification, because to them it looks like another worker's
+#: test token.
 _TASK_PREFIX = f"{_TOKEN_PREFIX}task "
 
 _last_sent_at: dict[tuple[str, str], float] = {}

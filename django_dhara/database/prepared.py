@@ -9,8 +9,8 @@ from typing import Any, Self
 
 import psycopg
 
-#: Statements are prepared only after this many have run on a connection. On a connection that lasts for a single
-#: request, preparing would cost more than it saves.
+#: A connection starts using prepared statements only after it has run this many statements. If the connection lasts for
+#: a single request, preparing would cost more time than it saves.
 PREPARE_AFTER_STATEMENTS = 5
 
 
@@ -59,7 +59,8 @@ class _Cursors(dict[str, "_Cursor"]):
 
     def count_down(self) -> None:
         self.remaining -= 1
-        if not self.remaining:  # a pooler reports a different process id than the server does
+        # If the two process ids differ, the connection goes through a pooler, so prepared statements are not safe.
+        if not self.remaining:
             self.may_prepare = self._raw.execute("SELECT pg_backend_pid()").fetchone() == (self._raw.info.backend_pid,)
 
 

@@ -14,7 +14,7 @@ def supports_held_tasks(execute: Execute) -> bool:
 def optional_column(table: str, column: str) -> str:
     """Return SQL that reads a text column, or evaluates to NULL if the table does not have that column yet.
 
-    This works because an unknown column name resolves to the outer query. It saves frequently run statements a catalog
-    lookup.
+    If the column is missing, PostgreSQL resolves its name to the NULL column of the outer query. This way, frequently
+    run statements do not need a catalog lookup to check for the column.
     """
     return f"(SELECT (SELECT {column} FROM (SELECT {table}.*) AS own) FROM (SELECT NULL::text AS {column}) AS absent)"

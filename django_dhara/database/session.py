@@ -24,15 +24,15 @@ from django_dhara.telemetry import counters
 #: The SQLSTATEs for a deadlock, a serialization failure, a lock timeout and a statement timeout. The statement had no
 #: effect and can be retried.
 TRY_AGAIN = frozenset({"40P01", "40001", "55P03", "57014"})
-#: The SQLSTATEs for a prepared statement that is unknown or already exists, because a pooler has switched the server
-#: session. The session then continues without prepared statements.
+#: The SQLSTATEs for an unknown or duplicate prepared statement. These errors occur when a pooler switches to another
+#: server session. After such an error, the session stops using prepared statements.
 NOT_PREPARED = frozenset({"26000", "42P05"})
-#: The SQLSTATE for a read-only server (a standby, or the old primary after a failover). The session then reconnects to
-#: find the primary.
+#: The SQLSTATE for a read-only server (a standby, or the old primary after a failover). After this error, the session
+#: reconnects to find the primary.
 READ_ONLY = "25006"
-#: The server cancels a statement after this fraction of the client's deadline. The worker can then be sure that a
-#: statement that was waiting for a lock had no effect. This also stops a statement from claiming tasks after the worker
-#: has given up on it.
+#: The server's statement timeout, as a fraction of the client's deadline. Because the server times out first, the
+#: worker receives an error that confirms that a blocked statement had no effect. It also prevents a statement from
+#: claiming tasks after the worker has stopped waiting for it.
 SERVER_TIMEOUT_FRACTION = 0.8
 
 _BACKEND_PID = "/* dhara:pooler */ SELECT pg_backend_pid()"
@@ -60,7 +60,7 @@ class Disconnected(Exception):
 
     @property
     def is_silence(self) -> bool:
-        """Whether a statement or a connection attempt timed out. If so, a retry may take just as long."""
+        """Whether a statement or a connection attempt timed out, in which case a retry may also be slow."""
         return isinstance(self.__cause__, (_DeadlineExceeded, psycopg.errors.ConnectionTimeout))
 
 
@@ -163,7 +163,7 @@ class Session:
             if error.sqlstate in TRY_AGAIN | NOT_PREPARED:
                 counters.DATABASE_ERRORS.add(self._metric_label, "busy")
                 raise Busy(_one_line(error)) from error
-            if self.raw.closed or _is_server_side(error):  # this includes statements past their deadline
+            if self.raw.closed or _is_server_side(error):  # a statement that exceeded its deadline also ends up here
                 counters.DATABASE_ERRORS.add(self._metric_label, "lost")
                 self.close()
                 raise Disconnected(_one_line(error)) from error
@@ -179,9 +179,9 @@ class Session:
     def shares_sessions(self, other: Session) -> bool:
         """Whether a pooler in transaction mode shares server sessions between this session and others.
 
-        The check avoids LISTEN and SET, whose effects would remain in a shared session. It compares backend process ids
-        instead: such a pooler hands out either the most recently used server session, which `other` has just used, or a
-        different one each time.
+        The check does not use LISTEN or SET, because their effects would persist in a shared session. Instead it
+        compares backend process ids. A transaction pooler reveals itself in one of two ways: it assigns the server
+        session that `other` has just used, or it assigns a different server session each time.
         """
         if not self.is_pooled:
             return False
@@ -275,7 +275,7 @@ def _timeout_parameters(configured: Mapping[str, Any], seconds: float) -> dict[s
     hosts = str(configured.get("host") or configured.get("hostaddr") or "").count(",") + 1
     max_timeout, configured_timeout = max(2, int(seconds / hosts)), str(configured.get("connect_timeout") or 0)
     extra_parameters: dict[str, Any] = {name: value for name, value in _KEEPALIVES.items() if name not in configured}
-    if configured_timeout.isdecimal():  # otherwise psycopg reports the invalid value
+    if configured_timeout.isdecimal():  # if the value is invalid, leave it for psycopg to report
         extra_parameters["connect_timeout"] = min(int(configured_timeout) or max_timeout, max_timeout)
     if hosts > 1 and not configured.get("target_session_attrs"):
         extra_parameters["target_session_attrs"] = "read-write"
@@ -292,7 +292,8 @@ def _configure_session(connection: _Connection) -> None:
     ).fetchall()
     if is_standby:
         raise psycopg.OperationalError("the server is a read-only standby")
-    session.is_pooled = pid != connection.info.backend_pid  # a pooler reports a different process id than the server
+    # The two process ids differ if the connection goes through a pooler.
+    session.is_pooled = pid != connection.info.backend_pid
     if session.is_pooled:
         # Leave the settings unchanged, because a pooler would leak them to other clients. If the pooler's sessions use
         # an isolation level stricter than READ COMMITTED, statements will need more retries.
@@ -316,8 +317,8 @@ def _is_server_side(error: psycopg.Error) -> bool:
     """Whether the error was caused by the server or the connection, rather than by the statement.
 
     The SQLSTATEs are 57P (shutdown), 53 (insufficient resources), 08 (connection) and 25006 (read-only). An error
-    without a SQLSTATE comes from the client: an operational error means a lost connection, and any other means invalid
-    data.
+    without a SQLSTATE comes from the client: an operational error means that the connection was lost, and any other
+    error means that the data is invalid.
     """
     if error.sqlstate is None:
         return isinstance(error, (psycopg.OperationalError, psycopg.InterfaceError))

@@ -2,8 +2,8 @@
 
 For example, the claim statement is `Task.objects.ready()...select_for_update(skip_locked=True)` inside a materialized
 CTE under `UPDATE ... RETURNING`. The queryset is compiled once. Values that change from call to call are
-`Placeholder`s. All others become literals, because the planner uses a partial index only if literals match its
-condition.
+`Placeholder`s. All other values are inlined as literals, because the planner can only match a partial index's condition
+against literals.
 """
 
 from __future__ import annotations

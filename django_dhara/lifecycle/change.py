@@ -1,7 +1,7 @@
 """Operator actions on tasks: cancel, revive, copy, run now, snooze, move and delete.
 
 Each function changes only tasks in a state that allows it, and returns what it has changed. If two callers request the
-same change concurrently, one of them changes the task and the other is refused.
+same change concurrently, only one request succeeds, and the other is refused.
 """
 
 from __future__ import annotations
@@ -129,7 +129,8 @@ _IS_FINISHED = "state IN ('COMPLETED', 'DEAD', 'CANCELED')"
 _TO_DELETE = """SELECT id, finished_at FROM dhara_task
 WHERE id = ANY (%(id)s::uuid[]) AND {applies} ORDER BY id FOR UPDATE {skip_locked}"""
 
-#: The idempotency key of a copy. It ensures that a task is copied at most once per run, even by concurrent requests.
+#: The idempotency key of a copy. It ensures that a task is copied only once, even by concurrent requests, unless the
+#: task has run again since.
 _COPY_KEY = "'copy of ' || {task}.id || ' after run ' || {task}.lease"
 
 #: A copy has no attempts, errors or checkpoint. The original keeps its state and its idempotency key.
@@ -201,8 +202,8 @@ def cancel_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
 def revive_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
     """Like `revive`, but for many tasks. See `cancel_all` for `wait`.
 
-    A revived task that depends on another revived task waits for it again. Call this in a transaction, so that no
-    worker claims the task in between.
+    If a task is revived together with one of its dependencies, it goes back to waiting on that dependency. Call this in
+    a transaction, so that no worker can claim the task before it is put back on hold.
     """
     tally = _apply_change(execute, _REVIVE, list(ids), "state IN ('DEAD', 'CANCELED')", wait=wait)
     if len(revived_ids := tally.changed.get("revived", ())) > 1 and supports_held_tasks(execute):
@@ -236,7 +237,7 @@ def change_priority_all(execute: Execute, ids: Iterable[UUID], *, priority: int,
 
 
 def snooze_all(execute: Execute, ids: Iterable[UUID], *, seconds: float, wait: bool = False) -> Tally:
-    """Make waiting tasks due in `seconds`, unless they are already due later. See `cancel_all` for `wait`."""
+    """Postpone waiting tasks until `seconds` from now, unless they are due even later. See `cancel_all` for `wait`."""
     return _apply_change(execute, _SNOOZE, list(ids), _IS_DUE_SOONER, wait=wait, seconds=seconds)
 
 
@@ -251,7 +252,8 @@ def delete_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
     deleted_ids, discarded_ids, *_ = remove(
         execute, "delete", lock_query, {"id": list(candidate_ids)}, has_links=has_links
     )
-    if deleted_ids and (kept_ids := candidate_ids.difference(deleted_ids)):  # these may be deletable now
+    # Try the remaining tasks again, since they may have been needed only by tasks that were just deleted.
+    if deleted_ids and (kept_ids := candidate_ids.difference(deleted_ids)):
         second_pass = remove(execute, "delete", lock_query, {"id": list(kept_ids)}, has_links=has_links)
         deleted_ids, discarded_ids = (
             deleted_ids + second_pass.deleted,
@@ -272,8 +274,8 @@ def delete_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
 def copy_all(execute: Execute, copies: Mapping[UUID, UUID], *, wait: bool = False) -> Tally:
     """Enqueue copies of dead or canceled tasks. The original task becomes the parent of its copy.
 
-    The idempotency key of the copy consists of the id of the old task and the number of its last lease. So concurrent
-    requests create only one copy. While that copy exists, the task can be copied again only after another run.
+    The copy's idempotency key is built from the original task's id and last lease number, so concurrent requests create
+    only one copy. While that copy exists, the original cannot be copied again unless it has run again.
 
     Args:
         copies: maps the id of each task to the id to use for its copy.
@@ -310,7 +312,7 @@ def _apply_change(
 def _count_unchanged(execute: Execute, tally: Tally, applies: str, parameters: Mapping[str, Any]) -> None:
     """Count the tasks that were not changed as missing, busy or refused.
 
-    If a task was skipped although the change applies to it, another transaction had its row locked.
+    A task counts as busy if it was eligible for the change but was skipped, which means that its row was locked.
     """
     statement = f"SELECT id, {applies} FROM dhara_task WHERE id = ANY (%(id)s::uuid[])"
     is_locked: dict[UUID, bool] = dict(execute(statement, parameters))

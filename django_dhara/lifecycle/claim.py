@@ -57,13 +57,12 @@ class Claim:
     #: Earlier failed and lost runs, as JSON: [[error class, traceback, worker], ...], or None if there are none. Older
     #: tracebacks are left empty if the total size exceeds `TRACEBACK_BYTES`.
     history: str | None
-    #: Whether the run must record its start with `lifecycle.record_starts` before it calls the function. This is
-    #: required if losing the run would make the task DEAD, because such a loss only counts once the function has
-    #: started.
+    #: Whether the worker must call `lifecycle.record_starts` before it calls the task function. This is required when
+    #: one more lost run would make the task DEAD, because that last loss counts only if the function had started.
     tells_start: bool = False
     #: The limit keys under which the task was claimed, or None if it was PENDING rather than HELD.
     line: str | None = None
-    #: The task must not start if it has expired or its function is paused.
+    #: Whether the task has expired, and whether its function is paused. In either case, the task must not start.
     is_expired: bool = False
     is_paused: bool = False
 
@@ -112,8 +111,8 @@ class ClaimResult(NamedTuple):
     """The result of a claim.
 
     `claims` are the claimed tasks, in the order in which to start them. `orders` are the commands for this worker.
-    `due_in` is the number of seconds until the next task is due. `view` should be passed to the worker's next claim,
-    which can then skip the part of the index that had no pending tasks.
+    `due_in` is the number of seconds until the next task is due. `view` should be passed to the worker's next claim, so
+    that this claim can skip the part of the index that had no pending tasks.
     """
 
     claims: list[Claim]
@@ -251,14 +250,15 @@ IS_OPEN = """{queue} <> ALL (%(exclude)s::text[]) AND {queue} NOT IN (
 #: Selecting this expression turns off `synchronous_commit` for the transaction, unless the claim is durable.
 FLUSH = "CASE WHEN NOT %(durable)s THEN set_config('synchronous_commit', 'off', true) END"
 
-#: Whether the run must record its start. That costs a write, so it is only done if a loss would make the task DEAD.
+#: SQL condition: the run must record its start. Recording costs an extra write, so it is only required when losing the
+#: run would make the task DEAD.
 _MUST_RECORD_START = f"(%(max_lost)s::int IS NOT NULL AND {is_last_loss('task')})"
 
-#: A `ClaimView` starts at least this many seconds before the scan that returned it, so that the next claim also finds
-#: tasks whose transactions had not committed yet at the time of that scan.
+#: A safety margin, in seconds. A saved scan position (`ClaimView`) is at least this far behind the time of the scan.
+#: This lets the next claim find tasks that had been enqueued, but not yet committed, when the scan ran.
 LATE_SECONDS = 0.25
 #: A `ClaimView` drops lanes (queue and priority pairs) that have been empty for `EMPTY_SECONDS`. If there are more than
-#: `MAX_LANES` lanes, it drops all of them, and the next claim is a full scan.
+#: `MAX_LANES` lanes, the view drops all of them, and the next claim is a full scan.
 EMPTY_SECONDS, MAX_LANES = 600, 1000
 
 #: Chooses and locks the tasks:
@@ -343,8 +343,8 @@ _START_RUN = """
 """
 #: SQL for the `Claim` fields `run_at`, `started_at` and `attempted_at`.
 _TIMES = "task.run_at, coalesce(task.started_at, statement_timestamp()), statement_timestamp()"
-#: psycopg takes twenty times longer to parse a timestamp than a text value, so these columns are NULL whenever
-#: `_parse_claim_rows` can derive them.
+#: psycopg parses a timestamp twenty times more slowly than text. To save time, these columns are returned as NULL
+#: whenever `_parse_claim_rows` can derive their values.
 _TIMES_UNLESS_DERIVABLE = (
     "nullif(task.run_at, task.enqueued_at), nullif(task.started_at, statement_timestamp()), NULL::text"
 )
@@ -376,8 +376,8 @@ SELECT jsonb_build_object(
 _STATEMENT = f"/* dhara:claim */ {_CHOSEN},\n{_CLAIMED}"
 _DUE = f"/* dhara:due */ {_CHOSEN} SELECT id, function, queue FROM dhara_task JOIN chosen USING (id)"
 
-#: Expired and paused tasks are claimed like any other task, because skipping them would slow down every later claim.
-#: The worker then cancels the task or puts it on hold instead of starting it.
+#: Expired and paused tasks are claimed like any others. If they were left in the queue, every later claim would have to
+#: scan past them. Instead of starting such a task, the worker cancels it (if expired) or puts it on hold (if paused).
 MUST_NOT_START = {
     "is_expired": """(task.expires_at <= statement_timestamp()
                       AND coalesce(task.started_at = statement_timestamp(), true)) IS TRUE""",
@@ -455,17 +455,19 @@ def _build_sql_fragments(ready: Any, alias: str, *, has_queue_list: bool) -> dic
 
 
 def _opaque_exclude(text_: str) -> Any:
-    """Exclude rows by a condition that the planner cannot estimate, because of its `coalesce`.
+    """Exclude rows with a condition that is wrapped in `coalesce`, which keeps the planner from estimating it.
 
-    Statistics or a generic plan can lead the planner to expect that nearly all rows are excluded. It would then read
-    and sort all pending tasks of a queue and priority.
+    Without the wrapper, statistics or a generic plan could lead the planner to expect that nearly all rows are
+    excluded. It would then read and sort all pending tasks of a queue and priority.
     """
     return condition(f"coalesce(NOT ({text_}), true)")
 
 
 def _lane_tasks_sql(ready: Any, alias: str, lane: str, start_condition: str, *, limit: str) -> str:
-    """Return SQL that selects the ready tasks of one queue and priority (a row of the CTE `lane`). `start_condition`
-    sets where the scan starts."""
+    """Return SQL that selects the ready tasks of one queue and priority (a row of the CTE `lane`).
+
+    `start_condition` sets where the scan starts.
+    """
     tasks = ready.trusted().filter(
         condition(start_condition), queue=text(f"{lane}.queue"), priority=number(f"{lane}.priority")
     )

@@ -1,7 +1,7 @@
 """Claims a single task by id, for a worker that was notified of only that task; see `worker/claim_timing.py`.
 
-For a single task, PostgreSQL spends more time initializing the plan of `claim` than executing it. The plan of this
-statement has just one index scan.
+When only one task is claimed, PostgreSQL spends more time initializing the plan of the general `claim` statement than
+executing it. This simpler statement needs just one index scan.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def claim_one(
     unknown: Collection[str] = (),
     durable: bool = True,
 ) -> list[Claim]:
-    """Claim one pending task, provided that it has never failed and that `claim` would accept it too."""
+    """Claim one pending task by id. The task must never have failed, and must be eligible for a regular `claim`."""
     parameters = {
         "id": task,
         "backend": wanted.backend,

@@ -11,8 +11,9 @@ if TYPE_CHECKING:
 
 #: The maximum total size, in bytes, of the tracebacks that a claim reads for one task.
 TRACEBACK_BYTES = 1_000_000
-#: Every attempt is included with its error class and worker, but older tracebacks are left empty, because together they
-#: could exceed PostgreSQL's maximum field size. `octet_length` returns their size without loading them.
+#: SQL for a task's earlier errors. It returns the error class and worker of every attempt, but leaves older tracebacks
+#: empty, because their combined size could exceed PostgreSQL's field limit. `octet_length` measures a traceback without
+#: loading it.
 _HISTORY = f"""
 CASE WHEN task.failures + task.lost > 0 THEN (
     SELECT json_agg(json_build_array(error_class, CASE WHEN size <= {TRACEBACK_BYTES} THEN traceback ELSE '' END,

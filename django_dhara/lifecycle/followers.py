@@ -1,7 +1,7 @@
 """Enqueues followers: tasks whose functions subscribe to the end of another task, as with `@on(task, "dead")`.
 
-The statement that ends a task also inserts its followers, so none is lost if the worker dies right afterward. If there
-are no subscriptions, the statements are left unchanged.
+Followers are inserted by the same statement that ends the task, so they cannot be lost if the worker dies right
+afterward. If the project has no such subscriptions, the statement is left unchanged.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ _PER_ENDED_TASK = {
 }
 _COLUMNS = ", ".join(f"{_PER_ENDED_TASK.get(name, 'follower.' + name)} AS {name}" for name in NewTask._fields)
 
-#: Selects the followers to insert. `ended` has the id and new state of each task that ended. The task's function can be
-#: read from `dhara_task`, because no statement changes that column.
+#: Selects the followers to insert. `ended` has the id and new state of each task that ended. It is safe to read the
+#: task's function from `dhara_task`, because that column never changes.
 _FOLLOWERS = f"""
     SELECT follower.backend, task.id AS parent,
            {_COLUMNS}
@@ -80,7 +80,7 @@ def with_followers(statement: str, ended: str) -> tuple[str, dict[str, Any]]:
 class _Subscription:
     """The values that determine the row of an `@on` task (a follower), used as a cache key.
 
-    `identity` is needed because tasks with different options can compare equal.
+    The key includes `identity` because two `Task` objects can compare equal even if their options differ.
     """
 
     path: str
@@ -111,7 +111,7 @@ def follower_row(follower: Task, ended: UUID | None = None) -> Row:
 def ignored_options(follower: Task) -> list[str]:
     """Return the names of the options that have no effect on an `@on` task (a follower).
 
-    They include `unique`, because each follower is triggered by a different task and so is never a duplicate.
+    One of these options is `unique`: each follower is triggered by a different task, so it is never a duplicate.
     """
     names = [*one_time_options(follower), *["unique"] * (follower.unique is not None)]
     return names if _has_valid_metadata(follower) else [*names, "metadata"]

@@ -1,8 +1,8 @@
 """Definitions for HELD tasks that are shared by the statements in this package.
 
-A task is HELD while it waits for other tasks (the `awaits` column), or while it is waiting and has limits (the `line`
-column, which stores its limit keys). The first release's schema has neither column, and this version must still work
-with that schema.
+A task is HELD instead of PENDING if it is waiting on other tasks (the `awaits` column), or if it is subject to limits
+(the `line` column, which stores its limit keys). The first release's schema has neither column, and this version must
+still work with that schema.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ WAITING_STATE = f"CASE WHEN {optional_column('task', 'line')} IS NULL THEN 'PEND
 
 @dataclass(slots=True)
 class ClaimNotes:
-    """Information about held tasks that is passed to and from a claim, which saves a separate statement."""
+    """Information about held tasks. It is passed into and out of a claim, so that no separate query is needed."""
 
     #: The claim skips tasks below this priority, because held tasks take precedence over them.
     lowest_priority: int = -100

@@ -48,7 +48,8 @@ FROM unnest({_ARRAYS})
      AS call(id, function, queue, priority, run_at, delay, payload, hash, key, max_attempts, timeout, metadata)
 """
 _INSERT_KEYED = f"{INSERT_CALLS}{_SKIP_DUPLICATE_KEYS}"
-#: Without idempotency keys no row can be skipped, so this statement returns just one timestamp for all rows.
+#: Inserts tasks that have no idempotency keys. No row can be skipped as a duplicate, so the statement returns a single
+#: enqueue time instead of one row per task.
 _INSERT_KEYLESS = f"""WITH inserted AS ({INSERT_CALLS} RETURNING 1)
 SELECT statement_timestamp() FROM inserted LIMIT 1"""
 #: Inserts many calls of one task that differ only in their arguments. The payloads are sent as one newline-separated

@@ -7,11 +7,13 @@ IN_READY_INDEX = f"{WAITING} AND backend = %(backend)s"
 
 #: Finds the (queue, priority) pairs that have pending tasks, called lanes.
 #:
-#: The recursive query jumps along the index `dhara_task_ready` from the first task of a lane to the
-#: first of the next lane, and does not read the tasks in between. So a million scheduled tasks of a higher priority do
-#: not slow down a claim. The CTE `place` lists the known lanes, and this query searches the gaps between them for new
-#: ones. Before version 18, PostgreSQL does not stop at the end of a gap that is written as `(queue, priority) < (...)`,
-#: and reads the whole lane that follows it. So queue and priority are compared one by one.
+#: The recursive query skips through the index `dhara_task_ready` from the first task of one lane to the first task of
+#: the next, without reading the tasks in between. As a result, even a million high-priority tasks that are scheduled
+#: for later do not slow down a claim. The CTE `place` lists the known lanes, and this query searches the gaps between
+#: them for new lanes.
+#:
+#: Queue and priority are compared separately. With the row comparison `(queue, priority) < (...)`, PostgreSQL before
+#: version 18 would not stop at the end of a gap, and would read the whole of the next lane.
 NAMED_QUEUE_LANES = f"""gap AS MATERIALIZED (
     SELECT queue, priority, lead(priority, 1, 101::smallint) OVER (PARTITION BY queue ORDER BY priority) AS until
     FROM (SELECT queue, priority FROM place

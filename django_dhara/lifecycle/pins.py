@@ -1,13 +1,13 @@
 """Protects ("pins") the tasks that a new task depends on from deletion until the new task is committed.
 
-Until the commit, other transactions cannot see the links to those upstream tasks. Locking the row of an unfinished
-upstream would keep workers from claiming it. So a pin is a shared advisory lock, which nothing ever waits for: a
-deletion only checks for pins in `pg_locks`.
+Until the commit, other transactions cannot see the links to those dependencies, and could delete them. A row lock would
+prevent that, but would also keep workers from claiming an unfinished dependency. So a pin is a shared advisory lock
+instead. Nothing ever waits for this lock: a deletion only checks `pg_locks` to see whether it exists.
 
-The server can only hold a limited number of locks. A transaction with many upstreams therefore locks groups of tasks
-instead. A task's group is the fourth byte of its id, which has 256 values and changes about once a minute. This also
-delays the deletion of unrelated tasks with the same byte. Tasks that the transaction has inserted itself, such as the
-members of a batch, need no pin: no other transaction can see them.
+The server can only hold a limited number of locks. A transaction with many dependencies therefore locks groups of tasks
+rather than individual tasks. A task's group is the fourth byte of its id, which has 256 values and changes about once a
+minute. As a side effect, unrelated tasks in the same group are not deleted until the transaction ends. Tasks that the
+transaction itself has inserted, such as the members of a batch, need no pin, because no other transaction can see them.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from django_dhara.database import sql
 
 #: The first of the two integers that form the key of each advisory lock.
 NAMESPACE = int.from_bytes(b"dhar")
-#: Each task gets its own advisory lock only if there are at most this many tasks, and the transaction has at most this
-#: many on-commit callbacks. Otherwise tasks share locks, as described in the module docstring.
+#: The threshold for locking tasks individually. If the number of tasks or of the transaction's on-commit callbacks
+#: exceeds it, tasks share advisory locks instead, as described in the module docstring.
 MAX_INDIVIDUAL_PINS = 12
 
 _TASK_PIN_KEY, _MINUTE_PIN_KEY = "uuid_hash(id)", "get_byte(uuid_send(id), 3)"
@@ -29,8 +29,8 @@ _TASK_PIN_KEY, _MINUTE_PIN_KEY = "uuid_hash(id)", "get_byte(uuid_send(id), 3)"
 #: correct for recent transactions.
 _WRITER_XID = """(pg_current_xact_id()::text::bigint
     + ((xmin::text::bigint - pg_current_xact_id()::text::bigint + 2147483648) & 4294967295) - 2147483648)::text::xid8"""
-#: SQL condition: this transaction inserted the row. A visible row whose writer is still in progress can only have been
-#: written by this transaction or one of its savepoints.
+#: SQL condition: this transaction inserted the row. Other transactions' uncommitted rows are invisible, so a visible
+#: row that is not committed yet must come from this transaction or one of its savepoints.
 _IS_WRITTEN_BY_THIS_TRANSACTION = f"""CASE WHEN enqueued_at BETWEEN transaction_timestamp() AND statement_timestamp()
     THEN pg_xact_status({_WRITER_XID}) = 'in progress' END"""
 _PIN = f"""/* dhara:pin */

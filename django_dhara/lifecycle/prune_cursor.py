@@ -1,9 +1,12 @@
 """Stops the pruner from rereading tasks with a long `keep` option on every pass.
 
 The pruner reads the oldest finished tasks first, so tasks with a long `keep` accumulate at the start of its scan. Once
-there are many of them, a cursor is moved past them. That is safe because `retention.py` finds them through a separate
-index. The cursor may also pass a few tasks without `keep` that are still needed, so their ids are stored with it. The
-cursor is saved in the database, so that short-lived processes can use it too.
+there are many of them, a cursor is moved past them, and later scans start at the cursor. The skipped tasks are still
+deleted eventually, because `retention.py` finds them through a separate index.
+
+The cursor may also skip a few tasks that have no `keep` but are still needed by other tasks. Their ids are stored with
+the cursor, so that they can be checked separately. The cursor is saved in the database, so that short-lived processes
+can use it too.
 """
 
 from __future__ import annotations
@@ -22,8 +25,11 @@ MAX_TASKS = 10_000
 
 
 class Cursor(NamedTuple):
-    """The `finished_at` at which the pruner's scan starts, as a Unix timestamp, and the ids of any older tasks that
-    have no `keep` and so must still be checked."""
+    """The position at which the pruner's scan starts.
+
+    It consists of a `finished_at` value, as a Unix timestamp, and the ids of older tasks that must still be checked
+    because they have no `keep` option.
+    """
 
     passed_until: float = -inf
     left_behind: list[str] | None = None
@@ -44,10 +50,12 @@ def read(execute: Execute, backend: str, state: State) -> Cursor:
     return Cursor(*rows[0]) if rows else Cursor()
 
 
-#: The cursor only passes tasks whose retention period ended over an hour ago, so that tasks without `keep` have
-#: normally been deleted already. It also stays at least a day in the past, because an outcome that is written after an
-#: outage has an earlier `finished_at`. Concurrent updates overwrite each other. That is harmless, because each one
-#: writes both the time and the matching list of ids.
+#: Advances the cursor. It only moves past tasks whose retention period ended over an hour ago; by then, tasks without
+#: `keep` have normally been deleted. The cursor also stays at least a day in the past, because an outcome that is
+#: delayed by an outage is written with a `finished_at` in the past.
+#:
+#: Concurrent updates may overwrite each other. That is harmless, because each update writes both the time and the
+#: matching list of ids.
 _ADVANCE = f"""/* dhara:advance_prune_cursor */
 WITH slice AS MATERIALIZED (
     SELECT id, finished_at, backend = %(backend)s AND {KEEP_SECONDS} IS NULL AS is_left FROM dhara_task

@@ -1,7 +1,7 @@
 """Restores claims that were lost in a database crash, which can only happen if `DURABLE_CLAIMS` is off.
 
 After such a crash the task is PENDING again although its function is still running, and the next claim reuses the same
-lease number. That is why settling a run also checks the worker's id.
+lease number. The lease number alone then cannot identify the run, so settling a run also checks the worker's id.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from uuid import UUID
 from django_dhara.database.sql import Execute, array
 from django_dhara.lifecycle.claim import start_run_sql
 
-#: Unique tasks are not reclaimed: a new call may have been deduplicated against the task in the meantime, and its
-#: caller expects the task to start only after the caller's transaction commits. Tasks that were postponed are not
-#: reclaimed either. In both cases the old run's lease number is skipped, because the same worker may claim the task
-#: next.
+#: Restores lost claims, with two exceptions. A unique task is not restored, because a new call may have been
+#: deduplicated against it in the meantime, and that caller expects the task to start only after the caller's commit. A
+#: task that has been postponed is not restored either. In both cases the task's lease number is advanced past the old
+#: run's number, so that the two runs can be distinguished even if the same worker claims the task again.
 #:
-#: If a task is waiting again after a run with this lease number, its row does not show which worker ran it. The
-#: statement assumes that another worker did.
+#: If the task has been claimed again with this lease number and is already back in the queue, its row does not show
+#: which worker ran it. The statement assumes that it was another worker.
 _RECLAIM = f"""/* dhara:reclaim */
 WITH own_run AS MATERIALIZED (
     SELECT *, 'PENDING' AS state FROM unnest(%(id)s::uuid[], %(number)s::bigint[]) AS own_run(id, lease)

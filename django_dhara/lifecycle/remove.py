@@ -4,10 +4,10 @@ Deleting takes two statements. A single statement would use a snapshot from befo
 of a task that was enqueued in between. So the first statement locks the rows, and the second one checks and deletes
 them.
 
-An operator's transaction holds the locks across both statements. A worker opens no transaction, because it could freeze
-while holding locks. So the first statement also returns each row's `xmax`, which identifies the last transaction that
-locked it. Enqueuing a task locks the finished tasks that it depends on, and the second statement skips rows whose
-`xmax` has changed.
+An operator's transaction holds the locks across both statements. A worker cannot do the same, because it might freeze
+in the middle of a transaction and block others. Instead, the first statement also returns each row's `xmax`, which
+identifies the last transaction that locked it. Enqueuing a task locks the finished tasks that it depends on, and the
+second statement skips rows whose `xmax` has changed.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ WITH held(id, finished_at) AS MATERIALIZED ({{locked}})
 SELECT id, (SELECT xmax::text FROM dhara_task WHERE id = held.id), date_part('epoch', finished_at)
 FROM held WHERE NOT {IS_PINNED}
 """
-#: The start of the statement that deletes or erases tasks. It locks them again, unless another transaction has locked
-#: them in the meantime. Its parameters come from `lock()`.
+#: The opening part of the statement that deletes or erases tasks. It relocks the tasks that `lock()` selected, and
+#: skips any that another transaction has locked since. `lock()` returns its parameters.
 LOCK_IF_UNCHANGED = """/* dhara:{verb} */
 WITH held AS MATERIALIZED (
     SELECT task.* FROM unnest(%(id)s::uuid[], %(locker)s::text[]) AS given(id, locker) CROSS JOIN LATERAL (
@@ -98,7 +98,9 @@ def remove(
 
 
 def lock(execute: Execute, verb: str, locked: str, parameters: Mapping[str, Any]) -> tuple[dict[str, str], list[float]]:
-    """Lock the tasks that the query `locked` selects. Return the parameters for `LOCK_IF_UNCHANGED`, and the timestamp
-    that the query returned for each task."""
+    """Lock the tasks selected by the query `locked`.
+
+    Return the parameters for `LOCK_IF_UNCHANGED`, and the timestamp that the query returned for each task.
+    """
     rows = execute(_LOCK.format(verb=verb, locked=locked), parameters)
     return {"id": array([row[0] for row in rows]), "locker": array([row[1] for row in rows])}, [row[2] for row in rows]

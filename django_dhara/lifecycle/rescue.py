@@ -1,4 +1,4 @@
-"""The reaper's statements, which rescue the tasks of dead workers and delete finished tasks after their retention."""
+"""The reaper's statements. They rescue the tasks of dead workers, and delete finished tasks that are old enough."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ class ReaperCheckIn(NamedTuple):
     has_abandoned: bool
 
 
-#: After an outage, live workers get a grace period in which they can renew their leases. An outage is a time in which
-#: no reaper reached the database. `dhara_reaper` has a row for each backend with the last contact of any reaper, so a
-#: reaper that has just started can detect the outage, too. `pg_postmaster_start_time()` is not enough: it does not
-#: change when the server recovers from the crash of a session, and a standby has its own.
+#: Records a reaper's check-in and detects outages. An outage is a period in which no reaper reached the database. After
+#: one, live workers get a grace period in which to renew their leases. For each backend, `dhara_reaper` stores when any
+#: reaper last reached the database, so even a reaper that has just started can detect an outage. Checking
+#: `pg_postmaster_start_time()` would not be enough: it does not change when the server recovers from a crashed session,
+#: and a standby has its own start time.
 #:
-#: The row is read but not written if another transaction has it locked, or if it was written a moment ago. Otherwise
-#: many reapers would write it all the time. The grace period ends at most one lease from now, even if the row was
-#: written by a server whose clock was ahead.
+#: To avoid constant writes from many reapers, the row is only read if it is locked or was updated a moment ago. The
+#: grace period ends at most one lease from now, even if the row was written by a server whose clock was ahead.
 _CHECK_IN = """/* dhara:meet */
 WITH moment AS MATERIALIZED (
     SELECT statement_timestamp() + make_interval(secs => %(lease)s) AS full_grace,
@@ -114,20 +114,20 @@ def _any_abandoned_sql(alias: str) -> str:
     )
 
 
-#: A run that is lost before its function starts does not count as an attempt. After this many interruptions it does
-#: count, since the task itself may be crashing its workers before the function is called.
+#: A run that is lost before its function starts normally does not count as an attempt. Once a task has been interrupted
+#: this many times, such runs do count, since the task may be crashing its workers before its function is called.
 MAX_UNSTARTED = 20
 
-#: A rescued task keeps its `run_at`, and so its position in the queue. No task is rescued for one lease period after
-#: the database server starts, so that live workers can reconnect and renew their leases first.
+#: A rescued task keeps its `run_at`, which preserves its position in the queue. No task is rescued for one lease period
+#: after the database server starts, so that live workers can reconnect and renew their leases first.
 #:
-#: A lost run may not be the fault of the task. So losses have their own limit, `max_lost`, and do not use up
-#: `max_attempts`, unless `max_attempts` is 1 and the task has no `max_lost` of its own.
+#: A lost run may not be the task's fault. Lost runs therefore count toward a separate limit, `max_lost`, rather than
+#: toward `max_attempts`. The exception is a task that has `max_attempts=1` and does not set `max_lost`.
 #:
 #: `is_last` is true if another lost run would make the task DEAD. Such a run records its start; see `tells_start` in
 #: `claim.py`. If `attempted_at` is still NULL, the function was not called, and the run is `free`: it counts as
-#: interrupted rather than lost. A slow worker normally detects that it has lost a run from the LOST attempt (see
-#: `_READ_BACK` in `settle.py`). No attempt is stored for a free run, so the lease number is increased instead.
+#: interrupted rather than lost. A slow worker normally detects a lost run by finding the LOST attempt (see `_READ_BACK`
+#: in `settle.py`). No attempt is stored for a free run, so the lease number is increased instead.
 _RESCUE = """/* dhara:rescue */
 WITH held AS MATERIALIZED ({abandoned}),
 decided AS MATERIALIZED (
@@ -221,9 +221,9 @@ def _build_extend_statement(alias: str) -> str:
     return _EXTEND_EXPIRED_LEASES.format(abandoned=_lock_abandoned_sql(alias, Task.objects.abandoned()))
 
 
-#: On a slow server, a live worker may renew its leases late. As long as it still writes heartbeats, it gets one extra
-#: lease period. This does not delay the rescue of a dead worker's tasks: a heartbeat is valid for one lease period, so
-#: the last one has expired by the time the leases do.
+#: On a slow server, a live worker may be late in renewing its leases. If it is still writing heartbeats, it gets one
+#: extra lease period. A dead worker does not get this extension: a heartbeat is only valid for one lease period, so its
+#: last heartbeat has expired by the time its leases expire.
 _HAS_NO_HEARTBEAT = """
 NOT EXISTS (
     SELECT FROM dhara_worker AS worker
@@ -326,7 +326,8 @@ def _retention_parameters(backend: str, older_than: float, keyed_older_than: flo
 def _lock_prunable_sql(alias: str, state: State, *, has_links: bool = True, by_id: bool = False) -> str:
     """Return SQL that locks the tasks to prune.
 
-    Tasks that are protected by `pins.py` are excluded before the limit is applied, or they could fill every batch.
+    Tasks protected from deletion by `pins.py` are filtered out before the LIMIT. Otherwise they could fill every batch,
+    and nothing would be pruned.
     """
     expired_tasks = _tasks_past_retention(state, f"NOT {IS_PINNED} AND {IS_REMOVABLE}" if has_links else "true")
     if by_id:  # adding 0 stops the planner from sorting with the index of finished tasks

@@ -1,8 +1,8 @@
 """Erases finished tasks that have the `erase` option, and deletes finished tasks that have the `keep` option.
 
-The index `dhara_task_retention` contains only these tasks, ordered by when their `keep` period ends. So a task is not
-read before it is due, and other tasks are not read at all. Erasing takes the same two statements as deleting, for the
-same reason; see `remove.py`.
+The index `dhara_task_retention` contains only these tasks, ordered by the end of their `keep` period, so a scan reads
+only the tasks that are due. Like deleting, erasing uses one statement to lock the rows and another to change them;
+`remove.py` explains why.
 """
 
 from __future__ import annotations
@@ -50,8 +50,10 @@ class Section(NamedTuple):
 
     @property
     def condition(self) -> str:
-        """The SQL condition for the section's tasks that are due to be erased or deleted. The state and the section
-        name are inlined, so that the planner can use the index."""
+        """The SQL condition for the tasks in this index section that are due to be erased or deleted.
+
+        The state and the section name are inlined, so that the planner can use the index.
+        """
         is_due = "true" if self.name == "erase" else f"{KEPT_UNTIL} < timezone('UTC', statement_timestamp())"
         return f"{self.membership} AND {is_due} AND finished_at < statement_timestamp() - {_seconds('older_than')}"
 
@@ -84,7 +86,7 @@ def keep_sections(backend: str, state: State, *, older_than: float, keyed_older_
 
 
 def has_index(execute: Execute) -> bool:
-    """Return whether the retention index has been built, by checking for a table that is created after it."""
+    """Return whether the retention index has been built. This checks for a table that is created after the index."""
     [[exists]] = execute("/* dhara:has_prune_cursor */ SELECT to_regclass('dhara_prune_cursor') IS NOT NULL", {})
     return bool(exists)
 
@@ -128,9 +130,9 @@ def prune_batch(execute: Execute, section: Section, *, limit: int, since: float 
 #: The options that are removed when a task is erased. Removing `erase` also takes the task out of the index's "erase"
 #: section.
 _ERASED_OPTIONS = f"{rare_options.ERASE},{rare_options.RESULT_TYPE},{rare_options.REPLACE_KEY}"
-#: Erases the data of tasks. The payload hash is erased because short arguments could be guessed from it, and error
-#: messages because they often quote the arguments. `reason` is not set for a task that returned None, since that result
-#: can still be read.
+#: Erases the data of tasks. This includes the payload hash, from which short arguments could be guessed, and error
+#: messages, which often quote the arguments. `reason` marks the result as erased, unless the task returned None: in
+#: that case the result is still available.
 _ERASE = f"""{LOCK_IF_UNCHANGED.format(verb="erase")},
 erased AS (
     UPDATE dhara_task

@@ -39,10 +39,10 @@ def record_starts(execute: Execute, leases: Sequence[tuple[UUID, int]]) -> set[t
 class Renewal(NamedTuple):
     """The result of a renewal: which leases were renewed, which were refused, and whether the worker's row exists.
 
-    A lease can be in neither set for two reasons. Another transaction may have been locking or changing the row, in
-    which case the lease is renewed next time. The other reason is that the task is already completed. Since the lease
-    number is unchanged, this run must have completed it, either by the COMMIT of an atomic function or by a `settle()`
-    whose response has not arrived yet.
+    A lease that appears in neither set has not been lost. There are two possible causes. Either another transaction had
+    the row locked, and the lease will be renewed next time, or the task has already completed. In the second case, the
+    unchanged lease number shows that this run completed the task, either through the COMMIT of an atomic function or
+    through a `settle()` call whose response has not arrived yet.
     """
 
     renewed: set[tuple[UUID, int]]
@@ -50,7 +50,7 @@ class Renewal(NamedTuple):
     registered: bool
 
 
-#: If another transaction has the worker's row locked, it is skipped: waiting for it could cost the worker its leases.
+#: The worker's row is skipped if another transaction has it locked. The leases could expire while waiting for it.
 _HEARTBEAT = """
     UPDATE dhara_worker SET heartbeat_at = statement_timestamp()
     WHERE id = (SELECT id FROM dhara_worker WHERE id = %(worker)s FOR NO KEY UPDATE SKIP LOCKED)

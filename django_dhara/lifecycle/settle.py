@@ -79,8 +79,8 @@ class SettleResult(NamedTuple):
 
 
 _NEXT_STATE = f"state = CASE held.next WHEN 'PENDING' THEN {WAITING_STATE} ELSE held.next END"
-#: Used instead of `_NEXT_STATE` if an outcome has limit keys or a reason in its `message`. It is separate because older
-#: schemas lack the columns `line` and `reason`.
+#: Used instead of `_NEXT_STATE` if an outcome has limit keys or a reason in its `message`. This variant writes the
+#: columns `line` and `reason`, which older schemas do not have.
 _WITH_NEW_COLUMNS = """state = CASE WHEN held.next <> 'PENDING' THEN held.next
                      WHEN task.line IS NOT NULL OR held.verb = 'hold' THEN 'HELD' ELSE 'PENDING' END,
         line = CASE held.verb WHEN 'hold' THEN coalesce(nullif(held.message, ''), task.line, '') ELSE task.line END,
@@ -98,7 +98,7 @@ _METADATA = f"""CASE WHEN held.is_woken THEN {WITHOUT_FLAG}
 #:
 #: `next` is the new state. The statement decides it while the row is locked, since the task may have been canceled
 #: after the claim. A canceled task is COMPLETED if its run succeeded, and otherwise CANCELED. A task that was
-#: interrupted or returned unstarted keeps its `run_at`, and so its queue position.
+#: interrupted or returned unstarted keeps its `run_at`, which preserves its position in the queue.
 _SETTLE = f"""/* dhara:settle */
 WITH ending AS MATERIALIZED (
     SELECT *, 'RUNNING' AS state FROM unnest(
@@ -239,8 +239,8 @@ def _statement_for_any_outcomes(execute: Execute, endings: Sequence[Ending]) -> 
     return _SETTLE, parameters
 
 
-#: A task with limits cannot be put on hold until the migrations have been applied, so it is retried after this many
-#: seconds.
+#: Until the migrations are applied, a task with limits cannot be put on hold. It is retried after this many seconds
+#: instead.
 UNMIGRATED_SECONDS = 5.0
 
 
@@ -303,9 +303,9 @@ def settle_in_transaction(execute: Execute, worker: UUID, ending: Ending) -> Sta
     return result.state
 
 
-#: Detects runs that this worker has already settled, but for which it never received the database's response. A rescue
-#: inserts a LOST attempt with the run's lease number. So if a task still has that lease number, is not running and has
-#: no such attempt, this worker must have settled it.
+#: Finds runs that this worker has already settled, although it never received the database's response. Only the worker
+#: or a rescue can end a run, and a rescue inserts a LOST attempt with the run's lease number. So if the task is not
+#: running, still has that lease number, and has no LOST attempt for it, this worker must have settled the run.
 _READ_BACK = """/* dhara:read_back */
 SELECT task.id, task.lease, task.state
 FROM dhara_task AS task JOIN unnest(%(id)s::uuid[], %(lease)s::bigint[]) AS own_run(id, lease)

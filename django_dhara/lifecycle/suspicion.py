@@ -1,7 +1,8 @@
 """Rates how likely it is that a task crashes its workers (its suspicion level).
 
-The column `lost` also counts toward `max_lost` and the attempt number, so it cannot be reset to clear a suspect.
-Instead, a run that ends normally stores the current value in the task's metadata, and only later losses count.
+The level is based on the task's lost runs. The `lost` column cannot be reset when a task proves harmless, because it
+also counts toward `max_lost` and the attempt number. Instead, a run that ends normally copies the value of `lost` to
+the task's metadata, and only later losses raise the level.
 """
 
 from __future__ import annotations
@@ -9,8 +10,8 @@ from __future__ import annotations
 from django_dhara.encoding import rare_options
 from django_dhara.encoding.payload import OPTIONS_KEY
 
-#: The suspicion levels. CLEARED means that a run has ended normally since the last lost run. FIRST means one lost
-#: run. REPEATED means several lost runs, or that one more would make the task DEAD.
+#: The suspicion levels. CLEARED means that a run has ended normally since the last lost run. FIRST means one lost run.
+#: REPEATED means that several runs were lost, or that one more lost run would make the task DEAD.
 CLEARED, FIRST, REPEATED = 0, 1, 2
 
 _NAME = "cleared_losses"
@@ -62,7 +63,7 @@ def metadata_after_run_sql(metadata: str) -> str:
         ELSE {metadata} END"""
 
 
-#: SQL for the new metadata of `task` in the rescue statement. It removes the stored count of cleared losses if that
-#: count is out of date, which happens because a revived or copied task counts its lost runs from 0 again.
+#: SQL for the new metadata of `task` in the rescue statement. It removes the saved count of lost runs if that count is
+#: out of date. This happens when a task is revived or copied, because `lost` then restarts at 0.
 METADATA_AFTER_LOSS = f"""CASE WHEN task.lost = 0 AND task.metadata #> {_PATH} IS NOT NULL
                          THEN task.metadata #- {_PATH} ELSE task.metadata END"""

@@ -1,4 +1,4 @@
-"""Makes a released task wait again when one of the tasks that it depends on (its upstreams) is revived."""
+"""Puts a released task back on hold when one of its dependencies (its "upstreams") is revived."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from django_dhara.encoding.payload import OPTIONS_KEY
 IS_HANDLER = f"""coalesce(metadata -> '{OPTIONS_KEY}' ->> 'when' = 'dead', false)"""
 
 #: A task can be released before all its dependencies have completed only if it has `when="ended"` or `when="dead"`. A
-#: failure handler (`when="dead"`) is released even while other dependencies are still running, so it is put back on
-#: hold only if one of them has just been revived.
+#: failure handler (`when="dead"`) is normally released while other dependencies are still running, so an unfinished
+#: dependency is not enough to put it back on hold. One of its dependencies must have just been revived.
 _WAIT_AGAIN = f"""/* dhara:wait_again */
 WITH RECURSIVE unfinished(id, is_revived, is_waiter) AS (
     SELECT *, false FROM unnest(%(id)s::uuid[], %(is_revived)s::bool[])
@@ -34,14 +34,15 @@ WHERE id = ANY (ARRAY(
     WHERE is_waiter))
 RETURNING id
 """
-#: SQL condition: this task was also revived. It relies on `run_at` being set to the time of the reviving statement.
+#: SQL condition: this task was also revived. The check relies on the fact that reviving a task sets its `run_at` to the
+#: time of that statement.
 _WAS_REVIVED_TOO = """coalesce(run_at BETWEEN coalesce(
     %(since)s::timestamptz, (SELECT run_at FROM dhara_task WHERE id = (%(id)s::uuid[])[1])
 ) AND statement_timestamp(), false)"""
 
 
 def wait_again(execute: Execute, revived: Sequence[UUID], unfinished: Sequence[UUID]) -> None:
-    """Put pending tasks back on hold if they were released because some of the given tasks had failed.
+    """Put pending tasks back on hold if they were released because one of the given tasks had failed.
 
     Args:
         revived: tasks that this transaction has revived.

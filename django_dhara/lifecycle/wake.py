@@ -1,7 +1,8 @@
 """Ensures that `run_now()` still has an effect if the task is already due or running.
 
-The task may read the caller's data before the caller has committed, and then snooze for a long time. So a flag is set
-in the task's metadata, which cancels the delay of its next snooze or retry. The flag is removed when it takes effect.
+A task that is due or running may read the caller's data before the caller commits, miss the change, and then snooze for
+a long time. To prevent that, `run_now()` sets a flag in the task's metadata. The flag makes the task's next snooze or
+retry run without delay, and is then removed.
 """
 
 from __future__ import annotations

@@ -43,8 +43,8 @@ class HeldException:
     """Holds the exception of a run until the signal receivers have been called.
 
     The traceback's frames refer to the function's local variables and to the run. The run does not refer back to the
-    exception, so there is no cycle and both are freed as soon as they are unused. Freeing variables can run user code,
-    so the control loop must not call `forget`.
+    exception, which avoids a reference cycle, so both are freed promptly. The control loop must not call `forget`,
+    because freeing the local variables can run user code.
     """
 
     __slots__ = ("__weakref__", "exception")
@@ -70,7 +70,7 @@ class HeldException:
 
 
 def clear_locals(exception: BaseException) -> None:
-    """Clear the local variables in the tracebacks of an exception and its causes. File names and line numbers stay."""
+    """Clear the local variables in the tracebacks of an exception and its causes. Keep file names and line numbers."""
     chain = [exception]
     with suppress(BaseException):  # reading an exception's attributes can run user code
         for error in chain:  # the list grows as causes are found
@@ -175,8 +175,8 @@ def _send_finished_signals(run: Run, outcome: Outcome, state: State, source: Run
     if state is State.COMPLETED:
         send_signal(task_finished, run.backend, task_result=task_result)
     else:
-        # The order matters: an error tracker sees the exception in `task_dead` before Django's `task_finished` receiver
-        # logs it, and so reports it only once.
+        # The order matters. `task_dead` must pass the exception to an error tracker before Django's `task_finished`
+        # receiver logs it, so that the tracker reports the exception only once.
         _send_with_exception(signals.task_dead, run, source, task_result=task_result)
         _send_with_exception(task_finished, run, source, task_result=task_result)
 

@@ -1,14 +1,15 @@
 """Makes a checkpoint commit or roll back with the transactions that are open when the function saves it.
 
 Writing the checkpoint immediately on the function's connection would lock the task's row until the commit, which would
-block lease renewal and `cancel()`. Instead, it is kept among the connection's `on_commit` callbacks, which Django drops
-on rollback, and is written just before the commit.
+block lease renewal and `cancel()`. Instead, the checkpoint is written just before the commit. Until then it is kept
+among the connection's `on_commit` callbacks, so that Django discards it on rollback.
 
 This only works if the transaction is on the queue's database and can update the task. Otherwise the checkpoint is
 stored right after the commit. If the worker dies in between, the next run repeats some work, but never skips any.
 
-A transaction on another database that has not written anything yet has nothing to roll back, so a checkpoint does not
-wait for it. A function may keep such a transaction open for its whole run, to read through a cursor.
+A checkpoint does not wait for a transaction on another database if that transaction has written nothing, since there is
+nothing to roll back. This matters because a function may keep a read-only transaction open for its whole run, to read
+through a cursor.
 """
 
 from __future__ import annotations
@@ -121,7 +122,7 @@ def _connections_in_transaction() -> list[Any]:
 def _has_no_writes(connection: Any) -> bool:
     """Whether the transaction has written nothing so far.
 
-    PostgreSQL assigns a transaction id at the first write. For other databases this cannot be determined.
+    PostgreSQL assigns a transaction id at the first write. Other databases offer no such check.
     """
     if connection.vendor != "postgresql" or connection.run_on_commit or connection.needs_rollback:
         return False
@@ -136,8 +137,8 @@ def _store_on_commit(checkpoint: _Checkpoint, connection: Any) -> None:
     commits.intercept(connection, "commit", _commit)
     commits.intercept(connection, "savepoint_rollback", _savepoint_rollback)
     callback = _Callback(checkpoint, connection, connection.savepoint_state)
-    # A loop may save thousands of checkpoints in one transaction. A checkpoint replaces the previous one unless a
-    # savepoint was created between them.
+    # A loop may save thousands of checkpoints in one transaction, so each new checkpoint replaces the previous one. If
+    # a savepoint was created in between, both are kept, because the transaction could roll back to it.
     last_callback = connection.run_on_commit[-1][1] if connection.run_on_commit else None
     is_only_connection = isinstance(
         last_callback, _Callback
@@ -172,8 +173,8 @@ def _drop_callbacks(connection: Any, since_savepoint: int = 0) -> None:
 def _savepoint_rollback(connection: Any, roll_back: Callable[[str], None], sid: str) -> None:
     """Roll back to a savepoint, and drop the checkpoints that were saved after it.
 
-    Django drops callbacks only for savepoints created by `atomic()`, not by `savepoint()`. It numbers the savepoints of
-    a connection, and each savepoint id ends with that number.
+    Django drops callbacks only for savepoints created by `atomic()`, not by `savepoint()`. Django numbers the
+    savepoints of a connection, and each savepoint id ends with that number.
     """
     roll_back(sid)
     if sid and (number := sid.rpartition("_x")[2]).isdecimal():
@@ -198,7 +199,7 @@ def _commit(connection: Any, commit: Callable[[], None]) -> None:
 
 
 def _has_failed(connection: Any) -> bool:
-    """Return whether a query has failed. PostgreSQL then treats COMMIT as a rollback, and Django does not notice."""
+    """Return whether a query in the transaction has failed. If so, PostgreSQL silently treats COMMIT as a rollback."""
     return _transaction_status(connection) == TransactionStatus.INERROR
 
 
@@ -217,7 +218,8 @@ def _write_before_commit(checkpoint: _Checkpoint, connection: Any) -> bool:
     if not is_queue_database or checkpoint.waits_for != [connection]:
         return False
     with commits.rollback_on_error(connection):
-        # An atomic run can always write the checkpoint, since it has just updated its task.
+        # An atomic run has just updated its task in this transaction, so it is known to be able to write the
+        # checkpoint.
         if not (run.is_atomic or can_write_checkpoint(execute)):
             return False
         if run.lost or not write_checkpoint(execute, run.worker, *run.key, checkpoint.text):

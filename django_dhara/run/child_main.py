@@ -38,7 +38,7 @@ from django_dhara.states import Outcome
 from django_dhara.tasks import registry
 from django_dhara.telemetry import counters
 
-#: An idle child closes its connections after this many seconds, as an idle thread does.
+#: An idle child process closes its database connections after this many seconds, just like an idle thread.
 IDLE_SECONDS = 60.0
 #: How long an idle child is given to exit normally after its parent has exited.
 EXIT_GRACE_SECONDS = 1.0
@@ -48,7 +48,7 @@ _PR_SET_PDEATHSIG = 1
 
 
 def _process_state() -> tuple[str, str]:
-    """Return the locale and the working directory, which a function could change for later runs in this process."""
+    """Return the locale and the working directory. If a function changed them, later runs would be affected."""
     try:
         return locale.setlocale(locale.LC_ALL), str(Path.cwd())
     except OSError:  # the directory was deleted
@@ -123,7 +123,8 @@ class Child:
     def _reset_signal_handlers(self) -> None:
         """Reset the signal handlers and timers.
 
-        Functions run on the child's main thread, so they can change these and may not restore them.
+        Task functions run on the child's main thread, so they can change signal handlers and timers, and might not
+        restore them.
         """
         for timer in (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF):
             signal.setitimer(timer, 0)
@@ -133,7 +134,8 @@ class Child:
     def _restore_process_state(self) -> None:
         """Restore the locale and the working directory if the run has changed them.
 
-        This is not possible for functions that run on threads, because other functions are running at the same time.
+        This is only possible in a child process. On threads, it would affect other functions that are running at the
+        same time.
         """
         if _process_state() != self._process_state:
             locale_name, directory = self._process_state
@@ -272,7 +274,7 @@ class Child:
 
     def _cancel_coroutine(self) -> None:
         coroutine = self._coroutine
-        if coroutine is not None:  # otherwise the coroutine checks `run.canceled` when it starts
+        if coroutine is not None:  # if the coroutine has not started yet, it will check `run.canceled` itself
             with suppress(RuntimeError):  # the event loop has just been closed
                 coroutine.get_loop().call_soon_threadsafe(coroutine.cancel)
 

@@ -136,7 +136,7 @@ class ChildProcess:
         return None
 
     def perform(self, run: Run) -> Outcome:
-        """Run the function in the child process and return its outcome, even if that process crashes."""
+        """Run the function in the child process and return its outcome. A crash of the child also yields an outcome."""
         with self._lock:
             self._run = run
         self.tasks += 1
@@ -216,8 +216,8 @@ class ChildProcess:
     def _dead_child_outcome(self, run: Run) -> Outcome:
         """Return the outcome of a run whose child process has died.
 
-        If the function's own transaction had already settled the task, the worker detects that when it settles this
-        outcome.
+        An atomic function may have settled its task before the child died. The worker detects that case when it tries
+        to write this outcome.
         """
         code = self.end(EXIT_WAIT_SECONDS)
         if run.canceled or run.abandoned or run.lost:
@@ -229,8 +229,8 @@ class ChildProcess:
     def request_stack(self, run: Run, tell: stacks.AnswerCallback) -> bool:
         """Request the child's stack if it is executing `run`, and return whether it is.
 
-        `tell` is the callback that receives the stack. This method is safe to call from any thread, because the request
-        is sent by the thread that serves the child.
+        The stack is passed to the `tell` callback. This method is safe to call from any thread, because the request is
+        sent by the thread that serves the child.
         """
         with self._lock:
             is_executing = self._run is run

@@ -1,7 +1,7 @@
 """Lets a run execute code just before a Django connection commits. Django's own hook runs only after the commit.
 
-The methods are patched on the connection object, and are never restored. The replacements keep no state of their own,
-so they do nothing in later runs that do not need them.
+The methods are patched on the connection object, and are never restored. This is harmless: the replacements are
+stateless, and have no effect on runs that do not need them.
 """
 
 from __future__ import annotations

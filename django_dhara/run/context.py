@@ -83,7 +83,7 @@ class Context(TaskContext):
 
     @property
     def lease_at_risk(self) -> bool:
-        """True if the worker cannot reach the database. If this continues, another worker will also start this task."""
+        """True if the worker cannot reach the database. In a long outage, another worker may start this task too."""
         return self._run.at_risk
 
     @property
@@ -93,15 +93,18 @@ class Context(TaskContext):
 
     @property
     def slot(self) -> datetime | None:
-        """The scheduled time of this task, such as 3:00, even if it runs later. None if no schedule started it."""
+        """The time at which this task was scheduled to run, such as 3:00, even if it actually runs later.
+
+        None if the task was not enqueued by a schedule.
+        """
         task_slot = self._slot()
         return task_slot and to_django_datetime(task_slot.slot, self._run.options.database)
 
     @property
     def previous_slot(self) -> datetime | None:
-        """The scheduled time of the schedule's previous task, or None if this is its first task.
+        """The scheduled time of the schedule's previous task, or None if this is the schedule's first task.
 
-        A report that covers the time from `previous_slot` to `slot` leaves no gaps.
+        For example, reports that each cover the period from `previous_slot` to `slot` leave no gaps between them.
         """
         task_slot = self._slot()
         return task_slot and to_django_datetime(task_slot.previous, self._run.options.database)
@@ -162,9 +165,10 @@ class Context(TaskContext):
 
     @blocking("aadd")
     def add(self, calls: Call | Iterable[Call]) -> Sequence[results.TaskResult]:
-        """Enqueue calls as subtasks ("parts"). Anything that waits for this task, now or later, also waits for them.
+        """Enqueue calls as subtasks ("parts"). Anything that waits on this task will also wait on the subtasks.
 
-        A retry adds them again, unless the task is atomic or they have idempotency keys.
+        This includes tasks that start waiting later. If this task is retried, the subtasks are added again, unless the
+        task is atomic or the subtasks have idempotency keys.
 
         Raises:
             LeaseLost, TaskCanceled: this run should stop. Nothing was added.
@@ -190,11 +194,11 @@ class Context(TaskContext):
 
     @blocking("athrottle")
     def throttle(self, seconds: float | timedelta | str) -> None:
-        """Stop tasks with the same limit key from starting for `seconds`, in all workers; for example after a 429.
+        """Pause the start of tasks that share this task's limit key, for example after an HTTP 429 response.
 
-        This applies to the task's rate limits or, if it has none, to its other limits. If any of those limits use
-        `per`, only the ones with `per` are throttled. The current run continues; raise `Snooze` to run the task again
-        later.
+        No worker starts such a task for `seconds`. The pause applies to the task's rate limits or, if it has none,
+        to its other limits. If any of those limits use `per`, only the ones with `per` are throttled. The current run
+        continues; raise `Snooze` to run the task again later.
 
         Args:
             seconds: a number, a timedelta, or the value of a Retry-After header, which may be a date.

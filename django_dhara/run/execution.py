@@ -114,9 +114,10 @@ def decode(run: Run) -> Outcome | None:
 def admit(run: Run) -> Outcome | None:
     """Check that the task may start. Return None if it may, or otherwise the outcome of the run.
 
-    An expired task is canceled. A task returns to the queue if its function is paused, or if it was claimed without
-    applying its function's limits. In that case the missing limit keys are stored in its `line` column. Tasks lack
-    these keys if they were enqueued before the limit was added, or were created by a schedule or by `@on(task)`.
+    An expired task is canceled. A task is returned to the queue if its function is paused, or if its function has
+    limits that the claim did not apply. In the latter case, the missing limit keys are stored in the task's `line`
+    column. A task has no limit keys if it was enqueued before the limit was added, or was created by a schedule or by
+    `@on(task)`.
     """
     claim, task = run.claim, run.task
     if claim.is_expired:
@@ -173,8 +174,8 @@ def _execute_plain(run: Run) -> Outcome:
 def _execute_atomic(run: Run) -> Outcome:
     """Run the function and settle its task in one transaction: both commit, or neither does.
 
-    Only an `on_commit` callback proves the commit: an `atomic()` block can end without an exception although nothing
-    was committed.
+    The commit is confirmed with an `on_commit` callback, because an `atomic()` block can exit without an exception even
+    though nothing was committed.
     """
     alias = run.options.database
     with transaction.atomic(using=alias):
@@ -246,7 +247,8 @@ def _read_results(run: Run) -> None:
 def _restore_arguments(run: Run) -> None:
     """Restore the arguments to their original types, and load model instances.
 
-    This runs inside the hooks, since a hook may select a tenant's schema, and inside an atomic task's transaction.
+    This runs inside the task's hooks, because a hook may select a tenant's schema. For an atomic task, it also runs
+    inside the task's transaction.
     """
     if run.typed_inputs:
         run.args, run.kwargs = inputs.filled([run.args, run.kwargs], run.typed_inputs, "values")
@@ -267,8 +269,8 @@ def begin(run: Run) -> Callable[[], Any]:
     return partial(_call, task.func, leading_args + run.args, run.kwargs)
 
 
-#: After a fork, an item is appended to this list in the child process. Comparing its length detects a fork without the
-#: two system calls per run that comparing process ids would need.
+#: Used to detect forks: after a fork, the child process appends an item to this list. Checking the list's length is
+#: cheaper than comparing process ids, which would take two system calls per run.
 _forks: list[None] = []
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=lambda: _forks.append(None))
@@ -277,8 +279,8 @@ if hasattr(os, "register_at_fork"):
 def _call(function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any]) -> Any:
     """Call the function.
 
-    If the function forks and the forked process also returns from it, that process exits here, because the run and the
-    sockets belong to the parent.
+    If the function forks and the forked process returns from the function too, that process exits here. It must not
+    continue, because the run and the sockets belong to the parent.
     """
     forks = len(_forks)
     try:
@@ -289,7 +291,7 @@ def _call(function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any])
 
 
 def _send_task_started(run: Run) -> None:
-    """Send `task_started`. Call this outside an atomic run's transaction, which a failing receiver could abort."""
+    """Send `task_started`. Call this outside an atomic run's transaction, so that a failing receiver can't abort it."""
     current_task.set(run.claim.id)
     current_run.set(run)
     try:

@@ -28,8 +28,8 @@ from django_dhara.telemetry import log_lines
 IDLE_SECONDS = 60.0
 #: The event loop counts as blocked (by a function that does not await) if it has not run for this many seconds.
 BLOCKED_SECONDS = 1.0
-#: While functions are very short, only `BRIEF_THREADS` threads run them. Another thread is added if no run has started
-#: for `MAX_WAIT_SECONDS`.
+#: When functions are very short, only `BRIEF_THREADS` threads are used to run them. Another thread is woken if no run
+#: has started for `MAX_WAIT_SECONDS`.
 BRIEF_THREADS, MAX_WAIT_SECONDS = 2, 0.002
 
 DoneCallback = Callable[[Run], None]
@@ -112,7 +112,7 @@ class Executor:
 
 
 def _has_outcome(run: Run) -> bool:
-    """Whether the run has ended. Check this after reading a stack, because the thread may have moved to another run."""
+    """Whether the run has ended. If so, a stack that was just read from its thread may belong to another run."""
     return run.outcome is not None
 
 

@@ -29,8 +29,8 @@ from django_dhara.compat import task_backends
 from django_dhara.run import commits, overdue, soft_timeout
 from django_dhara.telemetry import log_lines
 
-#: Matches statements whose effect on the session may outlast the transaction. DO and CALL are included because they can
-#: run anything; `SET LOCAL` is not. The SQL may contain several statements, each preceded by comments.
+#: Matches statements whose effect on the session may outlast the transaction. DO and CALL match, because they can run
+#: anything. `SET LOCAL` does not match. The SQL may contain several statements, each preceded by comments.
 _ALTERS_SESSION = re.compile(
     r"(?:^|;)(?:\s|--[^\n]*\n|/\*.*?\*/)*"
     r"(?:set\s+(?!local\b)|reset\b|discard\b|listen\b|prepare\b|load\b|do\b|call\b|declare\b"
@@ -81,14 +81,14 @@ def _inspect_query(execute: Callable[..., Any], sql: Any, params: Any, many: boo
 
 
 def make_thread_context(inherited: Context) -> Context:
-    """Return the context that this thread copies for each run. Like a web thread, it has its own cache connections.
+    """Return the context that this thread copies for each run. The context holds the thread's own cache connections.
 
-    Django stores cache connections in the context. Without this, all threads would share the main thread's connections
-    or, with newer versions of asgiref, each run would open new ones.
+    Django stores cache connections in the context. Without a context per thread, all threads would share the main
+    thread's connections or, with newer versions of asgiref, each run would open new ones.
     """
     context = inherited.copy()
     for alias in caches:
-        with suppress(Exception):  # the error is raised again when a task uses this cache
+        with suppress(Exception):  # ignore the error here; it is raised again when a task uses this cache
             context.run(caches.__setitem__, alias, context.run(caches.create_connection, alias))
     with suppress(Exception):
         context.run(task_backends.all)
@@ -144,8 +144,10 @@ def close_all() -> None:
 
 @contextmanager
 def _discard_on_error(connection: BaseDatabaseWrapper) -> Iterator[None]:
-    """If the block raises an error, log it and discard the connection. A task can break a connection so badly that
-    closing it fails."""
+    """Log any error raised in the block, and discard the connection.
+
+    A task can break a connection so badly that even closing it fails.
+    """
     try:
         yield
     except Exception:  # depending on the driver and on what the task did, closing can raise any exception

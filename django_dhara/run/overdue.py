@@ -1,7 +1,7 @@
 """Stops a thread that has exceeded its timeout from writing to the database while the task's next attempt runs.
 
-Python cannot stop a thread. So the thread's next query or commit through Django raises `TaskTimeout`. That happens only
-once, so that the transaction rolls back and the function can still clean up.
+Python cannot stop a thread. Instead, the thread's next query or commit through Django raises `TaskTimeout`, which rolls
+back its transaction. The exception is raised only once, so that the function can still run cleanup queries.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 def supersede_if_retried(run: Run, outcome: Outcome) -> None:
     """Mark a timed-out run as superseded if another attempt will follow. Call this before settling the outcome.
 
-    The last attempt is allowed to finish its work.
+    If this was the last attempt, the run is not marked, and is allowed to finish its work.
     """
     has_attempts = run.claim.failures + 1 < run.claim.max_attempts
     run.is_superseded = run.lost or (isinstance(outcome, TimedOut) and has_attempts and not run.canceled)

@@ -30,7 +30,8 @@ from django_dhara.states import Outcome
 
 #: How often a thread checks whether its idle child is alive.
 IDLE_TICK_SECONDS = 1.0
-#: A child that is still not ready after this many seconds is logged, and is not counted in the worker's capacity.
+#: If a child process is not ready after this many seconds, the delay is logged and the child stops counting toward the
+#: worker's capacity.
 LATE_SECONDS = 5.0
 #: The worker stops after this many consecutive failures to start a child. The pause between attempts grows with each
 #: failure.
@@ -70,8 +71,8 @@ class ProcessExecutor(PlainExecutor):
         super().__init__(size, done, pass_on, fail)
         self._on_ready = ring
         self._max_tasks = max_tasks
-        #: The working directory for new children. It is saved here because a coroutine may change the worker's
-        #: directory.
+        #: The working directory for new child processes. It is saved at startup, because an async task function may
+        #: later change the worker's directory.
         self._working_directory: str | None = None
         with suppress(OSError):  # the directory was deleted
             self._working_directory = str(Path.cwd())
@@ -92,7 +93,7 @@ class ProcessExecutor(PlainExecutor):
 
     @property
     def slots(self) -> int:
-        """The number of child processes, including any that are being replaced, unless the replacement is overdue."""
+        """The number of child processes. A child that is being replaced counts too, unless that is taking too long."""
         cutoff = monotonic() - LATE_SECONDS
         return max(self.size - sum(started_at < cutoff for started_at in list(self._starting_since.values())), 0)
 

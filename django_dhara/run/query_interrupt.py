@@ -13,7 +13,8 @@ _DATABASE_PACKAGES = ("psycopg.", "django.db.backends.", "django.db.transaction.
 class QueryInterrupted(CancelledError, KeyboardInterrupt):
     """A CancelledError raised during a query.
 
-    It is also a KeyboardInterrupt, the only exception for which psycopg cancels the query and reads the response.
+    It also subclasses KeyboardInterrupt, because only that exception makes psycopg cancel the query cleanly and read
+    the server's response.
     """
 
 

@@ -19,7 +19,7 @@ class SignalThread:
     Receivers and log handlers belong to the project and may be slow, so they must not run on the control loop.
     """
 
-    #: The worker stops claiming tasks while more calls than this are waiting, so that the receivers can catch up.
+    #: If more than this many calls are queued, the worker stops claiming tasks until the receivers catch up.
     FULL = 10_000
 
     def __init__(self, fail: FailCallback) -> None:

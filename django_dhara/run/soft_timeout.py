@@ -26,8 +26,9 @@ from django_dhara.run import stacks
 
 #: How often, in seconds, the watcher thread checks for expired soft timeouts while any are active.
 CHECK_SECONDS = 0.02
-#: Raising inside these packages could break a connection that the function needs to save its work, and `logging` would
-#: swallow the exception. So it is delayed until the function leaves these packages, or `raise_if_due` is called.
+#: `SoftTimeout` is not raised inside these packages. It could break a connection that the function needs to save its
+#: work, and `logging` would swallow it. The exception is delayed until the function leaves these packages or
+#: `raise_if_due` is called.
 _UNINTERRUPTIBLE = (
     "psycopg",
     "psycopg_binary",
@@ -44,8 +45,8 @@ _UNINTERRUPTIBLE = (
 #: `on_commit` callbacks.
 _CALLBACKS = {"on_commit", "run_and_clear_commit_hooks", "send_robust"}
 
-#: Each thread's deadline, as a monotonic time. To ensure that `SoftTimeout` is raised only once, only the code that
-#: removes an entry may raise it.
+#: Each thread's deadline, as a monotonic time. To ensure that `SoftTimeout` is raised only once, the exception may only
+#: be raised by the code that removes the thread's entry.
 _alarms: dict[int, float] = {}
 _lock = threading.Lock()
 _watcher: threading.Thread | None = None
@@ -61,7 +62,7 @@ def call(seconds: float, function: Callable[[], Any]) -> Any:
             _set_alarm(seconds)
             return function()
         finally:
-            # Any SoftTimeout that the watcher thread has scheduled is raised by this point, so it cannot hit the next
+            # If the watcher thread has scheduled a SoftTimeout, it has been raised by now and cannot affect the next
             # run.
             with _lock:
                 _alarms.pop(threading.get_ident(), None)
@@ -73,8 +74,8 @@ def call(seconds: float, function: Callable[[], Any]) -> Any:
 def raise_if_due() -> None:
     """Raise SoftTimeout if this thread's deadline has passed.
 
-    Call this before entering code that must not be interrupted (see `_UNINTERRUPTIBLE`). The watcher may never find a
-    safe moment in a function that spends nearly all of its time in such code.
+    Call this before entering code that must not be interrupted (see `_UNINTERRUPTIBLE`). If a function spends nearly
+    all of its time in such code, the watcher thread may never get a chance to interrupt it.
     """
     if not (_alarms and _is_due(thread := threading.get_ident())):
         return
@@ -92,8 +93,9 @@ def would_be_swallowed() -> bool:
 def _patch_cursors() -> None:
     """Patch psycopg's cursors to call `raise_if_due`. This happens the first time the process uses a soft timeout.
 
-    Connections that a function opens itself have no execute wrappers. The watcher cannot interrupt them either: a
-    thread that runs queries back to back releases the GIL only while it is inside psycopg.
+    The patch is needed for connections that a task function opens itself, because they bypass Django's execute
+    wrappers. The watcher thread cannot interrupt such a function either: a thread that runs queries back to back
+    releases the GIL only while it is inside psycopg.
     """
     for cursor, name in ((Cursor, "execute"), (Cursor, "executemany"), (ServerCursor, "execute")):
         setattr(cursor, name, _with_deadline_check(getattr(cursor, name)))
@@ -206,7 +208,7 @@ class _TimedCoroutine:
         self._has_expired = self._task.cancel()
 
     def throw(self, error: BaseException) -> Any:
-        # A TaskGroup that is waiting for its tasks stops them only if it gets a real CancelledError.
+        # A TaskGroup only cancels its subtasks if it receives a real CancelledError.
         modules = {frame.f_globals.get("__name__") for frame, _ in stacks.coroutine_frames(self._coroutine)}
         if (
             isinstance(error, asyncio.CancelledError)

@@ -1,4 +1,4 @@
-"""`Run`: everything that a worker knows about one run of a task."""
+"""Defines `Run`, which holds a worker's in-memory state for one run of a task."""
 
 from __future__ import annotations
 
@@ -65,11 +65,11 @@ class Run:
     task: DjangoTask | None = None
     args: list[Any] = field(default_factory=list)
     kwargs: dict[str, Any] = field(default_factory=dict)
-    #: The type information needed to restore `args` and `kwargs` from JSON. It is None once they are restored, and for
-    #: most tasks.
+    #: The type information needed to restore `args` and `kwargs` from JSON. Most tasks have none. It is reset to None
+    #: after the arguments are restored.
     types: payload.Types | None = None
-    #: The results of other tasks that are passed as arguments, if any of them has type information. They are inserted
-    #: when the arguments are restored.
+    #: The results of other tasks that are passed as arguments. Only set if a result has type information, in which case
+    #: the results are inserted when the arguments are restored.
     typed_inputs: dict[str, Any] | None = None
     #: For `@on(task)`: the id and result of the task that triggered this one.
     follows: str | None = None
@@ -83,14 +83,14 @@ class Run:
     exception: BaseException | None = None
     #: The task's new state, if the function's own transaction has settled it (`atomic=True`).
     settled: State | None = None
-    #: When to try again to write this run's outcome, if the database has rejected even a minimal version of it.
+    #: When to retry writing this run's outcome. Set if the database rejected even a minimal version of the outcome.
     refused_until: float = 0.0
     #: True if the database rejected the outcome because of its data, rather than because of a missing table. The worker
     #: then stops renewing the lease.
     is_hopeless: bool = False
     #: True if the function should stop, because the task was canceled or the run has lost its lease.
     canceled: bool = False
-    #: True if the database is unreachable, so that the lease may expire although this worker is alive.
+    #: True if the database is unreachable, which means that the lease may expire even though this worker is alive.
     at_risk: bool = False
     #: True if the control loop has already decided the outcome (timeout or shutdown). The function's result is ignored.
     abandoned: bool = False
@@ -108,7 +108,8 @@ class Run:
     unknown: bool = False
     #: For a function in a child process: its stack trace, captured shortly before its timeout.
     seen: str = ""
-    #: The checkpoint that the run started from, and the last value passed to `save_checkpoint()`, even if not stored.
+    #: The checkpoint that the run started from, and the last value passed to `save_checkpoint()`. The latter may not
+    #: have been stored yet.
     resumed_at: str | None = None
     last_saved: str | None = None
     #: The last value passed to `progress()`, as JSON text.

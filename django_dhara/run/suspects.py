@@ -1,7 +1,9 @@
-"""Runs suspects in a child process. A suspect is a task that was running when a worker died, and may be the cause.
+"""Runs suspects in a child process.
 
-In a child, a function that kills its process fails only its own run. The child runs both synchronous functions and
-coroutines. It is started for the first suspect, and exits after it has been idle for a while.
+A suspect is a task that was running when a worker died, and so may have caused the crash.
+
+If the function crashes the child process, only that run fails, and the worker survives. The child runs both synchronous
+functions and coroutines. It is started for the first suspect, and exits after it has been idle for a while.
 """
 
 from __future__ import annotations
@@ -20,8 +22,8 @@ from django_dhara.telemetry import log_lines
 IDLE_SECONDS = 60.0
 #: The worker gives up on a child that is not ready after this many seconds.
 MAX_WAIT_SECONDS = 20.0
-#: If a child process fails to start, suspects (tasks that may have crashed a worker) run alongside other functions for
-#: this many seconds.
+#: After a child process fails to start, suspects (tasks that may have crashed a worker) run without isolation for this
+#: many seconds.
 FALLBACK_SECONDS = 60.0
 
 
@@ -41,7 +43,7 @@ class SuspectProcess:
         self._done, self._wake_loop, self._fail, self._max_tasks = done, ring, fail, max_tasks
         #: The executor that owns the child, or None if there is no child.
         self.ground: ProcessExecutor | None = None
-        #: When a task last ran here.
+        #: When this executor last ran a task.
         self._last_used = 0.0
         self._fallback_until = 0.0
         self._failure_reason = ""
@@ -52,7 +54,7 @@ class SuspectProcess:
         return [] if self.ground is None else self.ground.children
 
     def open(self) -> bool:
-        """Start a child process if there is none. Return False if the task must run alongside other functions."""
+        """Start a child process if there is none. Return False if the task has to run without isolation instead."""
         self._last_used = monotonic()
         if self.ground is None and self._last_used >= self._fallback_until:
             try:

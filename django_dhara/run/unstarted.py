@@ -1,4 +1,4 @@
-"""Detects a call that returned without running the function's body, so that the task is not marked as completed."""
+"""Detects when calling a task function did not run its body. Such a task must not be marked as completed."""
 
 from __future__ import annotations
 

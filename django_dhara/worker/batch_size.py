@@ -1,7 +1,7 @@
 """Adjusts the number of rows per statement, so that batches shrink when the server is slow.
 
-A statement that times out changes nothing. If the same statement were retried, it would keep timing out until the
-leases that it is meant to renew had expired.
+A statement that times out has no effect. Retrying it with the same number of rows would keep timing out, and meanwhile
+the worker's leases would expire.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class BatchSize:
         self.size = self._max_size = most
 
     def for_each_batch(self, rows: Sequence[T], say: Callable[[Sequence[T]], None]) -> None:
-        """Pass each batch of rows to the callback `say`. The callback is called at least once, even if there are no
+        """Split the rows into batches and call the callback `say` with each. It is called once even if there are no
         rows.
 
         Raises:
@@ -47,8 +47,8 @@ class BatchSize:
     def failed(self, size: int) -> None:
         """Record that a statement with `size` rows timed out. The next batch is a quarter of that size.
 
-        The size drops quickly because each timeout uses up almost a third of a lease, which leaves time for only a few
-        attempts.
+        The size drops quickly because each timeout takes almost a third of a lease period, so only a few attempts fit
+        in before the leases expire.
         """
         self.size = max(size // 4, self.MIN_SIZE)
 

@@ -26,8 +26,10 @@ MAX_LISTED_TASKS = 5
 
 
 class Burst:
-    """Decides whether a `--burst` worker has run out of tasks. An empty claim is not enough to show that, because
-    claims skip tasks that other transactions have locked.
+    """Decides whether a `--burst` worker has run out of tasks.
+
+    An empty claim does not prove that the queue is empty, because claims skip tasks that other transactions have
+    locked.
 
     Args:
         wanted: the queues that the worker serves.
@@ -49,8 +51,10 @@ class Burst:
         self._deadline = inf
 
     def has_skipped_tasks(self, execute: Execute) -> bool:
-        """Return whether the last claim skipped a due task. This is only checked when the worker is idle and the last
-        claim found nothing."""
+        """Return whether the last claim skipped a due task.
+
+        This is only checked when the worker is idle and the last claim found nothing.
+        """
         demand = self._claimed.demand(None)
         if self._claimed.is_busy or self._claimed.endings:
             self._deadline = inf

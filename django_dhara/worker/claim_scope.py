@@ -1,11 +1,13 @@
 """Decides where a worker's next claim starts to scan: usually at a saved position, sometimes at the beginning.
 
 While a transaction holds an old snapshot (a dump, a report, a forgotten session), PostgreSQL cannot remove the index
-entries of claimed tasks. A claim that began at the head of the index would scan all of them again. So a claim begins at
-a saved position in each part of the index. A task can appear before that position, because its transaction was slow to
-commit or it was requeued. The next full scan finds such tasks. A saved position always points to a `run_at` that is at
-least `lifecycle.claim.LATE_SECONDS` old. The pause between full scans is proportional to their cost: usually a few
-milliseconds, and a second once dead entries make a scan take a hundred milliseconds.
+entries of claimed tasks. A claim that started at the beginning of the index would have to scan all of these dead
+entries. To avoid that, a claim starts at a saved position in each part of the index. A saved position always points to
+a `run_at` that is at least `lifecycle.claim.LATE_SECONDS` old.
+
+A task can still appear before the saved position, if its transaction was slow to commit or it was requeued. The next
+full scan finds such tasks. The pause between full scans is proportional to their cost. It is usually a few
+milliseconds, and grows to a second when dead entries make a scan take a hundred milliseconds.
 
 When the worker has no capacity for one kind of function (plain or async), a claim excludes those functions and has to
 scan past all of their waiting tasks. If it finds nothing, the next such claim is also delayed in proportion to its
@@ -46,9 +48,9 @@ class ClaimScope:
         self.full_scan_at = self.exclusions_paused_until = 0.0
         #: Whether the last claim was a full scan.
         self._was_full_scan = False
-        #: When to check again for each kind of task (see `Demand`) that a claim did not find. After a
-        #: partial scan, that is the time of the next full scan. After a full scan it is infinity, and the worker waits
-        #: for a wake-up or a poll.
+        #: When to check again for each kind of task (see `Demand`) that a claim did not find. After a partial scan,
+        #: this is the time of the next full scan. After a full scan it is infinity, so the worker waits for a
+        #: notification or the next poll.
         self._empty_until: dict[str, float] = {}
         #: The kinds of tasks that the last claim requested, if it was a full scan and found nothing.
         self.exhausted_kinds: frozenset[str] = frozenset()
@@ -84,7 +86,7 @@ class ClaimScope:
                 self.exclusions_paused_until = paused_until
 
     def must_wait(self, demand: Demand) -> bool:
-        """Return whether a claim must be delayed because it excludes functions and the last such claim was empty."""
+        """Return whether to delay a claim that excludes functions, because the previous one found nothing."""
         return bool(demand.left_out) and monotonic() < self.exclusions_paused_until
 
     def may_find_tasks(self, demand: Demand) -> bool:

@@ -1,8 +1,8 @@
 """Decides when a worker claims tasks, and divides its capacity between pending tasks and tasks held by limits.
 
-As long as claims find tasks, the next claim follows immediately. The worker only polls when the queue is empty. The
-task with the higher priority goes first, whether it is pending or held. At equal priority, pending and held tasks
-alternate.
+As long as claims find tasks, the next claim follows immediately. The worker waits for the poll interval only when the
+queue is empty. Higher-priority tasks are claimed first, whether they are pending or held. At equal priority, pending
+and held tasks alternate.
 
 If a worker has emptied the queue and is then notified of a single task, it claims that task by id, which is faster.
 Other tasks may have become ready without a notification, so the worker only takes this shortcut if a slot stays free
@@ -39,8 +39,8 @@ if TYPE_CHECKING:
 
 #: How long to pause after a claim fails with an unexpected error.
 ERROR_PAUSE_SECONDS = 1.0
-#: Commands are fetched along with claims. A busy worker that receives no notifications therefore claims at least this
-#: often, so that a cancel command reaches a running function within a second.
+#: The longest time that a busy worker goes without a claim if it receives no notifications. Commands are fetched as
+#: part of a claim, so this ensures that a cancel command reaches a running function within a second.
 COMMAND_SECONDS = 0.8
 #: If a claim after a wake-up returns fewer tasks than requested, the next claim waits this long. Claiming again
 #: immediately would delay the start of the functions.
@@ -71,7 +71,8 @@ class ClaimCoordinator:
         self.tasks_left: int | None = None
         self.is_draining = False
         #: `has_settled` is set when a run is settled. `may_have_unconfirmed_claims` is set when a claim of held tasks
-        #: fails, because it may still have assigned tasks to this worker. The code that acts on a flag resets it.
+        #: fails, since the failed statement may still have assigned tasks to this worker. Each flag is reset by the
+        #: code that handles it.
         self.has_settled = self.may_have_unconfirmed_claims = False
         #: A wake-up triggers several claims in quick succession. This counts how many of them are left.
         self.rechecks_left = 0
@@ -82,11 +83,11 @@ class ClaimCoordinator:
         #: The list is cleared when a claim reports that no task is waiting for a dependency.
         self.ended: list[UUID] = []
         self._claim_at = self._paused_until = self._held_paused_until = self._check_tables_at = 0.0
-        #: Whether the most recently claimed tasks were pending rather than held, and whether the last search for held
-        #: tasks was slow and found nothing.
+        #: Two flags: whether the most recently claimed tasks were pending rather than held, and whether the last search
+        #: for held tasks was slow and found nothing.
         self._last_claimed_pending = self._was_slow_and_empty = False
-        #: Notifications are throttled. Until this time, the process that sent the last one may enqueue more tasks
-        #: without sending another.
+        #: The end of the current throttling period for notifications. Until then, the process that sent the last
+        #: notification may enqueue more tasks without sending another.
         self._quiet_period_ends = 0.0
         #: True if a claim after `_quiet_period_ends` found the queue empty, and the worker has not been woken since.
         self._has_caught_up = False
@@ -127,8 +128,8 @@ class ClaimCoordinator:
     def claim(self, session: Session) -> None:
         """If a claim is due, claim as many tasks as the worker has capacity for."""
         only_task = self._read_notifications(session)
-        # A crash can undo a claim that is not durable. Behind a connection pooler the worker might not notice the crash
-        # and would not repeat the claim, so claims through a pooler are always durable.
+        # A database crash can undo a claim that is not durable. Behind a connection pooler, the worker might not notice
+        # the crash, and so would not restore the claim. Claims through a pooler are therefore always durable.
         self._safe_claimer.is_durable = self._options.durable_claims or session.is_pooled or not self.notes
         priority = None
         if monotonic() >= self._next_held_claim_at():
@@ -146,7 +147,7 @@ class ClaimCoordinator:
 
     @contextmanager
     def _pause_on_error(self, pause: Callable[[float], None]) -> Iterator[None]:
-        """Pause after an error. Pending and held claims pause separately, so that errors in one don't block both."""
+        """Pause claiming after an error. Pending and held tasks are paused separately, so one can't block the other."""
         try:
             yield
         except Exception as error:
@@ -221,8 +222,11 @@ class ClaimCoordinator:
         self._commands.execute_commands(execute, result.orders)
 
     def _lowest_priority(self, held_priority: int | None) -> int:
-        """Return the lowest priority at which to claim pending tasks. Held tasks take precedence over pending tasks
-        below this priority, unless the last search for held tasks was slow and found every limit full."""
+        """Return the lowest priority at which to claim pending tasks.
+
+        Held tasks take precedence over pending tasks below this priority, unless the last search for held tasks was
+        slow and found that every limit had been reached.
+        """
         if held_priority is None or self._was_slow_and_empty:
             return MIN_PRIORITY
         return held_priority + 1 if self._last_claimed_pending else held_priority
@@ -243,7 +247,8 @@ class ClaimCoordinator:
 
     def _pause_held_claims(self, seconds: float) -> None:
         self._held_paused_until, self.may_have_unconfirmed_claims = monotonic() + seconds, True
-        self.limit_claimer.wake()  # rescan, because the failed claim dropped its tasks from the candidates
+        # Scan again, because the failed claim removed its tasks from the list of candidates.
+        self.limit_claimer.wake()
 
     def _next_held_claim_at(self) -> float:
         if not (self.limit_claimer.is_needed and self.notes and (demand := self._runs.demand(self._claim_limit)).limit):

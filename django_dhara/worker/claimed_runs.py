@@ -149,8 +149,8 @@ class ClaimedRuns:
     def is_urgent(self) -> bool:
         """Whether the control loop should process ended runs now, rather than when it next writes outcomes.
 
-        This is the case if no write is scheduled, or if there is capacity for another claim. Waking the loop for every
-        run would make the loop and the executor threads wait for each other after each task.
+        This is true if no write is scheduled, or if there is capacity for another claim. If every ended run woke the
+        loop, the loop and the executor threads would have to wait for each other after each task.
         """
         ended_count = len(self._ended_runs)
         threshold = self._prefetch.refill_threshold
@@ -294,7 +294,7 @@ class ClaimedRuns:
         self._lease_backup.drop(run)
 
     def pop_exception(self, run: Run) -> announcements.HeldException | None:
-        """Remove and return the run's exception. The caller must schedule its `forget()` on the signal thread."""
+        """Remove and return the run's exception. The caller must then have the signal thread call `forget()` on it."""
         return self._exceptions.pop(run, None)
 
     def lose(self, run: Run) -> None:

@@ -21,7 +21,7 @@ from django_dhara.models import Command
 from django_dhara.run import stacks
 from django_dhara.worker.claimed_runs import ClaimedRuns
 
-#: If collecting a stack takes longer than this, the worker responds with the error "silent" instead.
+#: If collecting a stack trace takes longer than this, the worker responds with the error code "silent" instead.
 STACK_TIMEOUT_SECONDS = 1.5
 
 _WRITE_RESPONSES = """/* dhara:answer */
@@ -77,7 +77,7 @@ class Commands:
             self._responses[id_] = json.dumps(stacks.SILENT)
 
     def _handle(self, command: WorkerCommand) -> None:
-        """Execute one command. Its row can contain anything, and a malformed command must not stop the worker."""
+        """Execute one command. The row may hold arbitrary data, so a malformed command must not crash the worker."""
         try:
             response = self._dispatch(command)
         except (LookupError, TypeError, ValueError, AttributeError) as error:

@@ -40,8 +40,10 @@ class Drain:
         return self.is_requested and self._deadline is None
 
     def update(self, held: ClaimedRuns) -> None:
-        """Begin the drain if it was requested, and interrupt the worker's runs (`held`) once the deadline has passed.
-        The control loop calls this in every iteration."""
+        """Begin the drain if it was requested. After the deadline, interrupt the worker's remaining runs (`held`).
+
+        The control loop calls this in every iteration.
+        """
         if self.is_due:
             log_lines.WORKER_DRAINS.log(worker=self._registration.name, running=held.running, seconds=self._seconds)
             self._deadline = monotonic() + self._seconds
@@ -61,7 +63,7 @@ class Drain:
             self._registration.mark_draining(execute)
 
     def can_exit(self, held: ClaimedRuns) -> bool:
-        """Return whether an idle worker may exit: its outcomes are written, or the time for that has run out."""
+        """Return whether an idle worker may exit, because its outcomes are written or the time allowed has run out."""
         return self._deadline is not None and (not held.endings or monotonic() > self._deadline + FINAL_WRITE_SECONDS)
 
     # Old names, kept for backward compatibility.

@@ -27,7 +27,7 @@ class Endings(dict[Run, Ending]):
         return self.pop(run)
 
     def backdate(self, since: float) -> None:
-        """Move `waiting_since` back to the start of the last write, which may have skipped the remaining outcomes."""
+        """Move `waiting_since` back to when the last write began, in case that write skipped some outcomes."""
         self.waiting_since = since
 
     # Old names, kept for backward compatibility.

@@ -125,9 +125,9 @@ def check_worker(execute: Execute, backends: list[str], wanted: WorkerFilter) ->
     return CheckResult("worker", True, f"worker {name} {state}, last heartbeat {max(heartbeat_age, 0):.0f} s ago")
 
 
-#: A task whose lease has expired is normally rescued within one sweep interval. After an outage, or if its worker is
-#: still sending heartbeats, this takes up to one lease period longer. If a task has still not been rescued after twice
-#: that total, no reaper is running.
+#: A task with an expired lease is normally rescued within one sweep interval. It can take one lease period longer after
+#: an outage, or if the task's worker is still sending heartbeats. If a task has not been rescued after twice the sum of
+#: these two times, the check concludes that no reaper is running.
 _OVERDUE = """/* dhara:health_overdue */
 SELECT 1 FROM dhara_task
 WHERE state = 'RUNNING' AND backend = %(backend)s

@@ -1,5 +1,7 @@
-"""The heartbeat file. Its modification time shows when the control loop last ran, so a probe can check the worker
-without starting Python."""
+"""Maintains the heartbeat file, whose modification time shows when the control loop last ran.
+
+A probe can use the file to check the worker without starting Python.
+"""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
 """Tracks a worker's suspect tasks and the child processes that run them, and limits how many more it may claim.
 
-A suspect is a task that was running when its worker died, and so may have caused the crash. Usually a worker dies
-because its machine has failed, and none of its tasks is to blame. So after a first loss, suspects run concurrently. But
-a task can kill its worker even from a child process, for example by using up a container's memory. A worker therefore
-runs only one repeatedly lost task at a time. As a result, a task that crashes workers can interrupt a harmless task at
-most twice in a row.
+A suspect is a task that was running when its worker died, and so may have caused the crash. Usually the machine has
+failed and no task is to blame, so suspects that have been lost only once may run concurrently. However, a task can kill
+its worker even from a child process, for example by using up a container's memory. A worker therefore runs only one
+repeatedly lost task at a time. As a result, a task that crashes workers can interrupt a harmless task at most twice in
+a row.
 """
 
 from __future__ import annotations
@@ -45,8 +45,10 @@ class HeldSuspects:
         return [pid for process in self._processes for pid in process.children]
 
     def demand(self, limit: int, left_out: list[str], kinds: frozenset[str]) -> Demand:
-        """Return the `Demand` for a claim of `limit` tasks, excluding the functions in `left_out`. Tasks that have been
-        cleared of suspicion do not count toward the maximum number of suspects."""
+        """Return the `Demand` for a claim of `limit` tasks, excluding the functions in `left_out`.
+
+        Tasks that have been cleared of suspicion do not count toward the maximum number of suspects.
+        """
         if not self._suspicion_levels and not self._isolated:
             return Demand(limit, 1, left_out, kinds | {"suspect", "repeated suspect"}, REPEATED)
         capacity = min(len(self._processes) - len(self._suspicion_levels), self._max_children - len(self._isolated))
@@ -98,8 +100,11 @@ class HeldSuspects:
 
 
 def _max_children_in_memory(default: int) -> int:
-    """Return how many child processes fit in memory. If too many were started, this worker would run out of memory, and
-    so would the next worker to claim the same tasks."""
+    """Return how many child processes fit in memory.
+
+    Starting more could make this worker run out of memory, and the same would happen to the next worker that claimed
+    these tasks.
+    """
     free_memory, worker_memory = memory.available(), memory.resident()
     return (
         default

@@ -1,4 +1,4 @@
-"""Releases held tasks as soon as the tasks they depend on (their upstreams) end in this worker.
+"""Releases held tasks as soon as their dependencies (their "upstreams") finish running in this worker.
 
 A periodic sweep handles dependencies that ended in other processes, and cancels expired tasks.
 """
@@ -32,12 +32,13 @@ from django_dhara.tasks import registry
 if TYPE_CHECKING:
     from django_dhara.worker.claim_timing import ClaimCoordinator
 
-#: The time limits for one round of releasing tasks, on the control loop and on the settle thread. They keep the
-#: worker's other duties from being delayed.
+#: Time limits for one round of releasing tasks: one for the control loop and one for the settle thread. They prevent
+#: releasing from delaying the worker's other work.
 STEP_SECONDS, THREAD_STEP_SECONDS = 0.02, 0.2
 #: The pause after each batch of the sweep, as a multiple of the time that the batch took.
 PAUSE_RATIO = 20.0
-#: How often a worker rewrites the limits defined in its code to the database, so that their rows are not pruned.
+#: How often a worker saves the limits defined in its code to the database. Saving them regularly keeps their rows from
+#: being pruned.
 DECLARE_SECONDS = 60.0
 
 #: In a project without limits and flows, this is the only statement that the sweep runs, once every SWEEP_SECONDS.
@@ -67,8 +68,8 @@ class Releaser:
         self._advance = Advance()
         #: Results from the settle thread: the ended tasks that it has processed, and the work that remains.
         self._thread_results: deque[tuple[list[UUID], Advance]] = deque()
-        #: The (backend, queue) pairs whose workers must be woken, because a task was released or an `@on(task)` task
-        #: was triggered there.
+        #: The (backend, queue) pairs whose workers must be woken, because a task in that queue was released or was
+        #: enqueued by `@on(task)`.
         self._to_wake: set[tuple[str, str]] = set()
         self._sweep_at = self._declare_at = 0.0
         #: The number of functions with limits at the time the limits were last saved. The number can grow, because a
@@ -91,7 +92,7 @@ class Releaser:
         return self._coordinator.notes is not None and (self._is_starting or not self.due_at)
 
     def settled(self, claim: Claim, state: State) -> None:
-        """Record that a run's outcome was written, so that the tasks waiting for it or its limits can proceed."""
+        """Record that a run was settled, so that tasks waiting on that task or on its limits can proceed."""
         self._coordinator.has_settled = True
         if claim.line:
             self._coordinator.limit_claimer.free(claim.line)
@@ -117,7 +118,7 @@ class Releaser:
             self._sweep(execute)
 
     def follow_up(self, execute: Execute) -> None:
-        """Release or cancel the tasks that depend on tasks that have ended in this worker."""
+        """Release or cancel the dependents of the tasks that have ended in this worker."""
         if self._coordinator.notes and self._coordinator.notes.has_links:
             self._advance.ended.update(self._coordinator.ended)
             self._coordinator.ended.clear()
@@ -156,7 +157,7 @@ class Releaser:
         self._is_starting = is_starting and has_more
 
     def _sweep_links(self, execute: Execute) -> bool:
-        """Sweep one batch of task dependencies, if this worker can reserve it. Return whether more batches remain."""
+        """Sweep one batch of task dependencies, unless another worker has reserved it. Return whether more remain."""
         started_at, max_pause = monotonic(), self._options.sweep_seconds
         position = sweep.reserve_slice(execute, max_pause)
         if position is None:

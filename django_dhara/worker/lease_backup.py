@@ -2,9 +2,9 @@
 
 A single call into C code, such as matching a pathological regular expression, can hold the GIL for minutes. Meanwhile
 no thread of the worker runs, not even the control loop. If the loop has not run for a sixth of a lease, the backup
-process sends the worker a signal, which a live process can respond to without the GIL. The backup process then keeps
-renewing the lease of each started run until that run times out. A frozen or dead process does not respond, and its
-tasks are rescued.
+process sends the worker a signal, to check that it is alive. A live worker can respond without the GIL. If it responds,
+the backup process keeps renewing the lease of each started run until that run times out. A frozen or dead process does
+not respond, and its tasks are rescued.
 
 The process (`lease_backup_process.py`) is a bare interpreter that connects to the database only when needed. It is
 started when the worker claims its first task.

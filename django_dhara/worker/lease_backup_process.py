@@ -28,8 +28,8 @@ ROW = struct.Struct("16sqd")
 SIGNAL = signal.SIGURG
 #: How long to wait for the worker to respond to the signal, and how long to wait before retrying a failed renewal.
 RESPONSE_SECONDS, RETRY_SECONDS = 1.0, 0.5
-#: A placeholder worker id. With the real id, a renewal would count as the worker's heartbeat, which would delay the
-#: rescue of the tasks that the blocked worker has not started.
+#: A dummy worker id to use for renewals. With the real id, a renewal would also count as the worker's heartbeat. That
+#: would delay the rescue of tasks that the blocked worker has claimed but not started.
 _NO_WORKER = UUID(int=0)
 
 
@@ -64,8 +64,11 @@ class Renewer:
         return [(UUID(bytes=id_), lease) for id_, lease, timeout_at in rows if timeout_at > now]
 
     def _is_worker_alive(self) -> bool:
-        """Return whether the worker responds to a signal. Python's C handler writes to the worker's pipe no matter
-        which thread holds the GIL. A stopped process runs no handler."""
+        """Return whether the worker responds to a signal.
+
+        Python's C-level signal handler writes to the worker's pipe, no matter which thread holds the GIL. A suspended
+        process cannot run the handler, so it does not respond.
+        """
         initial_count, deadline = self._count_unread_bytes(), monotonic() + RESPONSE_SECONDS
         os.kill(self._config["worker"], SIGNAL)
         while self._count_unread_bytes() == initial_count and monotonic() < deadline:

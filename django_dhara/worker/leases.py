@@ -68,8 +68,10 @@ class Leases:
         self._renew(execute, self._claimed.runs)
 
     def reclaim(self, execute: Execute) -> None:
-        """Redo any claims that were lost in a database crash. After reconnecting, call this before any other write for
-        a run."""
+        """Restore any claims that were lost in a database crash.
+
+        After reconnecting, call this before writing anything else about a run.
+        """
         options, runs = self._options, self._claimed.runs
         if not runs or options.durable_claims or not supports_held_tasks(execute):
             return
@@ -79,11 +81,13 @@ class Leases:
         )
         self._mark_refused_as_lost(runs, refused_keys)
         for run, ending in endings.items():
-            if run.key in refused_keys:  # a new claim of this task could reuse the lease number
+            # Invalidate the outcome of a refused run, because a new claim of its task could reuse the lease number.
+            if run.key in refused_keys:
                 endings[run] = ending._replace(lease=NO_LEASE)
 
     def _mark_refused_as_lost(self, runs: Iterable[Run], refused: set[tuple[UUID, int]]) -> None:
-        # An ended run may have been settled by a statement that got no response. The next write detects that.
+        # Skip runs that have already ended. Their renewal may have been refused only because they were settled by a
+        # statement whose response never arrived. The next write of their outcomes detects that.
         for run in runs:
             if run.key in refused and run not in self._claimed.endings:
                 self._claimed.lose(run)

@@ -1,4 +1,4 @@
-"""A worker's LISTEN session. The worker tests it by sending notifications, and closes it if they do not arrive."""
+"""A worker's LISTEN session. The worker sends itself test notifications, and closes the session if none arrive."""
 
 from __future__ import annotations
 
@@ -100,7 +100,8 @@ class ListeningSession:
             self.close()
             return []
         if self._listener.overdue():
-            if self._listener.is_receiving:  # earlier notifications arrived, so the connection was silently dropped
+            # Earlier notifications did arrive, so the connection must have been silently dropped.
+            if self._listener.is_receiving:
                 log_lines.LISTEN_LOST.log_throttled("", reason="notifications have stopped arriving")
                 self.close()
             else:

@@ -17,8 +17,7 @@ logger = logging.getLogger("django_dhara.worker")
 
 
 class _RedirectFilter(logging.Filter):
-    """Forwards the log records of the thread that created this filter to a second thread, while that thread is
-    alive."""
+    """A logging filter that forwards its creating thread's records to a second thread, as long as that one is alive."""
 
     def __init__(self, submit: Callable[[Callable[[], Any]], None], is_alive: Callable[[], bool]) -> None:
         super().__init__()

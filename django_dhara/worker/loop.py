@@ -160,16 +160,20 @@ class Worker:
             self._shut_down()
 
     def stop(self) -> None:
-        """Start a graceful shutdown: stop claiming, let running functions finish, then exit. Safe to call from any
-        thread, and more than once."""
+        """Start a graceful shutdown: stop claiming, let running functions finish, then exit.
+
+        It is safe to call this from any thread, and more than once.
+        """
         self._drain.is_requested = self._coordinator.is_draining = True
         for session in (self._session, self._settle_thread.session, self._listening):
             session.hurry()
         self._waker.wake()
 
     def on_signal(self) -> None:
-        """Stop the worker. A second signal interrupts the running functions immediately. A drain command does not count
-        as a signal."""
+        """Handle a stop signal by starting a graceful shutdown.
+
+        A second signal interrupts the running functions immediately. A drain command does not count as a signal.
+        """
         self._drain.signals += 1
         self.stop()
 
@@ -208,8 +212,10 @@ class Worker:
         )
 
     def _run_due_statements(self) -> None:
-        """Send the statements that are due, the most urgent first. While lease renewals are timing out, only outcomes
-        and renewals are written."""
+        """Run the statements that are due, starting with the most urgent.
+
+        While lease renewals are timing out, only outcomes and renewals are written.
+        """
         self._call_and_log_errors(self._settle)
         for action in (
             self._write_resources,

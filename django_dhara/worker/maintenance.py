@@ -38,8 +38,10 @@ class Service(Protocol):
         """Do one step of the work and set `due_at`. Database errors are raised to the caller."""
 
     def on_shortage(self) -> None:
-        """Called when the server refuses a statement for lack of disk space, memory or connections. Other processes are
-        probably affected too."""
+        """Called when the server refuses a statement for lack of disk space, memory or connections.
+
+        Other processes are probably affected too.
+        """
 
     def finish(self, execute: Execute) -> None:
         """Called before the process ends. Database errors are raised to the caller."""
@@ -53,14 +55,14 @@ SELECT extract(epoch FROM statement_timestamp())::float8, to_regclass('dhara_rea
 class Reaper:
     """Rescues running tasks whose leases have expired.
 
-    An outage does not mean that workers are dead. If no reaper could reach the database for a while, workers could not
-    either. So no task is rescued for one lease period after an outage, which gives workers time to reconnect and renew.
-    The database stores when a reaper last reached it, so a reaper that starts after the outage waits, too. Reapers also
-    wait after a restart of the server, and when only their own process was disconnected.
+    An outage does not mean that workers are dead. If no reaper could reach the database for a while, workers probably
+    could not reach it either. So no task is rescued for one lease period after an outage, which gives workers time to
+    reconnect and renew. The database stores when a reaper last reached it, so a reaper that starts after the outage
+    waits, too. Reapers also wait after a restart of the server, and when only their own process was disconnected.
 
-    After a network outage, a delayed rescue statement may reach the server before any worker has been able to renew. So
-    each rescue statement carries an expiry time, after which it does nothing: the last contact plus the longest gap
-    that does not count as an outage.
+    After a network outage, a delayed rescue statement may reach the server before any worker has been able to renew. To
+    guard against that, each rescue statement has an expiry time, after which it does nothing. The expiry time is the
+    reaper's last contact with the database plus the longest gap that does not count as an outage.
 
     While the disk is full, reads and some writes succeed. So for one lease period after the server has run out of
     space, the reaper renews the expired leases of all workers instead of rescuing their tasks. This gives the workers
@@ -82,12 +84,14 @@ class Reaper:
         self._has_table = False
         #: The time at which a rescue statement expires, by the database's clock, as a Unix timestamp.
         self._rescue_expires_at = 0.0
-        #: After the server has run out of disk space, memory or connections, expired leases are renewed instead of
-        #: rescued, until a pass that began after this time has completed. 0 means that they are rescued as usual.
+        #: Set when the server runs out of disk space, memory or connections. The reaper then renews expired leases
+        #: instead of rescuing their tasks, until it completes a pass that began after this time. If 0, tasks are
+        #: rescued as usual.
         self._extend_leases_until = 0.0
         #: The longest time without contact that does not count as an outage: a third of a lease. Workers renew a lease
-        #: before half of it has elapsed, so after such a gap they still have a sixth of it in which to reconnect and
-        #: renew. The reaper contacts the database at least twice in this interval, even if it sweeps less often.
+        #: before half of it has elapsed, so after a gap of this length at least a sixth of the lease remains for
+        #: reconnecting and renewing. The reaper contacts the database at least twice in this interval, even if it
+        #: sweeps less often.
         self._longest_gap = options.lease_seconds / 3
 
     def tick(self, execute: Execute) -> None:
@@ -127,7 +131,9 @@ class Reaper:
             if not has_table:
                 return ReaperCheckIn(now, 0.0, lifecycle.has_abandoned(execute, self._alias, self._backend))
         lease, gap = self._options.lease_seconds, self._longest_gap
-        self._has_table = False  # if the next call fails, check again: the migration may have been reversed
+        # Clear the flag during the call. If the call fails, the table is checked again next time, since its migration
+        # may have been reversed.
+        self._has_table = False
         contact = lifecycle.check_in_reaper(execute, self._alias, self._backend, lease_seconds=lease, longest_gap=gap)
         self._has_table = True
         return contact
@@ -161,16 +167,18 @@ class Reaper:
             if not rescued:
                 return
             self._on_rescued(rescued)
-            self._record_contact(execute)  # a long sweep does not count as an outage
+            self._record_contact(execute)  # record contact again, so that a long sweep is not mistaken for an outage
 
 
 class Pruner:
-    """Deletes old finished tasks, bulk changes and worker records, and rolls up statistics. Each batch takes only
-    milliseconds."""
+    """Deletes old finished tasks, bulk changes and worker records, and rolls up statistics.
+
+    The work is done in batches that take only milliseconds each.
+    """
 
     #: The maximum number of rows that one statement deletes.
     BATCH = 1000
-    #: The maximum time that an exiting process spends on pruning jobs that it has not completed at least once.
+    #: The maximum time that an exiting process spends on the pruning jobs that it has never completed.
     FINISH_SECONDS = 1.0
     #: Always False, because a `--burst` worker does not wait for pruning. The next process deletes any remaining rows.
     is_waiting = False
@@ -182,7 +190,8 @@ class Pruner:
             for state, seconds in get_retention_periods(options)
         ]
         self._jobs: list[Callable[[Execute], int]] = [*self._task_jobs, *get_record_pruning_jobs(options)]
-        #: The jobs that this process has never completed. A burst worker may exit before any of them is due.
+        #: The pruning jobs that this process has not completed yet. They are run at exit, because a burst worker may
+        #: stop before any of them is due.
         self._unfinished = list(self._jobs)
         self._pause = options.prune_seconds / len(self._jobs)
 
@@ -213,8 +222,8 @@ class Pruner:
 class TaskPruningJob:
     """Prunes tasks that reached the given final state more than `seconds` seconds ago.
 
-    Tasks that are still needed stay at the front of the index. So each batch begins where the previous one ended, and
-    those tasks are examined once per round instead of once per batch.
+    Tasks that other tasks still need cannot be deleted, and stay at the front of the index. To avoid rereading them in
+    every batch, each batch begins where the previous one ended.
     """
 
     def __init__(
@@ -302,11 +311,12 @@ def prune(execute: Execute, *, alias: str, backend: str, options: Options, state
     )
 
 
-#: How many days to keep per-minute statistics that were not rolled up (the longest range shown is a week), and how many
-#: days to keep answered commands.
+#: How many days to keep two kinds of rows: per-minute statistics that were not rolled up (they are displayed for at
+#: most a week), and commands that have a response.
 STATISTICS_DAYS, COMMANDS_DAYS = 8, 7
-#: How many days to keep unanswered commands and the rows of stopped or lost workers. If such a worker reconnects, it
-#: inserts its row again. It must not then execute a drain command that is days old.
+#: How many days to keep commands that have no response, and the rows of stopped or lost workers. A lost worker that
+#: reconnects later recreates its row. Its old commands are deleted so that it does not execute a drain command that is
+#: days old.
 STALE_RECORD_DAYS = 1
 
 _PRUNE_RECORDS = f"""/* dhara:prune_records */
@@ -409,7 +419,9 @@ _OBSOLETE_SINCE = "CASE WHEN number IS NOT NULL THEN NULL WHEN paused_at IS NULL
 
 
 def prune_limits(execute: Execute) -> int:
-    """Delete unused limit keys, limits that were removed from the code, and obsolete overrides, one batch per table.
-    Return the largest count."""
+    """Delete one batch each of unused limit keys, limits that were removed from the code, and obsolete overrides.
+
+    Return the largest of the three counts.
+    """
     tables = {"dhara_limit_key": "kept_until", "dhara_limit": "kept_until", "dhara_override": _OBSOLETE_SINCE}
     return max(_prune_by_time(execute, table, "ctid", time_sql) for table, time_sql in tables.items())

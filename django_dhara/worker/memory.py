@@ -41,8 +41,10 @@ def available() -> int | None:
 
 
 def _get_cgroup_free_bytes(group: Path, limit_file: str, field: str) -> int | None:
-    """Return the bytes left under a cgroup's limit. Cached files do not count as used, since the kernel drops them
-    before it kills a process."""
+    """Return the bytes left under a cgroup's memory limit.
+
+    Cached files do not count as used memory, because the kernel evicts them before it kills a process.
+    """
     limit, usage = _search_file(group / limit_file, r"(\d+)"), _search_file(group / "memory.stat", rf"{field} (\d+)")
     return int(limit) - int(usage) if limit and usage else None
 

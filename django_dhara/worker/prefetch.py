@@ -1,5 +1,7 @@
-"""Decides how many tasks a worker claims: enough to fill its slots, plus some that are prefetched. Nothing is
-prefetched while functions are slow, and many tasks are prefetched while they are fast."""
+"""Decides how many tasks a worker claims: enough to fill its slots, plus some that are prefetched.
+
+Nothing is prefetched while functions are slow, and many tasks are prefetched while they are fast.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +21,8 @@ PREFETCH_BYTES = 32_000_000
 BRIEF_SECONDS = 0.001
 #: The weight of the newest run in the moving average of run durations.
 _WEIGHT = 0.05
-#: The maximum weight of a single claim's runs in the average duration. A few runs in each claim appear slow only
-#: because the control loop delays them, and they would otherwise make the next claim too small.
+#: The maximum weight that the runs of a single claim can have in the average duration. A few runs in each claim appear
+#: slow only because the control loop delays them. Without this cap, they would make the next claim too small.
 _CLAIM_WEIGHT = 4.0
 #: The duration assumed before any run has been measured, in seconds. It is long, so that the first claim only takes as
 #: many tasks as can start immediately.
@@ -42,8 +44,11 @@ class Demand(NamedTuple):
 
 
 class Load(NamedTuple):
-    """A worker's current load. It counts running functions, tasks waiting for a thread, ended runs that are not settled
-    yet, timed-out functions that are still running, and signals waiting to be sent."""
+    """A worker's current load.
+
+    It counts running functions, tasks waiting for a thread, ended runs that are not settled yet, timed-out functions
+    that are still running, and signals waiting to be sent.
+    """
 
     running: int
     waiting: int
@@ -98,8 +103,10 @@ class Prefetch:
 
     @property
     def refill_threshold(self) -> int:
-        """The number of running and waiting tasks at or below which the worker claims again. It is reached when half of
-        the prefetched tasks have started."""
+        """The threshold for claiming again: the worker claims when at most this many tasks are running or waiting.
+
+        The threshold is reached when half of the prefetched tasks have started.
+        """
         return self.slots + self.prefetch // 2
 
     def free_capacity(self, held: int) -> int:
@@ -119,8 +126,8 @@ class Prefetch:
 class MixedClaimSizer:
     """Computes the claim size for queues that mix plain and async functions, which have separate capacity.
 
-    It assumes that the next claim has the same mix as recent ones. Tasks that do not fit wait briefly, and are then
-    requeued.
+    It assumes that the next claim has the same mix as recent ones. If a claimed task finds no free slot, it waits
+    briefly and is then requeued.
     """
 
     def __init__(self) -> None:
@@ -134,8 +141,10 @@ class MixedClaimSizer:
             self._async_fraction = fraction if self._async_fraction is None else (self._async_fraction + fraction) / 2
 
     def choose(self, plain: int, coroutines: int) -> tuple[int, Collection[str], frozenset[str]]:
-        """Given the free capacity for each kind, return how many tasks to claim, which functions to exclude, and the
-        kinds that remain. If only one kind has capacity, the other is excluded."""
+        """Return how many tasks to claim, which functions to exclude, and which kinds (plain or async) to include.
+
+        The arguments give the free capacity for each kind. If only one kind has capacity, the other is excluded.
+        """
         if not registry.async_paths:
             return plain, (), frozenset({"plain"})
         if not registry.plain_paths or not plain:

@@ -82,8 +82,10 @@ class Connector:
         return not missing_migrations
 
     def lost(self, error: Disconnected) -> None:
-        """Close the session and log the lost connection. The message is throttled, because this is called after every
-        failed attempt to reconnect."""
+        """Close the session and log the lost connection.
+
+        The log message is throttled, because this is called after every failed attempt to reconnect.
+        """
         self._session.close()
         event = log_lines.DATABASE_LOST if self.is_registered else log_lines.DATABASE_AWAY
         if event.log_throttled("", worker=self._registration.name, reason=error):

@@ -28,9 +28,9 @@ from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines
 from django_dhara.worker import memory
 
-#: The newest migration that workers of this version need. It is always the last migration of the previous release,
-#: because during a deploy the new code may run before the new migrations, or the other way round. See the "Release"
-#: section of CONTRIBUTING.md.
+#: The newest migration that workers of this version need. It is always the last migration of the previous release. This
+#: lets a deploy start the new code either before or after it applies the new migrations. See the "Release" section of
+#: CONTRIBUTING.md.
 REQUIRED_MIGRATION = "0011_limits_and_links"
 
 _REGISTER = """/* dhara:register */
@@ -96,8 +96,11 @@ class Registration:
         )
 
     def warn_about_unknown_queues(self, execute: Execute) -> None:
-        """Warn about queue names that appear only in the worker's options, since they may be typos. Names in
-        `dhara_worker` are ignored, because a previous start of this worker would have stored the same typo."""
+        """Warn about queue names that appear only in the worker's options, since they may be typos.
+
+        Finding a name in `dhara_worker` does not prove that it is valid, because an earlier start of this worker would
+        have stored the same typo there.
+        """
         configured_queues = {*self._selection.queues, *self._selection.exclude}
         if not configured_queues:
             return
@@ -109,8 +112,10 @@ class Registration:
                     log_lines.QUEUE_UNKNOWN.log(worker=self.name, queue=queue)
 
     def update_slots(self, execute: Execute, slots: int) -> None:
-        """Update the number of plain functions that can run at once, if it has changed. Child processes that hang
-        during startup do not count."""
+        """Update the stored number of plain (non-async) functions that can run at once, if it has changed.
+
+        Child processes that hang during startup do not count.
+        """
         if slots == self._slots:
             return
         if slots < (self._options.slots if self._slots is None else self._slots):
@@ -120,8 +125,11 @@ class Registration:
         self._slots = slots
 
     def update_memory(self, execute: Execute, children: Iterable[int]) -> None:
-        """Update the memory usage of this process and its children if it has changed, at most once per heartbeat. This
-        is a separate statement, so that its failure cannot make a lease renewal fail."""
+        """Update the stored memory usage of this process and its children, if it has changed.
+
+        This happens at most once per heartbeat. It uses a separate statement, so that an error here cannot make a lease
+        renewal fail.
+        """
         now = monotonic()
         if now < self._memory_at:
             return

@@ -17,8 +17,10 @@ from django_dhara.worker.settling import UNSTORABLE_ERRORS
 
 
 class _PendingReport:
-    """A checkpoint that has not been written yet. The function's thread blocks until it is stored or refused. If `text`
-    is empty, the report records the start of the run instead."""
+    """A checkpoint that has not been written yet. The function's thread blocks until it is stored or refused.
+
+    If `text` is empty, this object records the start of the run instead of a checkpoint.
+    """
 
     def __init__(self, run: Run, text: str = "") -> None:
         self.run, self.text = run, text

@@ -15,8 +15,8 @@ from django_dhara.lifecycle.rescue import prune_batch
 from django_dhara.lifecycle.retention import GRACE_SECONDS, UNINDEXED_SECONDS, Section
 from django_dhara.states import State
 
-#: A pair of a function that prunes one batch, and the `since` value for its first call. The function takes `execute`,
-#: `limit` and `since`.
+#: One scan of the pruner, as a pair: a function that prunes one batch, and the `since` value for its first call. The
+#: function takes `execute`, `limit` and `since`.
 Scan = tuple[Callable[..., RemovalResult], float]
 
 
@@ -38,8 +38,10 @@ class ScanPlanner:
         )
 
     def plan(self, execute: Execute) -> list[Scan]:
-        """Return the scans for the next round of pruning. If the list is empty, the cursor was advanced, and the caller
-        should call this method again."""
+        """Return the scans for the next round of pruning.
+
+        An empty list means that the pruner's cursor was advanced. The caller should then call this method again.
+        """
         has_index = retention.has_index(execute)
         newer_than = UNINDEXED_SECONDS if self._is_worker and not has_index else inf
         sections = [
@@ -77,8 +79,11 @@ class Eraser:
         self._has_index, self._since = False, -inf
 
     def tick(self, execute: Execute) -> None:
-        """Erase one batch. Each round rereads the tasks that are still needed, so the slower the last batch was, the
-        longer the pause before the next round."""
+        """Erase one batch.
+
+        Each round rereads the tasks that cannot be erased yet, which can be slow. To limit that cost, the pause before
+        the next round grows with the time that the last batch took.
+        """
         started_at = monotonic()
         has_more = self._erase(execute, GRACE_SECONDS)
         now = monotonic()

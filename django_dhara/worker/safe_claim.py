@@ -1,7 +1,7 @@
 """Claims tasks without letting an unreadable or very slow row block the others.
 
-The claiming statement returns whole rows. If the contents of a row make it fail, tasks are claimed one by one, and each
-is read after its claim, until the bad row is found.
+The claim statement returns whole rows, so one bad row can make it fail. After such a failure, the worker claims tasks
+one at a time and reads their contents in a separate statement, until it finds the bad row.
 """
 
 from __future__ import annotations
@@ -47,8 +47,11 @@ class SafeClaimer:
         self._reading: UUID | None = None
 
     def claim(self, execute: Execute, demand: Demand, view: ClaimView, notes: ClaimNotes | None = None) -> ClaimResult:
-        """Claim tasks as `lifecycle.claim` does. A task whose row cannot be read is claimed separately, with an empty
-        payload, so that its run fails and it ends as DEAD."""
+        """Claim tasks in the same way as `lifecycle.claim`.
+
+        If a task's row cannot be read, the task is claimed separately with an empty payload. Its run then fails, and
+        the task ends as DEAD.
+        """
         claim = partial(
             lifecycle.claim,
             execute,
@@ -73,7 +76,8 @@ class SafeClaimer:
                 self._one_by_one = demand.limit if error.is_overdue else 0
                 raise
         result = claim(limit=1, with_contents=False)
-        # Don't count an empty claim, because the claim that failed may still hold a lock on the unreadable row.
+        # Only count down if a task was claimed. An empty result does not mean that the unreadable row is gone, because
+        # the claim that failed may still have it locked.
         self._one_by_one -= len(result.claims)
         return result._replace(claims=[task for task in result.claims if self._read_or_postpone(execute, task)])
 
@@ -96,7 +100,8 @@ class SafeClaimer:
             execute, self._get_claim_settings(demand), 1 if self._one_by_one else demand.limit, demand.left_out
         )
         if len(claims) > 1:
-            self._one_by_one = len(claims)  # stays set if the read times out; the loop then requeues the tasks
+            # If the read times out, this value stays set, and the control loop requeues the tasks.
+            self._one_by_one = len(claims)
             with suppress(*UNREADABLE_ERRORS):
                 lifecycle.read_contents(execute, *claims)
                 self._one_by_one = 0

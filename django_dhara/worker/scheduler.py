@@ -69,8 +69,8 @@ class Scheduler:
             self.is_waiting = wait < LOCKED_SECONDS
         else:
             self._limit_keys, self.is_waiting = {}, False
-            # Apply renames even though nothing is due. Otherwise a renamed schedule could still fire under its old
-            # name, because that row is not paused.
+            # Apply task renames even when no schedule is due. Otherwise a renamed schedule could still fire under its
+            # old name, because the row with the old name is not paused.
             renames.apply_renames(execute, self._backend.alias)
         self.due_at = monotonic() + min(wait, SCHEDULE_POLL_SECONDS)
 
@@ -105,8 +105,8 @@ class Scheduler:
     def _get_ready_schedules(self, schedules: list[DueSchedule]) -> dict[DueSchedule, str | None]:
         """Return the schedules that can be enqueued now, each mapped to its precomputed limit keys or None.
 
-        A limit's callable `per` is user code and must not run on the control loop. The schedule stays due until another
-        thread has called `per`.
+        If a limit's `per` is a callable, it is user code and must not run on the control loop. Another thread calls it,
+        and the schedule stays due until the result is available.
         """
         ready_schedules: dict[DueSchedule, str | None] = {}
         for schedule in schedules:

@@ -1,8 +1,9 @@
 """Under heavy load, this thread writes outcomes on its own session while the control loop claims more tasks.
 
-The thread makes no decisions. The control loop gives it a job, carries on, and processes the results when it is woken.
-Errors are raised in the control loop, as if it had run the statement itself. Without this thread, claiming and settling
-would alternate, so the worker and the database would each be idle half the time; see benchmarks/REASONS.md.
+The thread only runs statements. The control loop submits a job, continues with its own work, and processes the results
+when the job is done. Errors are raised in the control loop, as if it had run the statement itself. Without this thread,
+claiming and settling would alternate, so the worker and the database would each be idle half the time; see
+benchmarks/REASONS.md.
 """
 
 from __future__ import annotations
@@ -29,8 +30,10 @@ MAX_JOBS = 2
 
 
 class JobResult(NamedTuple, Generic[T]):
-    """A job's results (`answers`) and the error that ended it, if any. If both are empty, no session could be opened
-    for the job."""
+    """The results of a job (`answers`), and the error that ended the job, if any.
+
+    If there are no results and no error, the thread could not open a session for the job.
+    """
 
     answers: list[T]
     error: BaseException | None

@@ -187,13 +187,16 @@ class Settler:
             raise error
 
     def _pause_if_none_settled(self, had_runs: bool, runs: Sequence[Run], now: float) -> None:
-        """Delay the next write if no outcome in the batch was stored. It is normal for a few to be skipped, because
-        another worker's claim often locks their rows briefly."""
+        """Delay the next write if no outcome in the batch was stored.
+
+        There is no delay if only some were skipped. That is normal, because other workers' claims often lock rows
+        briefly.
+        """
         has_progressed = had_runs and not (runs and all(run in self._claimed.endings for run in runs))
         self._settle_at = 0.0 if has_progressed else now + RETRY_SECONDS
 
     def requeue_unconfirmed_claims(self, execute: Execute) -> None:
-        """Requeue tasks that the database has assigned to this worker in a claim whose response never arrived."""
+        """Requeue tasks that were assigned to this worker by a claim whose response never arrived."""
         tracked_keys = {run.key for run in self._claimed.runs}
         endings = [
             Ending(*key, HandedBack(), None) for key in lifecycle.get_owned_runs(execute, self._worker) - tracked_keys
@@ -203,8 +206,10 @@ class Settler:
             lifecycle.settle(execute, self._worker, endings, max_interrupted=self._max_interrupted)
 
     def _on_results(self, runs: Sequence[Run], results: Sequence[WriteResult]) -> None:
-        """Process a job's results. Successful runs take a fast path unless they must be logged or a signal must be
-        sent. If the job failed, there are fewer results than runs."""
+        """Process the results of a settle job. If the job failed, there are fewer results than runs.
+
+        Successful runs take a fast path, unless they must be logged or a signal must be sent.
+        """
         use_fast_path = not self._logs_runs and not has_active_receivers(task_finished, INFO)
         for run, result in zip(runs, results, strict=False):
             if use_fast_path and result == _COMPLETED and type(run.outcome) is Completed and not run.abandoned:
@@ -235,7 +240,7 @@ class Settler:
         # Otherwise, another transaction has the row locked, and the write is retried later.
 
     def _on_refused(self, run: Run, error: Exception) -> None:
-        """Handle a run whose outcome cannot be stored. It is retried after a pause, as long as its lease lasts."""
+        """Handle a run whose outcome cannot be stored. Retry the write after a pause, until the lease expires."""
         log_lines.OUTCOME_REFUSED.log_throttled(run.claim.id, task_id=run.claim.id, reason=error)
         run.refused_until = monotonic() + REFUSED_SECONDS
         run.is_hopeless = not isinstance(error, psycopg.ProgrammingError)
@@ -288,8 +293,8 @@ def write_outcomes(
 ) -> Iterator[SettleResult | Exception]:
     """Settle runs and yield the results in the order of `endings`.
 
-    Each result is yielded as soon as it is known, so that a later failure does not lose it. An exception in place of a
-    result means that not even a minimal outcome could be stored.
+    Each result is yielded as soon as it is known, so that a later failure does not lose it. If not even a minimal
+    version of an outcome could be stored, the exception is yielded instead of a result.
     """
     try:
         results = _settle(execute, worker, endings, max_interrupted) if endings else []

@@ -1,5 +1,7 @@
-"""Tracks the functions that this worker cannot import. For a while, their tasks are left to other workers, which may
-have newer code."""
+"""Tracks the functions that this worker cannot import.
+
+For a while, their tasks are left to other workers, which may have newer code.
+"""
 
 from __future__ import annotations
 

@@ -40,8 +40,8 @@ class Waker:
     def wait(self, seconds: float, socket: int | None, anything: Callable[[], bool]) -> None:
         """Sleep for at most `seconds`, unless the callback `anything` reports that there is pending work.
 
-        The callback runs after the loop is marked as asleep. So any new work is either seen by the callback or wakes
-        the loop.
+        The loop is marked as asleep before the callback runs, so new work cannot be missed: either the callback sees
+        it, or it wakes the loop.
         """
         self.is_asleep = True
         try:
@@ -70,8 +70,10 @@ class Waker:
 
     @contextmanager
     def on_signals(self, handler: Callable[[], Any]) -> Iterator[None]:
-        """Call `handler` on SIGTERM and SIGINT. Python allows that on the main thread only; on other threads this does
-        nothing."""
+        """Call `handler` on SIGTERM and SIGINT.
+
+        Python only allows signal handlers to be installed on the main thread, so on other threads this does nothing.
+        """
         if threading.current_thread() is not threading.main_thread():
             yield
             return
@@ -80,8 +82,11 @@ class Waker:
             handler()
 
         def ignore(number: int, frame: FrameType | None) -> None:
-            """Do nothing. The lease backup process sends this signal to check that the worker is alive, and only needs
-            the byte that Python writes to the pipe."""
+            """A signal handler that intentionally does nothing.
+
+            The lease backup process sends a signal to check that the worker is alive. Once a handler is installed,
+            Python writes a byte to the pipe for each signal, and that byte is the response.
+            """
 
         handlers = {signal.SIGTERM: handle, signal.SIGINT: handle, lease_backup_process.SIGNAL: ignore}
         previous_handlers = {number: signal.signal(number, handler) for number, handler in handlers.items()}
@@ -97,8 +102,11 @@ class Waker:
                 signal.signal(number, previous_handler)
 
     def close(self) -> None:
-        """Close the pipe. Call it after `on_signals` has ended: otherwise a signal could write to another file that has
-        reused the descriptor."""
+        """Close the pipe.
+
+        Call this only after the `on_signals` block has exited. Otherwise a signal could write to an unrelated file that
+        has reused the descriptor.
+        """
         self._selector.close()
         os.close(self.reader)
         os.close(self._writer)
