@@ -1,4 +1,4 @@
-"""Authentication: a session with permissions, or a bearer token with scopes."""
+"""Authenticates API requests, using either a session with permissions or a bearer token with scopes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,10 @@ class Caller:
         return self._check_access(needs)
 
     def can_use_queue(self, queue: str) -> bool:
-        """Return whether the caller may use this queue. Endpoints use `decision.allows`, which also accepts rows."""
+        """Return whether the caller may use this queue.
+
+        Endpoints call `decision.allows()` instead, which can check database rows as well as queue names.
+        """
         return not self.queues or queue in self.queues
 
     # Old names, kept for backward compatibility.
@@ -71,7 +74,8 @@ ENQUEUE = Requirement("enqueue", ("dhara.add_task",))
 CANCEL = Requirement("operate", ("dhara.view_task", "dhara.cancel_task"))
 RETRY = Requirement("operate", ("dhara.view_task", "dhara.revive_task"))
 DELETE = Requirement("operate", ("dhara.view_task", "dhara.delete_task"))
-#: Required to continue or stop a bulk change. The endpoint also checks the permission to cancel or retry tasks.
+#: The access required to continue or stop a bulk change. The endpoint also checks that the caller may cancel or retry
+#: tasks.
 CHANGE = Requirement("operate", ("dhara.view_task",))
 PAUSE = Requirement("operate", ("dhara.view_queue", "dhara.pause_queue"))
 VIEW_SCHEDULES = Requirement("read", ("dhara.view_schedule",))

@@ -59,7 +59,8 @@ class StrictParser(Parser):
             raise Problem("malformed", "The body is not valid UTF-8.") from None
         except json.JSONDecodeError as error:
             raise Problem("malformed", f"The body is not valid JSON: {error}.") from None
-        except ValueError:  # an integer is too long; Python's own message would not help an API client
+        except ValueError:
+            # An integer has too many digits. Python's own error message would not help an API client.
             max_digits = sys.get_int_max_str_digits()
             raise Problem("malformed", f"An integer in the body has more than {max_digits:,} digits.") from None
 
@@ -68,8 +69,8 @@ def _reject_constant(name: str) -> NoReturn:
     raise Problem("malformed", f"The body is not valid JSON: {name} is not a JSON value.")
 
 
-# The following checks run before pydantic's validation, which would take minutes to describe every invalid value of a
-# large body.
+# The following checks run before pydantic validates the body. Without them, pydantic could spend minutes describing
+# every invalid value in a large body.
 
 
 def check_bulk_size(tasks: object) -> object:
@@ -83,7 +84,10 @@ def check_bulk_size(tasks: object) -> object:
 
 
 def limit_id_list(values: object) -> object:
-    """Reject a list with too many ids. Truncate it after the first invalid id, so that only one error is reported."""
+    """Reject a list that has too many ids.
+
+    If the list contains invalid ids, truncate it after the first of them, so that only one error is reported.
+    """
     if not isinstance(values, list):
         return values
     if len(values) > MAX_AFTER:

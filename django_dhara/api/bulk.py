@@ -1,6 +1,6 @@
 """Endpoints that cancel or retry all tasks that match a set of filters.
 
-As in the admin, this creates a bulk change. Each subsequent request processes more of its tasks.
+As in the admin, the first request creates a `BulkChange`. Each later request processes another batch of the tasks.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Row-level authorization: decides whether a caller may read or change a row.
 
-`access.Requirement` checks the scope or the permissions before a request is parsed. A token can also be limited to some
-queues, and the queues that a request affects can only be determined from the rows. Enqueuing a unique task, for
-example, can change an existing task in any queue. Every endpoint thus passes its rows to `allows` or `require`. An
-endpoint that changes rows does this in the same transaction, after locking or writing them, so that everything is
+`access.Requirement` checks the scope or the permissions before a request is parsed. However, a token can also be
+limited to certain queues, and only the rows show which queues a request affects. For example, enqueuing a unique task
+can change an existing task in any queue. Every endpoint therefore passes its rows to `allows` or `require`. An endpoint
+that changes rows runs this check in the same transaction, after locking or writing the rows, so that everything is
 rolled back if access is denied.
 """
 
@@ -23,20 +23,20 @@ from django_dhara.tasks import Task, registry
 
 
 class TaskFlow(NamedTuple):
-    """The subject of an access check that covers every task in a flow."""
+    """Passed to `allows()` to check access to every task in a flow."""
 
     database: str
     task_id: UUID
 
 
 class CallKeys(NamedTuple):
-    """The subject of an access check for a call's unique or idempotency key. These keys apply across all queues."""
+    """Passed to `allows()` to check access to a call's unique or idempotency key. Keys apply across all queues."""
 
     task: Task
 
 
 class AllQueues:
-    """The subject of an access check for an operation that affects every queue, such as changing a limit."""
+    """Passed to `allows()` to check access to an operation that affects every queue, such as changing a limit."""
 
 
 #: Anything that `allows` can check. A string is the name of a queue. A schedule must have the `queue_option`
@@ -104,11 +104,11 @@ def schedule_queue(schedule: Any) -> str | None:
 
 
 def _queue_for_keys(task: Task) -> str | None:
-    """Return the queue that a caller must have access to in order to use this call's unique or idempotency key.
+    """Return the queue that a caller needs access to in order to use this call's unique or idempotency key.
 
-    This is normally the queue that the function declares, because tasks in that queue could be merged with this call or
-    conflict with its key. The exception is an idempotency key for a function in the default queue: any token that may
-    enqueue such a function may also set the key.
+    This is normally the function's own queue, because the key could match an existing task in that queue. There is one
+    exception: if the function belongs to the "default" queue, any token that may enqueue it may also set an idempotency
+    key.
     """
     function_queue = _function_queue(task.module_path)
     is_shared = task.unique or (task.idempotency_key and function_queue != "default")

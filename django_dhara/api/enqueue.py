@@ -88,7 +88,10 @@ def check_keys(task: Task, caller: Caller, field: str) -> None:
 
 
 def computes_keys(task: Task) -> bool:
-    """Return whether any of the task's limits computes its key with a callable, which can fail on bad arguments."""
+    """Return whether any of the task's limits computes its key with a callable.
+
+    Such a callable may raise an exception if the task's arguments are invalid.
+    """
     return any(callable(limit.per) for limit in task.limits)
 
 
@@ -108,7 +111,8 @@ def get_registered_task(path: str) -> Task:
 
 def _apply_option(task: Task, field: str, option: str, value: Any) -> Task:
     queues = task.get_backend().queues
-    # Checked here because the backend's own error lists all queues, including those that the caller may not see.
+    # Check the queue name here, because the backend's own error message would list all queues, including those that the
+    # caller may not see.
     if option == "queue_name" and queues and value not in queues:
         raise Problem("invalid", f"Queue {value!r} is not valid for this backend.", field=field)
     try:
@@ -241,7 +245,10 @@ def _check_after(item: NewTask, upstreams: set[UUID]) -> None:
 
 
 def payload_problem(error: ArgumentsError | PayloadError, given: dict[str, Any]) -> Problem:
-    """Return the error for a payload that the function or database rejected. `given` is the request's payload."""
+    """Return the error for a payload that the function or the database rejected.
+
+    `given` is the payload as it was sent in the request.
+    """
     kind = "too-large" if isinstance(error, PayloadTooLarge) else "invalid"
     match = _ERROR_PATH_RE.fullmatch(str(error))
     if match is None:

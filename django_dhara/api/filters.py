@@ -1,4 +1,4 @@
-"""Converts the filters of a request to a `Search`, which the admin also uses for its lists and bulk changes."""
+"""Converts the filters of a request to a `Search`. The admin uses the same class for its lists and bulk changes."""
 
 from __future__ import annotations
 

@@ -65,7 +65,10 @@ def _change_flow(request: HttpRequest, task_id: UUID, operation: Callable[[Flow]
 
 @contextmanager
 def _open_flow(task_id: UUID, caller: Caller) -> Iterator[Flow]:
-    """Yield a flow inside a transaction, and roll back if it contains tasks in queues that the caller may not use."""
+    """Yield a flow inside a transaction.
+
+    The transaction is rolled back if the flow has tasks in a queue that the caller may not use.
+    """
     alias = tasks.find_task_database(task_id, caller)
     # `Flow` uses the backend only to find the database, so any backend on that database will do.
     backend = next((backend.alias for backend in scope.backends() if backend.settings.database == alias), None)

@@ -151,7 +151,10 @@ def _limit_not_found(name: str) -> Problem:
 
 
 def _function_subject(request: HttpRequest, path: str, query: BackendQuery) -> Subject:
-    """Return the `Subject` for a function. The function must be registered or, if its code was removed, paused."""
+    """Return the `Subject` to pause or resume for a function.
+
+    The function must be registered or already paused. This allows resuming a function whose code has been removed.
+    """
     task = registry.known(path) if path in scope.allowed_functions(get_caller(request)) else None
     backend = _authorize_backend(request, query, task.backend if task else None)
     alias = backend.settings.database
@@ -173,7 +176,7 @@ def _apply_change(request: HttpRequest, subject: Subject, verb: str, change: Cal
     with scope.time_limited_transaction(subject.database):
         changed = change(subject)
     if changed:
-        # Do not log the limit's key, because it is derived from task arguments, which are never logged.
+        # Do not log the limit's key. It is derived from task arguments, and task arguments must never be logged.
         kind = "function" if subject.is_function else "a key of limit" if subject.value else "limit"
         caller, target = get_caller(request).name, f"{kind} {subject.name}"
         log_lines.API_LIMIT_CHANGED.log(caller=caller, verb=verb, what=target, backend=subject.backend)

@@ -25,7 +25,7 @@ _HEADERS = {
     "Allow": "The methods that this URL allows.",
 }
 _STATUS_HEADERS = {"401": ("WWW-Authenticate",), "405": ("Allow",), "429": ("Retry-After",), "503": ("Retry-After",)}
-#: Matches text in backticks, which is rendered as code. It is applied to HTML that has already been escaped.
+#: Matches text in backticks, so that it can be rendered as code. The pattern is applied after HTML escaping.
 _INLINE_CODE_RE = re.compile(r"`([^`<>]+)`")
 #: Models that only define query parameters. They are removed from the document's list of schemas.
 _QUERY_MODELS = (
@@ -174,7 +174,7 @@ class Operation(NamedTuple):
 
 
 def operations(described: dict[str, Any]) -> Iterator[Operation]:
-    """Yield the endpoints in the order in which they are listed. `described` is the OpenAPI document."""
+    """Yield the endpoints of the OpenAPI document `described`, in the order in which they are listed."""
     for path, methods in described["paths"].items():
         for method, operation in methods.items():
             body = operation.get("requestBody", {}).get("content", {}).get("application/json", {}).get("schema", {})
@@ -198,7 +198,7 @@ def operations(described: dict[str, Any]) -> Iterator[Operation]:
 
 
 def schemas(described: dict[str, Any]) -> Iterator[tuple[str, str, list[Value]]]:
-    """Yield the name, description and fields of each schema. `described` is the OpenAPI document."""
+    """Yield the name, description and fields of each schema in the OpenAPI document `described`."""
     for name, schema in sorted(described["components"]["schemas"].items()):
         required = schema.get("required", [])
         fields = [

@@ -1,4 +1,4 @@
-"""Converts errors to problem documents (RFC 9457). They never reveal tracebacks, SQL or settings."""
+"""Converts errors to problem documents (RFC 9457). The documents never reveal tracebacks, SQL or settings."""
 
 from __future__ import annotations
 
@@ -81,7 +81,10 @@ class Problem(Exception):
         self.more = more
 
     def with_field_prefix(self, prefix: str) -> Problem:
-        """Return a copy of this problem with `prefix`, such as the path of a list item, added to its field names."""
+        """Return a copy of this problem with `prefix` prepended to each field name.
+
+        The prefix is typically the path of a list item.
+        """
         errors = [(f"{prefix}.{field}", message) for field, message in self.errors]
         field = f"{prefix}.{self.field}" if self.field else prefix
         return Problem(self.kind, self.detail, field=field, errors=errors, headers=self.headers, **self.more)
@@ -174,7 +177,10 @@ def _from_validation_errors(errors: Iterable[Mapping[str, Any]]) -> Problem:
 
 
 def _field_path(loc: Iterable[Any]) -> str:
-    """Format a pydantic error location as a field path, without prefixes such as "body" and the view's argument."""
+    """Format the location of a pydantic error as a field path.
+
+    Leading parts, such as "body" and the name of the view's parameter, are removed.
+    """
     source, *parts = loc
     if source == "body":
         parts = parts[1:]

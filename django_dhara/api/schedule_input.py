@@ -34,7 +34,8 @@ def build(name: str, item: schedule_schemas.NewSchedule, caller: Caller, current
     """Build a schedule definition from a request.
 
     Args:
-        current: the call of the existing schedule, if its arguments are typed or the request asks to keep them.
+        current: the existing schedule's function and arguments. Passed only if the arguments are typed, or if the
+            request keeps them.
 
     Raises:
         Problem: a field is invalid, or the caller does not have access to the queue.
@@ -45,7 +46,8 @@ def build(name: str, item: schedule_schemas.NewSchedule, caller: Caller, current
         raise Problem("invalid", f"The existing schedule is not valid: {error}.", field="payload") from None
     was_typed = bool(stored_payload and stored_payload.types)
     is_typed = was_typed if item.typed is None else item.typed
-    # Reuse the stored arguments only for the same function. Another function's redaction rules might reveal them.
+    # Reuse the stored arguments only if the function stays the same. A different function might have different
+    # redaction rules, which could expose values that are currently hidden.
     is_same_function = current and current.function in registry.names_of(enqueue.get_registered_task(item.type))
     if (
         current
@@ -68,7 +70,10 @@ def build(name: str, item: schedule_schemas.NewSchedule, caller: Caller, current
 def _build_with_stored_arguments(
     name: str, item: schedule_schemas.NewSchedule, caller: Caller, stored_payload: payload.Encoded
 ) -> Definition:
-    """Build a definition that reuses the stored arguments. Errors must not quote them, since they may be redacted."""
+    """Build a definition that reuses the stored arguments.
+
+    Error messages must not quote the arguments, because they may contain values that are hidden from the caller.
+    """
     overrides = {
         "payload": {"args": stored_payload.args, "kwargs": stored_payload.kwargs},
         "typed": stored_payload.types is not None,

@@ -189,7 +189,7 @@ def _get_backend_and_caller(request: HttpRequest, query: BackendQuery) -> tuple[
 
 
 def _schedule_queryset(backend: DharaBackend) -> QuerySet[Any]:
-    """Return the schedules of a backend. JSON columns are read as text, since Python may fail to parse them."""
+    """Return the schedules of a backend. JSON columns are read as text, in case Python cannot parse their contents."""
     rows: QuerySet[Any] = models.Schedule.objects.using(backend.settings.database).filter(backend=backend.alias)
     texts = {f"{name}_text": displayed_text(name) for name in ("payload", "options")}
     status = RawSQL(SCHEDULE_STATUS, (), output_field=CharField())  # noqa: S611 - a constant
@@ -200,7 +200,10 @@ def _schedule_queryset(backend: DharaBackend) -> QuerySet[Any]:
 
 
 def _allowed_queues_filter(caller: Caller) -> Q:
-    """Return a queryset filter equivalent to `decision.allows`. Filtering in Python would produce partial pages."""
+    """Return a queryset filter that is equivalent to `decision.allows`.
+
+    The filter runs in the database, because removing rows in Python would leave pages incomplete.
+    """
     if decision.allows(caller, decision.AllQueues()):
         return Q()
     uses_function_queue = Q(function__in=scope.allowed_function_names(caller)) & ~Q(options__has_key="queue_name")
@@ -321,7 +324,8 @@ def _check_owner(row: Any, backend: DharaBackend, caller: Caller) -> None:
     decision.require(caller, row, forbidden_error)
     if row.source != models.Schedule.Source.PROGRAM:
         raise _other_source_error(row.name, row.source)
-    # Changing a protected schedule requires permission to remove it, since that is the same as recreating it.
+    # Changing a protected schedule is equivalent to removing and recreating it, so the caller also needs permission to
+    # remove schedules.
     if not caller.has_access(REMOVE_SCHEDULE) and owners.is_protected(
         sql.on(backend.settings.database), row.backend, row.name
     ):

@@ -36,7 +36,7 @@ def backend(alias: str | None) -> DharaBackend:
 
 
 def reject_unknown_parameters(request: HttpRequest, query: type[BaseModel]) -> None:
-    """Reject query parameters that the endpoint does not accept. Otherwise a misspelled filter would be ignored.
+    """Reject query parameters that the endpoint does not accept, so that a misspelled filter is not silently ignored.
 
     Raises:
         Problem: the request has an unknown parameter.
@@ -54,7 +54,7 @@ def time_limited_transaction(alias: str, **settings: str) -> AbstractContextMana
 
 
 def allowed_functions(caller: Caller) -> list[str]:
-    """Return the dotted paths of the functions whose default queue this caller may use.
+    """Return the dotted paths of all functions whose default queue is accessible to this caller.
 
     Functions in a module that cannot be imported are omitted.
     """

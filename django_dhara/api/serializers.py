@@ -59,7 +59,10 @@ def _common_fields(row: models.Task, caller: Caller | None) -> dict[str, Any]:
 
 
 def _visible_reason(row: models.Task, caller: Caller | None) -> str | None:
-    """Return the task's `reason` field. Details of upstream tasks are hidden from queue-restricted callers."""
+    """Return the task's `reason` field.
+
+    For callers who are restricted to certain queues, details about the task's dependencies are omitted.
+    """
     if caller and caller.queues and row.awaits and row.reason not in (None, EXPIRED, NOT_NEEDED):
         return "A task that this task depended on was canceled or deleted."
     return reasons.visible_reason(row)
@@ -87,7 +90,7 @@ def fetch_task_row(alias: str, id_: Any) -> Any:
 
 
 def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schemas.Task:
-    """Serialize a row that `with_text_columns` has read from the database `alias`."""
+    """Serialize a task row. The row must have been loaded from the database `alias` using `with_text_columns`."""
     metadata = _mapping_or_none(parse_json_column(row.metadata_text))
     task_retention = rare_options.retention(metadata)
     return schemas.Task(

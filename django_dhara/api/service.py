@@ -40,7 +40,7 @@ def _json_default(value: object) -> str:
 
 class Api(NinjaAPI):
     def set_default_exception_handlers(self) -> None:
-        """Skip django-ninja's handlers, because `urls.guard_view` turns all exceptions into problem documents."""
+        """Bypass django-ninja's exception handlers. `urls.guard_view` turns all exceptions into problem documents."""
 
 
 api = Api(

@@ -69,7 +69,11 @@ def enqueue_tasks(request: HttpRequest, bulk: schemas.NewTasks) -> Status[schema
 
 
 def _serialize_results(results: Sequence[TaskResult], caller: Caller) -> list[schemas.Enqueued]:
-    """Serialize the results. Held and expiring tasks are fetched again, because `TaskResult` lacks some fields."""
+    """Serialize the results of enqueuing tasks.
+
+    Tasks that are held or have an expiry time are reloaded from the database, because `TaskResult` lacks some of the
+    fields that their responses need.
+    """
     ids = [UUID(result.id) for result in results if result.state == State.HELD or getattr(result.task, "expires", None)]
     rows_by_id = _fetch_tasks_by_id(scope.backend(results[0].backend).settings.database, ids) if ids else {}
     return [_serialize_result(result, caller, rows_by_id.get(UUID(result.id))) for result in results]

@@ -76,7 +76,10 @@ def _not_found(request: HttpRequest) -> HttpResponse:
 
 
 def _dispatch_ambiguous_url(action_view: View, detail_view: View, verb: str) -> View:
-    """Return a view for an ambiguous URL: in `schedules/nightly/run`, "run" may be an action or part of the name.
+    """Return a view that dispatches an ambiguous URL to one of two views.
+
+    In `schedules/nightly/run`, for example, "run" may be an action or part of the schedule's name. The two views accept
+    different HTTP methods, so the request's method determines which one is called.
 
     The HTTP method determines which view handles the request, since the two views have no method in common.
     """

@@ -1,6 +1,6 @@
-"""Runs the management commands that a project declares with `command()` as tasks.
+"""Runs management commands as tasks. A project declares them with `command()`.
 
-definition.py  `command()`, and the function that its tasks run
+definition.py  `command()`, and the task function that runs the command
 arguments.py   checks the arguments of a call with the command's own parser
 streams.py     captures a command's output and gives it an empty stdin, without affecting other threads
 """

@@ -35,7 +35,10 @@ class Declaration:
         return " ".join([self.name, *self.args])
 
     def check_call(self, args: Sequence[Any], options: Mapping[str, Any]) -> None:
-        """Validate a call as it is enqueued. A call that takes other tasks' results is validated when it runs."""
+        """Validate a call when it is enqueued.
+
+        If the call receives the results of other tasks as arguments, validation is deferred until it runs.
+        """
         if not (self.takes_arguments and _has_results([*args, *options.values()])):
             self.check(args, options)
 
@@ -87,8 +90,8 @@ def _has_results(value: object) -> bool:
 class _DryRun:
     """Parses arguments through `call_command()`, using a command instance that is patched so that it does not run.
 
-    The parser reports each argument that it finds, so abbreviations and combined short options need no special
-    handling.
+    The parser itself reports each argument that it finds, so abbreviated options and combined short options need no
+    special handling.
     """
 
     def __init__(self, command: Any, *, is_complete: bool) -> None:
@@ -101,7 +104,7 @@ class _DryRun:
         command.execute = lambda *args, **options: None
 
     def count_arguments(self, args: Sequence[Any], options: Mapping[str, Any]) -> Counter[str]:
-        """Parse the arguments, and return how often each `dest` of the parser is set."""
+        """Parse the arguments, and return the number of times that each argparse destination (`dest`) was set."""
         dests = {
             min(action.option_strings).lstrip("-").replace("-", "_"): action.dest
             for action in _actions(self._parser)
@@ -153,7 +156,8 @@ def _parsers(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParse
     yield parser
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
-            for subparser in dict.fromkeys(action.choices.values()):  # a subcommand with aliases is listed repeatedly
+            # A subcommand is listed once for each of its aliases, so remove the duplicates.
+            for subparser in dict.fromkeys(action.choices.values()):
                 yield from _parsers(subparser)
 
 

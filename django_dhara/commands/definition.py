@@ -16,9 +16,10 @@ from django_dhara.signals import current_run
 from django_dhara.tasks import Task, task
 from django_dhara.tasks.arguments import value_checks
 
-#: The maximum number of bytes of a command's output to keep as the task's result. The end of the output is kept.
+#: The maximum number of bytes of a command's output to store as the task's result. Longer output is truncated at the
+#: beginning.
 MAX_OUTPUT_BYTES = 64_000
-#: The error of a failed run includes this many characters from the end of the output.
+#: When a command fails, the last part of its output is attached to the error, up to this many characters.
 MAX_ERROR_OUTPUT = 2000
 
 #: The declared commands, keyed by task name.
@@ -28,7 +29,7 @@ declared: dict[str, Declaration] = {}
 def command(command_name: str, /, *args: object, takes_arguments: bool = True, **options: Any) -> Task[..., str]:
     """Declare a task that runs a management command. The task's result is the command's output.
 
-    The arguments of `enqueue()` are passed to the command as `call_command()` passes them, after those given here.
+    Arguments passed to `enqueue()` are appended to the arguments given here, and are handled as in `call_command()`.
 
     Args:
         command_name: the name of the command, such as "clearsessions".
@@ -38,13 +39,13 @@ def command(command_name: str, /, *args: object, takes_arguments: bool = True, *
             "django_dhara.commands.clearsessions".
 
     Raises:
-        InvalidTask: (Django's) an option is not valid.
+        InvalidTask: an option is not valid. This exception is defined by Django.
     """
     _check_declaration(command_name, options)
     declaration = Declaration(command_name, _to_words(args), takes_arguments)
     function, caller = _build_function(declaration), sys._getframe(1)  # noqa: SLF001 - a documented function
-    # Set a unique path on the function. The registry uses paths to detect and report two functions that have the same
-    # task name.
+    # Give the function a unique dotted path. The registry compares paths to detect two different functions that use the
+    # same task name.
     function.__module__ = caller.f_globals.get("__name__", "__main__")
     function.__name__, function.__qualname__ = command_name, f"<{declaration}, line {caller.f_lineno}>"
     value_checks[function] = declaration.check_call
@@ -84,14 +85,18 @@ def _build_function(declaration: Declaration) -> Callable[..., str]:
 
 
 def _run(declaration: Declaration, args: tuple[Any, ...], options: dict[str, Any]) -> str:
-    """Run the command and return its output. The arguments are checked again, since any program can write a row."""
+    """Run the command and return its output.
+
+    The arguments are validated again here, because another program may have inserted the task without validating them.
+    """
     options = options | declaration.check(args, options)
     output = Output(_max_output_bytes())
     try:
         with redirect(output.stream):
             _call(declaration.name, (*declaration.args, *args), options, output)
     except BaseException as error:
-        # Add the output as a note rather than to the message, because the admin groups errors by message.
+        # Attach the output to the exception as a note. Putting it in the message would stop the admin from grouping
+        # identical errors.
         if text := output.text().rstrip():
             error.add_note(f"The output of {declaration.name} ended with:\n{text[-MAX_ERROR_OUTPUT:]}")
         raise
@@ -100,12 +105,12 @@ def _run(declaration: Declaration, args: tuple[Any, ...], options: dict[str, Any
 
 def _max_output_bytes() -> int:
     run = current_run.get()
-    # JSON needs up to six bytes for one byte of output, and the notice about omitted output takes some space too.
+    # One byte of output can take up to six bytes in JSON. Also reserve space for the notice that output was omitted.
     return min(MAX_OUTPUT_BYTES, (run.options.max_result_bytes - 50) // 6) if run else MAX_OUTPUT_BYTES
 
 
 def _call(name: str, args: tuple[Any, ...], options: dict[str, Any], output: Output) -> None:
-    """Call the command, and raise an exception unless `manage.py` would have exited with code 0."""
+    """Call the command, and raise an exception if `manage.py` would have exited with a nonzero status."""
     try:
         call_command(name, *args, **options, stdout=output.stream, stderr=output.stream)
     except CommandError as error:

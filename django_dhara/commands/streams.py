@@ -1,7 +1,8 @@
 """Captures a command's output and gives it an empty stdin, without affecting other threads.
 
-`contextlib.redirect_stdout()` would redirect every thread. Instead, the first command replaces the standard streams
-with proxies that choose a stream by context. The proxies stay in place, because other threads may be using them.
+`contextlib.redirect_stdout()` would redirect every thread. Instead, when the first command runs, the standard streams
+are replaced with proxies that use a context variable to select the target stream. The proxies are never removed,
+because other threads may be using them.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ class Output(io.RawIOBase):
         return len(data)
 
     def fileno(self) -> int:
-        """Return the process's stdout, so that the command can pass its stream to a subprocess."""
+        """Return the file descriptor of the process's stdout, so that this stream can be passed to a subprocess."""
         return 1
 
     def text(self) -> str:

@@ -29,12 +29,14 @@ if TYPE_CHECKING:
     from django_dhara.mail.reports import Report
     from django_dhara.tasks import Call, Task
 
-#: The maximum size of the recipient list and of the subject, as shown in the admin.
+#: The size limit for the copies of the recipient list and the subject that are shown in the admin.
 MAX_SHOWN_BYTES = 1000
 
 
 class EmailBackend(BaseEmailBackend):
-    """An email backend that enqueues each message in the caller's transaction. A worker sends it with another backend.
+    """An email backend that enqueues each message in the caller's transaction.
+
+    A worker then delivers the message through another email backend.
 
     Raises:
         ImproperlyConfigured: an option is unknown.
@@ -46,7 +48,8 @@ class EmailBackend(BaseEmailBackend):
     def __init__(self, fail_silently: bool = False, *, alias: str | None = None, **kwargs: Any) -> None:
         super().__init__()
         self.alias, self.fail_silently = alias, fail_silently
-        # Django 6.1 mixes the arguments of `get_connection()` with the OPTIONS, and lists the former under this key.
+        # Django 6.1 merges the arguments of `get_connection()` with the mailer's OPTIONS. `_ignore_unknown_kwargs`
+        # lists the names that came from `get_connection()`.
         from_caller = kwargs.pop("_ignore_unknown_kwargs", ()) if alias else list(kwargs)
         if names := [name for name in from_caller if kwargs.pop(name, None) is not None]:
             raise TypeError(
@@ -70,10 +73,10 @@ class EmailBackend(BaseEmailBackend):
             return self._fail(error, len(messages))
 
     def configure(self, task: Task) -> Task:
-        """Return the task with this mailer's options.
+        """Return the mail task, configured with this mailer's options.
 
         Raises:
-            InvalidTask: (Django's) an option is invalid.
+            InvalidTask: an option is invalid. This exception is defined by Django.
         """
         return task.using(**options.select(self.options, options.CALL_OPTIONS))
 
@@ -113,7 +116,7 @@ class EmailBackend(BaseEmailBackend):
             return delivery.send_now(self.mailer, message)
         except Exception as error:  # noqa: BLE001 - the wrapped backend may raise anything
             if report.event == log_lines.MAIL_DROPPED.name:
-                return 0  # logging this failure too would call the same handler again
+                return 0  # do not log this failure, since that would call the same log handler again
             if not report.may_be_enqueued:
                 return self._give_up(error, 1)
         try:
@@ -132,7 +135,7 @@ class EmailBackend(BaseEmailBackend):
 
 
 def _address_validator(mailer: str | None) -> Callable[[Any], object]:
-    """Return a function that raises ValueError for an address that a wrapped SMTP backend would reject."""
+    """Return a validator that raises ValueError for any address that the wrapped SMTP backend would reject."""
     if not issubclass(options.wrapped_class(mailer), SMTPBackend):
         return lambda address: None
     if hasattr(SMTPBackend, "prep_address"):  # since Django 6.0
@@ -147,7 +150,7 @@ def _reject_newlines(address: object) -> None:
 
 
 def _is_on_event_loop() -> bool:
-    """Whether the caller is asynchronous code, where Django's other email backends work but its ORM does not."""
+    """Return whether this is called from async code. Django's other email backends work there, but the ORM does not."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:
@@ -156,7 +159,7 @@ def _is_on_event_loop() -> bool:
 
 
 def _call_in_thread(enqueue: Callable[[], int]) -> int:
-    """Enqueue in another thread, which has its own database connection, and wait for it."""
+    """Enqueue the messages in another thread with its own database connection, and wait for that thread to finish."""
 
     def call() -> int:
         try:

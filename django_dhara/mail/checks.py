@@ -29,8 +29,9 @@ def install() -> None:
 
 @cache
 def _load_tasks() -> None:
-    """Import the tasks, so that their queue and limits are registered before a worker claims any of them."""
-    with suppress(Exception):  # invalid settings must not block other tasks; the checks report them
+    """Import the mail tasks, so that their queue and limits are registered before a worker claims a mail task."""
+    # Invalid email settings must not block other tasks. The system checks report such settings.
+    with suppress(Exception):
         if any(options.queueing_mailers()):
             import_module("django_dhara.mail.tasks")
 

@@ -1,7 +1,7 @@
 """Serializes email messages to text for storage in a task, and restores them. No pickles or class paths are stored.
 
-The worker gets the message's attributes, because backends for HTTP services read them. If a subclass has its own way of
-building the MIME message, the result is stored as well, because the worker cannot repeat that step.
+The message's attributes are stored, because email backends for HTTP services read them directly. If a message subclass
+builds the MIME message in its own way, the built MIME message is stored too, because the worker could not rebuild it.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from django_dhara.errors import PayloadTooLarge, PayloadTypeError
 MAX_BYTES = 50_000_000
 
 _FIELDS = ("subject", "body", "from_email", "to", "cc", "bcc", "reply_to", "extra_headers", "attachments")
-#: Attributes that django-anymail reads. It is an error if one of these cannot be stored. Any other attribute that
-#: cannot be stored is skipped, because it is most likely something that a subclass used to compose the message, such as
-#: a request.
+#: The message attributes that django-anymail reads. If one of these cannot be stored, an error is raised. Other
+#: attributes that cannot be stored are skipped, because they are most likely objects that a subclass used only to
+#: compose the message, such as a request.
 _SERVICE_ATTRIBUTES = (
     *("envelope_sender", "esp_extra", "metadata", "send_at", "tags", "template_id", "track_clicks", "track_opens"),
     *("merge_data", "merge_global_data", "merge_headers", "merge_metadata"),
@@ -50,7 +50,7 @@ def dump(message: EmailMessage) -> str:
     """Return a message as compressed ASCII text.
 
     Raises:
-        ValueError: (from Django) the message is invalid, for example because a header contains a newline.
+        ValueError: Django rejects the message, for example because a header contains a newline.
         PayloadError: the message is too large, or an attribute cannot be stored.
     """
     mime = message.message()
@@ -120,7 +120,7 @@ def _encode_as_text(value: Any) -> list[str] | None:
 
 
 class _LegacyPart(MIMEBase):
-    """A MIMEBase that the parser can create. Django 5.2 accepts no other class as an attachment."""
+    """A `MIMEBase` subclass that the email parser can instantiate. Django 5.2 requires MIME attachments to be one."""
 
     def __init__(self, policy: Any = policy.compat32) -> None:
         Message.__init__(self, policy)
@@ -173,7 +173,7 @@ class QueuedMessage(EmailMultiAlternatives):
     def message(self, **options: Any) -> Any:
         """Build the MIME message, with the Message-ID and Date headers that were assigned when it was enqueued.
 
-        These are not in `extra_headers`, because some HTTP services reject them there.
+        These headers are not stored in `extra_headers`, because some HTTP email services reject them as custom headers.
         """
         if self._rendered is not None:
             return _RenderedMessage.parse(self._rendered, options.get("policy", policy.default))
@@ -184,7 +184,7 @@ class QueuedMessage(EmailMultiAlternatives):
 
 
 class _RenderedMessage(MIMEPart):
-    """A MIME message that is sent byte for byte as it was built, so that a signature stays valid."""
+    """A MIME message that is sent byte for byte as it was built, so that a cryptographic signature stays valid."""
 
     _source: bytes | None = None
 

@@ -78,7 +78,8 @@ def _connected(backend: Any) -> Iterator[None]:
             backend.open()
         yield
     finally:
-        # The outcome is known by now. An error in the reply to QUIT must not cause the message to be sent again.
+        # At this point, the outcome of sending is already known. Ignore errors from the SMTP QUIT command, so that they
+        # do not cause the message to be sent again.
         with suppress(OSError):
             backend.close()
 
@@ -86,9 +87,9 @@ def _connected(backend: Any) -> Iterator[None]:
 class _Envelope:
     """Tracks the recipients of a message across attempts.
 
-    An SMTP server accepts or refuses each recipient separately, and Django ignores the refusals unless all are refused.
-    The task's checkpoint lists the recipients who need no further attempt. It stores hashes instead of their addresses,
-    because checkpoints are not redacted.
+    An SMTP server accepts or refuses each recipient separately, but Django ignores refusals unless every recipient is
+    refused. The task's checkpoint lists the recipients who do not need another attempt. Checkpoints are not redacted,
+    so the list contains hashes instead of email addresses.
     """
 
     def __init__(self, context: Context, message_id: str) -> None:
@@ -165,7 +166,10 @@ def _describe_refusals(refusals: Refusals) -> str:
 
 
 def _describe_reply(code: int, text: bytes | str) -> str:
-    """Format a server's reply. Its text often quotes an address, so it is left out if arguments are redacted."""
+    """Format a server's reply.
+
+    The reply text often contains an email address, so it is omitted if task arguments are redacted.
+    """
     if is_redacting():
         return str(code)
     return f"{code} {text.decode(errors='replace') if isinstance(text, bytes) else text}"

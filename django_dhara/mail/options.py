@@ -14,9 +14,9 @@ from django.utils.module_loading import import_string
 
 SMTP_BACKEND = "django.core.mail.backends.smtp.EmailBackend"
 
-#: Options of `Task.using()`, which may differ between mailers.
+#: The options that are passed to `Task.using()`. Each mailer can set its own values.
 CALL_OPTIONS = ("queue_name", "priority", "max_attempts", "timeout", "expires", "keep")
-#: Options of `@task`, which all mailers share because they share one function.
+#: The options that are passed to `@task`. They are the same for all mailers, which all use one task function.
 FUNCTION_OPTIONS = ("backend", "backoff", "limits")
 _MAILER_KEYS = ("using", *CALL_OPTIONS)
 _SETTING_KEYS = ("email_backend", *CALL_OPTIONS, *FUNCTION_OPTIONS)
@@ -28,7 +28,7 @@ def mailer_settings() -> Mapping[str, Any] | None:
 
 
 def queueing_mailers() -> Iterator[tuple[str | None, Mapping[str, Any]]]:
-    """Yield the alias and the OPTIONS of each mailer that uses the queue. The alias of `EMAIL_BACKEND` is None."""
+    """Yield the alias and the OPTIONS of each mailer that uses the queue. For `EMAIL_BACKEND`, the alias is None."""
     mailers = mailer_settings()
     if mailers is None:
         # Django 6.1 warns about reading this deprecated setting, even in projects that do not define it.
@@ -93,7 +93,7 @@ def wrapped_class(mailer: str | None) -> type:
     """Return the class of the backend that delivers the messages.
 
     Args:
-        mailer: its alias in `MAILERS`, or None if the project uses `EMAIL_BACKEND`.
+        mailer: the alias of the mailer in `MAILERS`, or None if the project uses `EMAIL_BACKEND`.
 
     Raises:
         ImproperlyConfigured: there is no such backend, or it would enqueue the message again.

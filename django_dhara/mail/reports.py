@@ -1,8 +1,9 @@
 """Recognizes error reports: messages from `mail_admins()` or a log handler, and messages about a mail task.
 
-A report must not depend on the caller's transaction, which is often about to be rolled back, and the database itself
-may be the problem. So a report is sent immediately, and is enqueued only if that fails. Reports use a separate task
-function, and a report about that function is never enqueued. Otherwise, each failed report could cause another one.
+A report must not depend on the caller's transaction, which is often about to be rolled back. The database itself may
+also be the cause of the error. A report is therefore sent immediately, and is enqueued only if sending fails. Enqueued
+reports have their own task function. A report about a failure of that function is never enqueued, because each failed
+report could then cause another one.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ _MAIL_TASKS = "django_dhara.mail.tasks."
 
 
 class Report(NamedTuple):
-    #: The function of the task that the report is about, if any.
+    #: If the report is about a task, the path of that task's function.
     function: str
-    #: The name of the log event that the report is about, if it is one of ours.
+    #: If the report is about one of django_dhara's log events, the name of that event.
     event: str = ""
 
     @property

@@ -1,4 +1,7 @@
-"""The tasks that send mail. Their arguments only describe the message, which is in the private part of the payload."""
+"""The tasks that send mail.
+
+Their visible arguments are only a summary. The message itself is stored in the private part of the payload.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,10 @@ _DEFAULTS: dict[str, Any] = {"max_attempts": 100, "backoff": exponential(base=30
 
 
 def _mail_task(**overrides: Any) -> Callable[[Callable[..., None]], Task]:
-    """Like `@task`, with the options from the settings. The backend applies the remaining ones to each call."""
+    """Return a `@task` decorator that uses the task options from the email settings.
+
+    Options that can differ between mailers are applied to each call by the email backend.
+    """
     email_settings = options.read()
     task_options = _DEFAULTS | options.select(email_settings, (*options.FUNCTION_OPTIONS, "queue_name"))
     queues = [mailer_options.get("queue_name") for _, mailer_options in options.queueing_mailers()]
@@ -48,8 +54,8 @@ def _deliver(context: Context, mailer: str | None) -> None:
     try:
         delivery.deliver(context, mailer, _stored_message())
     except BaseException as error:
-        # Error trackers and Django's error reports show the local variables of a traceback. This frame cannot be
-        # cleared while it runs, so it must not have the message in a variable.
+        # Do not store the message in a local variable here. Error trackers and Django's error reports show the local
+        # variables in a traceback, and this frame's variables cannot be cleared while it is still running.
         clear_locals(error)
         raise
 

@@ -67,7 +67,7 @@ _NAMES_BY_MODULE = {
 
 
 def __getattr__(name: str) -> Any:
-    """Import names on first use: the pytest plugin loads this package before Django is configured."""
+    """Import names lazily, because the pytest plugin loads this package before Django is configured."""
     for module, names in _NAMES_BY_MODULE.items():
         if name in names:
             return getattr(import_module(f"{__name__}.{module}"), name)

@@ -131,7 +131,7 @@ def _matches(result: TaskResult, args: tuple[Any, ...], kwargs: dict[str, Any], 
 
 
 def _bind_arguments(task: DjangoTask, args: list[Any], kwargs: dict[str, Any]) -> object:
-    """Map arguments to the names of their parameters if the signature allows it."""
+    """Map the arguments to their parameter names, if they can be bound to the function's signature."""
     context = (None,) if task.takes_context else ()
     try:
         return _signature(task).bind_partial(*context, *args, **kwargs).arguments

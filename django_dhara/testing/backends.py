@@ -52,8 +52,9 @@ if TYPE_CHECKING:
     from django_dhara.tasks.rows import Row
     from django_dhara.unique import Unique
 
-#: The enqueued calls, the published events (topic and arguments) and the time at which each limit key's throttle ends,
-#: by backend alias. They are global because Django creates a separate backend instance for each thread and context.
+#: The state of the test backends, keyed by backend alias: the enqueued calls, the published events (topic and
+#: arguments), and the end time of each throttle. This state is global, because Django creates a separate backend
+#: instance for each thread and context.
 _entries: dict[str, list[Entry]] = {}
 _events: dict[str, list[tuple[str, dict[str, Any]]]] = {}
 _throttles: dict[str, dict[str, datetime]] = {}
@@ -122,7 +123,7 @@ class MemoryBackend(QueueBackend):
         return self.keep([build_row(self, call) for call in calls])
 
     def publish(self, topic: str, receivers: Iterable[Task], arguments: dict[str, Any]) -> list[TaskResult]:
-        """Record an event and enqueue a task for each subscriber, unless any of them rejects the arguments."""
+        """Record an event and enqueue a task for each subscriber. If a subscriber rejects the arguments, do neither."""
         calls = [receiver.bind(**arguments) for receiver in receivers]
         for call in calls:
             build_row(backend_of(call.task), call)
@@ -155,7 +156,10 @@ class MemoryBackend(QueueBackend):
 
     @contextmanager
     def atomic(self) -> Iterator[_AtomicBlock]:
-        """Defer signals and runs until the outermost block ends, and remove the block's tasks if it raises."""
+        """Defer signals and task runs until the outermost `atomic()` block ends.
+
+        If a block raises an exception, the tasks that were enqueued in it are removed.
+        """
         outer, block = _block.get(), _AtomicBlock()
         with block.undo:
             token = _block.set(block)
@@ -307,7 +311,7 @@ class _Watch:
 
 
 def release_and_run(new: Iterable[Entry] = ()) -> None:
-    """Release the tasks whose dependencies are met, and run the new and released ones that use `InlineBackend`."""
+    """Release the tasks whose dependencies are met. Then run any new or released tasks that use `InlineBackend`."""
     entries = [*new, *_release_tasks()]
     for entry in entries:  # the list grows during the loop, so a long chain needs no recursion
         if entry.is_released and isinstance(backend := task_backends[entry.backend], InlineBackend):
@@ -346,7 +350,8 @@ def _duplicate_result(row: Row, entry: Entry) -> TaskResult:
 def _merge_duplicate(existing: Entry, duplicate: Entry, unique: Unique) -> None:
     """Merge a duplicate call into the waiting task.
 
-    The task gets the later of the two expiry times. With `replace`, it also gets the new call's arguments and due time.
+    The task keeps the later of the two expiry times. With `replace`, it also takes the new call's arguments and due
+    time.
     """
     expires_at = existing.expires_at and duplicate.expires_at and max(existing.expires_at, duplicate.expires_at)
     if unique.replace:

@@ -1,8 +1,8 @@
 """Collects the exceptions of failed tasks, so that they appear in the report of the test that ran them.
 
-As in a worker, a task's exception is recorded and not raised, so the test fails later, at an assertion that does not
-show the cause. pytest's report of a failing test therefore gets a section with the tasks' exceptions (see `plugin`).
-With Django's test runner they are added as a note to the exception that ends the test.
+As in a worker, a task's exception is recorded rather than raised. The test therefore fails later, at an assertion that
+does not show the cause. To make the cause visible, the task exceptions are added to pytest's report of the failing test
+(see `plugin`). With Django's test runner, they are added as a note to the exception that ends the test.
 
 This module imports nothing from Django, because the plugin needs it before the settings are configured.
 """
@@ -74,7 +74,7 @@ def _current_test_case() -> tuple[SimpleTestCase | None, TestResult | None]:
 
 
 def _with_note(add: Callable[..., None]) -> Callable[..., None]:
-    """Wrap a method of TestResult whose last argument is the value of `sys.exc_info()`, or None."""
+    """Wrap a `TestResult` method. The method's last argument must be a `sys.exc_info()` tuple or None."""
 
     def add_with_note(*arguments: Any) -> None:
         if arguments[-1] is not None:

@@ -1,4 +1,4 @@
-"""A `Context` for tests that call a function directly. It records what the function reports, and runs no query."""
+"""A `Context` for tests that call a task function directly. It records the function's calls and runs no queries."""
 
 from __future__ import annotations
 
@@ -125,7 +125,11 @@ class RecordingContext(Context):
 
 
 class _Checkpoint:
-    """A saved checkpoint. Django drops its `on_commit` callbacks if one of the function's transactions rolls back."""
+    """A saved checkpoint that detects whether it has been rolled back.
+
+    It registers an `on_commit` callback in each transaction that the function has open. If Django drops one of these
+    callbacks, the transaction was rolled back.
+    """
 
     def __init__(self, text: str) -> None:
         self.text = text
@@ -145,7 +149,7 @@ class _Checkpoint:
 
 @dataclass(slots=True)
 class _Records:
-    """Everything that a function has passed to its context. This is also the run's `Reporter`."""
+    """Records everything that a function passes to its context. It also acts as the run's `Reporter`."""
 
     progress_texts: list[str] = field(default_factory=list)
     checkpoints: list[_Checkpoint] = field(default_factory=list)

@@ -1,6 +1,8 @@
-"""Run tasks in a test, on the test's connection and thread: claim, run, settle and send signals like a worker.
+"""Runs tasks in a test, on the test's connection and thread.
 
-It uses the statements of `lifecycle` and the functions of `run.execution`. It differs from a worker in these ways:
+Like a worker, it claims each task, runs it, records the outcome and sends the signals.
+
+It uses the SQL from `lifecycle` and the functions from `run.execution`. It differs from a worker in these ways:
 
 - Tasks run one at a time, in the order they are claimed, in this thread. Leases are not renewed, nothing is rescued,
   and no worker rows or statistics are written.
@@ -53,7 +55,7 @@ from django_dhara.testing.simulate import SimulatedRun, running
 
 logger = logging.getLogger("django_dhara.testing")
 
-#: The number of runs after which `run_all` assumes that a task enqueues itself or snoozes forever.
+#: After this many runs, `run_all` gives up and assumes that a task is endlessly re-enqueuing itself or snoozing.
 MAX_RUNS = 1000
 
 
@@ -70,13 +72,13 @@ class Store(Protocol):
         """Record a cancellation request for the running task, as `cancel()` does."""
 
     def set_aside(self, id_: UUID) -> None:
-        """Exclude a waiting task from claims and from `next_due`."""
+        """Temporarily hide a waiting task, so that it is not claimed and `next_due` ignores it."""
 
     def put_back(self) -> None:
         """Undo `set_aside` for all tasks."""
 
     def follow(self, run: Run) -> None:
-        """Enqueue or release the tasks that depend on a finished task, unless `settle` already does that."""
+        """Enqueue or release the tasks that depend on a finished task, unless `settle` has already done so."""
 
     def execute(self, run: Run) -> Outcome:
         """Run a synchronous function to completion."""
@@ -86,7 +88,7 @@ class Store(Protocol):
     def now(self) -> datetime: ...
 
     def next_due(self, after: datetime, unknown: Collection[str]) -> timedelta | None:
-        """Return the time until the next task is due, or None if there is none. Only times after `after` count."""
+        """Return the time until the next task is due, or None if there is none. Due times up to `after` are ignored."""
 
     def shift(self, back: timedelta) -> None:
         """Move the due times of all waiting tasks back by this amount, to simulate the passing of time."""
@@ -144,7 +146,7 @@ def run_one(
     at: datetime | timedelta | float | None = None,
     leave_waiting: bool = False,
 ) -> TaskResult | None:
-    """Run the next task once, and return its result; None if there is none. Takes the arguments of `run_all`."""
+    """Run the next task once and return its result, or None if there is none. See `run_all` for the arguments."""
     horizon = _horizon(at, include_scheduled=include_scheduled)
     drain = _make_drain(backend, queues, horizon=horizon, leave_waiting=leave_waiting)
     try:
@@ -200,13 +202,13 @@ class Drain:
 
     def __init__(self, backend: QueueBackend, store: Store, *, horizon: timedelta, leave_waiting: bool = False) -> None:
         self._backend, self._store, self._leave_waiting = backend, store, leave_waiting
-        #: True after `simulate_shutdown()`. No more tasks are claimed.
+        #: Set to True by `simulate_shutdown()`. After that, no more tasks are claimed.
         self.has_stopped = False
         self._horizon, self._elapsed = horizon, timedelta(0)
         self.worker = uuid4()
         self._unknown: set[str] = set()
-        #: `ran` maps each task id to its number of runs, and `paths` maps it to the path of its function. Both are
-        #: ordered by when the tasks first ran.
+        #: Both dicts are keyed by task id, in the order in which the tasks first ran. `ran` holds each task's number of
+        #: runs, and `paths` holds the dotted path of its function.
         self.ran: dict[UUID, int] = {}
         self.paths: dict[UUID, str] = {}
         self._runs = 0
@@ -296,7 +298,8 @@ class Drain:
     def _advance_time(self, attempted_at: datetime) -> bool:
         """Simulate the passing of time until the next task is due, unless that would exceed the horizon.
 
-        `attempted_at` is the time of the last attempt to claim. Tasks that have become due since then also count.
+        `attempted_at` is the time of the last attempt to claim a task. Tasks that have become due since that attempt
+        are also considered.
         """
         wait = self._store.next_due(attempted_at, self._unknown) if self._horizon > timedelta(0) else None
         if wait is None or wait > self._horizon - self._elapsed:
@@ -318,7 +321,8 @@ class Drain:
                 if shield.will_roll_back:
                     run.claim.checkpoint = checkpoint
             self._store_reports(run)
-            if run.claim.cancel_requested:  # store the request after the run, so that the function cannot roll it back
+            # Store the cancellation request after the run, so that the function cannot roll it back.
+            if run.claim.cancel_requested:
                 self._store.request_cancel(run)
         return run.settled or self._store.settle(run, _get_outcome(run))
 
@@ -335,13 +339,17 @@ class Drain:
     def _store_reports(self, run: Run) -> None:
         reports = run.reporter
         assert isinstance(reports, _BufferedReporter)
-        checkpoint = run.claim.checkpoint if reports.has_checkpoint else None  # a commit may have written a newer one
+        # Read the checkpoint from the claim rather than the buffer, because a commit may have written a newer one.
+        checkpoint = run.claim.checkpoint if reports.has_checkpoint else None
         if reports.progress_text is not None or checkpoint is not None:
             self._store.report(run, reports.progress_text, checkpoint)
 
 
 class _BufferedReporter:
-    """Buffers a run's progress and checkpoints until the run ends, because a function may report from any thread."""
+    """Buffers a run's progress and checkpoints until the run ends.
+
+    They cannot be written immediately, because the function may report them from any thread.
+    """
 
     def __init__(self) -> None:
         self.progress_text: str | None = None

@@ -14,7 +14,10 @@ if TYPE_CHECKING:
 
 
 def erase_unneeded(entries: list[Entry]) -> None:
-    """Erase the COMPLETED tasks that have `erase`, unless an unfinished task or `wait()` may still need them."""
+    """Erase the data of COMPLETED tasks that have the `erase` option.
+
+    A task is skipped if an unfinished task or a call to `wait()` may still need its result.
+    """
     erasable_entries = [
         entry
         for entry in entries

@@ -90,9 +90,8 @@ def _database_events(backend: DharaBackend) -> list[tuple[str, dict[str, Any]]]:
 
 def _event_arguments(event: Event, payloads: dict[str, Any]) -> dict[str, Any]:
     candidates = (event.payload, *(payloads.get(id_) for id_ in event.tasks.values()))
-    return next(
-        (candidate["kwargs"] for candidate in candidates if candidate), {}
-    )  # empty if the test has deleted the tasks
+    # The result is empty if the event has no payload and the test has deleted the subscribers' tasks.
+    return next((candidate["kwargs"] for candidate in candidates if candidate), {})
 
 
 def _format_event(name: str, arguments: dict[str, Any]) -> str:

@@ -15,7 +15,10 @@ if TYPE_CHECKING:
 
 
 def release_or_cancel(entries: list[Entry]) -> list[Entry]:
-    """Release or cancel the tasks whose dependencies have ended, and cancel expired ones. Returns the changed tasks."""
+    """Release or cancel the tasks whose dependencies have finished, and cancel expired tasks.
+
+    Return the tasks that were changed.
+    """
     all_changes: list[Entry] = []
     while changes := [entry for entry in entries if entry.state in QUEUED and _release_or_cancel_entry(entry)]:
         all_changes += changes
@@ -36,7 +39,7 @@ def _release_or_cancel_entry(entry: Entry) -> bool:
 
 
 def _check_dependencies(entry: Entry) -> tuple[bool, str]:
-    """Return whether the task may start and, if it never can, the reason for canceling it."""
+    """Return a pair: whether the task may start, and the reason to cancel it if it can never start."""
     by_state = {upstream.state: upstream for upstream in reversed(upstreams(entry))}
     have_ended = all(state in FINAL for state in by_state)
     if entry.awaits == "ended":
@@ -54,7 +57,7 @@ def upstreams(entry: Entry) -> list[Entry]:
 
 
 def find_incomplete_part(step: Entry) -> Entry | None:
-    """Return a dead or canceled subtask, or else an unfinished one. Returns None if all subtasks have completed."""
+    """Return a subtask that has not completed, preferring a dead or canceled one. Return None if all have completed."""
     incomplete_parts = [
         part for part in _find_reachable(_needed_parts(step), _needed_parts) if part.state is not State.COMPLETED
     ]

@@ -90,16 +90,20 @@ def _recording_throttles() -> Iterator[list[tuple[str, float]]]:
 
 @contextmanager
 def keeping_throttles() -> Iterator[None]:
-    """Reapply the block's throttles when it exits, so that they survive a rollback in a TestCase, as in a worker."""
+    """Reapply the throttles that were set inside the block when it exits.
+
+    In a TestCase, a rollback of the task's changes would also undo its throttles. In a worker, the throttles remain.
+    """
     with mock.patch.object(rate_tokens, "throttle", wraps=rate_tokens.throttle) as throttle:
         yield
     for call in throttle.call_args_list:
-        with suppress(ValueError):  # the first call has already raised this error in the function
+        # The original call has already raised this error in the task's function.
+        with suppress(ValueError):
             rate_tokens.throttle(*call.args)
 
 
 def record_throttle(keys: Sequence[str], delay: Any) -> None:
-    """Report a throttle to the open `assert_throttles()` blocks. This is for throttles that never reach a backend."""
+    """Report a throttle to the open `assert_throttles()` blocks. Used for throttles that are not sent to a backend."""
     for throttles in _recordings.values():
         throttles.extend((key, rate_tokens.throttle_seconds(delay)) for key in keys)
 

@@ -63,12 +63,12 @@ class Entry:
     awaits: str | None = None
     expires_at: datetime | None = None
     reason: str | None = None
-    #: Whether the task has ended and the `@on` tasks that it triggers have been enqueued, and whether its data has been
-    #: erased since.
+    #: `is_followed` is True once the task has finished and its `@on` tasks have been enqueued. `is_erased` is True once
+    #: its data has been erased.
     is_followed: bool = False
     is_erased: bool = False
-    #: `after` holds the tasks that this one waits for, `inputs` the ids of those whose results it receives, and `parts`
-    #: the tasks that it added with `context.add()`.
+    #: `after` holds the tasks that this task waits for. `inputs` holds the ids of the tasks whose results it receives.
+    #: `parts` holds the subtasks that it added with `context.add()`.
     after: list[Entry] = field(default_factory=list, repr=False)
     inputs: tuple[str, ...] = ()
     parts: list[Entry] = field(default_factory=list, repr=False)
@@ -159,7 +159,7 @@ class Memory:
         return next(matches, None)
 
     def twin(self, key: bytes | None, unique: Unique) -> Entry | None:
-        """Return the existing task that a new unique call with this key would duplicate, or None."""
+        """Return the existing task that a new call with this unique key would be a duplicate of, or None."""
         for entry in self.entries:
             has_released_key = entry.claim.lease and unique.until == "started"
             is_expired = not entry.claim.lease and entry.expires_at is not None and entry.expires_at <= timezone.now()
@@ -214,7 +214,8 @@ class Memory:
             with transaction.atomic(using=run.options.database):
                 outcome = execution.execute(run)
                 if isinstance(outcome, Completed):
-                    # If the function caught the exception of a failed query, Django would roll back silently.
+                    # If the function caught a database error, Django would silently roll back the transaction. Raise an
+                    # exception in that case, so that the run fails.
                     transaction.get_connection(run.options.database).validate_no_broken_transaction()
                 else:
                     transaction.set_rollback(True, using=run.options.database)

@@ -50,7 +50,7 @@ def dhara_run_all(db: None) -> Callable[..., list[TaskResult]]:
 def dhara_inline() -> Iterator[InlineBackend]:
     """Replace the django_dhara backends in TASKS with `InlineBackend` for this test.
 
-    The fixture's value is the "default" backend if it was replaced, and otherwise the first one that was.
+    The fixture returns the "default" backend if that one was replaced, and otherwise the first replaced backend.
     """
     with _override_backends("django_dhara.testing.InlineBackend") as backend:
         yield backend
@@ -60,7 +60,7 @@ def dhara_inline() -> Iterator[InlineBackend]:
 def dhara_manual() -> Iterator[ManualBackend]:
     """Replace the django_dhara backends in TASKS with `ManualBackend` for this test.
 
-    The fixture's value is the "default" backend if it was replaced, and otherwise the first one that was.
+    The fixture returns the "default" backend if that one was replaced, and otherwise the first replaced backend.
     """
     with _override_backends("django_dhara.testing.ManualBackend") as backend:
         yield backend

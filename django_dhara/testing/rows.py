@@ -1,4 +1,4 @@
-"""The database task store for `drain`. It runs the statements of `lifecycle` on the test's connection."""
+"""The database task store for `drain`. It runs the SQL statements from `lifecycle` on the test's connection."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ from django_dhara.states import QUEUED, Outcome, State
 
 #: Tasks claimed in a test get a long lease, because nothing renews it.
 LEASE_SECONDS = 86_400.0
-#: How long `set_aside()` postpones a task. Postponing is needed because the claim statements cannot skip a specific
-#: task.
+#: How long `set_aside()` postpones a task. The claim queries cannot skip a specific task, so the task is postponed
+#: instead.
 ASIDE = timedelta(days=365_000)
 
 
 class _ClaimerWithoutRates(LimitClaimer):
-    """A claimer that ignores rates and, by default, throttles, so that test results do not depend on timing."""
+    """Claims tasks while ignoring rate limits and, by default, throttles, so that tests do not depend on timing."""
 
     respects_throttles = False
 
@@ -128,7 +128,7 @@ class DatabaseStore:
             Task.objects.using(self._database).filter(self._is_set_aside()).update(run_at=F("run_at") - ASIDE)
 
     def _is_set_aside(self) -> Q:
-        """Return a condition for the tasks that are still set aside. `run_now()` may have rescheduled some of them."""
+        """Return a filter for the tasks that are still set aside, excluding any that `run_now()` has rescheduled."""
         return Q(id__in=self._set_aside, run_at__gt=Now() + ASIDE / 2)
 
     def follow(self, run: Run) -> None:

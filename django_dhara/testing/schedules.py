@@ -21,7 +21,7 @@ from django_dhara.schedules.options import Recurrence
 from django_dhara.schedules.times import validate_cron_line
 from django_dhara.testing.slots import FireableSchedule, Fired, fireable_schedules
 
-#: The maximum number of slots that `fire_all` fires for one schedule.
+#: The maximum number of slots (scheduled times) that `fire_all` fires for one schedule.
 MAX_SLOTS = 10_000
 
 
@@ -64,7 +64,9 @@ def fire_all(
     since: datetime | None = None,
     backend: str | None = None,
 ) -> list[Fired]:
-    """Enqueue a task for every slot up to `until`, as if each task finished before the next slot. Jitter is ignored.
+    """Enqueue a task for every slot (scheduled time) up to `until`.
+
+    This behaves as if each task finished before the next slot was due. Jitter is ignored.
 
     Args:
         schedule: fire only the slots of this function, or of the schedule with this name.
@@ -157,7 +159,7 @@ def _filter_schedules(schedules: Sequence[FireableSchedule], target: DjangoTask 
 
 
 def _slots_until(schedule: FireableSchedule, end: datetime) -> list[datetime]:
-    """Return the schedule's slots from the next one up to and including `end`."""
+    """Return the schedule's upcoming slots (scheduled times), up to and including `end`."""
     first = schedule.next_slot()
     if first is None:
         return []

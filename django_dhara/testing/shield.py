@@ -1,9 +1,10 @@
 """Protects the test's transaction while a function runs in it, and makes the function behave as in autocommit mode.
 
 A worker calls functions in autocommit mode: changes that a function made before it failed are kept, and `on_commit`
-callbacks are called when its outermost `atomic()` block ends. To imitate this, a savepoint is set before each function.
-It is rolled back only if the function broke the transaction, by a failed query or by leaving an `atomic()` block open.
-While the function runs, three methods of the connection are replaced: `close`, `on_commit` and `savepoint_commit`.
+callbacks are called when the function's outermost `atomic()` block ends. To imitate this, a savepoint is created before
+each call. The transaction is rolled back to the savepoint only if the function broke it, either with a failed query or
+by leaving an `atomic()` block open. While the function runs, three methods of the connection are replaced: `close`,
+`on_commit` and `savepoint_commit`.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _PATCHED_METHODS = ("close", "on_commit", "savepoint_commit")
 
 
 class TransactionGone(RuntimeError):
-    """A function ended the test's transaction, by COMMIT or ROLLBACK, or because the connection was lost.
+    """Raised when a function ends the test's transaction with COMMIT or ROLLBACK, or when the connection is lost.
 
     The test's data is lost or, after a COMMIT, is left behind in the test database.
     """
@@ -35,7 +36,7 @@ class TransactionGone(RuntimeError):
 class Shield:
     """Wraps one call to user code, and makes sure that any open transactions are still open and usable afterward.
 
-    Without an open transaction (in a TransactionTestCase) it only does the cleanup that a worker does.
+    If no transaction is open, as in a TransactionTestCase, it only performs the same cleanup as a worker.
 
     Args:
         function: the name to use in messages.
@@ -97,7 +98,8 @@ class _SavedTransaction:
             len(connection.run_on_commit),
             {name: connection.__dict__[name] for name in _PATCHED_METHODS if name in connection.__dict__},
         )
-        # Long-running tasks call close_old_connections(), which would close this connection because autocommit is off.
+        # Disable `close()`. Long-running tasks often call `close_old_connections()`, which would close this connection
+        # because autocommit is off.
         connection.__dict__["close"] = lambda: None
         connection.__dict__["on_commit"] = saved_transaction.on_commit
         connection.__dict__["savepoint_commit"] = saved_transaction.savepoint_commit

@@ -17,12 +17,13 @@ class SimulatedRun(Run):
 
     #: True if the simulated worker has stopped without waiting for the function.
     is_interrupted: bool = False
-    #: While an `async def` function runs: a callback that raises CancelledError in it. Any thread may call it.
+    #: A callback that raises CancelledError in the running `async def` function. It is set only while such a function
+    #: runs, and can be called from any thread.
     cancel_coroutine: Callable[[], object] | None = None
 
 
-#: The runs in progress. With `InlineBackend`, runs can be nested. This is not a context variable, because it must be
-#: visible in threads that the function starts.
+#: The runs in progress. There can be several, because runs can be nested with `InlineBackend`. A context variable would
+#: not work here, because the runs must be visible in threads that the task's function starts.
 _runs: list[SimulatedRun] = []
 
 

@@ -1,4 +1,7 @@
-"""The schedules that `testing.schedules` fires. They come from the database or, for in-memory backends, from code."""
+"""Provides the schedules for `testing.schedules` to fire.
+
+They are loaded from the database. In-memory backends use the schedules declared in code instead.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ from django_dhara.schedules.slots import TaskSlot, parse_slot
 from django_dhara.tasks import registry
 from django_dhara.testing.backends import MemoryBackend
 
-#: A fired slot and the result of the task that was enqueued for it.
+#: A slot (scheduled time) that has fired, and the result of the task that was enqueued for it.
 Fired = tuple[datetime, TaskResult]
 #: The maximum number of due schedules to read. It is high enough to be effectively unlimited.
 MAX_SCHEDULES = 1_000_000
@@ -38,13 +41,13 @@ class FireableSchedule(Protocol):
     arguments: dict[str, Any]
 
     def next_slot(self) -> datetime | None:
-        """Return the next slot to fire, in UTC, or None if the schedule is paused or has ended."""
+        """Return the next slot (scheduled time) in UTC, or None if the schedule is paused or has ended."""
 
     def go_to(self, moment: datetime) -> None:
         """Rewind or advance the schedule to this time, as if no later slot had fired."""
 
     def take(self, slots: Sequence[datetime]) -> list[Fired]:
-        """Enqueue the tasks of these slots, which must be consecutive and start with the next one."""
+        """Enqueue a task for each of these slots. They must be consecutive, starting at the schedule's next slot."""
 
 
 def fireable_schedules(alias: str) -> Sequence[FireableSchedule]:
@@ -98,7 +101,7 @@ class DatabaseSchedule:
         return self._read_fired_slots([task.id for task in tick_result])
 
     def _set_next_slot(self, slot: datetime | None, **columns: Any) -> None:
-        """Set the row's next slot, without jitter, and any other columns."""
+        """Save the schedule's next slot (scheduled time) without jitter, along with any other given columns."""
         self._row.next_slot = self._row.due_at = self._to_django_time(slot)
         for name, value in columns.items():
             setattr(self._row, name, value)
@@ -142,7 +145,7 @@ class MemorySchedule:
         return self._backend.keep([row])[0]
 
     def _last_fired_slot(self, before: datetime | None = None) -> datetime | None:
-        """Return the last slot for which a task was enqueued."""
+        """Return the last slot (scheduled time) for which a task was enqueued."""
         parsed = (parse_slot(json.loads(entry.claim.metadata or "{}")) for entry in self._backend.memory.entries)
         slots = [info.slot for info in parsed if info is not None and info.schedule == self.name]
         return max((slot for slot in slots if before is None or slot < before), default=None)

@@ -1,4 +1,4 @@
-"""Determines which arguments a task accepts, and converts them to and from their stored form."""
+"""Determines which arguments a task accepts, and converts arguments to and from their stored form."""
 
 from __future__ import annotations
 
@@ -55,8 +55,8 @@ def encode(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[
 def build_order_note(task: Task, args: list[Any], kwargs: dict[str, Any]) -> list[Any]:
     """Return the data needed to undo the changes that `jsonb` makes to the encoded arguments; see `_order`.
 
-    Positional arguments are listed last to first, so that prepending the result of an earlier step does not shift their
-    entries.
+    Positional arguments are listed in reverse order. That way, their entries keep the same positions when the result of
+    an earlier step is prepended to the arguments.
     """
     if len(kwargs) > 1 and not any(
         parameter.kind == parameter.VAR_KEYWORD for parameter in accepted_signature(task).parameters.values()

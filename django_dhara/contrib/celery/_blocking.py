@@ -16,9 +16,10 @@ R = TypeVar("R")
 
 
 def blocking(function: Callable[P, R]) -> Callable[P, R]:
-    """Decorate a function that queries the database.
+    """Decorate a function that queries the database, so that it can also be called from async code.
 
-    If it is called on an event loop, it runs in a separate thread with its own connection, and blocks the loop.
+    When called from an event loop, the function runs in a separate thread with its own database connection. The event
+    loop is blocked until the function returns.
     """
 
     @wraps(function)

@@ -38,7 +38,7 @@ def has_runnable_upstream(task: str) -> bool:
 def _unmet_dependencies(task: UUID) -> Iterator[list[tuple[UUID, UUID]]]:
     """Yield unmet dependencies breadth-first, as one list of (task, dependency) pairs per level.
 
-    Dependencies are the tasks that a task waits for, and the subtasks ("parts") that it has added.
+    A task's dependencies are the tasks it waits for and the subtasks ("parts") it has added.
     """
     seen_ids = owners = {task}
     while edges := _direct_unmet_dependencies(owners):
@@ -74,9 +74,10 @@ def _get_states(ids: Collection[UUID]) -> dict[UUID, str]:
 
 
 def find_followers(task: str, celery_id: str, roles: Collection[str]) -> dict[UUID, dict[str, Any]]:
-    """Return the metadata of the chain steps or callbacks that wait for a task, keyed by their ids.
+    """Return the metadata of the chain steps or callbacks waiting on a task, keyed by their ids.
 
-    If this task retries or replaces an earlier task, the steps and callbacks that wait for that task are included.
+    If the task is a retry or a replacement of an earlier task, the steps and callbacks waiting on the earlier task are
+    included too.
     """
     candidates = _load_metadata(_find_waiting_tasks(UUID(task)))
     return {
@@ -108,7 +109,7 @@ def _get_role(metadata: dict[str, Any]) -> Any:
 
 
 def _find_waiting_tasks(task: UUID) -> set[UUID]:
-    """Return the ids of the tasks that wait for the given task, or for any task or set that contains it."""
+    """Return the ids of the tasks waiting on the given task, or on a parent task or set that it is part of."""
     waiting_ids, containers = set(), {task}
     while containers:
         owners = _find_link_owners(containers)

@@ -31,7 +31,7 @@ def install() -> None:
 
 
 def _get_missing_name(module: ModuleType, get_old_name: Callable[[str], Any] | None, name: str) -> Any:
-    """Resolve a name that was renamed since an earlier release (see `_moved`), or raise an error with advice."""
+    """Look up a name that an earlier release used (see `_moved`). For any other name, raise an error with a hint."""
     if get_old_name:
         with suppress(AttributeError):
             return get_old_name(name)
@@ -48,13 +48,16 @@ def _get_missing_name(module: ModuleType, get_old_name: Callable[[str], Any] | N
 def _is_from_import(caller: FrameType) -> bool:
     """Return whether the caller is executing `from module import name`.
 
-    That statement replaces an AttributeError with its own ImportError, which would discard the advice.
+    That statement replaces an AttributeError with its own ImportError, so a hint in the AttributeError would be lost.
     """
     return opname[caller.f_code.co_code[caller.f_lasti]] == "IMPORT_FROM"
 
 
 class MissingModuleFinder(MetaPathFinder):
-    """Raises an error with advice for a missing module of this package. It runs after all the regular finders."""
+    """An import finder that raises an error with a hint when a module of this package does not exist.
+
+    It runs after all the regular finders.
+    """
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> None:
         parent, _, module_name = name.rpartition(".")

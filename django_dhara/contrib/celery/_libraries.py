@@ -39,7 +39,7 @@ def _real_celery() -> Any:
 
 
 def _check_unmigrated_tasks() -> Iterator[CheckMessage]:
-    """Warn about tasks that still use Celery's `shared_task`, since they would be sent to Celery's default broker."""
+    """Warn about tasks that still use Celery's own `shared_task`. They would be sent to Celery's default broker."""
     celery_app = _real_celery().current_app
     if celery_app.main != "default":
         return
@@ -77,7 +77,7 @@ def _check_unmigrated_receivers() -> Iterator[CheckMessage]:
 
 
 def _iter_receivers(signal: object) -> Iterator[Any]:
-    """Yield the receivers of a signal, which may belong to Celery or to this package."""
+    """Yield the receivers of a signal. The signal can be one of Celery's or one of this package's."""
     entries = getattr(signal, "receivers", None) or ()
     for _, entry in entries.items() if isinstance(entries, Mapping) else entries:
         receiver = entry() if isinstance(entry, ReferenceType) else entry

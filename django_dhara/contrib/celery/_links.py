@@ -1,7 +1,8 @@
-"""Implements `link` and `link_error`: callbacks are enqueued together with the task that they wait for.
+"""Implements `link` and `link_error`. Callbacks are enqueued at the same time as the task they are linked to.
 
-A callback waits for the task to succeed, like the next step of a chain. An errback's arguments are only known after the
-failure, so the built-in task `celery.errback` is enqueued with `when="dead"`, and calls the errback when it runs.
+A callback waits for the task to succeed, like the next step of a chain. An errback (error callback) cannot be enqueued
+directly, because its arguments are not known until the task fails. Instead, the built-in task `celery.errback` is
+enqueued with `when="dead"`, and that task calls the errback.
 """
 
 from __future__ import annotations
@@ -76,7 +77,10 @@ def relay_failure(self: Task, errback: Mapping[str, Any], row_id: str) -> None:
 
 
 def _failed_as_chord_body(linked_task: TaskResult, dead_task: TaskResult | None) -> bool:
-    """Return whether the task failed because of a DEAD task in its chord header or in the group that replaced it."""
+    """Return whether the task failed because another task is DEAD.
+
+    The DEAD task must be in this task's chord header, or in the group that replaced this task.
+    """
     if dead_task is None or linked_task.started_at is None:
         return linked_task.started_at is None and (dead_task is None or dead_task.id != linked_task.id)
     linked_group, dead_group = (

@@ -44,7 +44,10 @@ def is_used() -> bool:
 
 
 def task_named(name: str) -> Task:
-    """Return the task with this name. If the project does not define it, return an enqueue-only placeholder."""
+    """Return the task with this name.
+
+    If the project does not define the task, return a placeholder that can be enqueued but not run.
+    """
     if name in BUILT_IN_TASKS:
         return _state.get_current_app().built_in_task(name)
     if name not in _state.declared.tasks:
@@ -101,7 +104,7 @@ def _build_recurrence(app: Celery, name: str, entry: Mapping[str, Any]) -> Recur
     metadata = _build_entry_metadata(task, options, _arguments.build_order_note(task, args, kwargs))
     task_options = _options.without_none(_options.call_options(task, *arguments, options) | {"metadata": metadata})
     recurrence = recurrence_of(entry.get("schedule"), timezone=app.timezone, name=name)
-    # Validate now, so that a mistake disables only this entry and not its task or the other schedules.
+    # Validate the entry now, so that an error disables only this entry. Its task and all other schedules keep working.
     build_definition(
         f"{task.name} {name}", "CODE", recurrence, Call(task.native.using(**task_options), tuple(args), kwargs)
     )

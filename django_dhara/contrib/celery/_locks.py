@@ -1,7 +1,8 @@
 """Releases celery-once and celery-singleton locks that are held for tasks that will never run.
 
-Both libraries acquire an external lock before enqueuing a task, and release it after the task has run. With a broker,
-the task always runs. In django_dhara, the transaction can be rolled back, and a whole chain can be canceled.
+Both libraries acquire an external lock before enqueuing a task, and release it after the task has run. They assume that
+an enqueued task always runs, as it does with a broker. In django_dhara, a task may never run, because the transaction
+can be rolled back or the whole chain can be canceled.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task
     from django_dhara.results import TaskResult
 
-#: The temporary timeout for a lock that would otherwise never expire. It releases the lock if the process crashes
+#: A temporary timeout for locks that normally never expire. It ensures that the lock is released if the process crashes
 #: before its transaction commits.
 UNCOMMITTED_SECONDS = 600
 
@@ -69,8 +70,8 @@ class _SingletonLock:
             self.backend.unlock(self.key)
 
     def free_if_abandoned(self, finished_task: TaskResult | None = None) -> None:
-        # Keep the lock if the task that holds it cannot be found: its transaction may still be open, or Celery may be
-        # running it.
+        # Keep the lock if the task that holds it cannot be found. The transaction that enqueued the task may still be
+        # open, or the task may be running on a real Celery worker.
         if (holder := self.backend.get(self.key)) and AsyncResult(holder).ready():
             self.free(holder)
 
@@ -109,7 +110,8 @@ def install_lock_guard(task: Task) -> None:
 class _LockGuardMixin:
     """Wraps the library's `apply_async` to release the lock if enqueuing fails or is rolled back.
 
-    It comes after the project's subclasses in the MRO, so it computes the lock key from the final arguments.
+    This mixin comes after the project's subclasses in the MRO. It therefore computes the lock key from the final
+    arguments, after any changes made by those subclasses.
     """
 
     _library: Any
@@ -146,15 +148,17 @@ class _LockGuardMixin:
             return False
         try:
             return self._lock_class(self, args, kwargs).key != self._lock_class(self, ["input", *args], kwargs).key
-        except (TypeError, KeyError):  # the key needs an argument that only the earlier step provides
+        except (TypeError, KeyError):
+            # The lock key depends on an argument that is not available until the previous step has run.
             return True
 
 
 def _free_on_rollback(lock: _Lock, task_id: str) -> None:
     """Free the lock if the current transaction is rolled back.
 
-    Django has no rollback hook, but a rollback discards the `on_commit` callbacks, which a finalizer can detect. Django
-    also discards them when it rolls back to a savepoint, and when the connection is closed.
+    Django has no rollback hook. However, a rollback discards the `on_commit` callbacks, so this function registers a
+    callback and uses a finalizer to detect when it is discarded. Django also discards the callbacks when it rolls back
+    to a savepoint, and when the connection is closed.
     """
     connection = db.connections[_lookup.get_backend().settings.database]
     if connection.in_atomic_block or (connection.connection is not None and not connection.autocommit):
@@ -164,7 +168,9 @@ def _free_on_rollback(lock: _Lock, task_id: str) -> None:
 
     def on_commit() -> None:
         finalizer.detach()
-        if _lookup.find(task_id) is None:  # the row was removed by `savepoint_rollback()`, which keeps the callbacks
+        # The task may be missing even after a commit: `savepoint_rollback()` removes its row but keeps the `on_commit`
+        # callbacks.
+        if _lookup.find(task_id) is None:
             lock.free(task_id)
         else:
             lock.confirm(task_id)

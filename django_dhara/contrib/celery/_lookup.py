@@ -105,9 +105,8 @@ def iter_successors(result: TaskResult) -> Iterator[TaskResult]:
     """Yield the task itself or, if it was replaced, the tasks that replaced it."""
     results_to_visit = [result]
     for task_result in results_to_visit:  # the list grows during the loop
-        return_value: Any = getattr(
-            task_result, "_return_value", None
-        )  # `return_value` would load a typed result's instances
+        # Read the raw value. For a typed result, the `return_value` property would load model instances.
+        return_value: Any = getattr(task_result, "_return_value", None)
         if (
             task_result.state == State.COMPLETED
             and not task_result.reason
@@ -136,7 +135,10 @@ def stored_value(result: TaskResult) -> Any:
 
 
 def get_expiry(task: UUID) -> datetime | None:
-    """Return the task's expiry time. This is None for a revived or copied task, even if the original call set one."""
+    """Return the task's expiry time.
+
+    A task that was revived or copied has no expiry time, even if the original call set one.
+    """
     expires_at: datetime | None = (
         task_queryset().only("expires_at").get(id=task) if uses_database() else memory_store().find(task)
     ).expires_at

@@ -1,4 +1,4 @@
-"""Reads and writes a row's metadata, which stores the Celery request fields that have no database column."""
+"""Reads and writes task metadata. The metadata stores the Celery request fields that have no database column."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ if TYPE_CHECKING:
 
 #: The names of the metadata sections: request attributes, position in the flow, and key order of the arguments.
 REQUEST, FLOW, ORDER = "celery", "celery.flow", "celery.order"
-#: The request attributes that list the tasks waiting for this one (its "followers"). The `FLOW` section of the metadata
-#: stores the length of each list.
+#: The request attributes that list a task's "followers", which are the tasks waiting on it. The `FLOW` section of the
+#: metadata stores the length of each list.
 FOLLOWERS = ("chain", "callbacks", "errbacks")
 
 

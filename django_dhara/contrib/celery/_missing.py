@@ -267,8 +267,8 @@ ATTRIBUTE_HINTS = {
     owner: _index_by_name(groups) for owners, groups in _GROUPED_ATTRIBUTE_HINTS.items() for owner in owners.split()
 }
 
-#: Advice for code that reads an unset setting, keyed by the first word of the setting's name. Celery's other settings
-#: are None when unset.
+#: Hints for code that reads a setting which has no value, keyed by the first word of the setting's name. Celery
+#: settings that are not listed here default to None.
 SETTING_HINTS = _index_by_name(
     {
         "arangodb azureblockblob cache cassandra cosmosdbsql couchbase database elasticsearch gcs mongodb redis s3": (

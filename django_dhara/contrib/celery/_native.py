@@ -1,4 +1,7 @@
-"""Creates the native django_dhara task for each Celery task. This happens on first use, once settings are loaded."""
+"""Creates the underlying ("native") django_dhara task for each Celery task.
+
+The native task is created on first use, after the settings have been loaded.
+"""
 
 from __future__ import annotations
 
@@ -43,8 +46,8 @@ def using(task: Task, **options: Any) -> DjangoTask:
     options = _options.without_none(options)
     if registered_task := registry.known(task.name):
         return registered_task.using(**options)
-    # Don't call `using()` here. It would register the task name, and this project's workers would claim tasks that they
-    # cannot run.
+    # Don't call `using()` here, because it would register the task name. This project's workers would then claim tasks
+    # that they cannot run.
     if isinstance(options.get("run_after"), timedelta):
         options["delay"] = options.pop("run_after")
     return results.copy_task(

@@ -1,7 +1,7 @@
 """Stores run details that have no database column: the key order of the result and the `args` of the exception.
 
-These details, called a "note", are added to the run's progress data, which the worker saves just before it saves the
-outcome. Most runs do not need a note.
+Together, these details are called a "note". The note is added to the run's progress data, and the worker saves that
+data just before it saves the outcome. Most runs do not need a note.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def get_run(context: Context) -> Run:
 
 
 def save_note(context: Context, **note: Any) -> None:
-    """Save extra details in the run's progress. If they cannot be stored, they are dropped and the run continues."""
+    """Save extra details in the run's progress data. If that fails, drop the details and let the run continue."""
     progress = json.loads(get_run(context).last_progress or "{}")
     if isinstance(progress, dict):
         with suppress(PayloadError, SoftTimeout):

@@ -86,7 +86,8 @@ def ensure_aware(when: datetime) -> datetime:
 def get_option(task: Task, name: str) -> Any:
     """Return the task's option, falling back to the corresponding app setting.
 
-    The settings of all apps are checked, because the project's Celery worker may have been started with any of them.
+    The settings of all apps are checked, because there is no way to know which app the project used to start its Celery
+    worker.
     """
     value = getattr(task, name)
     setting_values = (app.conf[f"task_{name}"] for app in (task.app, *_state.apps()))

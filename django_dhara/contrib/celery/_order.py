@@ -1,8 +1,8 @@
 """Preserves two things that PostgreSQL's `jsonb` loses: the order of dict keys, and the type of large floats.
 
-The stored value stays plain JSON, so searches, limits and older workers can read it. A separate list, the "note", has
-one entry for each dict with several keys and for each large number: the positions of the keys, 1 for a float, or 0 if
-there is nothing to restore.
+The stored value stays plain JSON, so that searches, limits and older workers can read it. The lost information is kept
+in a separate list, called the "note". For each dict with more than one key, the note holds the positions of the keys.
+For each large number, it holds 1 if the number was a float. An entry of 0 means that there is nothing to restore.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def build_note(value: Any) -> list[Any]:
 
 
 def may_need_note(stored: Any) -> bool:
-    """Return whether the value contains a dict with several keys or a large number, which `jsonb` may have changed."""
+    """Return whether `jsonb` may have changed the value, that is, if it contains a large number or a multi-key dict."""
     return next(_iter_note_entries(stored), None) is not None
 
 
@@ -45,7 +45,8 @@ def _iter_note_entries(value: Any) -> Iterator[Any]:
 def apply_note(stored: Any, note: Any) -> Any:
     """Restore the key order and large floats of the value that was passed to `build_note`.
 
-    Entries that do not match the stored value are skipped, because the value may have been edited since.
+    Entries in the note that do not match the stored value are skipped, because the value may have been edited after the
+    note was built.
     """
     return _apply_entries(stored, iter(note)) if note and isinstance(note, list) else stored
 

@@ -39,7 +39,7 @@ def _on_worker_started(worker: str, processes: int = 0, **kwargs: Any) -> None:
 
 
 def _warn_about_time_limits() -> None:
-    """Warn that threads cannot always enforce time limits, unlike Celery's process pool."""
+    """Warn that time limits cannot always be enforced in threads, as they are in Celery's process pool."""
     tasks, options = _state.declared.tasks.values(), ("time_limit", "soft_time_limit")
     if names := sorted({task.name for task in tasks if any(_options.get_option(task, option) for option in options)}):
         log_lines.CELERY_LIMITS_ON_THREADS.log(function=names[0], count=len(names))
@@ -48,7 +48,7 @@ def _warn_about_time_limits() -> None:
 def _enable_sentry() -> None:
     """Enable the Sentry integration, since Celery projects expect Sentry to report task errors automatically.
 
-    SDK versions that are too old for our integration still create an event from the log record of a DEAD task.
+    If the Sentry SDK is too old for the integration, it still reports a DEAD task, by way of the task's log record.
     """
     version = getattr(sys.modules.get("sentry_sdk"), "VERSION", "0.0")
     if _loading.is_used() and tuple(map(int, version.split(".")[:2])) >= (2, 20):
@@ -82,7 +82,10 @@ def boot_steps() -> list[Any]:
 
 
 def is_supported_step(step: Any) -> bool:
-    """Return whether this boot step is supported. Only django-structlog's step is, as it just connects receivers."""
+    """Return whether this boot step is supported.
+
+    The only supported step is django-structlog's, which does nothing but connect signal receivers.
+    """
     is_step_class = isinstance(step, type) and issubclass(step, bootsteps.Step)
     return is_step_class and step.__module__ == "django_structlog.celery.steps"
 
@@ -95,9 +98,8 @@ def _on_task_canceled(task_result: TaskResult, **kwargs: Any) -> None:
     task = _state.declared.tasks.get(task_result.task.module_path)
     if task is None:
         return
-    stored_result = _lookup.get_backend().get_result(
-        task_result.id
-    )  # reload, since `task_result` may lack the metadata
+    # Reload the task, because `task_result` may not include the metadata.
+    stored_result = _lookup.get_backend().get_result(task_result.id)
     if stored_result.reason != _status.IGNORED_REASON:
         request = _metadata.build_request(stored_result, _metadata.get_metadata(stored_result))
         expired = stored_result.reason == EXPIRED

@@ -41,8 +41,8 @@ class Context:
     ignore_result = False
     is_eager = False
     called_directly = True
-    #: The tasks that wait for this one. If the task's function empties one of these lists or sets it to None, the tasks
-    #: in it are canceled.
+    #: The tasks waiting on this task. If the task's function empties one of these lists or sets it to None, the tasks
+    #: that were in the list are canceled.
     chain: Any = None
     callbacks: Any = None
     errbacks: Any = None
@@ -52,8 +52,9 @@ class Context:
 
     #: django_dhara's own task context. None outside a worker.
     dhara: context.Context | None = None
-    #: `next_tries` lists the retries that this run has requested, and `next_try` is the latest one. `retry()` records
-    #: them here, and `replace()` sets `replaced_by`, so both work even if the function catches the exception.
+    #: `retry()` appends each requested retry to `next_tries` and stores the latest one in `next_try`. `replace()` sets
+    #: `replaced_by`. Because this state is kept on the request, both methods work even if the task's function catches
+    #: the exception that they raise.
     next_try: Retry | None = None
     next_tries: list[Retry] | None = None
     #: The last `max_retries` that the function passed to `retry()`. It also applies to `autoretry_for`.

@@ -1,6 +1,7 @@
 """Celery-style retries.
 
-The task's function requests each retry. The delay is attached to the exception, where the backoff policy reads it.
+A task is retried only when its function requests a retry. The delay is stored on the exception, and the backoff policy
+reads it from there.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _DELAY_ATTRIBUTE = "_dhara_retry_delay"
 
 
 def max_attempts(task: Task) -> int:
-    """Return the number of attempts that the task's options allow. Any further retry is enqueued as a new task."""
+    """Return the number of attempts that the task's options allow. Retries beyond that are enqueued as new tasks."""
     if not (task.autoretry_for or ismethod(task.run)):
         return 1
     retries = (task.retry_kwargs or {}).get("max_retries")
@@ -75,7 +76,10 @@ def check_allowed(task: Task, error: BaseException | None, max_retries: int | No
 
 
 def merge_arguments(task: Task, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> tuple[Any, Any]:
-    """Return the arguments for a retry. A new value replaces the old one, whether it was positional or a keyword."""
+    """Return the arguments for a retry.
+
+    A new value for a parameter replaces the old value, regardless of whether it was passed by position or by keyword.
+    """
     old_args, old_kwargs = task.request.args or (), task.request.kwargs or {}
     if args is not None and kwargs is None:
         replaced_names = _positional_names(task)[: len(args)]

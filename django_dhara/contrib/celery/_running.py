@@ -88,8 +88,8 @@ def _build_worker_request(task: Task, context: RunContext, metadata: Mapping[str
 def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, Any]) -> None:
     """Apply the timing options that are stored in the metadata rather than in a column.
 
-    There are three: the countdown of a step that waits for other steps (stored as "pause"), the lifetime of a task
-    created by a beat entry (stored as "lasts"), and the expiry time of a retry.
+    There are three such options: the countdown of a step that waits for other steps (stored as "pause"), the lifetime
+    of a task created by a beat entry (stored as "lasts"), and the expiry time of a retry.
     """
     attributes, result = _metadata.get_section(metadata, _metadata.REQUEST), context.task_result
     if "pause" in attributes and context.checkpoint is None:
@@ -99,7 +99,8 @@ def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, An
     due_at, started_at = result.enqueued_at, result.last_attempted_at if is_retry else result.started_at
     if "lasts" in attributes and due_at and started_at and started_at - due_at > timedelta(seconds=attributes["lasts"]):
         raise Cancel(EXPIRED)
-    if request.expires and context.lease > 1:  # the claim query checks the expiry only before the first run
+    # The claim query checks the expiry time only before the first run, so later runs must check it here.
+    if request.expires and context.lease > 1:
         expiry = _lookup.get_expiry(UUID(result.id))
         if expiry is None:
             request.expires = None
@@ -108,7 +109,10 @@ def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, An
 
 
 def _with_ordered_inputs(context: RunContext, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    """Return the stored arguments. Results of earlier steps are reloaded if `jsonb` may have changed them."""
+    """Return the stored arguments.
+
+    If an argument is the result of an earlier step and `jsonb` may have altered it, it is reloaded from that step.
+    """
     run = _notes.get_run(context)
     if run.inputs != "values" or not (args and _order.may_need_note(args[0])):
         return args, kwargs
@@ -129,8 +133,8 @@ def _cancel_dropped_followers(request: Context, context: RunContext, flow: Mappi
             and all(isinstance(follower, FollowerPlaceholder) for follower in followers)
         ):
             FollowerPlaceholder(name).raise_read_only()
-    # Don't rely on the counts in the metadata. A unique task can have more tasks waiting for it, because the callbacks
-    # and chain steps of duplicate calls are attached to it too.
+    # Don't rely on the counts in the metadata, which can be too low for a unique task. The callbacks and chain steps of
+    # duplicate calls also wait on that task.
     if emptied_attributes := [name for name in _metadata.FOLLOWERS if name in vars(request) and not request.get(name)]:
         _lookup.cancel(list(_graph.find_followers(context.task_result.id, request.id, emptied_attributes)))
 
@@ -192,7 +196,10 @@ def _retry_delay_seconds(retry: Retry) -> float:
 
 
 def enqueue_replacement(request: Context, replacement: Signature) -> dict[str, Any]:
-    """Enqueue the tasks that replace this one. Return a marker with their ids, to be stored as this task's result."""
+    """Enqueue the tasks that replace the current task.
+
+    Return a marker that contains their ids. The marker is stored as the result of the current task.
+    """
     attributes = {"parent_id": request.id, "replaced_task_nesting": request.replaced_task_nesting + 1}
     return _replacement_marker(enqueue_whole(replacement, _successor_position(request, **attributes)))
 
@@ -290,7 +297,7 @@ def _call(task: Task, request: Context, propagates: bool) -> tuple[str, Any]:
 
 
 def _add_pydantic_hint(task: Task, error: Exception) -> None:
-    """Add a hint to the AttributeError of a function that expected a pydantic model but received a dict."""
+    """Add a hint to an AttributeError that was raised because a function got a dict instead of a pydantic model."""
     if isinstance(error, AttributeError) and isinstance(error.obj, dict) and getattr(task, "pydantic", False):
         error.args = (f"{error}. Celery's pydantic=True option is not supported. {REMEDIES['pydantic']}",)
 

@@ -26,9 +26,11 @@ if TYPE_CHECKING:
 
 #: The `apply_async` options that are supported.
 OPTIONS = ("countdown", "eta", "expires", "queue", "priority", "task_id", "headers", "time_limit", "soft_time_limit")
-#: Options that are safe to ignore. They either configure the broker or apply to data that is always stored.
+#: Options that are safe to ignore. They either configure the broker, or control whether to store data that django_dhara
+#: always stores.
 IGNORED_OPTIONS = {"add_to_parent", "compression", "connection", "ignore_result", "retry", "retry_policy", "serializer"}
-#: Options that are copied to the task's request. Celery sets most of them itself, including in serialized signatures.
+#: Options that are copied to the task's request. Most of them are set by Celery rather than by the user, and can also
+#: appear in signatures that Celery has serialized.
 _REQUEST_OPTIONS = (
     "headers",
     "retries",
@@ -61,26 +63,27 @@ class FlowPosition:
     """
 
     after: After | None = None
-    #: Arguments to prepend to the call's own: the result of the previous step.
+    #: Arguments to prepend to the call's own arguments. They hold the result of the previous step.
     inputs: tuple[Any, ...] = ()
     #: The run that this call replaces, if any.
     part_of: Context | None = None
-    #: The Celery id that this call inherits from the task that it retries or replaces.
+    #: If this call retries or replaces a task, the Celery id that it inherits from that task.
     continues: str | None = None
     when: When | None = None
-    #: The attribute of the parent's request that lists this call ("chain", "callbacks" or "errbacks"), or "body" if the
-    #: call follows a group.
+    #: The name of the list in the parent's request that contains this call: "chain", "callbacks" or "errbacks". If the
+    #: call follows a group, the value is "body".
     role: str | None = None
     #: The lengths of `chain`, `callbacks` and `errbacks` in this call's request.
     followers: Mapping[str, int] = field(default_factory=dict)
     #: Extra attributes for this call's request, such as `parent_id`.
     attributes: Mapping[str, Any] = field(default_factory=dict)
-    #: For the body of a chord: the header tasks. Their failures trigger the body's errbacks.
+    #: If this call is the body of a chord, the tasks in the chord's header. If any of them fails, the body's errbacks
+    #: are called.
     header: tuple[After, ...] = ()
 
     @property
     def is_required(self) -> bool:
-        """Return True if the task would run too early or with the wrong arguments without this position."""
+        """Return whether losing this position would make the task run too early or with the wrong arguments."""
         return bool(self.after or self.inputs or self.part_of)
 
     def following(self, result: Any, role: str) -> FlowPosition:
@@ -131,7 +134,10 @@ def get_position(task: Task, options: Mapping[str, Any]) -> FlowPosition:
 
 @blocking
 def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], raw_options: Mapping[str, Any]) -> AsyncResult:
-    """Enqueue a call with Celery's options. Its callbacks and errbacks are counted here, but enqueued by `_links`."""
+    """Enqueue a call with Celery's options.
+
+    This function only counts the call's callbacks and errbacks. The `_links` module enqueues them.
+    """
     position = get_position(task, raw_options)
     options = _options.without_none(_options.without_keys(raw_options, "dhara_place"))
     _warn_about_options(task, options, position)
@@ -180,7 +186,10 @@ def _warn_about_options(task: Task, options: Mapping[str, Any], position: FlowPo
 def _send_before_publish(
     task: Task, args: Any, kwargs: Any, options: dict[str, Any], position: FlowPosition
 ) -> dict[str, Any]:
-    """Send `before_task_publish`, and return its arguments. Receivers can read the task id and add headers."""
+    """Send the `before_task_publish` signal, and return the arguments that were sent with it.
+
+    Receivers can read the task id and add headers.
+    """
     headers = {**options.get("headers", {}), "task": task.name}
     queue = options.get("queue") or task.queue or task.app.conf.task_default_queue
     message = {"body": (args, kwargs, {}), "headers": headers, "exchange": "", "routing_key": queue}
@@ -194,7 +203,8 @@ def _send_before_publish(
 
 def _build_call(task: Task, args: Any, kwargs: Any, options: dict[str, Any], position: FlowPosition) -> Call:
     stored_args, stored_kwargs = _arguments.encode(task, args, kwargs)
-    # For a later step of a flow, the countdown starts when the previous steps have finished, so the worker applies it.
+    # If the call is a later step of a flow, its countdown does not start until the previous steps have finished. The
+    # worker therefore applies the countdown when it runs the task.
     countdown = _options.to_timedelta(options.pop("countdown", 0), "countdown").total_seconds() if position.after else 0
     custom_id = str(options["task_id"]) if "task_id" in options else None
     timing = _options.timing_options(task, options)

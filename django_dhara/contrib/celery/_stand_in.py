@@ -1,4 +1,4 @@
-"""Redirects imports of Celery to this package, for libraries whose imports a project cannot change."""
+"""Redirects imports of Celery to this package. This is for third-party libraries that import Celery directly."""
 
 import sys
 from collections.abc import Sequence
@@ -49,13 +49,14 @@ def adopt_shared_tasks() -> None:
     """
     if "celery" not in sys.modules and find_spec("celery") is None:
         raise ImproperlyConfigured("Celery is not installed. Call stand_in_for_celery(), not adopt_shared_tasks().")
-    # The `celery` package is lazy, and may copy the name from `celery.app` again later, so patch both.
+    # The `celery` package loads its attributes lazily, and may copy `shared_task` from `celery.app` again later. Patch
+    # both modules.
     for name in ("celery.app", "celery"):
         vars(import_module(name))["shared_task"] = shared_task
 
 
 class _ImportBlocker(MetaPathFinder, Loader):
-    """Raises a helpful error when one of `_BLOCKED_MODULES` is imported. They would otherwise fail obscurely."""
+    """Raises a clear error when one of `_BLOCKED_MODULES` is imported, instead of letting it fail in an obscure way."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         is_blocked = name in _BLOCKED_MODULES and PathFinder.find_spec(name, path) is not None

@@ -73,7 +73,7 @@ def _decode_result(result: TaskResult) -> Any:
 
 
 def build_error_note(error: BaseException) -> dict[str, Any] | None:
-    """Return the data needed to restore the exception's `args`, or None if its message is its only argument."""
+    """Return the data needed to restore the exception's `args`, or None if `args` contains only the message."""
     if is_redacting():  # the exception's `args` may contain task arguments that its message omits
         return None
     with suppress(Exception):  # a custom `__str__` or `__repr__` may raise; the message is stored separately
@@ -95,7 +95,7 @@ def _encode_or_repr(value: object) -> Any:
 
 
 def rebuild_exception(result: TaskResult) -> Exception:
-    """Rebuild a task's last exception from its class and arguments. Stored class paths are never imported."""
+    """Rebuild a task's last exception from its class and arguments. For safety, the class path is never imported."""
     error, note = result.errors[-1], _notes.get_note(result)
     class_name = error.exception_class_path.removeprefix("builtins.")
     message = f"\n{error.traceback}".rpartition(f"\n{class_name}")[2].removeprefix(": ").strip()

@@ -62,7 +62,10 @@ def unsupported_stub(name: str) -> Callable[..., Never]:
 
 
 def map_keywords(**renamed: str | None) -> Callable[[F], F]:
-    """Rename Celery's keyword arguments to the decorated function's parameters. Reject those that map to None."""
+    """Return a decorator that maps Celery's keyword argument names to the function's own parameter names.
+
+    Keyword arguments that are mapped to None are rejected.
+    """
 
     def decorate(function: F) -> F:
         @wraps(function)
@@ -94,7 +97,7 @@ def remedy_for(name: str, owners: Iterable[str]) -> str | None:
 
 
 def format_advice(name: str, remedy: str | None, valid_names: Iterable[str]) -> str:
-    """Return the end of the error message for a missing name: the remedy, or else a "Did you mean" suggestion."""
+    """Return the last part of the error message for a missing name: specific advice, or a "Did you mean" suggestion."""
     if remedy:
         return f" {UNSUPPORTED} {remedy}"
     return "" if name.startswith("_") else _did_you_mean(name, tuple(valid_names))

@@ -1,4 +1,4 @@
-"""Encodes arguments and results as JSON. Other types are stored as `{"__type__": kind, "__value__": text}`."""
+"""Encodes arguments and results as JSON. Non-JSON types are stored as `{"__type__": kind, "__value__": text}`."""
 
 from __future__ import annotations
 

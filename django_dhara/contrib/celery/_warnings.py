@@ -1,4 +1,4 @@
-"""Warnings about differences from Celery that can only be detected when a task is called, not by a system check."""
+"""Warns about differences from Celery that system checks cannot detect, because they depend on how a task is called."""
 
 from __future__ import annotations
 

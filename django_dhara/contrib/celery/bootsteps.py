@@ -2,7 +2,7 @@
 
 
 class Step:
-    """A placeholder, since workers do not run boot steps. A system check reports steps and suggests an alternative."""
+    """A placeholder. Workers do not run boot steps, so a system check reports them and suggests an alternative."""
 
     def __init__(self, parent: object = None, **options: object) -> None:
         pass

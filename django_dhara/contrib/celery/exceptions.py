@@ -26,26 +26,26 @@ class CeleryError(errors.DharaError):
 
 
 class NotSupported(CeleryError, NotImplementedError):
-    """A Celery feature has no equivalent in django_dhara. The message suggests an alternative."""
+    """Raised for a Celery feature that has no equivalent in django_dhara. The message suggests an alternative."""
 
 
 class TaskError(CeleryError):
-    """A task cannot run. Also used in place of a stored exception that this process cannot rebuild."""
+    """Raised when a task cannot run. It also replaces a stored exception that this process cannot rebuild."""
 
 
 class NotRegistered(TaskError, KeyError):
-    """No task has this name."""
+    """Raised when no task is registered under the given name."""
 
 
 class ChordError(TaskError):
     """Passed to the errback of a chord's body if a task in the header failed.
 
-    `get()` raises that task's own exception instead.
+    `get()` does not raise this error. It raises the exception of the task that failed.
     """
 
 
 class MaxRetriesExceededError(TaskError):
-    """`retry()` was called without an exception, and no retries are left."""
+    """Raised when `retry()` is called without an exception and no retries are left."""
 
     def __init__(self, *args: Any, task_args: Any = (), task_kwargs: Any = None) -> None:
         super().__init__(*args)
@@ -57,7 +57,7 @@ class TaskPredicate(CeleryError):
 
 
 class Retry(TaskPredicate):
-    """Raised by `Task.retry`. The signature `sig` runs at `when`, which is a datetime or a delay in seconds."""
+    """Raised by `Task.retry`. `sig` is the signature to run, and `when` is a datetime or a delay in seconds."""
 
     def __init__(
         self,

@@ -29,19 +29,20 @@ if TYPE_CHECKING:
 
 __all__ = ["AsyncResult", "EagerResult", "GroupResult", "ResultSet", "allow_join_result", "result_from_tuple"]
 
-#: This does nothing, because a task is always allowed to wait for another task's result.
+#: A no-op context manager. Unlike in Celery, a task is always allowed to wait for another task's result.
 allow_join_result = nullcontext
-#: The polling interval of `get()`. No notification is sent when an earlier step fails or the task is created.
+#: How often `get()` polls the task. Polling is needed because no notification is sent when an earlier step fails or
+#: when the task is created.
 POLL_SECONDS = 0.5
 
 Observer = Callable[[Status], None]
 
 
 class AsyncResult:
-    """The result of the task with this id. Every attribute access reads the task again; an unknown id is PENDING."""
+    """The result of a task. Every attribute access reloads the task. If the id is unknown, the state is PENDING."""
 
     TimeoutError = WaitTimeout
-    #: The native result. It is set only if this object was returned by enqueuing a task.
+    #: The underlying django_dhara result. It is set only if this object was returned by enqueuing a task.
     enqueued: TaskResult | None = None
     #: True if the task was enqueued with the `dhara_place` option, which holds its position in a flow.
     is_placed = False
@@ -127,7 +128,7 @@ class AsyncResult:
     @property
     @blocking
     def children(self) -> list[Any] | None:
-        """The results of the tasks that this task enqueued. After success, next steps and callbacks are included."""
+        """The results of the tasks this task enqueued and, once it has succeeded, of its next steps and callbacks."""
         native = self.native
         if native is None or not native.is_finished:
             return None
@@ -237,7 +238,8 @@ class AsyncResult:
 
     @blocking
     def _final_status(self, timeout: float, interval: float, observe: Observer | None) -> Status:
-        # Don't compute a deadline up front: celery-progress passes a string as `timeout` for finished tasks.
+        # Don't compute a deadline up front. For finished tasks, celery-progress passes a string as `timeout`, which
+        # would make that computation fail.
         started_at = monotonic()
         while True:
             status = self._status()
@@ -245,7 +247,7 @@ class AsyncResult:
                 observe(status)
             if status.state in states.READY_STATES:
                 return status
-            # A canceled task may keep a custom state, which is never in READY_STATES, so stop waiting here.
+            # Check for cancellation separately: a canceled task may keep a custom state that is not in READY_STATES.
             if status.source and status.source.is_canceled:
                 return revoked_status(status.source)
             if (time_left := started_at + timeout - monotonic()) <= 0:
@@ -364,7 +366,7 @@ class GroupResult(ResultSet):
     """The results of a group. The group itself is not stored."""
 
     save, restore = unsupported_stub("save"), unsupported_stub("restore")
-    #: The chord header: if one of these tasks fails, the step after the group fails too.
+    #: The tasks of the chord header. If any of them fails, the step after the group fails too.
     header: tuple[After, ...] = ()
 
     @map_keywords(ready_barrier=None)
@@ -435,7 +437,7 @@ def _is_track_started_enabled() -> bool:
 
 
 def native_result_of(result: object) -> Any:
-    """Extract the native result from the return value of `apply_async`; for a group, a list of them."""
+    """Extract the django_dhara result from the return value of `apply_async`. For a group, return a list of results."""
     if isinstance(result, ResultSet):
         return [native_result_of(member) for member in result]
     if isinstance(result, AsyncResult) and (native := result.enqueued or result.native):

@@ -57,7 +57,7 @@ class schedstate(NamedTuple):  # noqa: N801 - Celery's name
 
 
 class BaseSchedule:
-    """The base class of schedules. Workers convert schedules with `recurrence_of` instead of calling them."""
+    """The base class of schedules. Workers never call a schedule's methods; they convert it with `recurrence_of`."""
 
     #: An optional callable that returns the current time.
     nowfun: Any = None
@@ -160,8 +160,8 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
     def _next_run_after(self, moment: datetime) -> datetime:
         """Return the first run time after `moment`.
 
-        Celery requires both the day of the month and the weekday to match, but cron does not, so the weekday is checked
-        separately.
+        Celery requires both the day of the month and the weekday to match, whereas cron accepts either. The weekday is
+        therefore checked separately.
         """
         recurrence = cron(
             " ".join(_format_field(name, getattr(self, name)) for name in list(_FIELDS)[:-1]) + " *", tz=self.tz
@@ -281,9 +281,10 @@ def recurrence_of(schedule: Any, *, timezone: str | tzinfo | None = None, **opti
 
 
 def find_timing_differences(schedule: Any, app: Any) -> Iterator[tuple[str, str]]:
-    """Yield (problem, remedy) for each reason why a beat entry runs at different times than in Celery.
+    """Yield a (problem, remedy) pair for each reason why a beat entry would run at different times than in Celery.
 
-    Celery uses the time zone of `nowfun` up to 5.6, and the `tz` attribute since 5.7. Workers follow 5.6.
+    Celery 5.6 and earlier use the time zone of `nowfun`, and Celery 5.7 and later use the `tz` attribute. django_dhara
+    behaves like Celery 5.6.
     """
     if _overrides_method(schedule, "remaining_estimate"):
         problem = f"ignores the custom remaining_estimate() method of {type(schedule).__name__}"
@@ -317,7 +318,8 @@ def _to_cron_line(schedule: Any) -> str:
 def _to_nth_weekday_syntax(schedule: Any) -> str:
     """Express a day of the month plus a weekday in cron's "nth weekday" syntax, such as 1#2 for the second Monday.
 
-    Celery requires both fields to match, but cron runs when either does, so no other combination can be translated.
+    Celery runs a task only when both fields match, whereas cron runs it when either one matches. A combination of the
+    two fields can therefore be translated only if it fits this syntax.
     """
     weeks = {(day + 6) // 7 for day in schedule.day_of_month}
     if {day for day in _FIELDS["day_of_month"] if (day + 6) // 7 in weeks} != set(schedule.day_of_month):

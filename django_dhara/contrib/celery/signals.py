@@ -14,7 +14,8 @@ Receiver = Callable[..., Any]
 class Signal:
     """A Celery signal.
 
-    Unlike in Django, `connect` works as a decorator, and senders are compared by value, since some are strings.
+    Unlike with Django's signals, `connect` can be used as a decorator. Senders are compared by value rather than by
+    identity, because some senders are strings.
     """
 
     __getattr__ = missing_attribute
@@ -24,8 +25,8 @@ class Signal:
     ) -> None:
         self.name, self.providing_args = name, set(providing_args or ())
         self.receivers: dict[tuple[Hashable, Hashable], Receiver] = {}
-        #: Called on each `connect`. Signals that need extra queries use this to stay disabled until they have a
-        #: receiver.
+        #: A hook that is called whenever a receiver is connected. Signals that cost extra queries are disabled at
+        #: first, and use this hook to enable themselves.
         self.on_connect: Callable[[], object] = lambda: None
 
     def connect(
@@ -106,7 +107,7 @@ worker_shutdown = Signal("worker_shutdown")
 worker_process_init = Signal("worker_process_init")
 worker_process_shutdown = Signal("worker_process_shutdown")
 
-# These signals are never sent. A system check reports their receivers and suggests an alternative.
+# These signals are never sent. If one of them has a receiver, a system check reports it and suggests an alternative.
 setup_logging = Signal("setup_logging")
 after_setup_logger = Signal("after_setup_logger")
 after_setup_task_logger = Signal("after_setup_task_logger")

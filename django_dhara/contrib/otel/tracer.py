@@ -42,7 +42,7 @@ class OtelTracer:
 
     @contextmanager
     def enqueuing(self, backend: str, rows: Sequence[Enqueuing]) -> Iterator[Carrier]:
-        """Trace an enqueue operation. Tasks enqueued in bulk share one span, and each task stores its context."""
+        """Trace an enqueue operation. Tasks enqueued in bulk share one span, whose context is stored with each task."""
         queues, functions = {row.queue for row in rows}, {row.function for row in rows}
         attributes = _base_attributes("enqueue", "send", backend)
         if len(queues) == 1:
@@ -119,7 +119,7 @@ def _set_error(span: Span, run: Run, class_path: str, fingerprint: str) -> None:
 
 
 def _record_exception(span: Span, error: BaseException) -> None:
-    """Record a task's exception on the span. Fall back to its class name if its `__str__` raises."""
+    """Record a task's exception on the span. If `str()` fails on the exception, record its class name instead."""
     try:
         span.record_exception(error)
     except Exception:  # noqa: BLE001

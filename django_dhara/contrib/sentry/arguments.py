@@ -1,7 +1,7 @@
 """Removes task arguments from Sentry events.
 
-The SDK's defaults differ between its major versions, so arguments are sent only with `SENTRY_ARGUMENTS`, or with
-`send_default_pii=True` in an SDK that supports it.
+Arguments are sent only if the project opts in, because the SDK's defaults differ between major versions. To opt in, set
+`SENTRY_ARGUMENTS`, or pass `send_default_pii=True` if the SDK supports it.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def may_send_arguments(options: Mapping[str, Any]) -> bool:
 
 
 def without_arguments(event: Event, hint: Hint) -> Event:
-    """Remove local variables and query parameters from a task's event, because they may contain its arguments."""
+    """Remove local variables and query parameters from an event, because they may contain the task's arguments."""
     for frame in _iter_frames(event):
         frame.pop("vars", None)
     for breadcrumb in _breadcrumbs(event):
@@ -37,7 +37,7 @@ def without_arguments(event: Event, hint: Hint) -> Event:
 
 
 def without_payloads(event: Event) -> Event:
-    """Remove the parameters of queries on django_dhara's tables from an event. They can contain task arguments."""
+    """Remove the parameters of django_dhara's SQL queries from an event, since they may contain task arguments."""
     for breadcrumb in _breadcrumbs(event):
         if _TABLE_PREFIX in str(breadcrumb.get("message")):
             _drop_query_params(breadcrumb)

@@ -45,7 +45,7 @@ def _filter_event(event: Event, hint: Hint) -> Event | None:
 
 
 def _is_dead_task_log_record(hint: Hint) -> bool:
-    """Return whether the event was created from a DEAD task's log record, and would duplicate `report_dead`."""
+    """Return whether the event was created from a DEAD task's log record. `report_dead` already reports such tasks."""
     record = hint.get("log_record")
     return getattr(record, "dhara_event", "") == log_lines.TASK_DEAD.name and hasattr(record, "dhara_outcome")
 
@@ -102,7 +102,7 @@ def _build_context(result: Any, log_fields: Any, *, include_arguments: bool) -> 
         "worker": str(log_fields.get("worker_id", "")),
         "enqueued at": str(result.enqueued_at),
         "run seconds": log_fields.get("duration"),
-        # The stored traceback is the only one available if the worker was lost or the task ran in a child process.
+        # If the worker was lost or the task ran in a child process, only the stored traceback is available.
         "traceback": result.errors[-1].traceback if result.errors else "",
     }
     if include_arguments:

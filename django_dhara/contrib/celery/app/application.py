@@ -143,7 +143,7 @@ class Celery:
 
     @property
     def timezone(self) -> tzinfo:
-        """The app's time zone. Django's TIME_ZONE applies only if the app reads Django's settings."""
+        """The app's time zone. It falls back to TIME_ZONE only if the app is configured from Django's settings."""
         return get_time_zone(str(self.conf.timezone or self.conf.get("TIME_ZONE") or "UTC"))
 
     @property
@@ -183,8 +183,8 @@ class Celery:
     def built_in_task(self, name: str) -> BaseTask:
         """Return a built-in task such as `celery.map`.
 
-        The task inherits from the app's task class, because that class may contain setup code that every run needs. The
-        class's queue, rate limit, expiry and `dhara` options are overridden.
+        The task inherits from the app's task class, because that class may contain setup code that every run needs. It
+        does not inherit that class's queue, rate limit, expiry or `dhara` options.
         """
         built_in, backend = _state.declared.built_in, _lookup.get_backend()
         if name not in built_in:

@@ -25,16 +25,16 @@ from django_dhara.encoding.payload import without_types
 from django_dhara.states import EXPIRED, State
 from django_dhara.tasks import registry
 
-#: Maps each worker's name to its reply, or is None if there are no workers.
+#: A dict that maps each worker's name to its reply, or None if there are no workers.
 Replies = dict[str, Any] | None
 #: The maximum number of entries that `scheduled()` and `revoked()` return.
 MAX_SCHEDULED = 10_000
-#: `revoked()` lists the tasks revoked within this period. Celery's workers keep revoked ids for the same time.
+#: `revoked()` lists the tasks revoked within this period. Celery's workers remember revoked ids for just as long.
 REVOKED_PERIOD = timedelta(hours=3)
 #: Shown instead of a value that may be secret.
 HIDDEN = "********"
-#: The only settings whose values `conf()` shows. The broker URL and the arguments of beat entries may contain
-#: passwords.
+#: `conf()` shows the values of these settings only. Other settings, such as the broker URL and the arguments of beat
+#: entries, may contain passwords.
 _SHOWN_SETTINGS = SUPPORTED_SETTINGS.keys() - {"beat_schedule", "broker_url", "task_routes"}
 
 
@@ -110,7 +110,7 @@ class Inspect:
         return self._collect_replies(lambda worker: _scheduled_tasks(worker, safe) if worker.is_first else [])
 
     def query_task(self, *ids: Any) -> Replies:
-        """Look up tasks by id, if they are `active` or `scheduled`. The ids can also be given as one list."""
+        """Look up active or scheduled tasks by id. The ids can be passed as separate arguments or as one list."""
         task_ids = [str(id_) for argument in ids for id_ in maybe_list(argument) or ()]
         return self._collect_replies_with(lambda: _map_row_ids(task_ids), _query_tasks)
 
@@ -185,7 +185,11 @@ def _format_task_info(name: str, attributes: Iterable[str]) -> str:
 
 
 def _worker_queues(worker: Any) -> list[dict[str, str]]:
-    """List a worker's queues. "default" also appears as "celery", since health checks look for the configured names."""
+    """List a worker's queues.
+
+    The "default" queue is also listed as "celery", because health checks expect the queue names from the Celery
+    settings.
+    """
     conf = _state.get_current_app().conf
     configured_queues = {
         getattr(queue, "name", queue) for queue in (conf.task_default_queue, *(conf.task_queues or ()))

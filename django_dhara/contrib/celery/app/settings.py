@@ -1,7 +1,7 @@
 """Implements `app.conf`.
 
-The source is read on every access, so the object can be created while Django's settings are still loading, and it
-reflects `override_settings`.
+The configuration source is read again on every access. As a result, `app.conf` can be created while Django's settings
+are still loading, and it reflects `override_settings`.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ SUPPORTED_SETTINGS: dict[str, tuple[Any, str]] = {
 }
 _OLD_NAMES = {name: old for name, (_, old) in SUPPORTED_SETTINGS.items()}
 _NEW_NAMES = {old: name for name, old in _OLD_NAMES.items()}
-#: The prefixes of Celery's other settings, whose value is None unless the project sets them.
+#: The name prefixes of the remaining Celery settings. These settings default to None.
 _CELERY_PREFIXES = ("accept_", "beat_", "broker_", "enable_", "result_", "task_", "worker_")
 #: The setting prefixes used by django-celery-email, celery-once, celery-singleton and tenant-schemas-celery.
 LIBRARY_PREFIXES = ("email_", "once", "singleton_", "task_tenant_")
@@ -126,7 +126,10 @@ class Settings(MutableMapping[str, Any]):
         return spellings | {name: name for name in self._changes}
 
     def outdated(self) -> dict[str, str]:
-        """Map each pre-Celery 4 setting name in use to its new name. This applies only if the app has a namespace."""
+        """Map the old-style (before Celery 4) setting names that the project uses to their new names.
+
+        This applies only if the app has a namespace.
+        """
         source, new_names = (
             self._load_source(),
             {old_name: self._prefix + name.upper() for name, old_name in _OLD_NAMES.items()},

@@ -1,4 +1,4 @@
-"""The `Task` class, whose attributes are the task's options, and `Context`, the class of `Task.request`."""
+"""Defines `Task`, which holds a task's options as attributes, and `Context`, the class of `Task.request`."""
 
 from __future__ import annotations
 
@@ -87,14 +87,15 @@ class Task:
     # This option has no effect. A system check suggests an alternative.
     serializer: str | None = None
 
-    #: True for a placeholder that `send_task` creates from a name, when the task belongs to another project or is not a
-    #: Celery task.
+    #: True if this object is a placeholder that `send_task` created from a task name. Placeholders represent tasks that
+    #: belong to another project or are not Celery tasks.
     is_foreign = False
     _app: Celery | None = None
     #: The decorated function. Class-based tasks do not have this attribute.
     __wrapped__: Callable[..., Any]
 
-    # Celery defines these as class methods, and `__getattr__` does not handle lookups on the class.
+    # These need explicit stubs. Celery defines them as class methods, and `__getattr__` only handles lookups on
+    # instances.
     add_around, annotate, bind = unsupported_stub("add_around"), unsupported_stub("annotate"), unsupported_stub("bind")
     __getattr__ = missing_attribute
 
@@ -173,7 +174,10 @@ class Task:
         return self.apply(*_sending.prepare_eager_arguments(self, args or (), kwargs or {}, options), **options)
 
     def delay_on_commit(self, /, *args: Any, **kwargs: Any) -> None:
-        """Enqueue after the commit. Prefer `delay()`, which is transactional and so cannot lose the task."""
+        """Enqueue the task after the transaction commits.
+
+        Prefer `delay()`, which enqueues the task inside the transaction and therefore cannot lose it.
+        """
         transaction.on_commit(partial(self.delay, *args, **kwargs))
 
     def apply_async_on_commit(self, *args: Any, **options: Any) -> None:
@@ -192,11 +196,11 @@ class Task:
     subtask = signature
 
     def s(self, /, *args: Any, **kwargs: Any) -> Signature:
-        """Return a signature. In a chain, it also gets the previous step's result as its first argument."""
+        """Return a signature. In a chain, the task also receives the previous step's result as its first argument."""
         return self.signature(args, kwargs)
 
     def si(self, /, *args: Any, **kwargs: Any) -> Signature:
-        """Return an immutable signature, which gets exactly these arguments."""
+        """Return an immutable signature. The task receives only these arguments, and not the previous step's result."""
         return self.signature(args, kwargs, immutable=True)
 
     def map(self, it: Iterable[Any]) -> Signature:
@@ -272,7 +276,8 @@ class Task:
         if self.request.dhara is None:
             sig.delay()
         else:
-            # The replacement is enqueued after the run ends, because raising `Ignore` rolls back any open transaction.
+            # Don't enqueue the replacement until the run has ended. If it were enqueued here, raising `Ignore` would
+            # roll it back along with any open transaction.
             self.request.replaced_by = sig
         raise Ignore(f"Replaced by {sig!r}.")
 

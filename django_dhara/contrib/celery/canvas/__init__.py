@@ -1,4 +1,7 @@
-"""Signatures, and the flows built from them. A flow's tasks are all enqueued at once, and ordered with `after`."""
+"""Signatures and flows (groups, chains and chords).
+
+All tasks of a flow are enqueued at once. The `after` option makes them run in the right order.
+"""
 
 from django_dhara.contrib.celery.canvas._flows import chain, chord, enqueue_whole, group
 from django_dhara.contrib.celery.canvas._maps import chunks, xmap, xstarmap

@@ -1,7 +1,7 @@
 """Groups, chains and chords.
 
-As in Celery, a step that follows a group is the body of a chord, even without an explicit `chord`. It inherits the
-group's options, and its errbacks are called for failures in the group.
+As in Celery, a step that follows a group is treated as the body of a chord, even without an explicit `chord`. That step
+inherits the group's options, and the step's errbacks are called if a task in the group fails.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from django_dhara.contrib.celery.utils import uuid
 from django_dhara.tasks.after import to_after
 
 _LINK_OPTIONS = ("link", "link_error")
-#: Options that apply only to the first step of a flow, and not to the bodies of its chords.
+#: Options that apply only to the first step of a flow. They are not passed on to the bodies of chords in the flow.
 _TIMING_OPTIONS = ("countdown", "eta", "expires")
 
 
@@ -165,7 +165,8 @@ class group(_Flow):  # noqa: N801 - Celery's name
 
     def enqueue(self, place: FlowPosition) -> GroupResult:
         result = GroupResult(self.id or uuid())
-        # If another step follows this group, a failure in an earlier group calls that step's errbacks instead.
+        # Normally, a failure in the preceding group (the header) calls the errbacks of this group's members. If another
+        # step follows this group, the failure calls the errbacks of that step instead.
         header = () if place.followers.get("chain") else place.header
         member_position = replace(place, continues=None, followers={}, header=header)
         member_position = replace(member_position, inputs=()) if self.immutable else member_position
@@ -195,7 +196,11 @@ class chain(_Flow):  # noqa: N801 - Celery's name
 
     @classmethod
     def from_pair(cls, first: Signature, second: Signature) -> chain:
-        """Build `first | second`. An empty group is kept, because Celery passes its empty list to the next step."""
+        """Build the chain `first | second`.
+
+        If `second` is an empty group, it is kept, because Celery passes that group's result (an empty list) to the next
+        step.
+        """
         pair = cls(first, second)
         if isinstance(second, group) and _is_empty(second):
             pair.tasks.append(group())
@@ -341,7 +346,8 @@ class chord(chain):  # noqa: N801 - Celery's name
     def _configure_last_step(self, last_step: Signature) -> None:
         """Pass the chord's id and links to its body.
 
-        Unlike a chain, a chord uses `link()` for this, so that each callback runs only once if the body is a group.
+        Unlike a chain, a chord adds the links by calling the body's `link()`. This ensures that each callback runs only
+        once, even if the body is a group.
         """
         if self.id and not last_step.id:
             last_step.id = self.id
@@ -389,7 +395,7 @@ def _iter_native_results(result: GroupResult) -> Iterator[Any]:
 
 
 def _ends_chain(result: object) -> bool:
-    """Return whether the chain must stop: the step raised `Ignore` in eager mode, or could not acquire its lock."""
+    """Return whether the chain must stop, because the step raised `Ignore` in eager mode or could not get its lock."""
     return isinstance(result, EagerResult) and result.state in (states.IGNORED, states.REJECTED)
 
 

@@ -12,7 +12,7 @@ from django_dhara.contrib.celery.canvas._signature import Signature, signature
 
 
 class _Map(Signature):
-    """A signature for a built-in task that calls the given task once per item. It runs in the given task's queue."""
+    """A signature for a built-in task that calls a target task once per item, using the target task's queue."""
 
     _built_in: str
 

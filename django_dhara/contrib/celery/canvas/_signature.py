@@ -26,7 +26,11 @@ def _option_property(key: str) -> Any:
 
 
 class Signature(dict[str, Any]):
-    """A deferred call. It is a dict, so it can be passed to a task; `signature()` converts the dict back."""
+    """A deferred call of a task.
+
+    A signature is a dict, so it can be passed to a task as an argument. `signature()` converts the plain dict back to a
+    signature.
+    """
 
     #: The subclasses that `from_dict` can create, keyed by `subtask_type`, or by task name for Celery's built-in types.
     TYPES: ClassVar[dict[str, Any]] = {}
@@ -153,7 +157,7 @@ class Signature(dict[str, Any]):
 
     @property
     def can_be_frozen(self) -> bool:
-        """False if the signature contains a unique task, whose id cannot be chosen in advance."""
+        """Whether the task id can be assigned in advance. False if the signature contains a unique task."""
         return "unique" not in (self.type.dhara or {})
 
     # ------------------------------------------------------------------------------------------------------------ links

@@ -55,7 +55,7 @@ def rate(r: str | float | None) -> float:
 def humanize_seconds(secs: float, prefix: str = "", sep: str = "", now: str = "now", microseconds: bool = False) -> str:
     """Format a duration in its largest unit, such as "1.50 minutes".
 
-    For durations under one second, return the `now` argument.
+    For durations under one second, return the text passed as `now`.
     """
     seconds = round(float(secs), 2)
     unit = next((unit for unit, length in _UNITS.items() if seconds >= length), "second")
