@@ -1,7 +1,7 @@
 """Duration conversions. Wherever django_dhara accepts a duration, it may be a number of seconds or a timedelta."""
 
 import math
-from datetime import timedelta
+from datetime import datetime, timedelta
 from decimal import Decimal
 from numbers import Real
 
@@ -42,3 +42,11 @@ def parse_duration(value: object, name: str) -> timedelta:
     if duration is None:
         raise ValueError(f"{name}={value!r} is not a duration: use a number of seconds or a timedelta.")
     return duration
+
+
+def parse_time_or_duration(value: object, name: str) -> datetime | timedelta:
+    """Like `parse_duration()`, but also accept a datetime, which is returned unchanged."""
+    converted = value if isinstance(value, datetime) else to_timedelta(value)
+    if converted is None:
+        raise ValueError(f"{name}={value!r} is not a duration or a datetime: use seconds, a timedelta or a datetime.")
+    return converted

@@ -17,7 +17,7 @@ from django_dhara.compat import InvalidTask, TaskResultDoesNotExist
 from django_dhara.database.sql import chunks
 from django_dhara.encoding import payload
 from django_dhara.encoding.calls import plain_text
-from django_dhara.encoding.from_json import from_json
+from django_dhara.encoding.from_json import InvalidArguments, from_json
 from django_dhara.enqueue.rows import build_row
 from django_dhara.errors import ArgumentsError, IdempotencyConflict, PayloadError, PayloadTooLarge
 from django_dhara.models import Task as Row
@@ -249,6 +249,10 @@ def payload_problem(error: ArgumentsError | PayloadError, given: dict[str, Any])
 
     `given` is the payload as it was sent in the request.
     """
+    if isinstance(error, InvalidArguments):
+        problems = [payload_problem(each, given) for each in error.errors]
+        first, errors = problems[0], [(problem.field, problem.detail) for problem in problems]
+        return Problem(first.kind, first.detail, field=first.field, errors=errors)
     kind = "too-large" if isinstance(error, PayloadTooLarge) else "invalid"
     match = _ERROR_PATH_RE.fullmatch(str(error))
     if match is None:

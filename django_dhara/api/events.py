@@ -65,8 +65,9 @@ def _build_call(subscriber: Task, item: event_schemas.NewEvent) -> Call:
         try:
             call = enqueue.convert_call(call, {})
         except Problem as problem:
-            detail = f"{problem.detail} (for the subscriber {subscriber.module_path})"
-            raise Problem(problem.kind, detail, field=problem.field) from None
+            suffix = f" (for the subscriber {subscriber.module_path})"
+            errors = [(field, message + suffix) for field, message in problem.errors]
+            raise Problem(problem.kind, problem.detail + suffix, field=problem.field, errors=errors) from None
     if enqueue.computes_keys(subscriber):
         enqueue.check_call(call, {})
     return call

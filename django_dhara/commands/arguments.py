@@ -112,12 +112,23 @@ class _DryRun:
         }
         required = {action.dest for action in _actions(self._parser) if action.required and not action.option_strings}
         for name in options:
-            _refuse_if(name in RESERVED, name)
             if name in required:  # `call_command()` would fail with an obscure error
                 raise CommandError(f"{name!r} is a positional argument, so pass it without its name.")
+            self._check_option_exists(name, dests)
             self._counts[dests.get(name, name)] += 1
         call_command(self._command, *args, **options)
         return self._counts
+
+    def _check_option_exists(self, name: str, dests: Mapping[str, str]) -> None:
+        """Django's own error for an unknown option would also list the options that a task cannot use."""
+        actions = _actions(self._parser)
+        unusable = RESERVED | {action.dest for action in actions if _would_exit(action)}
+        stealth = [*self._command.base_stealth_options, *self._command.stealth_options]
+        valid = {option for option in [*dests, *dests.values(), *stealth] if dests.get(option, option) not in unusable}
+        _refuse_if(dests.get(name, name) in unusable, name)
+        if name not in valid and all(action.dest != name for action in actions):
+            suggestion = "".join(f" Did you mean {match!r}?" for match in get_close_matches(name, valid, n=1))
+            raise CommandError(f"unknown option {name!r}.{suggestion} Valid options are: {', '.join(sorted(valid))}.")
 
     def _prepare(self, parser: Any, *, is_complete: bool) -> None:
         parser._get_values = partial(self._get_values, parser._get_values)
@@ -135,11 +146,14 @@ class _DryRun:
         if not action.option_strings:
             self._counts[action.dest] += bool(words)
             return get_values(action, words)
-        would_exit = isinstance(action, argparse._HelpAction | argparse._VersionAction)
-        _refuse_if(would_exit or action.dest in RESERVED, action.option_strings[-1])
+        _refuse_if(_would_exit(action) or action.dest in RESERVED, action.option_strings[-1])
         self._counts[action.dest] += 1
         get_values(action, words)
         return argparse.SUPPRESS  # makes the parser skip the action, which may have side effects
+
+
+def _would_exit(action: argparse.Action) -> bool:
+    return isinstance(action, argparse._HelpAction | argparse._VersionAction)
 
 
 def _refuse_if(is_reserved: bool, option: str) -> None:

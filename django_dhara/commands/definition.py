@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
-from inspect import signature
-from typing import Any
+from collections.abc import Callable, Iterable
+from difflib import get_close_matches
+from typing import Any, Unpack
 
 from django.core.management import CommandError, call_command
 
@@ -15,6 +15,7 @@ from django_dhara.compat import InvalidTask, TaskResult
 from django_dhara.signals import current_run
 from django_dhara.tasks import Task, task
 from django_dhara.tasks.arguments import value_checks
+from django_dhara.tasks.static_types import TaskOptions
 
 #: The maximum number of bytes of a command's output to store as the task's result. Longer output is truncated at the
 #: beginning.
@@ -26,7 +27,9 @@ MAX_ERROR_OUTPUT = 2000
 declared: dict[str, Declaration] = {}
 
 
-def command(command_name: str, /, *args: object, takes_arguments: bool = True, **options: Any) -> Task[..., str]:
+def command(
+    command_name: str, /, *args: object, takes_arguments: bool = True, **options: Unpack[TaskOptions]
+) -> Task[..., str]:
     """Declare a task that runs a management command. The task's result is the command's output.
 
     Arguments passed to `enqueue()` are appended to the arguments given here, and are handled as in `call_command()`.
@@ -55,17 +58,21 @@ def command(command_name: str, /, *args: object, takes_arguments: bool = True, *
     return declared_task
 
 
-def _check_declaration(command_name: object, options: dict[str, Any]) -> None:
+def _check_declaration(command_name: object, options: Iterable[str]) -> None:
     if not isinstance(command_name, str) or command_name.split() != [command_name]:
         raise InvalidTask(
             f"command() takes the name of a management command, not {command_name!r}. Pass each of the command's "
             'arguments separately, as in command("check", "--deploy").'
         )
+    known = [*TaskOptions.__annotations__, "takes_arguments"]
     for option in options:
-        if option == "takes_context" or option not in signature(task).parameters:
+        if option not in known:
+            matches = [] if option == "takes_context" else get_close_matches(option, known, n=1)
+            suggestion = "".join(f" Did you mean {name!r}?" for name in matches)
             raise InvalidTask(
-                f"command({command_name!r}) has no option {option!r}. Its keyword arguments are the options of @task, "
-                'except takes_context. Write the options of the command as on the command line, such as "--days=30".'
+                f"command({command_name!r}) has no option {option!r}.{suggestion} Its keyword arguments are the "
+                "options of @task, except takes_context. Write the options of the command as on the command line, "
+                'such as "--days=30".'
             )
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from enum import Enum
 from functools import cached_property, lru_cache
 from inspect import Parameter, get_annotations, signature, unwrap
@@ -141,30 +142,63 @@ def evaluate(source: object, namespace: dict[str, Any], label: str) -> Any:
     """Evaluate an annotation, resolving any forward references (strings) in it.
 
     Projects often import models only under `TYPE_CHECKING`, to avoid a circular import. If a name is undefined, it is
-    therefore looked up among the installed models.
+    therefore looked up among the installed models. Labels such as `settings.AUTH_USER_MODEL` are resolved too.
 
     Raises:
         UnresolvedAnnotation: the message refers to the annotation by `label`.
     """
     holder = type("Holder", (), {"__annotations__": {"value": source}})
-    models: dict[str, type] = {}
+    models: dict[str, object] = {}
     while True:
         try:
             return get_type_hints(holder, namespace, models)["value"]
         except NameError as error:
-            matches = [model for model in _installed_models() if model.__name__ == error.name]
-            if len(matches) != 1 or error.name in models:
+            name = error.name or ""
+            match = _find_model_or_app(name)
+            if match is None or name in models:
                 raise UnresolvedAnnotation(
                     f"the annotation of {label} uses {error.name!r}, which is not defined at run time; import it at "
                     "the top of the module, outside of `if TYPE_CHECKING`"
                 ) from error
-            models[matches[0].__name__] = matches[0]
+            models[name] = match
         except Exception as error:
-            raise UnresolvedAnnotation(f"the annotation of {label} cannot be evaluated: {error}") from error
+            app_label = _shadowed_app_label(error, namespace)
+            if app_label is None or app_label in models:
+                raise UnresolvedAnnotation(f"the annotation of {label} cannot be evaluated: {error}") from error
+            models[app_label] = _AppModels(app_label, namespace)
 
 
-def _installed_models() -> list[type]:
-    return [*apps.get_models()] if apps.models_ready else []
+def _find_model_or_app(name: str) -> object:
+    """Return the only installed model with this name, or the models of the app with this label, or None."""
+    matches = [model for model in apps.get_models() if model.__name__ == name] if apps.models_ready else []
+    if len(matches) == 1:
+        return matches[0]
+    return _AppModels(name, {}) if name in _app_labels() else None
+
+
+def _shadowed_app_label(error: Exception, namespace: dict[str, Any]) -> str | None:
+    """Return the app label that another object hides, as `from django.contrib import auth` does in "auth.User"."""
+    if not isinstance(error, AttributeError):
+        return None
+    return next((name for name in _app_labels() if name in namespace and namespace[name] is error.obj), None)
+
+
+def _app_labels() -> list[str]:
+    return [*apps.app_configs] if apps.models_ready else []
+
+
+class _AppModels:
+    """Stands for an app's label in an annotation. Its attributes are the app's models."""
+
+    def __init__(self, app_label: str, namespace: dict[str, Any]) -> None:
+        self._app_label, self._namespace = app_label, namespace
+
+    def __getattr__(self, name: str) -> object:
+        with suppress(LookupError):
+            return apps.get_model(self._app_label, name)
+        if self._app_label not in self._namespace:
+            raise NameError(name=self._app_label)
+        return getattr(self._namespace[self._app_label], name)
 
 
 def is_named_tuple(cls: object) -> bool:

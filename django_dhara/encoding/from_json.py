@@ -19,6 +19,14 @@ from django_dhara.encoding.restore import restore
 from django_dhara.errors import PayloadError
 
 
+class InvalidArguments(PayloadError):
+    """Several arguments cannot be converted. The message is that of the first error."""
+
+    def __init__(self, errors: Sequence[PayloadError]) -> None:
+        super().__init__(str(errors[0]))
+        self.errors = errors
+
+
 def from_json(
     task: Any,
     args: Sequence[Any],
@@ -36,7 +44,7 @@ def from_json(
 
     Raises:
         PayloadError: a value does not match its annotation. The message starts with its path, such as
-            `kwargs.lines[2].price`.
+            `kwargs.lines[2].price`. If several arguments do not match, the error is an `InvalidArguments`.
     """
     encoded_call, annotations = payload.encode(args, kwargs, max_bytes=max_bytes), annotations_of(task)
 
@@ -49,8 +57,16 @@ def from_json(
             return value
         return convert_value(value, annotations[argument], root)
 
-    converted_args = [convert(position, value) for position, value in enumerate(encoded_call.args)]
-    return converted_args, {name: convert(name, value) for name, value in encoded_call.kwargs.items()}
+    values: dict[Any, Any] = dict([*enumerate(encoded_call.args), *encoded_call.kwargs.items()])
+    errors = []
+    for argument, value in values.items():
+        try:
+            values[argument] = convert(argument, value)
+        except PayloadError as error:
+            errors.append(error)
+    if errors:
+        raise errors[0] if len(errors) == 1 else InvalidArguments(errors)
+    return [values.pop(position) for position in range(len(encoded_call.args))], values
 
 
 def _find_previous(

@@ -304,7 +304,7 @@ def _other(value: Any, walk: Walk, depth: int) -> Any:
             if issubclass(cls, base):
                 walk.converts(f"{class_name(cls)} would be stored as a plain JSON type")
                 return rule(_read(plain, value, walk), walk, depth)
-    raise Refused(f"{class_name(cls)} is not a JSON type; {_remedy(cls)}", PayloadTypeError)
+    raise Refused(_describe_unsupported(value), PayloadTypeError)
 
 
 def _read(plain: Callable[[Any, int], Any], value: Any, walk: Walk) -> Any:
@@ -356,7 +356,10 @@ _REMEDIES = {
     "numpy.generic": "use value.item()",
     "numpy.ndarray": "use value.tolist()",
     "django.db.models.base.Model": "use value.pk and fetch the object in the task",
-    "django.db.models.query.QuerySet": "use list(value), or a list of primary keys",
+    "django.db.models.query.QuerySet": "use list(...) to evaluate the queryset first",
+    "django.db.models.query.RawQuerySet": "use list(...) to evaluate the queryset first",
+    "django.db.models.manager.BaseManager": "use list(value.all())",
+    "django.contrib.auth.models.AnonymousUser": "pass None if the user is not logged in",
     "django.utils.functional.Promise": "use str(value)",
     "django.utils.functional.LazyObject": "use the object's primary key, or the value that it wraps",
     "django_dhara.results.TaskResult": "use its id; a result can only be passed directly or inside a list or dict",
@@ -364,9 +367,15 @@ _REMEDIES = {
 }
 
 
-def _remedy(cls: type) -> str:
-    names = (f"{base.__module__}.{base.__qualname__}" for base in cls.__mro__)
-    return next(_REMEDIES[name] for name in names if name in _REMEDIES)
+def _describe_unsupported(value: object) -> str:
+    cls = type(value)
+    subject, bases = class_name(cls), cls.__mro__
+    if "django.utils.functional.LazyObject" in map(class_name, bases):  # this module does not import Django
+        with suppress(Exception):  # if the object cannot be evaluated, describe only the wrapper
+            wrapped = value.__class__
+            subject, bases = f"a {cls.__name__} that wraps {class_name(wrapped)}", (*wrapped.__mro__[:-1], *bases)
+    names = (f"{base.__module__}.{base.__qualname__}" for base in bases)
+    return f"{subject} is not a JSON type; {next(_REMEDIES[name] for name in names if name in _REMEDIES)}"
 
 
 def class_name(cls: type) -> str:

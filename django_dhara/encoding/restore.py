@@ -66,7 +66,7 @@ class _Restorer:
             return _COLLECTIONS[kind](self._restore_items(plain, details, annotation))
         method = getattr(self, f"_restore_{kind}", None) if kind in _OTHER_KINDS else None
         if method is None:
-            raise PayloadError(f"The type {kind!r} is unknown. It may need a newer version of django_dhara.")
+            raise PayloadError(f"The type {kind!r} is unknown. You may need a newer version of django_dhara.")
         return method(plain, annotation, *details)
 
     def _restore_items(self, items: list[Any], notes: list[Note], annotation: Annotation) -> list[Any]:

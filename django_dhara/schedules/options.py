@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta, tzinfo
@@ -201,6 +201,13 @@ def to_recurrence(times: object) -> Recurrence:
     raise ScheduleError(
         f"schedule must be created with cron() or every(), or be a cron line or an interval, not {times!r}."
     )
+
+
+def to_recurrences(option: object) -> tuple[Recurrence, ...]:
+    """Like `to_recurrence()`, for the value of `schedule=`, which may also be a list."""
+    if isinstance(option, Iterable) and not isinstance(option, str | bytes | Mapping):
+        return tuple(map(to_recurrence, option))
+    return (to_recurrence(option),)
 
 
 def _build_recurrence(**fields: Any) -> Recurrence:

@@ -101,7 +101,8 @@ def refuse_call(task: Any, /, *args: object, **kwargs: object) -> Never:
     Raises:
         TypeError: always.
     """
-    name = task.func.__name__
+    # A task from `command()` has no `def` statement, so its function's name is not a name in the user's code.
+    name = "" if task.func.__qualname__.startswith("<") else task.func.__name__
     raise TypeError(
         f"{task.module_path} is a task and cannot be called directly. Use {name}.enqueue(...) to run it in a worker, "
         f"or {name}.call(...) to run it now, in this process."

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from inspect import isfunction
@@ -349,12 +349,10 @@ def task(
 
 def _clean_schedules(task: Task) -> tuple[Recurrence, ...]:
     """Return the task's schedules, after checking their arguments and that multiple schedules have distinct names."""
-    from django_dhara.schedules.options import to_recurrence  # needed to parse a plain cron string
+    from django_dhara.schedules.options import to_recurrences  # needed to parse a plain cron string
 
-    option: Any = task.schedule  # Django's own `@task` passes the value on unchecked
-    is_list = isinstance(option, Iterable) and not isinstance(option, str | bytes | Mapping)
     try:
-        schedules = tuple(map(to_recurrence, option if is_list else [option]))
+        schedules = to_recurrences(task.schedule)  # Django's own `@task` passes the value on unchecked
     except ScheduleError as error:
         raise InvalidTask(f"{task.module_path}: {error}") from None
     for schedule in schedules:

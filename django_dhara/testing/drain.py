@@ -39,7 +39,7 @@ from django.utils import timezone, translation
 
 from django_dhara.backend import DharaBackend, QueueBackend
 from django_dhara.compat import TaskResultDoesNotExist, task_backends
-from django_dhara.durations import parse_duration
+from django_dhara.durations import parse_time_or_duration
 from django_dhara.lifecycle import Claim
 from django_dhara.limits import rate_tokens
 from django_dhara.results import TaskResult
@@ -177,7 +177,8 @@ def _make_drain(alias: str, queues: Iterable[str] | None, *, horizon: timedelta,
 def _horizon(at: datetime | timedelta | float | None, *, include_scheduled: bool) -> timedelta:
     if at is None:
         return timedelta.max if include_scheduled else timedelta(0)
-    return at - timezone.now() if isinstance(at, datetime) else parse_duration(at, "at")
+    limit = parse_time_or_duration(at, "at")
+    return limit - timezone.now() if isinstance(limit, datetime) else limit
 
 
 def _too_many_runs_message(drain: Drain, max_runs: int) -> str:

@@ -13,11 +13,11 @@ from django.utils import timezone
 
 from django_dhara.compat import DjangoTask
 from django_dhara.database.times import to_utc
-from django_dhara.durations import parse_duration
+from django_dhara.durations import parse_time_or_duration
 from django_dhara.encoding.calls import encode_call
 from django_dhara.errors import ScheduleError
 from django_dhara.results import TaskResult
-from django_dhara.schedules.options import Recurrence
+from django_dhara.schedules.options import Recurrence, Times, to_recurrences
 from django_dhara.schedules.times import validate_cron_line
 from django_dhara.testing.slots import FireableSchedule, Fired, fireable_schedules
 
@@ -82,11 +82,8 @@ def fire_all(
         ScheduleError: a schedule has more than 10,000 slots in that time.
     """
     matches = _filter_schedules(fireable_schedules(_backend_alias(schedule, backend)), schedule)
-    end = (
-        to_utc(until)
-        if isinstance(until, datetime)
-        else to_utc(since or timezone.now()) + parse_duration(until, "until")
-    )
+    limit = parse_time_or_duration(until, "until")
+    end = to_utc(limit) if isinstance(limit, datetime) else to_utc(since or timezone.now()) + limit
     if since is not None:
         for fireable in matches:
             fireable.go_to(to_utc(since))
@@ -98,17 +95,33 @@ def fire_all(
 
 
 def assert_scheduled(
-    task: DjangoTask | str, when: Recurrence | None = None, /, *args: Any, backend: str | None = None, **kwargs: Any
+    task: DjangoTask | str,
+    when: Times | Sequence[Times] | None = None,
+    /,
+    *args: Any,
+    backend: str | None = None,
+    **kwargs: Any,
 ) -> None:
     """Assert that `task` has a schedule, whether declared in code, set at run time or created in the admin.
 
     Args:
-        when: the times and the other options, from `cron()` or `every()`.
+        when: anything that `@task(schedule=...)` accepts, such as `cron()`, a cron line or a timedelta. For a list, the
+            function must have each of the schedules.
         args, kwargs: the expected arguments, if any. Pass them by position or by keyword, just as the schedule does.
 
     Raises:
         AssertionError: the assertion fails. The message lists the function's schedules.
+        ScheduleError: `when` is not a valid schedule.
     """
+    __tracebackhide__ = True
+    recurrences = () if when is None else to_recurrences(when)
+    for recurrence in recurrences or (None,):
+        _assert_has_schedule(task, recurrence, args, kwargs, backend)
+
+
+def _assert_has_schedule(
+    task: DjangoTask | str, when: Recurrence | None, args: tuple[Any, ...], kwargs: dict[str, Any], backend: str | None
+) -> None:
     __tracebackhide__ = True
     matches = [
         schedule

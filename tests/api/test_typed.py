@@ -61,6 +61,13 @@ def test_an_error_names_the_field(api):
     assert api.post("/tasks/bulk", {"tasks": [a_call(), a_call(count)]}).status_code == 201
 
 
+def test_each_invalid_argument_is_reported(api):
+    bad = a_call(payload={"args": ["soon"], "kwargs": {"size": [1, 2], "lines": [{"price": "cheap"}]}})
+    errors = api.post("/tasks/bulk", {"tasks": [bad]}).json()["errors"]
+    fields = ["tasks[0].payload.args[0]", "tasks[0].payload.kwargs.lines[0].price"]
+    assert [error["field"] for error in errors] == fields
+
+
 def test_a_tuple_is_accepted_with_strict_json(api, settings):
     settings.TASKS = {"default": settings.TASKS["default"] | {"OPTIONS": {"STRICT_JSON": True}}}
     assert api.post("/tasks", a_call(payload={"day": "2026-05-01", "size": [2, 3]})).status_code == 201

@@ -114,7 +114,8 @@ def test_the_end_of_long_output_is_kept(settings, max_result_bytes, kept):
 BAD_CALLS = [
     (rehearse, [], {}, "required: words"),
     (rehearse, ["a", "--times=x"], {}, "invalid int value: 'x'"),
-    (rehearse, ["a"], {"colour": 1}, "Unknown option.*colour"),
+    (rehearse, ["a"], {"colour": 1}, "unknown option 'colour'"),
+    (rehearse, ["a"], {"help": True}, "'help' cannot be used"),
     (rehearse, ["a", "--sett=other"], {}, "'--settings' cannot be used"),
     (rehearse, ["a"], {"pythonpath": "elsewhere"}, "'pythonpath' cannot be used"),
     (rehearse, ["a"], {"stdout": "x"}, "'stdout' cannot be used"),
@@ -173,7 +174,8 @@ def test_a_second_declaration_needs_its_own_name():
     [
         ("check --deploy", {}, "arguments separately"),
         ("check", {"deploy": True}, "has no option 'deploy'"),
-        ("check", {"takes_context": True}, "has no option 'takes_context'"),
+        ("check", {"takes_context": True}, "has no option 'takes_context'. Its"),
+        ("check", {"shedule": 60}, "has no option 'shedule'. Did you mean 'schedule'"),
     ],
 )
 def test_a_bad_declaration_names_the_remedy(name, options, message):
@@ -201,3 +203,16 @@ def test_a_check_reports_a_command_that_cannot_run(args, options, id_, message):
 def test_a_command_task_can_be_pickled():
     copy = pickle.loads(pickle.dumps(twice.using(priority=3)))
     assert (copy.func, copy.priority) == (twice.func, 3)
+
+
+def test_an_unknown_option_lists_only_the_options_that_a_task_can_use():
+    with pytest.raises(ArgumentsError, match="Did you mean 'indent'") as error:
+        command("dumpdata").enqueue(indnet=2)
+    listed = set(str(error.value).partition("Valid options are: ")[2].rstrip(".").split(", "))
+    assert {"indent", "natural_foreign", "verbosity"} <= listed
+    assert not listed & {"settings", "pythonpath", "stdout", "stderr", "force_color", "help", "version"}
+
+
+def test_a_direct_call_does_not_advise_a_name_that_the_user_lacks():
+    with pytest.raises(TypeError, match=r"Use \.enqueue\(\.\.\.\) .* or \.call\("):
+        command("clearsessions")()

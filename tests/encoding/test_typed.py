@@ -7,6 +7,7 @@ from collections import OrderedDict
 from dataclasses import InitVar, dataclass, field, fields, is_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
+from itertools import count
 from types import SimpleNamespace
 from typing import Annotated, Generic, Literal, NewType, Optional, TypedDict, TypeVar
 from uuid import UUID, uuid4
@@ -14,8 +15,9 @@ from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
+from django.contrib import auth
 from django.contrib.auth.base_user import AbstractBaseUser
-from django.contrib.auth.models import User
+from django.contrib.auth.models import AnonymousUser, User
 from django.db import OperationalError, connection
 from django.db.models.signals import post_init
 from django.utils.functional import SimpleLazyObject
@@ -220,6 +222,37 @@ def test_classes_are_found_in_recursive_type_aliases():
 def test_a_class_that_the_annotation_does_not_mention_is_refused_with_the_remedy(value, message):
     with pytest.raises(PayloadTypeError, match=message):
         encode(value, int)
+
+
+@pytest.mark.parametrize(
+    ("value", "annotation", "message"),
+    [
+        (User(pk=1), Parcel, r"expected \S+Parcel for the parameter 'value', not \S+User;"),
+        (Line(Decimal(1)), Parcel | Basket | None, r"expected \S+Parcel or \S+Basket for .* not \S+Line;"),
+        ([Color.RED], list[Level], r"\[0\]: expected \S+Level for .* not \S+Color;"),
+        (SimpleLazyObject(AnonymousUser), User, r"wraps \S+AnonymousUser is not a JSON type; pass None"),
+        (User(pk=1), "sessions.models.Session", "uses 'sessions', which is not defined at run time"),
+        (User(pk=1), "auth.Missing", "cannot be evaluated: .* no attribute 'Missing'"),
+    ],
+    ids=count(),
+)
+def test_a_value_of_the_wrong_class_is_refused_with_fitting_advice(value, annotation, message):
+    with pytest.raises(PayloadTypeError, match=message):
+        encode(value, annotation)
+
+
+def test_a_queryset_is_refused_with_the_advice_to_make_a_list():
+    for value in (Note.objects.all(), Note.objects.values_list("pk", flat=True), Note.objects.raw(""), Note.objects):
+        with pytest.raises(PayloadTypeError, match=r"; use list\("):
+            encode(value, list[int])
+
+
+def test_the_label_of_a_model_stands_for_the_model(db):
+    user, note = User.objects.create(username="ada"), Note.objects.create(text="a")
+    assert not hasattr(auth, "User")  # this module's name `auth` hides the app's label
+    for annotation in ("auth.User", "auth.user", "'auth.User'", Optional["auth.User"]):
+        assert round_trip(user, annotation) == user
+    assert round_trip([note], list[Note._meta.label]) == [note]
 
 
 def test_choices_arrive_as_their_values_unless_the_annotation_mentions_them():

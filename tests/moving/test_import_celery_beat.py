@@ -44,7 +44,7 @@ def apply(*words):
 
 
 def test_beat_must_be_stopped():
-    with pytest.raises(CommandError, match="Stop beat, then add --beat-stopped"):
+    with pytest.raises(CommandError, match="Stop beat, then rerun this command with --beat-stopped"):
         dhara_import("celery-beat", "--apply")
 
 

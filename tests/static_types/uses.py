@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import Any, NoReturn, assert_type
 
 import django_dhara
-from django_dhara import Call, Context, Limit, Task, TaskResult, batch, chain, cron, enqueue_many, on, task
+from django_dhara import Call, Context, Limit, Task, TaskResult, batch, chain, command, cron, enqueue_many, on, task
 from django_dhara.contrib.celery import shared_task
 
 
@@ -205,3 +205,8 @@ def annotations() -> tuple[list[Task], list[TaskResult], list[Call]]:
 
 def takes_text(job: Task[[str], object]) -> TaskResult[object]:
     return job.enqueue("text")
+
+
+assert_type(command("clearsessions", schedule="0 3 * * *", takes_arguments=False).enqueue().wait(), str)
+command("clearsessions", shedule="0 3 * * *")  # wrong
+command("clearsessions", takes_context=True)  # wrong

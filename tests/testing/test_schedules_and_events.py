@@ -161,6 +161,22 @@ def test_a_schedule_set_at_run_time_fires_unless_it_is_paused(db):
         fire("sync-7")
 
 
+def test_assert_scheduled_accepts_every_form_of_a_schedule(mode):
+    for when in (timedelta(hours=12), 43_200, [every(hours=12), timedelta(days=1)]):
+        assert_scheduled(sync, when)
+    for when in ("0 3 * * *", [timedelta(hours=12), "0 3 * * *"]):
+        with pytest.raises(AssertionError, match=r"should have cron '0 3 \* \* \*'"):
+            assert_scheduled(sync, when)
+    with pytest.raises(ScheduleError, match="or be a cron line or an interval"):
+        assert_scheduled(sync, MONDAY)
+
+
+def test_the_error_for_a_date_mentions_datetimes(mode):
+    for call in (lambda: run_all(at=MONDAY.date()), lambda: fire_all(until=MONDAY.date())):
+        with pytest.raises(ValueError, match="use seconds, a timedelta or a datetime"):
+            call()
+
+
 def test_assert_scheduled_compares_times_and_arguments(mode):
     assert_scheduled(report)
     assert_scheduled(report, cron("0 3 * * *", tz="Europe/Berlin", jitter=600))

@@ -42,8 +42,9 @@ class Command(flags.Command):
     def handle(self, *args: Any, source: str, apply: bool, undo: bool, **options: Any) -> None:
         if source == "celery-beat" and apply and not undo and not options["beat_stopped"]:
             raise CommandError(
-                "Celery beat takes no locks and records its runs late, so a scheduled task could run twice. Stop beat, "
-                "then add --beat-stopped. Celery's workers can keep running."
+                "If Celery beat is still running, a scheduled task could run twice, because beat takes no locks and "
+                "does not save its last-run times immediately. Stop beat, then rerun this command with --beat-stopped. "
+                "Celery's workers can keep running."
             )
         backend = flags.get_backend(options["backend"])
         database = backend.settings.database
