@@ -1,7 +1,7 @@
 """The exceptions of django_dhara.
 
 DharaError
-├── PayloadError (ValueError)          arguments or a result that cannot be stored as JSON
+├── PayloadError (ValueError)          arguments or a result that cannot be stored
 │   ├── PayloadTypeError (TypeError)   ... because of a value's type
 │   ├── PayloadTooLarge                ... because of its size
 │   ├── InstanceMissing                a model instance in the arguments or the result has been deleted
@@ -70,11 +70,11 @@ class DharaError(Exception):
 
 
 class PayloadError(DharaError, ValueError):
-    """The arguments or the result cannot be stored as JSON (jsonb). The message includes the path to the value."""
+    """The arguments or the result cannot be stored. The message includes the path to the value."""
 
 
 class PayloadTypeError(PayloadError, TypeError):
-    """JSON has no equivalent for the type of a value."""
+    """A value has a type that cannot be stored, or a class that the annotation does not mention."""
 
 
 class PayloadTooLarge(PayloadError):
