@@ -40,11 +40,14 @@ class LineFormatter(logging.Formatter):
         }
         event = fields.get("event")
         if event in _RUN_EVENTS and fields.get("outcome") in _OUTCOMES:
+            fields.setdefault("error_message", getattr(record, "_dhara_error_message", None))
             return _describe_run(fields, has_traceback=bool(record.exc_info))
         if event == "task.canceled":
             return f"CANCELED  {fields['function']} was canceled [{fields['task_id']}]"
         if event == "task.started":
             return f"RUNNING   {fields['function']} started [{fields['task_id']}]"
+        if event == "worker.drains" and not getattr(record, "_dhara_was_signaled", True):
+            return record.message.rpartition("; ")[0]  # leave out the advice about a second signal
         if event == "worker.check_warns" and fields.get("hint"):
             return f"{record.message} Hint: {fields['hint']}"
         return record.message
@@ -72,7 +75,7 @@ _OUTCOMES = {
     "complete": "finished",
     "fail": "failed",
     "time out": "timed out",
-    "discard": "was discarded",
+    "discard": "failed permanently",
     "snooze": "snoozed",
     "interrupt": "was interrupted",
     "hand back": "was handed back",
@@ -127,7 +130,7 @@ class JSONFormatter(logging.Formatter):
             "message": _safe_message(record),
         }
         for name, value in vars(record).items():
-            if name not in _STANDARD_ATTRIBUTES:
+            if name not in _STANDARD_ATTRIBUTES and not name.startswith("_dhara_"):
                 entry.setdefault(name.removeprefix("dhara_"), _to_json_value(value))
         if "task_id" not in entry and (task := _current_task_id()):
             entry["task_id"] = task

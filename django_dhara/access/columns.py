@@ -1,4 +1,4 @@
-"""Reads JSON columns as text for display, leaving out type information and the private part of a payload.
+"""Reads JSON columns as text for display, leaving out type information, internal options and a payload's private part.
 
 The type information is not useful to display, and it can contain dictionary keys that `REDACT` is supposed to hide. It
 is removed in SQL, so that Python does not have to parse the JSON and the text can safely be truncated.
@@ -11,16 +11,18 @@ from django.db.models.functions import Cast
 
 from django_dhara.encoding import private
 from django_dhara.encoding.payload import NEEDS_NEWER_WORKER, OPTIONS_KEY
-from django_dhara.encoding.rare_options import RESULT_TYPE
 
-_RESULT_NOTE = f"ARRAY['{OPTIONS_KEY}', '{RESULT_TYPE}']"
+_OPTIONS = f"%(expressions)s -> '{OPTIONS_KEY}'"
+#: The options that are shown as metadata. The others are internal, or have their own fields in the admin and the API.
+_SHOWN_OPTIONS = f"""jsonb_strip_nulls(jsonb_build_object(
+    'max_lost', {_OPTIONS} -> 'max_lost', 'soft_timeout', {_OPTIONS} -> 'soft_timeout'))"""
 _WITHOUT_NOTES = {
     "payload": f"""CASE WHEN %(expressions)s ->> 'ended' = '{NEEDS_NEWER_WORKER}'
         THEN %(expressions)s - 'ended' - 'types' - '{private.KEY}'
         WHEN jsonb_typeof(%(expressions)s) = 'object' THEN %(expressions)s - '{private.KEY}'
         ELSE %(expressions)s END""",
-    "metadata": f"""CASE WHEN %(expressions)s #> {_RESULT_NOTE} IS NULL THEN %(expressions)s
-        WHEN (%(expressions)s #- {_RESULT_NOTE}) -> '{OPTIONS_KEY}' <> '{{}}' THEN %(expressions)s #- {_RESULT_NOTE}
+    "metadata": f"""CASE WHEN jsonb_typeof({_OPTIONS}) IS DISTINCT FROM 'object' THEN %(expressions)s
+        WHEN {_SHOWN_OPTIONS} <> '{{}}' THEN %(expressions)s || jsonb_build_object('{OPTIONS_KEY}', {_SHOWN_OPTIONS})
         ELSE nullif(%(expressions)s - '{OPTIONS_KEY}', '{{}}') END""",
 }
 

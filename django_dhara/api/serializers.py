@@ -7,6 +7,9 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
+from django.db.models import TextField
+from django.db.models.fields.json import KeyTransform
+from django.db.models.functions import Cast
 from django.utils import translation
 
 from django_dhara import humanize, models
@@ -16,7 +19,7 @@ from django_dhara.api import schemas
 from django_dhara.api.access import Caller
 from django_dhara.encoding import rare_options
 from django_dhara.encoding.calls import plain_text
-from django_dhara.encoding.payload import MAX_DEPTH, encode_value
+from django_dhara.encoding.payload import MAX_DEPTH, OPTIONS_KEY, encode_value
 from django_dhara.results import TaskResult
 from django_dhara.states import EXPIRED, NOT_NEEDED, QUEUED, State
 
@@ -78,7 +81,9 @@ def _waits_for(row: models.Task, alias: str, caller: Caller | None) -> str | Non
 
 def with_text_columns(rows: models.TaskQuerySet) -> Any:
     """Prepare a queryset for `serialize_task`, by reading its large columns as text."""
-    return rows.defer(*LARGE_COLUMNS).annotate(**{f"{name}_text": displayed_text(name) for name in _TEXT_COLUMNS})
+    texts = {f"{name}_text": displayed_text(name) for name in _TEXT_COLUMNS}
+    options = Cast(KeyTransform(OPTIONS_KEY, "metadata"), TextField())
+    return rows.defer(*LARGE_COLUMNS).annotate(**texts, options_text=options)
 
 
 def fetch_task_row(alias: str, id_: Any) -> Any:
@@ -92,7 +97,7 @@ def fetch_task_row(alias: str, id_: Any) -> Any:
 def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schemas.Task:
     """Serialize a task row. The row must have been loaded from the database `alias` using `with_text_columns`."""
     metadata = _mapping_or_none(parse_json_column(row.metadata_text))
-    task_retention = rare_options.retention(metadata)
+    task_retention = rare_options.retention({OPTIONS_KEY: parse_json_column(row.options_text)})
     return schemas.Task(
         **_common_fields(row, caller),
         **task_retention._asdict(),

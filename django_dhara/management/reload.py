@@ -22,6 +22,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
+from types import TracebackType
 from typing import NoReturn
 
 from django.conf import settings
@@ -36,6 +37,8 @@ _RERUN_SCRIPT = str(Path(__file__).with_name("rerun.py"))
 _RESTART_TIME_ENV_VAR = "_DHARA_RESTARTED_AT"
 #: How often the files are checked while the code is broken.
 POLL_SECONDS = 0.3
+#: The packages and modules whose frames come before the project's own in the traceback of a failed import.
+_STARTUP_PACKAGES = frozenset({"__main__", "runpy", "importlib", "django", "django_dhara"})
 
 
 class Reloader(autoreload.StatReloader):
@@ -43,12 +46,13 @@ class Reloader(autoreload.StatReloader):
 
     Args:
         stop: called when a file has changed.
+        was_signaled: returns whether the worker has received a stop signal, in which case it will not restart.
     """
 
-    def __init__(self, stop: Callable[[], None]) -> None:
+    def __init__(self, stop: Callable[[], None], was_signaled: Callable[[], bool] = lambda: False) -> None:
         super().__init__()
         self.changed: Path | None = None
-        self._stop = stop
+        self._stop, self._was_signaled = stop, was_signaled
         self._working_directory = Path.cwd()
         self._thread = threading.Thread(target=self._watch, name="dhara-reload", daemon=True)
         self._thread.start()
@@ -57,6 +61,8 @@ class Reloader(autoreload.StatReloader):
         autoreload.autoreload_started.send(sender=self)
         for _ in self.tick():
             if self.changed is not None:
+                if not self._was_signaled():
+                    _report_change(self.changed)
                 self._stop()
                 return
 
@@ -75,7 +81,7 @@ class Reloader(autoreload.StatReloader):
     def restart(self) -> None:
         """Restart this process with the same command line."""
         os.chdir(self._working_directory)  # a task may have changed it, and arguments may be relative paths
-        _restart(self.changed)
+        _restart()
 
 
 def is_wanted(*, reload: bool | None, burst: bool) -> bool:
@@ -109,14 +115,26 @@ def wait_for_fix(error: Exception) -> NoReturn:
     modules = {*traceback_files, *autoreload.iter_all_python_module_files()}
     initial_mtimes = _get_mtimes(modules)
     console.setup_logging()
-    # Omit the traceback for a failed system check, because its message already describes the problem.
-    exc_info = (type(error), error, None if isinstance(error, SystemCheckError) else error.__traceback__)
-    console.report(log_lines.WORKER_BROKEN, sys.stderr, exc_info=exc_info)
+    console.report(log_lines.WORKER_BROKEN, sys.stderr, exc_info=(type(error), error, _traceback_to_show(error)))
     changed_file = _find_file_changed_since_restart(traceback_files, initial_mtimes)
     while changed_file is None:
         time.sleep(POLL_SECONDS)
         changed_file = min((path for path, _ in initial_mtimes.items() ^ _get_mtimes(modules).items()), default=None)
-    _restart(changed_file)
+    _report_change(changed_file)
+    _restart()
+
+
+def _traceback_to_show(error: Exception) -> TracebackType | None:
+    """Return the part of an error's traceback that helps to find the problem. JSON output gets all frames."""
+    if isinstance(error, SystemCheckError):  # the message already describes the problem
+        return None
+    if console.is_json():
+        return error.__traceback__
+    entry = error.__traceback__
+    while entry and entry.tb_frame.f_globals.get("__name__", "").partition(".")[0] in _STARTUP_PACKAGES:
+        entry = entry.tb_next
+    # A syntax error shows its own file and line. Any other error needs frames, even if none is in the project's code.
+    return entry if entry or isinstance(error, SyntaxError) else error.__traceback__
 
 
 def _traceback_files(error: BaseException | None) -> Iterator[Path]:
@@ -157,8 +175,12 @@ def _find_file_changed_since_restart(traceback_files: set[Path], mtimes: dict[Pa
     return min((path for path in traceback_files if restarted_at < mtimes.get(path, 0) <= time.time()), default=None)
 
 
-def _restart(changed_file: Path | None) -> NoReturn:
+def _report_change(changed_file: Path) -> None:
     console.report(log_lines.WORKER_RESTARTS, sys.stdout, path=str(changed_file))
+
+
+def _restart() -> NoReturn:
+    sys.stdout.flush()
     sys.stderr.flush()
     os.environ[_RESTART_TIME_ENV_VAR] = str(time.time())
     os.execv(sys.executable, _restart_arguments())  # noqa: S606

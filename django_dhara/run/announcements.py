@@ -157,6 +157,7 @@ def run_log_fields(run: Run, outcome: Outcome, state: State) -> dict[str, Any]:
         "outcome": "cancel" if state is State.CANCELED else outcome.verb,
         "state": state.value,
         **({"error_class": error.class_path, "fingerprint": error.fingerprint} if error else {}),
+        **({"_error_message": error.message} if error and state is State.DEAD else {}),
     }
 
 

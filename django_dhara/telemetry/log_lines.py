@@ -139,9 +139,17 @@ class Event:
 
     def _write(self, text: str, values: dict[str, Any], exc_info: Any, stacklevel: int) -> None:
         fields = {name: to_log_value(value) for name, value in values.items()}
-        extra = {"dhara_event": self.name, **{f"dhara_{name}": value for name, value in fields.items()}}
+        extra = {"dhara_event": self.name, **{attribute_name(name): value for name, value in fields.items()}}
         args = [fields] if fields else []
         self.logger.log(self.level, text, *args, exc_info=exc_info, extra=extra, stacklevel=stacklevel + 2)
+
+
+def attribute_name(field: str) -> str:
+    """Return the name of the record attribute that holds a field.
+
+    A name that starts with an underscore is not a public field. Only `LineFormatter` uses such a value.
+    """
+    return f"_dhara{field}" if field.startswith("_") else f"dhara_{field}"
 
 
 def to_log_value(value: Any) -> Any:

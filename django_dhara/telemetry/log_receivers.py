@@ -108,7 +108,7 @@ class EventFieldsFilter(logging.Filter):
         fields = {**signals.current_log_fields.get(), "task_id": args[0], "function": args[1]}
         record.dhara_event = event.name
         for name, value in fields.items():
-            setattr(record, f"dhara_{name}", log_lines.to_log_value(value))
+            setattr(record, log_lines.attribute_name(name), log_lines.to_log_value(value))
         fingerprint = fields.get("fingerprint")
         if (
             event is log_lines.TASK_DEAD

@@ -45,7 +45,12 @@ class Drain:
         The control loop calls this in every iteration.
         """
         if self.is_due:
-            log_lines.WORKER_DRAINS.log(worker=self._registration.name, running=held.running, seconds=self._seconds)
+            log_lines.WORKER_DRAINS.log(
+                worker=self._registration.name,
+                running=held.running,
+                seconds=self._seconds,
+                _was_signaled=self.signals > 0,
+            )
             self._deadline = monotonic() + self._seconds
             held.drain()
         if held.is_busy and self._is_past_deadline:

@@ -373,7 +373,8 @@ def test_the_summary_tells_what_happened_to_each(transactional_db, other_session
         cursor.execute("ROLLBACK")
     [summary] = messages(response)
     assert summary == (
-        "3 canceled, 1 running: asked to stop, 2 had already finished, 1 is locked by another operation (try again), "
+        "3 tasks canceled, 1 running task asked to stop, 2 had already finished, "
+        "1 is locked by another operation (try again), "
         "2 no longer exist."
     )
     assert fresh(busy).state == State.PENDING
@@ -383,18 +384,18 @@ def test_the_summary_tells_what_happened_to_each(transactional_db, other_session
 @pytest.mark.parametrize(
     ("verb", "counts", "expected"),
     [
-        ("cancel", {"canceled": 12, "refused": 3}, "12 canceled, 3 had already finished."),
-        ("cancel", {"requested": 1}, "1 running: asked to stop."),
-        ("cancel", {"missing": 1}, "0 canceled, 1 no longer exists."),
-        ("retry", {"revived": 2, "refused": 1}, "2 retried, 1 was neither dead nor canceled."),
-        ("retry", {"refused": 2}, "0 retried, 2 were neither dead nor canceled."),
-        ("retry", {"busy": 2}, "0 retried, 2 are locked by another operation (try again)."),
-        ("retry", {"revived": 50_012}, "50,012 retried."),
-        ("run_now", {"hastened": 1, "refused": 2}, "1 due now, 2 were not scheduled for later."),
-        ("snooze", {"snoozed": 3}, "3 snoozed."),
-        ("change_queue", {"moved": 1}, "1 moved."),
+        ("cancel", {"canceled": 12, "refused": 3}, "12 tasks canceled, 3 had already finished."),
+        ("cancel", {"requested": 1}, "1 running task asked to stop."),
+        ("cancel", {"missing": 1}, "0 tasks canceled, 1 no longer exists."),
+        ("retry", {"revived": 2, "refused": 1}, "2 tasks retried, 1 was neither dead nor canceled."),
+        ("retry", {"refused": 2}, "0 tasks retried, 2 were neither dead nor canceled."),
+        ("retry", {"busy": 2}, "0 tasks retried, 2 are locked by another operation (try again)."),
+        ("retry", {"revived": 50_012}, "50,012 tasks retried."),
+        ("run_now", {"hastened": 1, "refused": 2}, "1 task due now, 2 were not scheduled for later."),
+        ("snooze", {"snoozed": 3}, "3 tasks snoozed."),
+        ("change_queue", {"moved": 1}, "1 task moved."),
         ("delete_finished", {"deleted": 2, "refused": 1},
-         "2 deleted, 1 had not finished or is still needed by other tasks."),
+         "2 tasks deleted, 1 had not finished or is still needed by other tasks."),
     ],
 )  # fmt: skip
 def test_the_summary_reports_each_outcome(verb, counts, expected):
@@ -404,10 +405,10 @@ def test_the_summary_reports_each_outcome(verb, counts, expected):
 @pytest.mark.fast
 def test_a_retry_that_is_posted_twice_changes_the_task_once(client):
     task = a_task(State.DEAD, failures=5)
-    assert messages(act(client, "retry", [task])) == ["1 retried."]
-    assert messages(act(client, "retry", [task])) == ["0 retried, 1 was neither dead nor canceled."]
+    assert messages(act(client, "retry", [task])) == ["1 task retried."]
+    assert messages(act(client, "retry", [task])) == ["0 tasks retried, 1 was neither dead nor canceled."]
     second = client.post(button("retry", task), follow=True)
-    assert messages(second) == ["0 retried, 1 was neither dead nor canceled."]
+    assert messages(second) == ["0 tasks retried, 1 was neither dead nor canceled."]
     assert LogEntry.objects.count() == 1
 
 
@@ -441,20 +442,20 @@ def test_a_retry_keeps_the_history_and_resets_the_attempts(client):
 def test_a_task_that_is_neither_dead_nor_canceled_is_not_retried(client, state):
     task = a_task(state)
     before = everything()
-    assert messages(act(client, "retry", [task])) == ["0 retried, 1 was neither dead nor canceled."]
+    assert messages(act(client, "retry", [task])) == ["0 tasks retried, 1 was neither dead nor canceled."]
     assert everything() == before
 
 
 def test_run_now_makes_a_scheduled_task_due(client):
     task = a_task(run_at=ahead(3600))
-    assert messages(act(client, "run_now", [task])) == ["1 due now."]
+    assert messages(act(client, "run_now", [task])) == ["1 task due now."]
     assert "Ready: waiting" in shown(client.get(page_of(task)))
 
 
 def test_500_rows_of_mixed_states_are_changed_and_counted_by_reason(client):
     states = [State.DEAD, State.PENDING, State.RUNNING, State.COMPLETED, State.CANCELED]
     tasks = [a_task(states[number % 5]) for number in range(500)]
-    assert messages(act(client, "retry", tasks)) == ["200 retried, 300 were neither dead nor canceled."]
+    assert messages(act(client, "retry", tasks)) == ["200 tasks retried, 300 were neither dead nor canceled."]
     assert Task.objects.filter(state=State.PENDING).count() == 300
     assert LogEntry.objects.count() == 200
 
@@ -462,7 +463,7 @@ def test_500_rows_of_mixed_states_are_changed_and_counted_by_reason(client):
 def test_a_large_selection_is_changed_in_chunks(client, monkeypatch):
     monkeypatch.setattr(operations, "CHUNK_SIZE", 7)
     tasks = [a_task(State.DEAD) for _ in range(60)]
-    assert messages(act(client, "retry", tasks)) == ["60 retried."]
+    assert messages(act(client, "retry", tasks)) == ["60 tasks retried."]
 
 
 @pytest.mark.parametrize("ids", [["x"], ["1", "' OR 1=1"]])
@@ -554,8 +555,8 @@ def test_each_database_that_holds_a_queue_has_a_list_and_its_tasks_their_pages(s
     assert [row.pk for row in response.context["cl"].result_list] == [far.pk]
     assert "Database default queue" in shown(response)
     assert "far.away" in shown(client.get(page_of(far)))
-    assert messages(act(client, "retry", [far], address=LIST + "?database=queue")) == ["1 retried."]
-    assert messages(client.post(button("cancel", far), follow=True)) == ["1 canceled."]
+    assert messages(act(client, "retry", [far], address=LIST + "?database=queue")) == ["1 task retried."]
+    assert messages(client.post(button("cancel", far), follow=True)) == ["1 task canceled."]
     assert Task.objects.using(second_database).get().state == State.CANCELED
     assert LogEntry.objects.using("default").count() == 2
 
@@ -590,7 +591,7 @@ def test_links_to_tasks_stay_in_their_database(second_database):
 def test_an_action_never_reaches_into_the_other_database(second_database):
     client = a_client(*ALL)
     far = far_task(second_database, State.DEAD)
-    assert messages(act(client, "retry", [far])) == ["0 retried, 1 no longer exists."]
+    assert messages(act(client, "retry", [far])) == ["0 tasks retried, 1 no longer exists."]
     assert Task.objects.using(second_database).get().state == State.DEAD
 
 
@@ -599,7 +600,7 @@ def test_the_admin_ignores_a_replica_router(client, settings):
     task = a_task(State.DEAD)
     assert client.get(LIST).status_code == 200
     assert client.get(page_of(task)).status_code == 200
-    assert messages(act(client, "retry", [task])) == ["1 retried."]
+    assert messages(act(client, "retry", [task])) == ["1 task retried."]
 
 
 class Replica:

@@ -161,11 +161,11 @@ def test_a_flow_is_canceled_retried_and_deleted_after_confirmation(client):
     assert ["Cancel flow" in shown(each.get(at(last, "flow"))) for each in (client, viewer)] == [True, False]
     is_not_pressed(client, at(last, "flow/cancel"), at(last, "flow"))
     for verb, answer in [
-        ("cancel", "2 canceled."),
-        ("retry", "2 retried."),
+        ("cancel", "2 tasks canceled."),
+        ("retry", "2 tasks retried."),
         ("delete_finished", "Cancel it first."),
-        ("cancel", "2 canceled."),
-        ("delete_finished", "2 deleted."),
+        ("cancel", "2 tasks canceled."),
+        ("delete_finished", "2 tasks deleted."),
     ]:
         address = at(last, f"flow/{verb}")
         assert viewer.post(address, YES).status_code == 403

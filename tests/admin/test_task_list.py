@@ -415,11 +415,11 @@ def test_view_only_users_see_no_checkboxes_or_actions(db):
 @pytest.mark.parametrize(
     ("verb", "state", "said", "logged"),
     [
-        ("snooze", State.PENDING, "1 snoozed.", "Snoozed for 1800.0 s."),
-        ("change_priority", State.PENDING, "1 has the new priority.", "Priority changed to 7."),
-        ("change_queue", State.PENDING, "1 moved.", "Moved to queue mail."),
-        ("copy", State.DEAD, "1 enqueued again.", "Enqueued again."),
-        ("delete_finished", State.COMPLETED, "1 deleted.", "Deleted."),
+        ("snooze", State.PENDING, "1 task snoozed.", "Snoozed for 1800.0 s."),
+        ("change_priority", State.PENDING, "1 task has the new priority.", "Priority changed to 7."),
+        ("change_queue", State.PENDING, "1 task moved.", "Moved to queue mail."),
+        ("copy", State.DEAD, "1 task enqueued again.", "Enqueued again."),
+        ("delete_finished", State.COMPLETED, "1 task deleted.", "Deleted."),
     ],
 )
 def test_an_action_asks_for_its_argument_and_logs_it_with_the_reason(client, verb, state, said, logged):
@@ -473,11 +473,11 @@ def test_a_button_with_an_argument_asks_for_it_and_one_that_deletes_is_confirmed
     task = a_task()
     assert 'name="argument"' in client.post(button("snooze", task)).content.decode()
     answer = client.post(button("snooze", task), {"confirmed": "yes", "argument": "1h"}, follow=True)
-    assert messages(answer) == ["1 snoozed."]
+    assert messages(answer) == ["1 task snoozed."]
     dead = a_task(State.DEAD)
     assert "Delete 1 task, if it has finished?" in shown(client.post(button("delete_finished", dead)))
     gone = client.post(button("delete_finished", dead), {"confirmed": "yes"}, follow=True)
-    assert (messages(gone), gone.redirect_chain) == (["1 deleted."], [(LIST, 302)])
+    assert (messages(gone), gone.redirect_chain) == (["1 task deleted."], [(LIST, 302)])
     other = a_task(State.DEAD)
     copied = client.post(button("copy", other))
     assert copied.url == page_of(Task.objects.get(parent_id=other.pk))
@@ -560,23 +560,23 @@ def test_a_bulk_change_is_made_step_by_step_and_sums_up_what_it_did(client):
     change, url = begun(client, "retry", "?q=state:dead", reason="the deploy of today")
     assert url == address("change", change)
     seen = shown(client.get(url))
-    assert "In progress 0 retried." in seen
+    assert "In progress 0 tasks retried." in seen
     assert "remaining: 5" in seen
     assert fresh(dead[0]).state == State.DEAD
     answer = client.post(address("step", change), headers={"accept": "application/json"}).json()
     assert answer["goes_on"] is False
-    assert "5 retried." in answer["html"]
+    assert "5 tasks retried." in answer["html"]
     again = client.post(address("step", change), headers={"accept": "application/json"}).json()
     assert again["stand"] == answer["stand"], "no step was made"
     seen = shown(client.get(url))
-    assert "✓ Done 5 retried." in seen
+    assert "✓ Done 5 tasks retried." in seen
     assert "the deploy of today" in seen
     assert {fresh(task).state for task in dead} == {State.PENDING}
     assert fresh(others).state == State.COMPLETED
     own = LogEntry.objects.filter(content_type=ContentType.objects.get_for_model(BulkChange)).order_by("pk")
     assert [(entry.action_flag, entry.change_message) for entry in own] == [
         (ADDITION, "Began: Retry, all that match. the deploy of today"),
-        (CHANGE, "Ended: 5 retried."),
+        (CHANGE, "Ended: 5 tasks retried."),
     ]
     each = LogEntry.objects.filter(content_type=ContentType.objects.get_for_model(Task))
     assert each.count() == 5
@@ -606,7 +606,7 @@ def test_a_bulk_change_can_be_continued_without_javascript(client, monkeypatch):
     change, _ = begun(client, "delete_finished")
     response = client.post(address("step", change), follow=True)
     assert response.redirect_chain == [(address("change", change), 302)]
-    assert "1 deleted." in shown(response)
+    assert "1 task deleted." in shown(response)
 
 
 @pytest.mark.fast
@@ -620,9 +620,9 @@ def test_log_entries_are_in_english_in_any_language(client):
     logged = LogEntry.objects.filter(content_type__model="bulkchange").order_by("pk")
     assert [entry.change_message for entry in logged] == [
         "Began: Retry, all that match. a deploy\\u202e",
-        "Ended: 1 retried.",
+        "Ended: 1 task retried.",
         "Began: Retry, all that match. a deploy\\u202e",
-        "Stopped: 0 retried.",
+        "Stopped: 0 tasks retried.",
     ]
 
 
@@ -630,11 +630,11 @@ def test_a_stopped_bulk_change_shows_what_it_has_done(client):
     put(State.DEAD)
     change, url = begun(client, "retry")
     seen = shown(client.post(address("stop", change), follow=True))
-    assert "■ Stopped 0 retried." in seen
+    assert "■ Stopped 0 tasks retried." in seen
     answer = client.post(address("step", change), headers={"accept": "application/json"}).json()
     assert answer["goes_on"] is False
     assert Task.objects.get().state == State.DEAD
-    assert LogEntry.objects.filter(change_message="Stopped: 0 retried.").count() == 1
+    assert LogEntry.objects.filter(change_message="Stopped: 0 tasks retried.").count() == 1
     client.post(address("stop", change))
     assert LogEntry.objects.filter(change_message__startswith="Stopped").count() == 1
     assert "Continue" not in shown(client.get(url))
@@ -664,7 +664,7 @@ def test_bulk_changes_are_listed_and_read_only(client):
     change, url = begun(client, "change_priority", "?q=state:pending", argument="9", reason=reason)
     response = client.get("/admin/dhara/bulkchange/")
     seen = shown(response)
-    assert "In progress Change priority: 9 state:pending 0 have the new priority." in seen
+    assert "In progress Change priority: 9 state:pending 0 tasks have the new priority." in seen
     assert client.user.username in seen
     assert "<script>alert" not in response.content.decode()
     assert "\x1b" not in response.content.decode()
@@ -730,7 +730,7 @@ def test_moving_tasks_to_an_unserved_queue_gives_a_warning(client):
     a_worker(queues=["mail"])
     warning = "No live worker serves queue mial, so its tasks will not run. Check that the name is correct."
     form = {"action": "change_queue", "confirmed": "yes", "_selected_action": [str(task.pk)]}
-    assert messages(client.post(LIST, {**form, "argument": "mial"}, follow=True)) == ["1 moved.", warning]
-    assert messages(client.post(LIST, {**form, "argument": "mail"}, follow=True)) == ["1 moved."]
+    assert messages(client.post(LIST, {**form, "argument": "mial"}, follow=True)) == ["1 task moved.", warning]
+    assert messages(client.post(LIST, {**form, "argument": "mail"}, follow=True)) == ["1 task moved."]
     everything = {**form, "select_across": "1", "argument": "mial"}
     assert messages(client.post(LIST, everything, follow=True)) == [warning]

@@ -121,7 +121,8 @@ def test_the_page_shows_a_traceback_in_pieces(client):
     [
         ('{"args": [17, 1.50], "kwargs": {}}', "args list of 2 items 0 17 1 1.50 kwargs {}"),
         ("42", "42"),
-        ('"a\\nb"', '"a\\nb"'),
+        ('"a\\tb"', '"a\\tb"'),
+        ('"a\\nb"', "a b"),
         ("[true, null, []]", "0 true 1 null 2 []"),
         (f'["{"x" * 5000}"]', f'0 "{"x" * json_tree.MAX_STRING_LENGTH}…" text of 5,000 characters'),
         ("1" * 10_000, "1" * json_tree.MAX_STRING_LENGTH + "…"),

@@ -60,7 +60,7 @@ def test_no_page_or_response_shows_type_notes(client, settings, monkeypatch, is_
 
 @pytest.mark.parametrize(
     ("options", "metadata"),
-    [({}, None), ({"metadata": {"a": 1}}, {"a": 1}), ({"max_lost": 2}, {"dhara.options": {"max_lost": 2}})],
+    [({}, None), ({"metadata": {"a": 1}}, {"a": 1}), ({"max_lost": 2, "keep": 60}, {"dhara.options": {"max_lost": 2}})],
 )
 def test_the_note_of_a_result_is_not_shown_as_metadata(client, options, metadata):
     result = echo.using(**options).enqueue(Line(Decimal(1)))

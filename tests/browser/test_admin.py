@@ -19,7 +19,7 @@ def test_an_operator_retries_a_dead_task(browse, shop, picture):
         page.click("#result_list a >> text=send_receipt")
         page.wait_for_selector("text=Dead for")
         page.click("button >> text=Retry")
-        assert page.locator(".messagelist").inner_text() == "1 retried."
+        assert page.locator(".messagelist").inner_text() == "1 task retried."
         page.wait_for_selector("text=Ready: waiting for a worker on queue email.")
         picture(page, "retried")
     assert fresh(shop).state == State.PENDING
@@ -37,7 +37,7 @@ def test_an_operator_cancels_several_tasks_at_once(browse, shop, picture):
         picture(page, "confirm")
         page.click("button.default")
         said = page.locator(".messagelist").inner_text()
-        assert said == "4 canceled, 2 running: asked to stop, 14 had already finished."
+        assert said == "4 tasks canceled, 2 running tasks asked to stop, 14 had already finished."
         picture(page, "canceled")
     assert Task.objects.filter(state=State.PENDING).count() == 0
 
@@ -47,7 +47,7 @@ def test_the_keyboard_alone_reaches_a_button(browse, shop):
         page.goto(f"/admin/dhara/task/{shop.pk}/change/")
         page.focus(".dhara-buttons button")
         page.keyboard.press("Enter")
-        assert page.locator(".messagelist").inner_text() == "1 retried."
+        assert page.locator(".messagelist").inner_text() == "1 task retried."
 
 
 @pytest.mark.parametrize(("size", "scheme"), LOOKS)

@@ -45,7 +45,7 @@ def test_a_flow_fits_its_window_and_a_dead_task_is_retried_from_it(browse, pictu
         assert page.evaluate("document.documentElement.scrollWidth - window.innerWidth") <= 0
         accessible(page)
         page.get_by_role("button", name="Retry", exact=True).click()
-        assert page.locator(".messagelist").inner_text() == "1 retried."
+        assert page.locator(".messagelist").inner_text() == "1 task retried."
         assert page.url.endswith(f"{task}/flow/")
 
 

@@ -247,7 +247,7 @@ def test_an_operator_retries_a_group_after_a_deploy(browse, letters, picture):
         page.wait_for_selector("text=Retry 9 tasks?")
         picture(page, "dead-retry-asked")
         page.click("button.default")
-        page.wait_for_selector("text=9 retried.")
+        page.wait_for_selector("text=9 tasks retried.")
         picture(page, "dead-retried")
     assert (
         Task.objects.filter(function="shop.orders.tasks.charge", error_fingerprint="b2", state=State.DEAD).count() == 0
@@ -267,7 +267,7 @@ def test_a_group_is_discarded_by_keyboard_and_not_without_a_reason(browse, lette
         picture(page, "dead-discard-asked")
         accessible(page)
         page.keyboard.press("Enter")
-        page.wait_for_selector("text=3 deleted.")
+        page.wait_for_selector("text=3 tasks deleted.")
     assert not Task.objects.filter(error_fingerprint="WorkerLost").exists()
     assert LogEntry.objects.filter(change_message__contains="those pictures are gone").count() >= 3
 
@@ -297,9 +297,9 @@ def test_a_task_can_be_snoozed_moved_canceled_copied_and_deleted(browse, transac
         page.goto(page_of(task))
         picture(page, f"task-waits-{shape(size, 'light')}")
         for button, argument, said in (
-            ("Snooze…", "2h", "1 snoozed."),
-            ("Change priority…", "42", "1 has the new priority."),
-            ("Change queue…", "default", "1 moved."),
+            ("Snooze…", "2h", "1 task snoozed."),
+            ("Change priority…", "42", "1 task has the new priority."),
+            ("Change queue…", "default", "1 task moved."),
         ):
             press(page, button)
             page.wait_for_selector("#id_argument")
@@ -308,19 +308,19 @@ def test_a_task_can_be_snoozed_moved_canceled_copied_and_deleted(browse, transac
             page.keyboard.press("Enter")
             page.wait_for_selector(f".messagelist >> text={said}")
         press(page, "Run now")
-        page.wait_for_selector(".messagelist >> text=1 due now.")
+        page.wait_for_selector(".messagelist >> text=1 task due now.")
         press(page, "Cancel")
-        page.wait_for_selector(".messagelist >> text=1 canceled.")
+        page.wait_for_selector(".messagelist >> text=1 task canceled.")
         page.wait_for_load_state()
         accessible(page)
         picture(page, f"task-ended-{shape(size, 'light')}")
         press(page, "Retry as a new task")
-        page.wait_for_selector(".messagelist >> text=1 enqueued again.")
+        page.wait_for_selector(".messagelist >> text=1 task enqueued again.")
         page.wait_for_selector("text=Enqueued by")
         page.goto(page_of(task))
         press(page, "Delete…")
         page.click(".dhara-confirmation button")
-        page.wait_for_selector(".messagelist >> text=1 deleted.")
+        page.wait_for_selector(".messagelist >> text=1 task deleted.")
         assert page.evaluate("document.documentElement.scrollWidth - window.innerWidth") <= 0
     [copy] = Task.objects.all()
     assert (copy.parent_id, copy.queue, copy.priority) == (task.pk, "default", 42)

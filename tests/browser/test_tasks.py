@@ -127,13 +127,17 @@ def test_the_keyboard_alone_searches_selects_and_snoozes(browse, shop, picture, 
         page.keyboard.press("Control+A")
         page.keyboard.type("2h")
         page.keyboard.press("Enter")
-        page.wait_for_selector(".messagelist >> text=1 snoozed.")
+        page.wait_for_selector(".messagelist >> text=1 task snoozed.")
 
 
 @pytest.mark.parametrize("verb", ["change_queue", "change_priority", "copy", "delete_finished"])
 def test_each_action_is_confirmed_and_applied(browse, shop, picture, accessible, verb):
     asked = {"change_queue": "state:pending", "change_priority": "state:pending"}.get(verb, "state:dead")
-    said = {"change_queue": "1 moved.", "change_priority": "1 has the new priority.", "copy": "1 enqueued again."}
+    said = {
+        "change_queue": "1 task moved.",
+        "change_priority": "1 task has the new priority.",
+        "copy": "1 task enqueued again.",
+    }
     with browse() as page:
         page.goto(f"{LIST}?q={asked}")
         page.check("input.dhara-select >> nth=0")
@@ -146,7 +150,7 @@ def test_each_action_is_confirmed_and_applied(browse, shop, picture, accessible,
         picture(page, f"tasks-{verb}")
         accessible(page)
         page.click(".dhara-confirmation button")
-        page.wait_for_selector(f".messagelist >> text={said.get(verb, '1 deleted.')}")
+        page.wait_for_selector(f".messagelist >> text={said.get(verb, '1 task deleted.')}")
     assert LogEntry.objects.get().change_message.endswith("because")
 
 
@@ -166,7 +170,7 @@ def test_all_that_match_are_retried_while_the_page_is_open(browse, dead, picture
         page.click(".dhara-confirmation button")
         page.wait_for_selector("text=In progress")
         picture(page, f"bulk-under-way-{where}")
-        page.wait_for_selector("text=150 retried.", timeout=60_000)
+        page.wait_for_selector("text=150 tasks retried.", timeout=60_000)
         page.wait_for_selector(".dhara-completed >> text=Done")
         picture(page, f"bulk-done-{where}")
         accessible(page)
@@ -233,7 +237,7 @@ def test_a_bulk_change_works_without_javascript(browse, dead):
         page.click(".dhara-bar button")
         page.click(".dhara-confirmation button")
         page.click("text=Continue")
-        page.wait_for_selector("text=150 retried.")
+        page.wait_for_selector("text=150 tasks retried.")
 
 
 def test_hostile_names_look_right_and_run_nothing(browse, hostile, picture, accessible):

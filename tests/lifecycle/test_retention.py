@@ -382,10 +382,29 @@ def test_the_admin_and_the_api_show_both_options(admin_client):
     api, url = Api(a_secret()), reverse("admin:dhara_task_change", args=[result.id])
     shown = api.get(f"/tasks/{result.id}").json()
     assert (shown["keep"], shown["erase"], shown["erased"]) == (30 * DAY, True, False)
-    assert "Erased after completion" in admin_client.get(url).text
+    assert "Will be erased once the task completes" in admin_client.get(url).text
     run_all()
     shown, page = api.get(f"/tasks/{result.id}").json(), admin_client.get(url).text
     assert (shown["erased"], shown["payload"], shown["result"]) == (True, {"args": [], "kwargs": {}}, None)
     assert "arguments and result were erased" in page
     assert "Kept for" in page
     assert "<h2>Payload</h2>" not in page
+    assert (shown["metadata"], "<h2>Metadata</h2>" in page) == (None, False)
+
+
+def test_the_admin_says_that_a_failed_attempt_was_erased(admin_client):
+    row = a_finished(options={"erase": True})
+    Attempt.objects.create(task_id=row.id, lease=1, number=1, worker_id=uuid4(), started_at=ago(30), ended_at=ago(20))
+    url = reverse("admin:dhara_task_change", args=[row.id])
+    page = admin_client.get(url).text
+    assert "Will be erased once no other task needs them" in page
+    assert "No traceback." in page
+    prune()
+    assert "The error message and the traceback were erased." in admin_client.get(url).text
+
+
+def test_a_result_with_several_lines_is_shown_as_escaped_text(admin_client):
+    result = repeat.using(erase=False).enqueue("first\r\n<b>second</b>\x1b\n")
+    run_all()
+    page = admin_client.get(reverse("admin:dhara_task_change", args=[result.id])).text
+    assert ">first\n&lt;b&gt;second&lt;/b&gt;\\x1b\n</pre>" in page

@@ -33,6 +33,7 @@ def test_in_json_every_line_is_an_object(crew, database, env):
     )
     assert lines["run.failed"]["task_id"] == str(dead)
     assert lines["run.failed"]["queue"] == "a\\nb"
+    assert not [name for each in lines.values() for name in each if name.startswith("_")]
     assert lines["worker.stopped"]["exit_code"] == 0
 
 
@@ -50,12 +51,12 @@ def test_the_terminal_has_one_format_with_durations_and_states(crew, database, d
     done, dead = database.add("warn_in_log"), database.add("fail", max_attempts=1)
     worker = crew.run("dhara_worker", "--burst", **SILENT, DHARA_TEST_DEBUG=debug)
     assert worker.ends(30) == 0
-    messages = messages_of(worker)
+    messages, message = messages_of(worker), database.value("SELECT message FROM dhara_attempt")
     assert "shop: from a\\nfunction" in messages
     completed = [f"COMPLETED tests.app.tasks.warn_in_log finished after TIME [{done}]"]
     assert [each for each in messages if str(done) in each] == (completed if debug else [])
     assert [each for each in messages if str(dead) in each] == [
-        f"DEAD      tests.app.tasks.fail failed after TIME on attempt 1: ValueError [{dead}]"
+        f"DEAD      tests.app.tasks.fail failed after TIME on attempt 1: ValueError: {message} [{dead}]"
     ]
     assert worker.log.count("    Traceback") == 1
     assert messages[-1].endswith(" stopped.")
@@ -63,12 +64,15 @@ def test_the_terminal_has_one_format_with_durations_and_states(crew, database, d
 
 def test_in_debug_mode_each_retry_and_snooze_has_a_line(crew, database, tmp_path):
     (tmp_path / "naps.py").write_text("from django_dhara import *\n@task\ndef later():\n    raise Snooze(60)\n")
+    (tmp_path / "quits.py").write_text("from django_dhara import *\n@task\ndef now():\n    raise Discard('no stock')\n")
+    dead = database.add("", function="quits.now")
     snoozed = database.add("", function="naps.later")
     failed = [database.add("fail"), database.add("fail")]
     worker = crew.run("dhara_worker", "--burst", **SILENT, DHARA_TEST_DEBUG=1, PYTHONPATH=tmp_path)
     assert worker.ends(30) == 0
     messages = messages_of(worker)
     assert f"PENDING   naps.later snoozed after TIME [{snoozed}]" in messages
+    assert f"DEAD      quits.now failed permanently after TIME on attempt 1: Discard: no stock [{dead}]" in messages
     for task in failed:
         [first, *_] = [each for each in messages if str(task) in each]
         assert first.startswith("PENDING   tests.app.tasks.fail failed after TIME on attempt 1: ValueError: ")

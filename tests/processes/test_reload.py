@@ -1,5 +1,6 @@
 """A reloading worker survives broken code: it shows the error and waits for the next change."""
 
+import re
 import signal
 
 import pytest
@@ -24,11 +25,13 @@ def test_a_worker_waits_until_broken_code_is_fixed(crew, database, project):
     (project / "garden/models.py").write_text("def (")
     (project / "garden/tasks.py").write_text("import missing_so_far")
     task = database.add("add", 1)
-    worker = crew.run("dhara_worker", **ENV, PYTHONPATH=project)
+    worker = crew.run("dhara_worker", **ENV, DHARA_TEST_LOGGING="none", PYTHONPATH=project)
     worker.says(WAITS, "SyntaxError", seconds=30)
+    assert re.findall(r'File "(.*)"', worker.log) == [str(project / "garden/models.py")]
 
     (project / "garden/models.py").write_text("")
     worker.says("No module named 'missing_so_far'", seconds=30)
+    assert re.findall(r'File "(.*)"', worker.log)[1:] == [str(project / "garden/tasks.py")]
     assert database.states(task) == ["PENDING"]
 
     (project / "missing_so_far.py").touch()
@@ -40,6 +43,8 @@ def test_a_worker_waits_until_broken_code_is_fixed(crew, database, project):
         return "ZeroDivisionError" in worker.log
 
     until(settings_are_broken, 30)
+    assert re.search(r"extra.py changed, restarting.\n.* is draining: .* to finish\n", worker.log)
+    assert "runpy" not in worker.log
     assert worker.stop() == 0
 
 
@@ -68,5 +73,5 @@ def test_a_signal_during_the_drain_of_a_reload_stops_the_worker(crew, database, 
     database.add("nap", "once", 60.0)
     until(lambda: database.effects("once") == 1)
     until(lambda: (project / "extra.py").touch() or "is draining" in worker.log)
-    until(lambda: worker.signal(signal.SIGTERM) or "stopped." in worker.log or "restarting" in worker.log)
-    assert "restarting" not in worker.log
+    until(lambda: worker.signal(signal.SIGTERM) or "stopped." in worker.log or worker.log.count(" serves ") > 1)
+    assert worker.log.count(" serves ") == 1

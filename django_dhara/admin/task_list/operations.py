@@ -65,9 +65,12 @@ CANCEL = TaskAction(
     permission="cancel_task",
     change="cancel",
     answers={
-        "canceled": (ngettext_lazy("%(count)s canceled", "%(count)s canceled", "count"), "Canceled before it ran."),
+        "canceled": (
+            ngettext_lazy("%(count)s task canceled", "%(count)s tasks canceled", "count"),
+            "Canceled before it ran.",
+        ),
         "requested": (
-            ngettext_lazy("%(count)s running: asked to stop", "%(count)s running: asked to stop", "count"),
+            ngettext_lazy("%(count)s running task asked to stop", "%(count)s running tasks asked to stop", "count"),
             "Asked to stop while it ran.",
         ),
     },
@@ -80,7 +83,7 @@ RETRY = TaskAction(
     permission="revive_task",
     change="revive",
     answers={
-        "revived": (ngettext_lazy("%(count)s retried", "%(count)s retried", "count"), "Retried."),
+        "revived": (ngettext_lazy("%(count)s task retried", "%(count)s tasks retried", "count"), "Retried."),
     },
     refused=ngettext_lazy(
         "%(count)s was neither dead nor canceled", "%(count)s were neither dead nor canceled", "count"
@@ -95,7 +98,7 @@ RUN_NOW = TaskAction(
     permission="run_task_now",
     change="run_now",
     answers={
-        "hastened": (ngettext_lazy("%(count)s due now", "%(count)s due now", "count"), "Set to run now."),
+        "hastened": (ngettext_lazy("%(count)s task due now", "%(count)s tasks due now", "count"), "Set to run now."),
     },
     refused=ngettext_lazy("%(count)s was not scheduled for later", "%(count)s were not scheduled for later", "count"),
     explanation=_("Tasks that are scheduled for later or waiting for a retry become due now."),
@@ -107,7 +110,7 @@ COPY = TaskAction(
     change="copy",
     answers={
         "copied": (
-            ngettext_lazy("%(count)s enqueued again", "%(count)s enqueued again", "count"),
+            ngettext_lazy("%(count)s task enqueued again", "%(count)s tasks enqueued again", "count"),
             "Enqueued again.",
         ),
     },
@@ -129,7 +132,7 @@ CHANGE_PRIORITY = TaskAction(
     change="change_priority",
     answers={
         "moved": (
-            ngettext_lazy("%(count)s has the new priority", "%(count)s have the new priority", "count"),
+            ngettext_lazy("%(count)s task has the new priority", "%(count)s tasks have the new priority", "count"),
             "Priority changed to %s.",
         ),
     },
@@ -148,7 +151,7 @@ CHANGE_QUEUE = TaskAction(
     permission="move_task",
     change="change_queue",
     answers={
-        "moved": (ngettext_lazy("%(count)s moved", "%(count)s moved", "count"), "Moved to queue %s."),
+        "moved": (ngettext_lazy("%(count)s task moved", "%(count)s tasks moved", "count"), "Moved to queue %s."),
     },
     refused=ngettext_lazy(
         "%(count)s was not pending, was already in this queue, or is not allowed in it",
@@ -165,7 +168,7 @@ SNOOZE = TaskAction(
     permission="snooze_task",
     change="snooze",
     answers={
-        "snoozed": (ngettext_lazy("%(count)s snoozed", "%(count)s snoozed", "count"), "Snoozed for %s s."),
+        "snoozed": (ngettext_lazy("%(count)s task snoozed", "%(count)s tasks snoozed", "count"), "Snoozed for %s s."),
     },
     refused=ngettext_lazy(
         "%(count)s was not pending, or was already scheduled for a later time",
@@ -184,11 +187,11 @@ DELETE = TaskAction(
     permission="delete_task",
     change="delete",
     answers={
-        "deleted": (ngettext_lazy("%(count)s deleted", "%(count)s deleted", "count"), "Deleted."),
+        "deleted": (ngettext_lazy("%(count)s task deleted", "%(count)s tasks deleted", "count"), "Deleted."),
         "discarded": (
             ngettext_lazy(
-                "%(count)s marked as discarded but not deleted, because other tasks depend on it",
-                "%(count)s marked as discarded but not deleted, because other tasks depend on them",
+                "%(count)s task marked as discarded but not deleted, because other tasks depend on it",
+                "%(count)s tasks marked as discarded but not deleted, because other tasks depend on them",
                 "count",
             ),
             "Discarded, and kept for other tasks.",
@@ -314,7 +317,7 @@ def log_message(wish: RequestedChange, answer: str) -> str:
 
 
 def format_summary(verb: TaskAction, counts: Mapping[str, int]) -> str:
-    """Summarize the result of an action in one sentence, such as "12 canceled, 3 had already finished"."""
+    """Summarize the result of an action in one sentence, such as "12 tasks canceled, 3 had already finished"."""
     return ", ".join(_summary_parts(verb, counts)) + "."
 
 

@@ -88,6 +88,7 @@ def page_context(scene: TaskData) -> dict[str, Any]:
         "documents": scene.documents,
         "shown": format_number(MAX_TEXT_LENGTH),
         "attempts": [_format_attempt(scene, attempt) for attempt in reversed(scene.attempts)],
+        "is_erased": own_retention(scene.task).erased,
         "attempts_shown": MAX_ATTEMPTS_SHOWN,
         "children": [
             (_task_link(scene, id_, path), state_badge(state)) for id_, path, state in scene.children[:MAX_CHILDREN]
@@ -182,7 +183,13 @@ def _retention_rows(task: Any) -> Iterator[tuple[str, Any]]:
         is_exact = task.state == State.COMPLETED and task.idempotency_key is None
         yield _("Kept for") if is_exact else _("Kept for at least"), format_duration(keep)
     if erase:
-        yield _("Arguments and result"), _("Erased") if erased else _("Erased after completion")
+        yield _("Arguments and result"), _("Erased") if erased else _describe_pending_erasure(task)
+
+
+def _describe_pending_erasure(task: Any) -> str:
+    if task.state == State.COMPLETED:
+        return _("Will be erased once no other task needs them")
+    return _("Will be erased once the task completes")
 
 
 def _filter_link(data: TaskData, **parameters: str) -> SafeString:

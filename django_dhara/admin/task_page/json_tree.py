@@ -12,13 +12,15 @@ from django.utils.safestring import SafeString, mark_safe
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_dhara.admin.text import format_number, visible
+from django_dhara.admin.text import format_number, visible, visible_lines
 
 #: Limits on a tree: the total number of values, the items per list or object, the nesting depth, and the length of
 #: strings and keys.
 MAX_VALUES, MAX_ITEMS, MAX_DEPTH, MAX_STRING_LENGTH, MAX_KEY_LENGTH = 500, 100, 12, 300, 100
 #: The first `OPEN_LEVELS` levels start out expanded, except for lists and objects with more than `OPEN_ITEMS` items.
 OPEN_LEVELS, OPEN_ITEMS = 2, 20
+#: The number of characters that are shown if the whole value is a string with line breaks, such as a command's output.
+MAX_LINES_LENGTH = 20_000
 
 
 class _Number(str):
@@ -43,7 +45,16 @@ def render_tree(value: Any) -> SafeString:
     """Render a value returned by `parse()` as HTML."""
     if _is_branch(value):
         return _render_children(value, 0, MAX_VALUES)
+    if isinstance(value, str) and "\n" in value:
+        return _render_lines(value)
     return format_html('<ul class="dhara-json"><li>{}</li></ul>', _render_leaf(value))
+
+
+def _render_lines(text: str) -> SafeString:
+    shown = text if len(text) <= MAX_LINES_LENGTH else text[:MAX_LINES_LENGTH] + "…"
+    return format_html(
+        '<pre class="dhara-code dhara-lines" tabindex="0">{}</pre>', visible_lines(shown.replace("\r\n", "\n"))
+    )
 
 
 def _is_branch(value: Any) -> bool:

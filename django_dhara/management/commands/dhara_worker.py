@@ -139,7 +139,7 @@ class Command(flags.Command):
         registry.discover()
         if self._called_from_command_line:  # type: ignore[attr-defined]
             gc.freeze()  # imported objects live forever, so the garbage collector can skip them
-        reloader = reload.Reloader(worker.stop) if self._reloads else None
+        reloader = reload.Reloader(worker.stop, lambda: worker.was_signaled) if self._reloads else None
         self._report(log_lines.WORKER_STARTED, introduction=_describe_worker(worker), worker=worker.registration.name)
         if options["metrics_port"] is not None:
             self._serve_metrics(worker, options["metrics_host"], options["metrics_port"])
