@@ -102,9 +102,9 @@ def check_autovacuum(case: DatabaseContext) -> Iterator[Finding]:
 ISOLATION = ProblemType(
     "dhara.D015", Severity.WARNING,
     "The default isolation level is stricter than READ COMMITTED",
-    "Canceling a task, retrying a task, or enqueuing one with an idempotency key fails with a serialization error "
-    "if it conflicts with another session, instead of waiting for that session. The outcome of a function with "
-    "atomic=True cannot be stored once its lease has been renewed.",
+    "At this level, some operations fail with a serialization error instead of waiting for a conflicting session: "
+    "canceling a task, retrying a task, and enqueuing with an idempotency key. Also, a task with atomic=True cannot "
+    "store its outcome if its lease was renewed while it ran.",
     "{undo}",
 )  # fmt: skip
 

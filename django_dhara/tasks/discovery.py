@@ -1,4 +1,4 @@
-"""Imports the modules that declare tasks, and records which modules every process of the project imports."""
+"""Imports the modules that declare tasks, and records which modules are always imported, in every process."""
 
 from __future__ import annotations
 

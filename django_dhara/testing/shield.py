@@ -154,7 +154,7 @@ class _SavedTransaction:
             return False
         roll_back = self.is_broken or self.is_left_open
         if self.is_left_open:
-            logger.warning("%s left an open atomic block, which was rolled back", function)
+            logger.warning("%s left an atomic block open, so the block was rolled back", function)
         connection.in_atomic_block = True
         del connection.atomic_blocks[self.blocks :], connection.savepoint_ids[self.depth :]
         del connection.run_on_commit[self.hooks :]

@@ -449,7 +449,7 @@ def test_a_block_that_was_left_open_is_rolled_back(db, caplog):
     leave_block.enqueue()
     run_all()
     assert notes() == ["mine"]
-    assert "left an open atomic block" in caplog.text
+    assert "left an atomic block open" in caplog.text
     with transaction.atomic():
         Note.objects.create(text="more")
     assert notes() == ["mine", "more"]
