@@ -42,6 +42,8 @@ class Reports:
     def __init__(self, ring: Callable[[], None]) -> None:
         self._wake = ring
         self._progress: dict[Run, str] = {}
+        #: The runs whose progress the last write had to skip, because another transaction had locked the task's row.
+        self.skipped_runs: set[Run] = set()
         self._checkpoints: deque[_PendingReport] = deque()
         self._starts: deque[_PendingReport] = deque()
 
@@ -87,11 +89,21 @@ class Reports:
         # Skip runs that have lost their lease. If a database crash undid the claim, the task's next run has the same
         # lease number, so the report would be stored for the wrong run.
         valid_reports = [report for run, report in reports.items() if not run.lost]
-        stored_keys = self._store_reports(execute, valid_reports) if valid_reports else set()
-        for run, text in progress.items():
-            if self._progress.get(run) == text:
-                del self._progress[run]
+        invalid_keys: set[tuple[UUID, int]] = set()
+        stored_keys = self._store_reports(execute, valid_reports, invalid_keys) if valid_reports else set()
+        self._forget_written_progress(execute, progress, stored_keys | invalid_keys)
         self._unblock_waiters(execute, self._checkpoints, checkpoints, stored_keys)
+
+    def _forget_written_progress(
+        self, execute: Execute, progress: dict[Run, str], handled_keys: set[tuple[UUID, int]]
+    ) -> None:
+        """Drop the progress that needs no further write. Progress for a locked row is kept for the next write."""
+        unstored_runs = [run for run in progress if not run.lost and run.key not in handled_keys]
+        owned_keys = lifecycle.get_owned_runs(execute, unstored_runs[0].worker) if unstored_runs else set()
+        self.skipped_runs = {run for run in unstored_runs if run.key in owned_keys}
+        for run, text in progress.items():
+            if self._progress.get(run) == text and run not in self.skipped_runs:
+                del self._progress[run]
 
     def _write_starts(self, execute: Execute) -> None:
         if starts := list(self._starts):
@@ -113,13 +125,17 @@ class Reports:
                 queue.remove(report)
                 report.resolve(report.run.key in stored and not report.run.lost)
 
-    def _store_reports(self, execute: Execute, reports: list[Report]) -> set[tuple[UUID, int]]:
+    def _store_reports(
+        self, execute: Execute, reports: list[Report], invalid_keys: set[tuple[UUID, int]]
+    ) -> set[tuple[UUID, int]]:
+        """Return the runs whose report was stored. Add those whose report the database rejects to `invalid_keys`."""
         try:
             return lifecycle.store_reports(execute, reports)
         except UNSTORABLE_ERRORS:
             if len(reports) > 1:  # retry them one by one, so that only the invalid report is refused
-                return {key for report in reports for key in self._store_reports(execute, [report])}
+                return {key for report in reports for key in self._store_reports(execute, [report], invalid_keys)}
             log_lines.REPORT_REFUSED.log_throttled(reports[0].id, task_id=reports[0].id, exc_info=True)
+            invalid_keys.add((reports[0].id, reports[0].lease))
             return set()
 
     def refuse(self, run: Run) -> None:

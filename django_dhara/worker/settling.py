@@ -126,6 +126,8 @@ class Settler:
         runs = select_batch(endings, now, without=self._in_settle_thread, most=self._batch_size.size)
         if self._reports.has_progress_for(runs):
             self._reports.write(execute)
+            # Progress cannot be stored once the task has ended, so an outcome waits until its progress is written.
+            runs = [run for run in runs if run not in self._reports.skipped_runs]
         for run in [run for run in runs if run.settled is not None]:
             self._on_result(run, SettleResult(run.settled))
         unsettled_runs = [run for run in runs if run in endings]
