@@ -49,8 +49,8 @@ def test_progress_is_not_lost_if_the_row_is_locked_just_before_the_outcome_is_wr
     assert (len(skipped), task.progress) == (1, 0.5)
 
 
-def test_progress_that_the_database_rejects_does_not_hold_back_the_outcome(ended, execute):
+def test_progress_that_the_database_rejects_does_not_hold_back_the_outcome(ended, sessions):
     task, run, reports, settler = ended
     reports.progress(run, "not JSON")
-    settle_until_completed(settler, execute, task)
+    settle_until_completed(settler, sessions(1)[0].execute, task)
     assert (task.progress, bool(reports)) == (None, False)
