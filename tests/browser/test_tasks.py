@@ -190,7 +190,7 @@ def test_a_bulk_change_is_stopped_by_its_button(browse, dead, steps_of):
         page.select_option("select[name=action]", "retry")
         page.click(".dhara-bar button")
         page.click(".dhara-confirmation button")
-        page.wait_for_selector("text=/[1-9]\\d* retried/")
+        page.wait_for_selector("text=/[1-9]\\d* tasks? retried/")
         page.click("text=Stop")
         page.wait_for_selector(".dhara-canceled >> text=Stopped")
     change = BulkChange.objects.get()
