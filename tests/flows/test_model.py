@@ -332,6 +332,7 @@ def test_each_task_of_a_random_graph_runs_when_it_may_and_never_before(play, see
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("module", "statement", "guard", "instead", "found"),
     [

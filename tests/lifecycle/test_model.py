@@ -441,6 +441,7 @@ BUGS = {
 
 
 @pytest.mark.thorough
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("bug", [pytest.param(bug, marks=() if bug in IN_CI else pytest.mark.slow) for bug in BUGS])
 def test_a_planted_bug_is_noticed(stories, bug):
     with pytest.raises((AssertionError, psycopg.IntegrityError, ExceptionGroup)) as raised:

@@ -276,5 +276,5 @@ def test_the_worker_exits_if_its_child_has_another_version(crew, tmp_path):
         "    import django_dhara\n    django_dhara.__version__ = '99'\n"
     )
     worker = crew.run("dhara_worker", "--processes", "1", PYTHONPATH=f"{tmp_path}:{Path.cwd()}")
-    worker.says("Restart this worker if the code changed.", seconds=30)
+    worker.says("Restart this worker if the code has changed.", seconds=30)
     assert worker.ends() == 1

@@ -13,6 +13,7 @@ LONGEST_LINE = 1000
 COMMANDS = sorted(name for name, app in get_commands().items() if app == "django_dhara")
 #: The arguments that make a command query the database and then exit.
 WITH = {
+    "dhara_import": ["django-tasks-db"],
     "dhara_migrate": ["--check"],
     "dhara_pause": ["mail"],
     "dhara_reaper": ["--once"],

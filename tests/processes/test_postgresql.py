@@ -60,9 +60,7 @@ def test_concurrent_prunes_and_rescues_do_not_deadlock(database):  # I11
 def test_workers_keep_running_and_keep_leases_when_connections_run_out(server_crew, server):  # I15
     crew, database = server_crew, server.database
     database.rows("CREATE ROLE many LOGIN")  # a superuser would get the reserved connections
-    for table in ("dhara_task", "dhara_attempt", "dhara_worker", "dhara_command", "dhara_minute", "dhara_queue",
-                  "app_effect", "django_migrations"):  # fmt: skip
-        database.rows(f"GRANT ALL ON {table} TO many")
+    database.rows("GRANT ALL ON ALL TABLES IN SCHEMA public TO many")
     database.rows("GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO many")
     as_many = {"DATABASE_URL": server.env["DATABASE_URL"].replace("//postgres@", "//many@")}
     workers = [crew.start("--concurrency", "2", **as_many) for _ in range(4)]
