@@ -76,7 +76,7 @@ def test_reports_child_processes_that_do_not_start(patient, worker):
     worker(name="hangs", concurrency=0)
     finding = patient.has("dhara.D076")
     assert finding.what == "hangs"
-    assert finding.do.startswith("On here: ")
+    assert finding.do.startswith("Read the worker's log on here, ")
 
 
 def test_reports_mixed_worker_versions_long_after_a_deploy(patient, worker):
@@ -115,7 +115,7 @@ def test_reports_interrupted_runs(patient):
     patient.does(MINUTE.format(2, 3, 0), MINUTE.format(30, 5, 0))
     finding = patient.has("dhara.D075")
     assert finding.what == "shop.mail (3 times) in the last day"
-    assert "now 60" in finding.do
+    assert "currently 60" in finding.do
 
 
 def test_reports_tasks_with_unknown_functions(patient, worker):

@@ -98,7 +98,7 @@ def test_a_one_off_row_becomes_a_task_that_expires_after_its_time():
         ({"expires": LATER, "last_run_at": LATER}, "expires before"),
         ({"solar_id": 1}, "is a solar schedule"),
         ({"args": "['a']"}, "JSONDecodeError"),
-        ({"name": "code"}, "1 not needed  Workers run this entry"),
+        ({"name": "code"}, "1 not needed  Workers run this beat_schedule entry"),
         ({"name": "code", "enabled": False}, "Its row is disabled"),
     ],
 )

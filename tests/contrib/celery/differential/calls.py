@@ -261,7 +261,7 @@ def a_retry_that_is_caught_and_retried(t):
     dhara=[["SUCCESS", "raises ResultMissing", "raises Discard"], {"a": [[]]}],
 )
 def a_result_that_is_not_json(t):
-    last = (t.give("a", kind="set") | t.measure("b")).delay()
+    last = (t.give("a", kind="complex") | t.measure("b")).delay()
     yield
     return last.parent.state, attempt(last.parent.get), attempt(last.get)
 

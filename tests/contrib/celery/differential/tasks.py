@@ -16,6 +16,7 @@ VALUES = {
     "converted": lambda: [(1, 2), {3: "é\N{SNOWMAN}", None: True}],
     "large": lambda: "x" * 1_100_000,
     "set": lambda: {"ids": {1}},
+    "complex": lambda: {"number": 1j},
 }
 
 
