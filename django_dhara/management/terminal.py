@@ -29,6 +29,7 @@ class Terminal:
         self._wakeup_reader, self._wakeup_writer = os.pipe()
         os.set_blocking(self._wakeup_writer, False)
         self._no_color = bool(os.environ.get("NO_COLOR"))
+        self._is_writing = self._is_suspend_pending = False
 
     @contextmanager
     def full_screen(self) -> Iterator[None]:
@@ -96,13 +97,22 @@ class Terminal:
 
     def _suspend(self, number: int, frame: FrameType | None) -> None:
         """Handle Ctrl-Z: restore the terminal, and return to full-screen mode when the process resumes."""
+        self._is_suspend_pending = self._is_writing
+        if self._is_writing:  # writing to stdout from inside another write would raise RuntimeError
+            return
         self._leave()
         os.kill(os.getpid(), signal.SIGSTOP)
         self._enter()
 
     def _write(self, text: str) -> None:
-        sys.stdout.write(text)
-        sys.stdout.flush()
+        self._is_writing = True
+        try:
+            sys.stdout.write(text)
+            sys.stdout.flush()
+        finally:
+            self._is_writing = False
+        if self._is_suspend_pending:
+            self._suspend(signal.SIGTSTP, None)
 
     # Old names, kept for backward compatibility.
     taken = full_screen

@@ -1,6 +1,7 @@
 """Functions that react to a cancel in different ways."""
 
 import asyncio
+import threading
 import time
 from contextlib import suppress
 
@@ -31,6 +32,8 @@ def obey(context, how):
         mark(how)
         while not context.canceled:
             time.sleep(0.01)
+        if threading.current_thread() is threading.main_thread():
+            time.sleep(5)  # in a child process, a CancelledError follows; it must not arrive after this block
     mark(f"{how} heard")
     if how in _ENDS:
         error = _ENDS[how]()

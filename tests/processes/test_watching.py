@@ -13,13 +13,14 @@ import sys
 import termios
 from pathlib import Path
 from threading import Thread
+from unittest.mock import Mock
 
 import pytest
 from django.core.management import call_command
 from django.core.management.base import CommandError
 
 from django_dhara import stats
-from django_dhara.management import overview_text
+from django_dhara.management import overview_text, terminal
 from django_dhara.models import Worker
 from tests.support.minutes import CHARGE, a_crew, a_minute, an_afternoon
 from tests.support.processes import PROJECT, until
@@ -256,6 +257,19 @@ def test_top_restores_the_terminal_while_suspended(screen):
     until(lambda: len(top.frames) > seen, 60)
     top.types(b"q")
     assert top.ends() == 0
+
+
+def test_ctrl_z_during_a_redraw_takes_effect_after_the_redraw(monkeypatch):
+    events = []
+    monkeypatch.setattr(sys, "stdin", Mock())
+    screen = terminal.Terminal()
+    stdout = Mock(flush=lambda: (screen._suspend(signal.SIGTSTP, None), events.append("drawn")))
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "stdout", stdout)
+        patch.setattr(screen, "_enter", Mock())
+        patch.setattr(os, "kill", lambda *_: events.append("stopped"))
+        screen.draw([])
+    assert events == ["drawn", "stopped"]
 
 
 def test_top_reports_an_unreachable_database_and_keeps_running(screen, proxy):

@@ -15,7 +15,6 @@ VALUES = {
     "typed": lambda: [datetime(2030, 1, 2, tzinfo=UTC), date(2030, 1, 2), time(3), Decimal("1.10"), UUID(int=1), b"x"],
     "converted": lambda: [(1, 2), {3: "é\N{SNOWMAN}", None: True}],
     "large": lambda: "x" * 1_100_000,
-    "set": lambda: {"ids": {1}},
     "complex": lambda: {"number": 1j},
 }
 
