@@ -41,7 +41,9 @@ def afternoon(db):
 
 
 @pytest.fixture
-def told(capsys):
+def told(capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "100")  # pytest-xdist sets its own width
+
     def call(*words):
         call_command("dhara_stats", *words, skip_checks=True)
         return capsys.readouterr().out
