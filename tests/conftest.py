@@ -11,6 +11,7 @@ import pytest
 from django.apps import apps
 from django.db import connection, connections, transaction
 from django.test import TransactionTestCase
+from hypothesis import settings as hypothesis_settings
 
 from django_dhara.database import sql
 from django_dhara.tasks import registry
@@ -18,7 +19,12 @@ from django_dhara.telemetry import log_lines
 
 pytest.register_assert_rewrite("tests.support")
 
+from tests.support.effort import examples  # noqa: E402
 from tests.support.sessions import Caller, Session  # noqa: E402
+
+# Tests without settings of their own are also seeded, and do not fail because the machine is busy.
+hypothesis_settings.register_profile("dhara", examples(100))
+hypothesis_settings.load_profile("dhara")
 
 # Container images often forbid bytecode files. Each of the hundreds of processes would then compile the package again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

@@ -25,6 +25,7 @@ WITH = {
 OF_THEIR_OWN = {
     "dhara_doctor": {"away": (2, "dhara.D001"), "bare": (2, "migrate")},
     "dhara_health": {"away": (1, "is not responding"), "bare": (1, "missing")},
+    "dhara_import": {"bare": (1, "has no table")},
     "dhara_migrate": {"away": (1, "cannot be reached"), "bare": (1, "is not applied")},
     "dhara_top": {"away": (2, "needs a terminal"), "bare": (2, "needs a terminal")},
     "dhara_worker": {"away": (1, "is waiting for the database"), "bare": (1, "migrate")},
