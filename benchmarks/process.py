@@ -111,16 +111,34 @@ class Process:
 
     def cpu_seconds(self) -> float:
         """The CPU time that the driver and its children have used so far."""
-        return sum(_cpu_seconds(pid) for pid in _family(self.pid))
+        return sum(_cpu_seconds(pid) for pid in _family([self.pid]))
 
 
-def _family(pid: int) -> list[int]:
-    children: dict[int, list[int]] = {}
-    for stat in Path("/proc").glob("[0-9]*/stat"):
+def family_cpu_seconds(pids: Sequence[int]) -> float:
+    """The CPU time of these processes and their descendants, including threads and children that have ended."""
+    ticks = 0
+    for pid in _family(pids):
         with suppress(OSError):
-            fields = stat.read_text().rpartition(")")[2].split()
-            children.setdefault(int(fields[1]), []).append(int(stat.parent.name))
-    found = [pid]
+            ticks += sum(map(int, _status(pid)[11:15]))
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
+def parent_of(pid: int) -> int:
+    """The id of a process's parent."""
+    return int(_status(pid)[1])
+
+
+def _status(pid: int) -> list[str]:
+    """The fields of /proc/PID/stat that follow the name."""
+    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+
+
+def _family(pids: Sequence[int]) -> list[int]:
+    children: dict[int, list[int]] = {}
+    for folder in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            children.setdefault(parent_of(int(folder.name)), []).append(int(folder.name))
+    found = list(pids)
     for member in found:
         found.extend(children.get(member, []))
     return found

@@ -15,7 +15,7 @@ import psycopg
 from benchmarks.contender import Contender, Count
 from benchmarks.environments import prepare
 from benchmarks.measure import rare_pause
-from benchmarks.process import DriverFailed, Process
+from benchmarks.process import DriverFailed, Process, parent_of
 from benchmarks.server import Server
 
 #: The tables into which drivers write their times.
@@ -131,7 +131,7 @@ class Trial:
 
     @contextmanager
     def workers(self, count: int, slots: int, *flags: str) -> Iterator[list[Process]]:
-        """Start worker processes, and stop them at the end of the block."""
+        """Start worker processes, and stop them at the end of the block. With 0 slots, the driver chooses."""
         with ExitStack() as stack:
             workers = [stack.enter_context(self.start("worker", "--slots", slots, *flags)) for _ in range(count)]
             yield workers
@@ -215,6 +215,10 @@ class Trial:
             [self.database],
         )
         return Counters(statements - self._asked, commits - self._asked, *wal)
+
+    def postmaster(self) -> int | None:
+        """The id of the server's main process, if the suite has started the server."""
+        return parent_of(int(self.number("SELECT pg_backend_pid()"))) if self._lane.server.data else None
 
     def mean_ms(self, pattern: str) -> float:
         """What the most frequent statement LIKE `pattern` took on average, by the server's own clock."""

@@ -28,5 +28,6 @@ BARE = Contender(
     remaining=_REMAINING,
     done=_DONE,
     settings="psycopg with prepared statements and autocommit; W1: django_dhara's claim and settle, 500 at a time, "
-    "no function is run; W2: INSERT of the same row; W3: COPY of the same rows",
+    "no function is run; W2: INSERT of the same row; W3: COPY of the same rows; W19: the function in a "
+    "loop, through the ORM",
 )

@@ -133,4 +133,9 @@ def setup() -> None:
 
 
 if __name__ == "__main__":
-    harness.main(setup, Producer, worker)
+    if sys.argv[1] == "loop":
+        from benchmarks.ours import real
+
+        real.loop(*sys.argv[2:])
+    else:
+        harness.main(setup, Producer, worker)

@@ -9,6 +9,7 @@ spread COUNT KEYS       enqueue COUNT calls over so many keys with limit 1 (W13,
 probe COUNT             enqueue COUNT such calls with new keys, as `trickle` does (W14)
 members COUNT           enqueue a set of COUNT calls of noop, and its closing task (W15)
 graphs COUNT            enqueue COUNT graphs of five calls of noop (W15)
+changes FUNCTION COUNT  enqueue COUNT calls of a function of real.py (W19)
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ _ELSEWHERE = {
     "probe": "limited",
     "members": "flows",
     "graphs": "flows",
+    "changes": "real",
 }
 
 if harness.WORKLOAD in {"W13", "W14"}:
@@ -91,9 +93,12 @@ def setup() -> None:
 
 
 def worker(slots: int) -> None:
-    """Run `manage.py dhara_worker` with so many threads or, for `--async`, coroutines."""
+    """Run `manage.py dhara_worker` with so many threads or, for `--async`, coroutines. 0 means the default."""
     flag = "--async-concurrency" if "--async" in sys.argv else "--concurrency"
-    execute_from_command_line(["manage.py", "dhara_worker", flag, str(slots)])
+    flags = [flag, str(slots)] if slots else []
+    if harness.PROCESSES:
+        flags = ["--processes", harness.PROCESSES]
+    execute_from_command_line(["manage.py", "dhara_worker", *flags])
 
 
 def claims(count: str) -> None:

@@ -3,26 +3,15 @@
 import os
 
 import django
-from psycopg.conninfo import conninfo_to_dict
 
-_given = conninfo_to_dict(os.environ["BENCH_DSN"])
+from benchmarks.peers.shared import harness
 
 SECRET_KEY = "benchmark"
 USE_TZ = True
 INSTALLED_APPS = ["django_dhara", "benchmarks.ours"]
 if django.VERSION < (6, 0):
     INSTALLED_APPS.append("django_tasks")
-DATABASES = {
-    "default": {
-        "ENGINE": "django.db.backends.postgresql",
-        "NAME": _given["dbname"],
-        "USER": _given.get("user", ""),
-        "PASSWORD": _given.get("password", ""),
-        "HOST": _given.get("host", ""),
-        "PORT": str(_given.get("port", "")),
-        "CONN_MAX_AGE": 60,
-    }
-}
+DATABASES = {"default": harness.django_database(int(os.environ.get("BENCH_CONN_MAX_AGE", "60")))}
 # The site of W9.
 ROOT_URLCONF = "benchmarks.ours.urls"
 ALLOWED_HOSTS = ["127.0.0.1"]

@@ -6,6 +6,9 @@ import time
 from benchmarks.peers.shared import harness
 from django_dhara import task
 
+if harness.WORKLOAD.startswith("W19"):
+    from benchmarks.ours import real  # noqa: F401  # Workers and their child processes only discover this module.
+
 
 @task
 def noop(i):

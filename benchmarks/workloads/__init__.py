@@ -9,9 +9,9 @@ from benchmarks.workloads.midnight import W12
 from benchmarks.workloads.pages import W11
 from benchmarks.workloads.posts import W9
 from benchmarks.workloads.quiet import W4, W6, W17
+from benchmarks.workloads.real import W19
 from benchmarks.workloads.snapshot import W8
 from benchmarks.workloads.workload import Workload
 
-WORKLOADS: dict[str, Workload] = {
-    each.name: each() for each in (W1, W2, W3, W4, W5, W6, W7, W8, W9, W10, W11, W12, W13, W14, W15, W16, W17, W18)
-}
+_ALL = (W1, W2, W3, W4, W5, W6, W7, W8, W9, W10, W11, W12, W13, W14, W15, W16, W17, W18, W19)
+WORKLOADS: dict[str, Workload] = {each.name: each() for each in _ALL}

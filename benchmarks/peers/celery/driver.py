@@ -14,12 +14,20 @@ import celery
 sys.path.insert(0, str(Path(__file__).parents[1] / "shared"))
 import harness
 
+if harness.WORKLOAD == "W19":  # Celery looks for Django when the app is created
+    import django
+
+    os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+    django.setup()
+    import orders
+
 app = celery.Celery("benchmark", broker=os.environ.get("BENCH_REDIS"))
 app.conf.update(
     task_ignore_result=True,
     task_acks_late=True,
     worker_prefetch_multiplier=128 if harness.SHORT else 1,
     worker_hijack_root_logger=False,
+    CELERY_DB_REUSE_MAX=1000,
 )
 if harness.WORKLOAD == "W16":  # a chord needs the results
     app.conf.update(result_backend=os.environ["BENCH_REDIS"], task_ignore_result=False)
@@ -47,6 +55,12 @@ def hold(i):
 def stamp(i):
     """Record the start time."""
     harness.stamp(i)
+
+
+@app.task(name="change")
+def change(i):
+    """Read one row, change it and save it."""
+    orders.change(i)
 
 
 class Producer:
@@ -79,9 +93,10 @@ def setup():
 
 def worker(slots):
     """Run until SIGTERM."""
-    threads = 20 if harness.SHORT else slots
+    threads = 10 if harness.WORKLOAD == "W19" else 20 if harness.SHORT else slots
+    pool = [f"--pool={'prefork' if harness.PROCESSES else 'threads'}", f"--concurrency={harness.PROCESSES or threads}"]
     quiet = ["--without-gossip", "--without-mingle", "--without-heartbeat", "--loglevel=WARNING"]
-    app.worker_main(["--quiet", "worker", "--pool=threads", f"--concurrency={threads}", *quiet])
+    app.worker_main(["--quiet", "worker", *pool, *quiet])
 
 
 if __name__ == "__main__":

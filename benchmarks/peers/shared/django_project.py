@@ -5,19 +5,15 @@ import contextlib
 import django
 import harness
 from django.conf import settings
-from psycopg.conninfo import conninfo_to_dict
 
 
 def configure(app, backend, *other_apps, **options):
     """Set Django up with an app and the backend of its tasks, whose OPTIONS are `options`."""
-    given = conninfo_to_dict(harness.DSN)
-    database = {"NAME": given["dbname"], "HOST": given.get("host", ""), "PORT": given.get("port", "")}
-    database |= {"USER": given.get("user", ""), "PASSWORD": given.get("password", "")}
     settings.configure(
         SECRET_KEY="benchmark",
         USE_TZ=True,
         INSTALLED_APPS=[app, *other_apps],
-        DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", "CONN_MAX_AGE": None, **database}},
+        DATABASES={"default": harness.django_database(None)},
         TASKS={"default": {"BACKEND": backend, "QUEUES": [], "OPTIONS": options}},
         LOGGING_CONFIG=None,
     )

@@ -13,13 +13,16 @@ import time
 from importlib import import_module
 
 import psycopg
+from psycopg.conninfo import conninfo_to_dict
 
 DSN = os.environ["BENCH_DSN"]
 WORKLOAD = os.environ.get("BENCH_WORKLOAD", "")
 #: Whether this workload's functions take next to no time, so that a worker may run as many at once as suits it.
-SHORT = WORKLOAD in {"W1", "W4", "W6", "W7", "W8", "W10", "W13", "W16"}
+SHORT = WORKLOAD in {"W1", "W4", "W6", "W7", "W8", "W10", "W13", "W16", "W19"}
 #: The limit of `watched`; 0: it has none.
 LIMIT = int(os.environ.get("BENCH_LIMIT", "0"))
+#: The number of child processes that a worker uses instead of threads, or empty.
+PROCESSES = os.environ.get("BENCH_PROCESSES", "")
 _WATCHED_SECONDS = 0.1
 _STARTED, _RAN = "INSERT INTO bench_started (i, at) VALUES (%s, %s)", "INSERT INTO bench_run VALUES (%s, %s)"
 _UNMEASURED = 50
@@ -27,6 +30,14 @@ _UNMEASURED = 50
 _own = threading.local()
 _places = asyncio.Semaphore(20)
 _idle = []
+
+
+def django_database(max_age):
+    """Return the entry of Django's DATABASES, with `max_age` as CONN_MAX_AGE."""
+    given = conninfo_to_dict(DSN)
+    names = {"NAME": "dbname", "USER": "user", "PASSWORD": "password", "HOST": "host", "PORT": "port"}
+    database = {setting: str(given.get(name, "")) for setting, name in names.items()}
+    return {"ENGINE": "django.db.backends.postgresql", "CONN_MAX_AGE": max_age, **database}
 
 
 def nap(i):
@@ -194,7 +205,7 @@ def _parser():
     commands = parser.add_subparsers(dest="command", required=True)
     commands.add_parser("setup")
     fill = commands.add_parser("fill")
-    fill.add_argument("function", choices=["noop", "sleep", "blink", "stamp", "hold", "serial", "watched"])
+    fill.add_argument("function", choices=["noop", "sleep", "blink", "stamp", "hold", "serial", "watched", "change"])
     fill.add_argument("count", type=int)
     commands.add_parser("single").add_argument("count", type=int)
     commands.add_parser("bulk").add_argument("count", type=int)

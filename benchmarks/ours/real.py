@@ -1,0 +1,48 @@
+"""The tasks of W19, and the same function in a loop without a queue."""
+
+import signal
+
+from django.db import transaction
+
+from benchmarks.peers.shared import harness, orders
+from django_dhara import Limit, enqueue_many, task
+
+
+@task(limits=[Limit(1, per="i")] if harness.WORKLOAD == "W19 limit" else [])
+def change(i):
+    """Read one row, change it and save it."""
+    orders.change(i)
+
+
+@task
+def change_in_transaction(i):
+    """Do the same in the function's own transaction."""
+    with transaction.atomic():
+        orders.change(i)
+
+
+@task(atomic=True)
+def change_atomically(i):
+    """Do the same in the transaction that completes the task."""
+    orders.change(i)
+
+
+@task
+async def achange(i):
+    """Do the same on the event loop."""
+    order = await orders.Order.objects.aget(pk=i)
+    order.count_change()
+    await order.asave()
+
+
+def changes(function: str, count: str) -> None:
+    """Enqueue a call of one of these functions for each row."""
+    chosen = globals()[function]
+    enqueue_many(chosen.bind(i) for i in range(int(count)))
+
+
+def loop(first: str, count: str, step: str) -> None:
+    """Change a share of the rows without a queue. Then wait for SIGTERM, as a worker does."""
+    for i in range(int(first), int(count), int(step)):
+        orders.change(i)
+    signal.pause()

@@ -1,0 +1,7 @@
+"""Django settings for Celery in W19."""
+
+import harness
+
+SECRET_KEY = "benchmark"
+USE_TZ = True
+DATABASES = {"default": harness.django_database(60)}

@@ -1,0 +1,188 @@
+"""W19: tasks that read a row through the ORM and save it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from typing import ClassVar
+
+from benchmarks.contender import Contender
+from benchmarks.process import DriverFailed, Process, family_cpu_seconds
+from benchmarks.targets import Target
+from benchmarks.trial import Lane, Told, Trial
+from benchmarks.workloads.workload import CELERY, LIMIT, US, Metric, Outcome, Scale, Workload
+
+_ROWS = 16_000
+#: The table of `peers/shared/orders.py`.
+_ORDERS = f"""
+    CREATE TABLE bench_order (
+        id bigint PRIMARY KEY, customer varchar(100) NOT NULL, email varchar(254) NOT NULL,
+        total numeric(10, 2) NOT NULL, is_paid boolean NOT NULL, created_at timestamptz NOT NULL,
+        changes integer NOT NULL, changed_by integer);
+    INSERT INTO bench_order SELECT i, 'Customer ' || i, i || '@example.com', i / 100.0, i % 2 = 0, now(), 0
+    FROM generate_series(0, {_ROWS - 1}) AS i
+"""
+_CHANGED = "SELECT count(*) FROM bench_order WHERE changes > 0"
+_PROCESSES = "SELECT count(DISTINCT changed_by) FROM bench_order WHERE changes > 0"
+_SECONDS, _STEP_SECONDS, _START_SECONDS = 3.0, 0.3, 60.0
+
+
+@dataclass(frozen=True)
+class _Case:
+    """One row of the table.
+
+    Args:
+        function: a function of `ours/real.py`.
+        variables: added to the environment of the worker.
+        loops: the number of processes that run the function without a queue.
+        workload: the value of BENCH_WORKLOAD.
+    """
+
+    contender: str = US
+    function: str = "change"
+    variables: Mapping[str, str] = field(default_factory=dict)
+    loops: int = 0
+    workload: str = "W19"
+
+
+_FOUR, _UNTUNED = {"BENCH_PROCESSES": "4"}, {"BENCH_CONN_MAX_AGE": "0"}
+_LOOPS, _PREFORK, _CHILDREN, _THREADS = "bare, 4 loops", "celery, prefork", "4 processes", "default threads"
+_NEW_THREADS, _NEW_CHILDREN = "CONN_MAX_AGE=0, threads", "CONN_MAX_AGE=0, processes"
+_OWN, _ATOMIC, _ASYNC, _KEYED = "own transaction", "atomic=True", "async def", "limit for each row"
+#: Rows that are compared with each other are close together, because a machine's speed drifts.
+_CASES = {
+    "bare, 1 loop": _Case(LIMIT, loops=1),
+    _LOOPS: _Case(LIMIT, loops=4),
+    _PREFORK: _Case(CELERY, variables=_FOUR),
+    _CHILDREN: _Case(variables=_FOUR),
+    _NEW_CHILDREN: _Case(variables=_FOUR | _UNTUNED),
+    "celery, thread pool": _Case(CELERY),
+    _NEW_THREADS: _Case(variables=_UNTUNED),
+    _THREADS: _Case(),
+    _KEYED: _Case(workload="W19 limit"),
+    _ASYNC: _Case(function="achange"),
+    _OWN: _Case(function="change_in_transaction"),
+    _ATOMIC: _Case(function="change_atomically"),
+}
+
+
+class W19(Workload):
+    name = "W19"
+    title = "Real tasks"
+    measures = (
+        "Each task reads one row of a model with eight columns by its primary key, changes it and calls `save()`. One "
+        "worker command works on a backlog, and is measured for 3 seconds once all its processes have started. The "
+        "bare loops call the same function without a queue, each in its own process. Rows that name no other "
+        "contender are django-dhara's, with default threads and CONN_MAX_AGE=60 unless they say otherwise. The CPU "
+        "time of the server is PostgreSQL's, and does not include Redis."
+    )
+    prediction = (
+        "The ORM takes most of the time. Four processes reach 0.9 of four bare loops, which is 2.2 x Celery. "
+        "`atomic=True` reaches 0.9 of a function with its own transaction. CONN_MAX_AGE=0 and a limit each cost 5 %, "
+        "and coroutines reach 0.8 of the rate of threads."
+    )
+    predicted: ClassVar[dict[str, float]] = {}
+    metrics = (
+        Metric("rate", "tasks/s"),
+        Metric("worker_cpu", "worker CPU µs/task"),
+        Metric("server_cpu", "server CPU µs/task"),
+    )
+    primary = "rate"
+    targets = (
+        Target(_CHILDREN, "rate", 0.75, 0.9, of=(_LOOPS,), says="4 processes vs. no queue"),
+        Target(_CHILDREN, "rate", 1.8, 2.2, of=(_PREFORK,), says="4 processes vs. Celery"),
+        Target(_ATOMIC, "rate", 0.8, 0.9, of=(_OWN,), says=_ATOMIC),
+        Target(_NEW_THREADS, "rate", 0.8, 0.95, of=(_THREADS,), says=_NEW_THREADS),
+        Target(_NEW_CHILDREN, "rate", 0.8, 0.95, of=(_CHILDREN,), says=_NEW_CHILDREN),
+        Target(_ASYNC, "rate", 0.6, 0.8, of=(_THREADS,), says=_ASYNC),
+        Target(_KEYED, "rate", 0.85, 0.95, of=(_THREADS,), says=_KEYED),
+    )
+    paired = ("rate",)
+
+    def parts(self, scale: Scale) -> tuple[str, ...]:
+        return tuple(_CASES)
+
+    def takes(self, contender: Contender, part: str) -> bool:
+        return contender.name == _CASES[part].contender
+
+    def row(self, contender: Contender, part: str) -> str:
+        return part
+
+    def measure(self, lane: Lane, part: str, scale: Scale, told: Told) -> Outcome:
+        case = _CASES[part]
+        # Redis has no templates, so it is filled each time, and with fewer tasks.
+        count = _ROWS // 2 if case.contender == CELERY else _ROWS
+        with lane.trial(case.workload, _template(lane, case)) as trial:
+            trial.variables |= case.variables
+            if case.contender == CELERY:
+                trial.run("fill", "change", count)
+            with _loops(trial, case.loops) if case.loops else trial.workers(1, 0) as workers:
+                _await_start(trial, workers)
+                figures = _watch(trial, workers, count, scale.seconds(_SECONDS), told)
+            _check(trial, case, count)
+        return Outcome(figures)
+
+
+def _template(lane: Lane, case: _Case) -> str:
+    fill = [] if case.loops or case.contender == CELERY else [("changes", case.function, _ROWS)]
+    name = f"{case.workload} {case.function.removeprefix('change_')}"
+    return lane.further_template(name, [_ORDERS, *fill, "VACUUM ANALYZE"], case.workload)
+
+
+@contextmanager
+def _loops(trial: Trial, count: int) -> Iterator[list[Process]]:
+    with ExitStack() as stack:
+        yield [stack.enter_context(trial.start("loop", first, _ROWS, count)) for first in range(count)]
+
+
+def _await_start(trial: Trial, workers: Sequence[Process]) -> None:
+    """Wait until rows are being changed, and no further process has joined in for a moment."""
+    deadline, before = time.monotonic() + _START_SECONDS, 0.0
+    while (processes := trial.number(_PROCESSES)) != before or processes < len(workers):
+        if time.monotonic() > deadline:
+            raise workers[0].failure(f"the workers have not started after {_START_SECONDS:g} s")
+        before = processes
+        _step(workers)
+
+
+def _watch(trial: Trial, workers: Sequence[Process], count: int, seconds: float, told: Told) -> dict[str, float]:
+    """Measure for `seconds`, or until the backlog is about to run out."""
+    cpu_before = _cpu_seconds(trial, workers)
+    began, first = time.monotonic(), trial.number(_CHANGED)
+    passed, last, step = 0.0, first, 0.0
+    while passed < seconds and last + 2 * step < count:
+        _step(workers)
+        passed, changed = time.monotonic() - began, trial.number(_CHANGED)
+        last, step = changed, changed - last
+        told(passed / seconds)
+    if last in (first, count):
+        raise workers[0].failure(f"no steady rate: {first:g} of {count} rows were changed at first, and then {last:g}")
+    cpu = {name: used - cpu_before[name] for name, used in _cpu_seconds(trial, workers).items()}
+    return {"rate": (last - first) / passed} | {name: used * 1e6 / (last - first) for name, used in cpu.items()}
+
+
+def _step(workers: Sequence[Process]) -> None:
+    time.sleep(_STEP_SECONDS)
+    for worker in workers:
+        worker.check()
+
+
+def _cpu_seconds(trial: Trial, workers: Sequence[Process]) -> dict[str, float]:
+    postmaster = trial.postmaster()
+    server = {"server_cpu": family_cpu_seconds([postmaster])} if postmaster else {}
+    return {"worker_cpu": family_cpu_seconds([worker.pid for worker in workers])} | server
+
+
+def _check(trial: Trial, case: _Case, count: int) -> None:
+    """Check that each finished task has changed its row once. The workers have stopped."""
+    if repeated := trial.number("SELECT count(*) FROM bench_order WHERE changes > 1"):
+        raise DriverFailed(f"{repeated:g} rows were changed more than once")
+    if case.loops:
+        return
+    changed, done = trial.number(_CHANGED), trial.done()
+    # Celery keeps no finished tasks, and may stop before it has acknowledged the last ones.
+    finished = count - trial.remaining() if done is None else done
+    if changed < finished or (done is not None and changed > done):
+        raise DriverFailed(f"{finished} tasks have finished, but {changed:g} rows were changed")
