@@ -216,6 +216,40 @@ class Trial:
         )
         return Counters(statements - self._asked, commits - self._asked, *wal)
 
+    def transactions(self) -> float:
+        """The commits and rollbacks that the sessions of this database have reported.
+
+        A session reports after a statement, at most once a second, and when it ends. A session that only listens
+        therefore reports nothing until it ends.
+        """
+        self._let_go()
+        statement = "SELECT xact_commit + xact_rollback FROM pg_stat_database WHERE datname = %s"
+        return float(self._lane.server.query(statement, [self.database])[0][0])
+
+    def await_disconnection(self) -> None:
+        """Wait until all sessions of this database have ended. Call this after the drivers have exited.
+
+        Raises:
+            DriverFailed: a session remains.
+        """
+        self._let_go()
+        deadline = time.monotonic() + _STALL_SECONDS
+        while self._lane.server.query("SELECT FROM pg_stat_activity WHERE datname = %s", [self.database]):
+            if time.monotonic() > deadline:
+                raise DriverFailed(f"sessions are still connected after {_STALL_SECONDS:g} s")
+            time.sleep(_PAUSE_MIN_SECONDS)
+
+    def buffers(self, but: str) -> float:
+        """The shared buffers that the statements of this database have touched, except for those LIKE `but`."""
+        [(buffers,)] = self._lane.server.query(
+            """
+            SELECT coalesce(sum(shared_blks_hit + shared_blks_read), 0) FROM pg_stat_statements
+            WHERE query NOT LIKE %s AND dbid = (SELECT oid FROM pg_database WHERE datname = %s)
+            """,
+            [but, self.database],
+        )
+        return float(buffers)
+
     def postmaster(self) -> int | None:
         """The id of the server's main process, if the suite has started the server."""
         return parent_of(int(self.number("SELECT pg_backend_pid()"))) if self._lane.server.data else None

@@ -4,12 +4,14 @@ claims COUNT            claim COUNT times 100 tasks, settle them; the seconds of
 feed COUNT BACKLOG      enqueue COUNT calls of noop in bulk, never more than BACKLOG ahead of the worker (W8)
 serve PORT              the site with the HTTP API, under gunicorn (W9)
 post COUNT RATE PORT    post COUNT calls of sleep to that site, RATE each second (W9)
-pace SECONDS RATE       enqueue RATE calls of noop each second, one by one, for SECONDS seconds (W8)
+pace SECONDS RATE       enqueue RATE calls of noop each second, one by one, for SECONDS seconds (W8, W20)
 spread COUNT KEYS       enqueue COUNT calls over so many keys with limit 1 (W13, W14)
 probe COUNT             enqueue COUNT such calls with new keys, as `trickle` does (W14)
 members COUNT           enqueue a set of COUNT calls of noop, and its closing task (W15)
 graphs COUNT            enqueue COUNT graphs of five calls of noop (W15)
 changes FUNCTION COUNT  enqueue COUNT calls of a function of real.py (W19)
+fleet COUNT             run COUNT workers with default settings, until they are killed (W20)
+tenants KIND COUNT KEYS enqueue COUNT calls of `capped` or `ordered`, over so many keys (W21)
 """
 
 from __future__ import annotations
@@ -42,18 +44,21 @@ _MEAL = 2_000
 _CLAIM = 100
 #: Warm-up claims, which are not timed. A worker prepares its statements only once.
 _UNMEASURED = 10
+#: The workers of a fleet start within this time, so that their polls are spread evenly.
+_FLEET_START_SECONDS = 3.0
 #: Commands by their modules. These are imported when needed, since `--against` runs this file on earlier commits.
 _ELSEWHERE = {
     "serve": "posts",
     "post": "posts",
     "spread": "limited",
     "probe": "limited",
+    "tenants": "limited",
     "members": "flows",
     "graphs": "flows",
     "changes": "real",
 }
 
-if harness.WORKLOAD in {"W13", "W14"}:
+if harness.WORKLOAD in {"W13", "W14", "W21"}:
     from benchmarks.ours import limited
 elif harness.WORKLOAD == "W15":
     from benchmarks.ours import flows
@@ -101,6 +106,17 @@ def worker(slots: int) -> None:
     execute_from_command_line(["manage.py", "dhara_worker", *flags])
 
 
+def fleet(count: str) -> None:
+    """Run workers that are forked after Django's setup, because starting them one by one would take much longer."""
+    for _ in range(int(count)):
+        if os.fork() == 0:
+            worker(0)
+            return
+        time.sleep(_FLEET_START_SECONDS / int(count))
+    os.wait()
+    sys.exit("A worker of the fleet has exited.")
+
+
 def claims(count: str) -> None:
     """Time claims on the table as it is. The settles in between are not timed."""
     from benchmarks.ours import bare
@@ -138,7 +154,7 @@ def pace(seconds: str, rate: str) -> None:
 
 
 if __name__ == "__main__":
-    own = {"claims": claims, "feed": feed, "pace": pace}
+    own = {"claims": claims, "feed": feed, "pace": pace, "fleet": fleet}
     if sys.argv[1] in own:
         own[sys.argv[1]](*sys.argv[2:])
     elif sys.argv[1] in _ELSEWHERE:

@@ -1,4 +1,4 @@
-"""The functions with limits. Only W13 and W14 import them: a worker that knows a limit looks for held tasks."""
+"""The functions with limits. Only W13, W14 and W21 import them: a worker that knows a limit looks for held tasks."""
 
 import time
 
@@ -25,6 +25,23 @@ def serial(i):
 def watched(i):
     """Wait briefly, and record the start and end times."""
     harness.watch()
+
+
+if harness.WORKLOAD == "W21":  # more limits would change what the workers of the other workloads do
+
+    @task(limits=[Limit(5, per="key")])
+    def capped(i, key):
+        """Return at once."""
+
+    @task(limits=[Limit(1, per="key", fifo=True)])
+    def ordered(i, key):
+        """Return at once."""
+
+
+def tenants(function: str, count: str, keys: str) -> None:
+    """Enqueue calls of `capped` or `ordered`, for each key in turn."""
+    chosen = {"capped": capped, "ordered": ordered}[function]
+    enqueue_many(chosen.bind(i, str(i % int(keys))) for i in range(int(count)))
 
 
 def spread(count: str, keys: str) -> None:

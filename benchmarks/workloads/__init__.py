@@ -2,6 +2,7 @@
 
 from benchmarks.workloads.drain import W1, W5, W10, W18
 from benchmarks.workloads.enqueue import W2, W3
+from benchmarks.workloads.fleet import W20
 from benchmarks.workloads.flows import W15, W16
 from benchmarks.workloads.growth import W7
 from benchmarks.workloads.limits import W13, W14
@@ -10,8 +11,8 @@ from benchmarks.workloads.pages import W11
 from benchmarks.workloads.posts import W9
 from benchmarks.workloads.quiet import W4, W6, W17
 from benchmarks.workloads.real import W19
-from benchmarks.workloads.snapshot import W8
+from benchmarks.workloads.snapshot import W8, W21
 from benchmarks.workloads.workload import Workload
 
-_ALL = (W1, W2, W3, W4, W5, W6, W7, W8, W9, W10, W11, W12, W13, W14, W15, W16, W17, W18, W19)
+_ALL = (W1, W2, W3, W4, W5, W6, W7, W8, W9, W10, W11, W12, W13, W14, W15, W16, W17, W18, W19, W20, W21)
 WORKLOADS: dict[str, Workload] = {each.name: each() for each in _ALL}

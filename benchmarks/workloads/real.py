@@ -113,7 +113,7 @@ class W19(Workload):
     def measure(self, lane: Lane, part: str, scale: Scale, told: Told) -> Outcome:
         case = _CASES[part]
         # Redis has no templates, so it is filled each time, and with fewer tasks.
-        count = _ROWS // 2 if case.contender == CELERY else _ROWS
+        count = _ROWS // 3 if case.contender == CELERY else _ROWS
         with lane.trial(case.workload, _template(lane, case)) as trial:
             trial.variables |= case.variables
             if case.contender == CELERY:

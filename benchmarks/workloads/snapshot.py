@@ -1,4 +1,4 @@
-"""W8: a transaction holds an old snapshot, so rows that are deleted or updated meanwhile cannot be vacuumed."""
+"""W8, W21: a transaction holds an old snapshot, so rows that are deleted or updated meanwhile cannot be vacuumed."""
 
 from __future__ import annotations
 
@@ -91,6 +91,60 @@ class W8(Workload):
         last = ended[-len(ended) // 5 : -1]
         figures = {"rate": sum(ended) / len(ended), "last": sum(last) / len(last)}
         return Outcome(figures | _claims_and_waits(trial), {"pace": series})
+
+
+_CAPPED, _ORDERED = "Limit(5, per)", "fifo"
+#: The suite's only query in W21. Its alias keeps it out of the workers' buffers.
+_DONE = "SELECT count(*) AS bench_done FROM dhara_task WHERE state = 'COMPLETED'"
+
+
+class W21(Workload):
+    name = "W21"
+    title = "Limits under an old snapshot"
+    measures = (
+        "One worker process runs 5,000 no-op tasks, and then 1,000 more. They are spread evenly over 50 keys, under "
+        "`Limit(5, per=...)` or `Limit(1, per=..., fifo=True)`. The shared buffers that the worker's statements touch "
+        "are counted for the last 1,000 tasks, with and without a REPEATABLE READ transaction that is older than all "
+        "runs."
+    )
+    prediction = (
+        "1.1 x the buffers without the snapshot, because the worker does not read the dead index entries of earlier "
+        "runs again."
+    )
+    predicted: ClassVar[dict[str, float]] = {}
+    metrics = (Metric("buffers", "buffers/task"),)
+    primary = "buffers"
+    targets = tuple(
+        Target(f"{limit}, {_WITH}", "buffers", must, 1.1, at_most=True, of=(f"{limit}, {_WITHOUT}",), says=limit)
+        for limit, must in ((_CAPPED, 1.5), (_ORDERED, 2))
+    )
+    paired = ("buffers",)
+    _EARLIER, _COUNTED, _KEYS = 5_000, 1_000, 50
+
+    def parts(self, scale: Scale) -> tuple[str, ...]:
+        return tuple(f"{limit}, {snapshot}" for limit in (_CAPPED, _ORDERED) for snapshot in (_WITHOUT, _WITH))
+
+    def takes(self, contender: Contender, part: str) -> bool:
+        return contender.name == US
+
+    def row(self, contender: Contender, part: str) -> str:
+        return part
+
+    def measure(self, lane: Lane, part: str, scale: Scale, told: Told) -> Outcome:
+        function, earlier = "ordered" if part.startswith(_ORDERED) else "capped", scale.count(self._EARLIER)
+        count = scale.count(self._COUNTED)
+        template = lane.further_template(function, [("tenants", function, earlier, self._KEYS), "ANALYZE"], self.name)
+        with (
+            lane.trial(self.name, template) as trial,
+            _snapshot(trial, held=part.endswith(_WITH)),
+            trial.workers(1, 0) as [worker],
+        ):
+            trial.drain([worker], told, lambda: earlier - trial.number(_DONE))
+            with worker.frozen():
+                trial.run("tenants", function, count, self._KEYS)
+                before = trial.buffers(but="%bench_done%")
+            trial.drain([worker], no_progress, lambda: earlier + count - trial.number(_DONE))
+            return Outcome({"buffers": (trial.buffers(but="%bench_done%") - before) / count})
 
 
 @contextmanager

@@ -195,7 +195,7 @@ def test_every_target_refers_to_a_measured_figure(workload):
     names = {each.name for each in arguments.parse(["all"]).contenders}
     rows = {
         workload.row(each, part)
-        for each in arguments.parse(["all", "--peers", "none"]).contenders
+        for each in arguments.parse(["all"]).contenders
         for part in parts
         if workload.takes(each, part)
     }
