@@ -234,7 +234,7 @@ class Trial:
         """
         self._let_go()
         deadline = time.monotonic() + _STALL_SECONDS
-        while self._lane.server.query("SELECT FROM pg_stat_activity WHERE datname = %s", [self.database]):
+        while self._lane.server.query("SELECT pid FROM pg_stat_activity WHERE datname = %s", [self.database]):
             if time.monotonic() > deadline:
                 raise DriverFailed(f"sessions are still connected after {_STALL_SECONDS:g} s")
             time.sleep(_PAUSE_MIN_SECONDS)

@@ -30,7 +30,8 @@ import django
 django.setup()
 
 import psycopg
-from django.core.management import call_command, execute_from_command_line
+from django.core.management import call_command, execute_from_command_line, load_command_class
+from django.db import connections
 
 from benchmarks.ours import tasks
 from benchmarks.ours.done import Done
@@ -45,7 +46,7 @@ _CLAIM = 100
 #: Warm-up claims, which are not timed. A worker prepares its statements only once.
 _UNMEASURED = 10
 #: The workers of a fleet start within this time, so that their polls are spread evenly.
-_FLEET_START_SECONDS = 3.0
+_FLEET_START_SECONDS = 2.0
 #: Commands by their modules. These are imported when needed, since `--against` runs this file on earlier commits.
 _ELSEWHERE = {
     "serve": "posts",
@@ -108,6 +109,9 @@ def worker(slots: int) -> None:
 
 def fleet(count: str) -> None:
     """Run workers that are forked after Django's setup, because starting them one by one would take much longer."""
+    call_command("check")  # imports what each worker would import
+    load_command_class("django_dhara", "dhara_worker")
+    connections.close_all()
     for _ in range(int(count)):
         if os.fork() == 0:
             worker(0)

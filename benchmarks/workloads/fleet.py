@@ -13,9 +13,11 @@ from benchmarks.trial import Lane, Told, Trial, no_progress
 from benchmarks.workloads.workload import US, Metric, Outcome, Scale, Workload
 
 _ONE, _MANY = "1 worker", "40 workers"
-_SECONDS, _PER_SECOND = 10.0, 20
-#: The time in which the workers finish starting up, and in which a poll finds the last task.
-_SETTLE_SECONDS, _LAST_SECONDS = 3.0, 1.5
+_IDLE_SECONDS, _SECONDS, _PER_SECOND = 5.0, 6.0, 20
+#: A session that has gone idle reports its last transactions after 10 seconds. Those of the startup must not count.
+_SETTLE_SECONDS = 11.0
+#: The time in which a poll finds the last task.
+_LAST_SECONDS = 1.2
 _WAITS = (
     "SELECT extract(epoch FROM attempted_at - enqueued_at)::float8 * 1000 FROM dhara_task WHERE state = 'COMPLETED'"
 )
@@ -25,8 +27,8 @@ class W20(Workload):
     name = "W20"
     title = "An idle fleet"
     measures = (
-        "One worker process, and then 40, have nothing to do for 10 seconds. Then they receive 20 no-op tasks per "
-        "second for 10 seconds, each enqueued in its own transaction. Transactions are the commits and rollbacks of "
+        "One worker process, and then 40, have nothing to do for 5 seconds. Then they receive 20 no-op tasks per "
+        "second for 6 seconds, each enqueued in its own transaction. Transactions are the commits and rollbacks of "
         "the whole database during that time, including those of the enqueues and those in which listening sessions "
         "read their notifications. The wait is the time from the enqueue to the claim."
     )
@@ -59,11 +61,11 @@ class W20(Workload):
 
     def measure(self, lane: Lane, part: str, scale: Scale, told: Told) -> Outcome:
         workers, seconds = int(part.split(maxsplit=1)[0]), scale.seconds(_SECONDS)
-        count = int(seconds * _PER_SECOND)
+        count = int(seconds * _PER_SECOND)  # as the driver counts
         with lane.trial(self.name) as trial:
             with trial.start("fleet", workers) as fleet:
                 trial.drain([fleet], no_progress, lambda: workers - trial.number("SELECT count(*) FROM dhara_worker"))
-                idle = _idle_rate(trial, seconds)
+                idle = _idle_rate(trial, scale)
                 told(0.5)
                 before, began = trial.transactions(), time.monotonic()
                 trial.run("pace", seconds, _PER_SECOND)
@@ -80,10 +82,10 @@ class W20(Workload):
         return Outcome(figures | {f"p{percent}": percentile(waits, percent) for percent in (50, 99)})
 
 
-def _idle_rate(trial: Trial, seconds: float) -> float:
+def _idle_rate(trial: Trial, scale: Scale) -> float:
     """The transactions per second of all workers. Sessions that poll report theirs about once a second."""
     trial.transactions()  # ends the suite's own session
-    wait_until(time.monotonic() + _SETTLE_SECONDS)
-    before = trial.transactions()
+    wait_until(time.monotonic() + scale.seconds(_SETTLE_SECONDS))
+    before, seconds = trial.transactions(), scale.seconds(_IDLE_SECONDS)
     wait_until(time.monotonic() + seconds)
     return (trial.transactions() - before) / seconds
