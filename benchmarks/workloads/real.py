@@ -121,7 +121,10 @@ class W19(Workload):
             with _loops(trial, case.loops) if case.loops else trial.workers(1, 0) as workers:
                 _await_start(trial, workers)
                 figures = _watch(trial, workers, count, scale.seconds(_SECONDS), told)
-            _check(trial, case, count)
+            changes = dict(trial.query("SELECT changes, count(*) FROM bench_order GROUP BY changes"))
+            finished = count - trial.remaining() if case.contender == CELERY else trial.done()
+        # Celery may stop before it has acknowledged its last tasks, and a loop has no tasks.
+        check_changes(changes, finished or 0, is_exact=case.contender == US)
         return Outcome(figures)
 
 
@@ -175,14 +178,18 @@ def _cpu_seconds(trial: Trial, workers: Sequence[Process]) -> dict[str, float]:
     return {"worker_cpu": family_cpu_seconds([worker.pid for worker in workers])} | server
 
 
-def _check(trial: Trial, case: _Case, count: int) -> None:
-    """Check that each finished task has changed its row once. The workers have stopped."""
-    if repeated := trial.number("SELECT count(*) FROM bench_order WHERE changes > 1"):
-        raise DriverFailed(f"{repeated:g} rows were changed more than once")
-    if case.loops:
-        return
-    changed, done = trial.number(_CHANGED), trial.done()
-    # Celery keeps no finished tasks, and may stop before it has acknowledged the last ones.
-    finished = count - trial.remaining() if done is None else done
-    if changed < finished or (done is not None and changed > done):
-        raise DriverFailed(f"{finished} tasks have finished, but {changed:g} rows were changed")
+def check_changes(changes: Mapping[int, int], finished: int, *, is_exact: bool) -> None:
+    """Check that each finished task has changed its row once.
+
+    Args:
+        changes: the number of rows, by how often they were changed.
+        is_exact: no other rows may have been changed.
+
+    Raises:
+        DriverFailed
+    """
+    if repeated := sum(rows for times, rows in changes.items() if times > 1):
+        raise DriverFailed(f"{repeated} rows were changed more than once")
+    changed = changes.get(1, 0)
+    if changed < finished or (is_exact and changed > finished):
+        raise DriverFailed(f"{finished} tasks have finished, but {changed} rows were changed")

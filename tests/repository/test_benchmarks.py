@@ -14,12 +14,13 @@ import pytest
 from benchmarks import arguments, pairs, plots, results, table
 from benchmarks.measure import medians, percentile, rare_pause, rate
 from benchmarks.ours.done import exact_rate
-from benchmarks.process import DriverFailed, Process
+from benchmarks.process import DriverFailed, Process, family_cpu_seconds
 from benchmarks.progress import Progress
 from benchmarks.run import count_steps, steps
 from benchmarks.targets import Target, judge
 from benchmarks.workloads import WORKLOADS
 from benchmarks.workloads.growth import statements
+from benchmarks.workloads.real import check_changes
 from benchmarks.workloads.workload import Scale
 from django_dhara.database import sql
 from tests.support.processes import until
@@ -143,6 +144,28 @@ def test_a_pair_has_a_verdict_only_if_its_rounds_agree(name, figures, held):
     }
     [pair] = pairs.compare(rounds, "abc", [name])
     assert pair["must_held"] is held
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_exact", "said"),
+    [
+        ({1: 5, 2: 3}, False, "3 rows were changed more than once"),
+        ({0: 9, 1: 4}, False, "5 tasks have finished, but 4 rows were changed"),
+        ({1: 6}, True, "5 tasks have finished, but 6 rows were changed"),
+    ],
+)
+def test_real_tasks_must_change_each_row_once(changes, is_exact, said):
+    check_changes({0: 9, 1: 5 if is_exact else 6}, 5, is_exact=is_exact)
+    with pytest.raises(DriverFailed, match=said):
+        check_changes(changes, 5, is_exact=is_exact)
+
+
+def test_cpu_time_includes_children_that_have_ended():
+    spin = "import time\nwhile time.process_time() < 0.1: pass"
+    command = ["sh", "-c", '"$0" -c "$1"; echo ended; read line', sys.executable, spin]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as shell:
+        shell.stdout.readline()
+        assert family_cpu_seconds([shell.pid]) >= 0.08
 
 
 def test_medians_are_of_the_rounds_that_have_the_figure():
