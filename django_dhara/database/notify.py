@@ -108,7 +108,25 @@ class Listener:
         self._test_deadline = monotonic() + SELF_TEST_SECONDS
         #: When to repeat the self-test, by the monotonic clock.
         self.test_at = inf
-        connection.execute(f'LISTEN "{self._channel.replace(chr(34), chr(34) * 2)}"')
+        self.is_paused = False
+        # psycopg would otherwise keep the notifications that arrive during a statement, and nothing would read them.
+        connection.pgconn.notify_handler = None
+        self.resume()
+
+    def pause(self) -> None:
+        """Stop listening, so that notifications no longer wake this session. A pending test is abandoned."""
+        self.connection.execute("UNLISTEN *")
+        self.is_paused, self._test_deadline, self.test_at = True, inf, inf
+
+    def resume(self) -> None:
+        """Start listening. Notifications that were sent before this call returns may be lost."""
+        self.connection.execute(f'LISTEN "{self._channel.replace(chr(34), chr(34) * 2)}"')
+        self.is_paused = False
+        self._postpone_test()
+
+    def _postpone_test(self) -> None:
+        if self.is_receiving and not self.is_paused:
+            self._test_deadline, self.test_at = inf, monotonic() + REPEAT_SECONDS * random.uniform(1.0, 1.5)
 
     def test(self, other: Session) -> None:
         """Send the test token from another session."""
@@ -136,8 +154,8 @@ class Listener:
             elif not text.startswith(_TOKEN_PREFIX):
                 queues.append(text)
         self.only_task = task if len(queues) == 1 else None
-        if received_any and self.is_receiving:
-            self._test_deadline, self.test_at = inf, monotonic() + REPEAT_SECONDS * random.uniform(1.0, 1.5)
+        if received_any:
+            self._postpone_test()
         return queues
 
     def overdue(self) -> bool:

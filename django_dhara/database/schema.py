@@ -2,13 +2,47 @@
 
 from __future__ import annotations
 
-from django_dhara.database.sql import Execute
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypeVar
+
+import psycopg
+
+from django_dhara.database.sql import NOT_MIGRATED, Execute
+
+T = TypeVar("T")
 
 
 def supports_held_tasks(execute: Execute) -> bool:
     """Return whether the schema supports HELD tasks, which requires migration 0011."""
     [[exists]] = execute("/* dhara:has_sweep */ SELECT to_regclass('dhara_sweep') IS NOT NULL", {})
     return bool(exists)
+
+
+class KnownTables:
+    """Remembers which tables exist, so that a periodic job does not check for them every time that it runs."""
+
+    def __init__(self) -> None:
+        #: The statements of the form `SELECT to_regclass(...) IS NOT NULL` that have returned true.
+        self._passed_checks: set[str] = set()
+
+    def run(self, job: Callable[[Execute], T], execute: Execute) -> T:
+        """Run a job that is safe to repeat. If a migration has been reversed, run it again with all of its checks."""
+
+        def execute_unless_known(statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:
+            if statement in self._passed_checks:
+                return [(True,)]
+            rows = execute(statement, parameters)
+            if "*/ SELECT to_regclass(" in statement and rows == [(True,)]:
+                self._passed_checks.add(statement)
+            return rows
+
+        try:
+            return job(execute_unless_known)
+        except psycopg.Error as error:
+            if error.sqlstate not in NOT_MIGRATED or not self._passed_checks:
+                raise
+        self._passed_checks.clear()
+        return job(execute_unless_known)
 
 
 def optional_column(table: str, column: str) -> str:

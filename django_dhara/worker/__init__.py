@@ -19,6 +19,7 @@
     commands.py              commands to this worker, such as cancel and drain
     reconnect.py             connects and reconnects
     listening.py             the listening session for wake-ups
+    standby.py               when a worker in a large group polls instead of listening
     waker.py                 wakes the control loop
     registration.py          the worker's row in the database
     summary.py               statistics and the summary in the log; log_queue.py passes log records to the signal thread

@@ -7,6 +7,8 @@ and held tasks alternate.
 If a worker has emptied the queue and is then notified of a single task, it claims that task by id, which is faster.
 Other tasks may have become ready without a notification, so the worker only takes this shortcut if a slot stays free
 for the next regular claim.
+
+In a large group of workers, most are on standby and poll instead of listening; see `standby.py`.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ from django_dhara.models import MIN_PRIORITY
 from django_dhara.telemetry import counters
 from django_dhara.worker.claim_scope import ClaimScope
 from django_dhara.worker.safe_claim import SafeClaimer
+from django_dhara.worker.standby import Standby
 
 if TYPE_CHECKING:
     from django_dhara.worker.claimed_runs import ClaimedRuns
@@ -67,6 +70,7 @@ class ClaimCoordinator:
         self._runs, self._listening, self._commands = runs, listening, commands
         self.scope, self.limit_claimer = ClaimScope(), LimitClaimer(wanted, options.poll_seconds)
         self._safe_claimer = SafeClaimer(worker, wanted, options)
+        self._standby = Standby(worker, options.poll_seconds)
         #: How many more tasks the worker may claim, or None if there is no limit.
         self.tasks_left: int | None = None
         self.is_draining = False
@@ -161,21 +165,49 @@ class ClaimCoordinator:
         only_task = None
         if self._listening.open(session):
             self.wake()  # notifications sent before LISTEN are lost
-        if any(self.wanted.includes(queue) for queue in self._listening.read_notified_queues()):
+        is_notified = any(self.wanted.includes(queue) for queue in self._listening.read_notified_queues())
+        if self._listening.is_paused:
+            self._end_standby_if_due()
+        elif not self._begin_standby_if_due(session.execute, is_notified=is_notified) and is_notified:
             if self._has_caught_up and monotonic() < self._claim_at:
                 only_task = self._listening.only_task
-            self.wake()
-            self._quiet_period_ends = monotonic() + notify.QUIET_SECONDS
-            self.rechecks_left = len(notify.FOLLOW_UP_CLAIM_SECONDS) + 1
-        if self.rechecks_left and monotonic() >= self._claim_at:
+            self._wake_and_recheck()
+        if (self.rechecks_left or self._listening.is_paused) and monotonic() >= self._claim_at:
             self.limit_claimer.wake()
         return only_task
+
+    def _wake_and_recheck(self) -> None:
+        self.wake()
+        self._quiet_period_ends = monotonic() + notify.QUIET_SECONDS
+        self.rechecks_left = len(notify.FOLLOW_UP_CLAIM_SECONDS) + 1
+
+    def _begin_standby_if_due(self, execute: Execute, *, is_notified: bool) -> bool:
+        """Go on standby if other workers are better placed to take new tasks. Return whether the worker did so."""
+        if not self._listening.is_receiving:
+            return False
+        is_overbooked = is_notified and self._standby.uses_cpu() and self._runs.is_busy
+        try:
+            if not self._standby.should_begin(execute, is_overbooked=is_overbooked):
+                return False
+        except Exception:
+            self._wake_and_recheck()  # the caller has read notifications that it can no longer handle
+            raise
+        self._listening.pause()
+        self._claim_at = min(self._claim_at, self._standby.begin())
+        self.rechecks_left, self._has_caught_up = 0, False
+        return True
+
+    def _end_standby_if_due(self) -> None:
+        if self._standby.should_end(is_busy=self._runs.is_busy):
+            self._listening.resume()
+            self._wake_and_recheck()
 
     @property
     def _claim_limit(self) -> int | None:
         return 0 if self.is_draining else self.tasks_left
 
     def _start_runs(self, claims: list[Claim], sent_at: float) -> None:
+        self._standby.record_claim(len(claims))
         if self.tasks_left is not None:
             self.tasks_left -= len(claims)
         self._runs.take(claims, sent_at + self._options.lease_seconds)
@@ -233,6 +265,8 @@ class ClaimCoordinator:
 
     def _next_poll_at(self, due_in: float | None) -> float:
         """Return when to claim next: soon after a wake-up, when the next task is due, or after the poll interval."""
+        if self._listening.is_paused:  # `due_in` is ignored, or the whole group would wake up for the same task
+            return monotonic() + self._standby.poll_seconds * random.uniform(0.9, 1.1)
         pause = self._options.poll_seconds * random.uniform(0.9, 1.1)
         if self._runs.is_busy and not self._listening.is_receiving:
             pause = min(pause, COMMAND_SECONDS)

@@ -68,8 +68,8 @@ class Releaser:
         self._advance = Advance()
         #: Results from the settle thread: the ended tasks that it has processed, and the work that remains.
         self._thread_results: deque[tuple[list[UUID], Advance]] = deque()
-        #: The (backend, queue) pairs whose workers must be woken, because a task in that queue was released or was
-        #: enqueued by `@on(task)`.
+        #: The (backend, queue) pairs whose workers must be woken, because a task in that queue was released, was
+        #: handed back, or was enqueued by `@on(task)`.
         self._to_wake: set[tuple[str, str]] = set()
         self._sweep_at = self._declare_at = 0.0
         #: The number of functions with limits at the time the limits were last saved. The number can grow, because a
@@ -102,6 +102,10 @@ class Releaser:
             self._coordinator.ended.append(claim.id)
             if registry.followers and (followers := registry.followers.get((claim.function, state))):
                 self._to_wake |= {(follower.backend, follower.queue_name) for follower in followers.values()}
+
+    def handed_back(self, claim: Claim) -> None:
+        """Record that this worker has requeued a task without starting it, so that other workers are woken."""
+        self._to_wake.add((self._backend, claim.queue))
 
     def tick(self, execute: Execute) -> None:
         """Do one step of the work that is due: wake workers, declare limits, release tasks and sweep."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 from time import monotonic
 from uuid import UUID
 
@@ -49,6 +50,11 @@ class ListeningSession:
     def is_receiving(self) -> bool | None:
         """Whether notifications arrive on this connection, or None if that is not known yet."""
         return self._listener.is_receiving if self._listener else None
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the session is open but not listening, because the worker is on standby."""
+        return self._listener is not None and self._listener.is_paused
 
     @property
     def only_task(self) -> UUID | None:
@@ -107,6 +113,22 @@ class ListeningSession:
             else:
                 self._disable_listening()
         return queues
+
+    def pause(self) -> None:
+        """Stop listening until `resume()` is called or the session is reopened."""
+        self._change_listener(Listener.pause)
+
+    def resume(self) -> None:
+        """Listen again. The caller must then check for tasks, because earlier notifications were missed."""
+        self._change_listener(Listener.resume)
+
+    def _change_listener(self, change: Callable[[Listener], None]) -> None:
+        try:
+            if self._listener is not None:
+                change(self._listener)
+        except psycopg.Error as error:
+            log_lines.LISTEN_LOST.log_throttled("", reason=error)
+            self.close()
 
     def hurry(self) -> None:
         """Shorten the statement deadline, because the worker is stopping."""

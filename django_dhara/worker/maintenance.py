@@ -16,6 +16,7 @@ import psycopg
 
 from django_dhara import lifecycle, stats
 from django_dhara.conf import Options
+from django_dhara.database.schema import KnownTables
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import ReaperCheckIn, RescuedTask
@@ -194,10 +195,11 @@ class Pruner:
         #: stop before any of them is due.
         self._unfinished = list(self._jobs)
         self._pause = options.prune_seconds / len(self._jobs)
+        self._tables = KnownTables()
 
     def tick(self, execute: Execute) -> None:
         """Delete one batch. If more rows remain, schedule the next batch soon."""
-        if self._jobs[0](execute) < self.BATCH:
+        if self._tables.run(self._jobs[0], execute) < self.BATCH:
             self._unfinished = [job for job in self._unfinished if job is not self._jobs[0]]
             self._jobs.append(self._jobs.pop(0))
             self.due_at = monotonic() + self._pause

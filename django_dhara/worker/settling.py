@@ -93,6 +93,8 @@ class Settler:
         self._logs_runs = False
         #: Called with the claim and the new state of each task that was settled.
         self.on_settled: Callable[[Claim, State], None] = lambda claim, state: None
+        #: Called with each claim that has returned to the queue without having started.
+        self.on_handed_back: Callable[[Claim], None] = lambda claim: None
         #: Called on the settle thread, with the ids of the tasks that it has moved to a final state.
         self.on_ended_in_thread: Callable[[Execute, list[UUID]], None] = lambda execute, ids: None
 
@@ -228,6 +230,8 @@ class Settler:
             ending = self._claimed.forget(run)
             self._settled += 1
             self.on_settled(run.claim, result.state)
+            if result.state is State.PENDING and isinstance(ending.outcome, HandedBack):
+                self.on_handed_back(run.claim)
             for event in stats.events_for_run(run, ending, result.state, run.alias):
                 self._failed += event.what == "failed"
                 self._recorder.add(event)

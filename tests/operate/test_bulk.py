@@ -11,6 +11,7 @@ from django.db import connections
 
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
+from django_dhara.database.session import Session
 from django_dhara.models import Attempt, BulkChange, Task
 from django_dhara.operate import bulk
 from django_dhara.search import parse, results, sources
@@ -313,6 +314,27 @@ def test_the_pruner_also_prunes_bulk_changes(execute):
     for _turn in range(6):
         pruner.tick(execute)
     assert not BulkChange.objects.exists()
+
+
+def test_the_pruner_checks_for_a_table_only_once_and_copes_if_it_is_dropped(transactional_db):
+    session, statements = Session("default", "dhara test", deadline_seconds=15), []
+    pruner = maintenance.Pruner("default", "default", options())
+
+    def prune_one_round():
+        statements.clear()
+        for _job in list(pruner._jobs):
+            pruner.tick(lambda statement, values: statements.append(statement) or session.execute(statement, values))
+        return sum("to_regclass" in statement for statement in statements)
+
+    session.open()
+    assert prune_one_round() > 0
+    assert prune_one_round() == 0
+    session.execute("ALTER TABLE dhara_bulk_change RENAME TO dropped")
+    try:
+        assert prune_one_round() > 0
+    finally:
+        session.execute("ALTER TABLE dropped RENAME TO dhara_bulk_change")
+        session.close()
 
 
 def test_finishing_the_pruner_does_only_the_remaining_work(execute, monkeypatch):
