@@ -7,17 +7,26 @@ bucket: its row stores the number of tokens at one moment, and the current numbe
 from __future__ import annotations
 
 import json
-from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from math import ceil, floor, inf
+from time import monotonic
 from typing import Any, NamedTuple
 from uuid import uuid4
 
 from django_dhara.database.sql import Execute, array
+from django_dhara.limits.holders import (
+    HOLDERS,
+    MAX_HOLDERS,
+    MUST_SCAN,
+    STORED_HOLDERS,
+    STORES_HOLDERS,
+    LastScan,
+    parse_holders,
+)
 from django_dhara.limits.keys import make_limit_key, split_key, split_line
 from django_dhara.limits.rules import Rule
-from django_dhara.models import LIMITED, PAUSED
+from django_dhara.models import PAUSED
 
 #: If a rate has no `burst`, its bucket holds this many seconds' worth of tokens. This keeps the bucket from overflowing
 #: and losing tokens when a worker claims slightly late.
@@ -43,25 +52,30 @@ OVERRIDES = f"""
         WHERE backend = %(backend)s AND is_function = asked.is_function AND name = asked.name AND value = asked.value
         OFFSET 0) AS override
     WHERE EXISTS (SELECT FROM dhara_override WHERE backend = %(backend)s)"""
-#: Selects the tasks that occupy a limit's slots. A PENDING task counts too, because a worker running this package's
-#: first release could start it. The ORDER BY makes the planner use a plain index scan. Such a scan marks the index
-#: entries of finished tasks as dead, so later scans can skip them.
-SLOT_HOLDERS = f"""SELECT id, line FROM dhara_task WHERE {LIMITED} AND backend = %(backend)s AND state > 'HELD'
-              ORDER BY state"""
+#: Selects the row of the key `asked.key`. Each claim writes a new version of the row, and an old snapshot keeps all of
+#: them. The newest version is usually the last one in the index, so the range and the order force a backward scan.
+KEY_ROW = """SELECT ctid AS place, * FROM dhara_limit_key
+        WHERE key BETWEEN asked.key AND asked.key AND backend = %(backend)s ORDER BY key DESC LIMIT 1"""
 
 #: Reads the state of the keys. This is a single statement because the keys' versions (`stamp`) and the task counts must
 #: come from the same snapshot.
 _READ_KEYS = f"""/* dhara:room */
-SELECT extract(epoch FROM statement_timestamp())::float8, ({OVERRIDES}),
-       (SELECT string_agg(line, '') FROM ({SLOT_HOLDERS}) AS task),
-       (SELECT json_object_agg(asked.key, json_build_array(stamp, tokens, date_part('epoch', counted_at),
-                                                           date_part('epoch', throttled_until)))
-        FROM unnest(%(asked)s::text[]) AS asked(key) CROSS JOIN LATERAL (
-            SELECT * FROM dhara_limit_key WHERE key = asked.key AND backend = %(backend)s OFFSET 0) AS known)::text
+WITH known AS MATERIALIZED (
+    SELECT asked.key, stamp, tokens, counted_at, throttled_until, {STORED_HOLDERS} AS holders
+    FROM unnest(%(asked)s::text[]) AS asked(key) LEFT JOIN LATERAL ({KEY_ROW}) AS known ON true
+),
+counting AS MATERIALIZED (SELECT overrides, {MUST_SCAN} AS must_scan FROM ({OVERRIDES}) AS found(overrides))
+SELECT extract(epoch FROM statement_timestamp())::float8, overrides, {STORES_HOLDERS}, must_scan, {HOLDERS},
+       (SELECT json_object_agg(key, json_build_array(stamp, tokens, date_part('epoch', counted_at),
+                                                     date_part('epoch', throttled_until)))
+        FROM known WHERE stamp IS NOT NULL)::text
+FROM counting
 """
+#: The commit does not wait for the disk. The commit of the claim that follows flushes both.
 _CREATE_KEYS = """/* dhara:new_keys */
 INSERT INTO dhara_limit_key (key, backend, stamp, counted_at, kept_until)
 SELECT unnest(%(key)s::text[]), %(backend)s, %(stamp)s, statement_timestamp(), statement_timestamp() + interval '1 hour'
+WHERE (SELECT set_config('synchronous_commit', 'off', true)) IS NOT NULL
 ON CONFLICT (key, backend) DO NOTHING
 """
 _REWIND = """/* dhara:rewind_keys */
@@ -135,10 +149,18 @@ class Capacities(dict[str, KeyCapacity]):
 
     Args:
         function: the path of the task function. If the function is paused, that pause is loaded too.
+        last_scan: a worker's record of its last scan, which lets it skip the next one. In that case, `running` is only
+            correct for the keys whose slots are limited.
     """
 
     def __init__(
-        self, execute: Execute, backend: str, rules: Mapping[str, Rule], keys: Collection[str], function: str = ""
+        self,
+        execute: Execute,
+        backend: str,
+        rules: Mapping[str, Rule],
+        keys: Collection[str],
+        function: str = "",
+        last_scan: LastScan | None = None,
     ) -> None:
         super().__init__()
         names = {key: name for key in keys if (name := split_key(key)[0]) in rules}
@@ -147,16 +169,26 @@ class Capacities(dict[str, KeyCapacity]):
             "function": function,
             "asked": array([*{*names, *names.values()}]),
         }
-        [[self._now, self._overrides, running_keys, rows]] = execute(_READ_KEYS, self._query_parameters)
+        started_at, last_scan = monotonic(), last_scan or LastScan()
+        counting = last_scan.parameters({key: rules[name] for key, name in names.items()})
+        [[self._now, self._overrides, stores_holders, has_scanned, holders, rows]] = execute(
+            _READ_KEYS, self._query_parameters | counting
+        )
+        #: Whether the tables have the column `holders` and the index `dhara_task_rejoined`.
+        self.is_migrated: bool = stores_holders
+        self._holders = parse_holders(holders)
+        if has_scanned:
+            last_scan.record(self._holders, started_at)
         #: The pause of the task function itself, or None if it is not paused.
         self.pause: Pause | None = None
         #: Keys whose `counted_at` is in the future, because the server's clock was set back.
         self._future_keys: list[str] = []
         numbers, pauses = self._read_overrides()
-        counts, rows = Counter(split_line(running_keys or "")), json.loads(rows or "{}")
+        rows = json.loads(rows or "{}")
         for key, name in names.items():
             number = numbers.get(key) or numbers.get(name) or rules[name].number
-            self[key] = KeyCapacity(rules[name], number, counts.get(key, 0), pauses.get(key) or pauses.get(name))
+            running = len(self._holders.get(key, ()))
+            self[key] = KeyCapacity(rules[name], number, running, pauses.get(key) or pauses.get(name))
             self._load_bucket(key, *rows.get(key, (None, None, self._now, None)))
 
     def _read_overrides(self) -> tuple[dict[str, int], dict[str, Pause | None]]:
@@ -247,8 +279,13 @@ class Capacities(dict[str, KeyCapacity]):
             "read_at": self._now,
             "new_stamp": uuid4(),
             "key": array(keys),
+            "holders": array([self._holders_to_store(key) for key in keys]),
             **{name: array([getattr(state, name) for state in states]) for name in ("stamp", "per_second", "capacity")},
         }
+
+    def _holders_to_store(self, key: str) -> str | None:
+        rule, holders = self[key].rule, self._holders.get(key, ())
+        return "".join(holders) if rule.number and not rule.seconds and len(holders) < MAX_HOLDERS else None
 
     # Old names, kept for backward compatibility.
     share_out = allocate

@@ -10,21 +10,26 @@ block other workers.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from dataclasses import fields
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from django_dhara.database.sql import Execute, array
-from django_dhara.lifecycle.claim import Claim, start_run_sql
+from django_dhara.lifecycle.claim import LATE_SECONDS, Claim, start_run_sql
 from django_dhara.lifecycle.claim_one import ClaimSettings
 from django_dhara.lifecycle.suspicion import CLEARED, at_most_one_repeated_sql, suspicion_level_sql
-from django_dhara.limits.capacity import KEPT_UNTIL, OVERRIDES, TOKENS, Capacities
-from django_dhara.limits.keys import Lane, split_line
-from django_dhara.models import FIRST_KEY, IN_LINE, LIMITED
+from django_dhara.limits.capacity import KEPT_UNTIL, KEY_ROW, OVERRIDES, TOKENS, Capacities
+from django_dhara.limits.fifo import OLDEST_AHEAD, OLDEST_BEHIND, FifoPositions
+from django_dhara.limits.holders import MAX_HOLDERS
+from django_dhara.limits.keys import START, Lane, Position, split_line
+from django_dhara.models import IN_LINE, LIMITED
 
 #: How long a worker may rely on the capacity that it has read. This must be shorter than the time after which an unused
 #: key's row is pruned.
 VALID_SECONDS = 60
+#: The total size, in bytes, of the payloads that a claim returns.
+PAYLOAD_BYTES = 16_000
 
 #: A task's suspicion level, or NULL if the task is not a suspect.
 _SUSPICION_LEVEL = f"CASE WHEN lost > 0 THEN nullif({suspicion_level_sql('dhara_task')}, {CLEARED}) END"
@@ -35,79 +40,107 @@ _MAY_START = f"""run_at <= statement_timestamp()
                         WHERE backend = %(backend)s AND name = %(queue)s AND paused_at IS NOT NULL)"""
 _IN_KEY_GROUP = """backend = %(backend)s AND queue = %(queue)s AND function = %(function)s
         AND priority = %(priority)s AND line = share.line"""
+_FROM_POSITION = f"{IN_LINE} AND {_IN_KEY_GROUP} AND (run_at, id) >= (share.line_at, share.line_id)"
+#: A task's payload if it is small and the task has no other contents, or NULL. The inner check is needed because the
+#: text of a value can be longer than its stored form.
+_SMALL_PAYLOAD = """CASE WHEN task.metadata IS NULL AND task.checkpoint IS NULL AND task.failures + task.lost = 0
+        AND pg_column_size(task.payload) <= least(%(payload_bytes)s::int, 1000)
+    THEN CASE WHEN octet_length(task.payload::text) <= %(payload_bytes)s::int THEN task.payload::text END END"""
+_STORE_HOLDERS = f""",
+        holders = CASE WHEN length(used.holders) <= {16 * MAX_HOLDERS}
+                       THEN uuid_send(%(new_stamp)s) || used.holders END"""
 
 #: The statement below consists of these CTEs:
-#: - `locked`: the keys that have not changed since they were read.
+#: - `locked`: the keys that have not changed since they were read. If a row changes during the statement, the lock
+#:   returns the address (`ctid`) of a version that the statement cannot update, so that key counts as changed too.
 #: - `share`: how many tasks to claim from each line (a group of tasks with the same keys). A line is only included if
 #:   all of its keys are locked and no override has changed.
+#: - `oldest`: the oldest task of each `fifo` key, and the key's next position; see `fifo.py`.
 #: - `candidate`: the first tasks of those lines. With `fifo`, the only candidate is the key's oldest task, and only if
 #:   that task is in this line and is due.
 #: - `chosen`: the candidates to claim. Suspects (tasks that may have crashed a worker) are limited to the number that
 #:   this worker can accept.
-#: - `stamped`: gives each used key a new version and subtracts its tokens.
+#: - `stamped`: gives each used key a new version, subtracts its tokens and lists its holders; see `holders.py`.
+#: - `remaining`: the first task that is left in each line, which is where the next claim starts.
 #:
-#: `coalesce` and `(SELECT 'HELD')` hide conditions from the planner, so that it can only choose the right index. The
-#: statement does not return the tasks' contents, which keeps the result small. If the worker froze, the server would
-#: block while sending a large result and could not commit.
+#: `coalesce` hides conditions from the planner, so that it can only choose the right index. The statement only returns
+#: small payloads, which keeps the result small. If the worker froze, the server would block while sending a large
+#: result and could not commit.
 _CLAIM = f"""/* dhara:take */
 WITH given AS MATERIALIZED (
-    SELECT * FROM unnest(%(key)s::text[], %(stamp)s::uuid[], %(per_second)s::float8[], %(capacity)s::float8[])
-                  AS given(key, stamp, per_second, capacity)
+    SELECT * FROM unnest(%(key)s::text[], %(stamp)s::uuid[], %(per_second)s::float8[], %(capacity)s::float8[],
+                         %(holders)s::text[]) AS given(key, stamp, per_second, capacity, holders)
 ),
 locked AS MATERIALIZED (
-    SELECT given.* FROM given CROSS JOIN LATERAL (
-        SELECT FROM dhara_limit_key WHERE key = given.key AND backend = %(backend)s AND stamp = given.stamp
-        FOR NO KEY UPDATE SKIP LOCKED) AS known
+    SELECT given.*, known.place FROM given
+    CROSS JOIN LATERAL ({KEY_ROW.replace("asked.", "given.")}) AS found
+    CROSS JOIN LATERAL (SELECT ctid AS place FROM dhara_limit_key WHERE ctid = found.place AND stamp = given.stamp
+                        LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED) AS known
+    WHERE known.place = found.place
 ),
 share AS MATERIALIZED (
-    SELECT * FROM unnest(%(line)s::text[], %(count)s::int[], %(fifo)s::bool[]) AS share(line, count, fifo)
+    SELECT * FROM unnest(%(line)s::text[], %(count)s::int[], %(fifo)s::bool[], %(line_at)s::timestamptz[],
+                         %(line_id)s::uuid[], %(key_at)s::timestamptz[], %(key_id)s::uuid[])
+                  AS share(line, count, fifo, line_at, line_id, key_at, key_id)
     WHERE NOT string_to_array(line, E'\\n') && ARRAY(SELECT key FROM given EXCEPT SELECT key FROM locked)
       AND ({OVERRIDES}) = %(overrides)s
       AND statement_timestamp() < to_timestamp(%(read_at)s::float8 + {VALID_SECONDS})
 ),
+oldest AS MATERIALIZED (
+    SELECT share.line, coalesce(({OLDEST_BEHIND}), ahead.id) AS id,
+           least(ahead.enqueued_at, to_timestamp(%(committed_before)s::float8)) AS next_at,
+           coalesce(ahead.id, '{START.id}') AS next_id
+    FROM share LEFT JOIN LATERAL ({OLDEST_AHEAD}) AS ahead ON true WHERE share.fifo
+),
 candidate AS MATERIALIZED (
     SELECT task.* FROM share CROSS JOIN LATERAL (
-        SELECT id, line, {_SUSPICION_LEVEL} AS suspicion FROM dhara_task
-        WHERE {IN_LINE} AND {_IN_KEY_GROUP} AND {_MAY_START}
+        SELECT id, line, {_SUSPICION_LEVEL} AS suspicion FROM dhara_task WHERE {_FROM_POSITION} AND {_MAY_START}
         ORDER BY run_at, id LIMIT share.count FOR UPDATE SKIP LOCKED) AS task
     WHERE NOT share.fifo
     UNION ALL
-    SELECT task.* FROM share CROSS JOIN LATERAL (
-        SELECT id FROM dhara_task
-        WHERE {LIMITED} AND backend = %(backend)s AND state = (SELECT 'HELD')
-              AND {FIRST_KEY} = split_part(share.line, E'\\n', 1) || E'\\n'
-        ORDER BY enqueued_at, id LIMIT 1) AS oldest
-    CROSS JOIN LATERAL (
+    SELECT task.* FROM oldest AS share CROSS JOIN LATERAL (
         SELECT id, line, {_SUSPICION_LEVEL} AS suspicion FROM dhara_task
-        WHERE id = oldest.id AND coalesce({IN_LINE} AND {_IN_KEY_GROUP} AND {_MAY_START}, false)
+        WHERE id = share.id AND coalesce({IN_LINE} AND {_IN_KEY_GROUP} AND {_MAY_START}, false)
         FOR UPDATE SKIP LOCKED) AS task
-    WHERE share.fifo
 ),
 chosen AS MATERIALIZED (
     SELECT id, line FROM candidate WHERE suspicion IS NULL
     UNION ALL ({at_most_one_repeated_sql("candidate", "id, line")} LIMIT %(suspects)s)
 ),
 used AS MATERIALIZED (
-    SELECT key, sum(count) AS count, max(per_second) AS per_second, max(capacity) AS capacity
-    FROM (SELECT key, 0 AS count, per_second, capacity FROM locked
-          UNION ALL SELECT unnest(string_to_array(line, E'\\n')), 1, NULL, NULL FROM chosen) AS use
-    GROUP BY key HAVING min(count) = 0 AND max(count) = 1
+    SELECT key, count(id) AS count, max(place) AS place, max(per_second) AS per_second, max(capacity) AS capacity,
+           decode(max(holders), 'hex') || string_agg(uuid_send(id), '') AS holders
+    FROM (SELECT key, NULL::uuid AS id, place, per_second, capacity, holders FROM locked
+          UNION ALL SELECT unnest(string_to_array(line, E'\\n')), id, NULL, NULL, NULL, NULL FROM chosen) AS use
+    GROUP BY key HAVING count(place) > 0 AND count(id) > 0
 ),
 stamped AS (
     UPDATE dhara_limit_key AS known
-    SET stamp = %(new_stamp)s, tokens = {TOKENS} - count, counted_at = statement_timestamp(), kept_until = {KEPT_UNTIL}
-    FROM used WHERE known.key = used.key AND known.backend = %(backend)s
+    SET stamp = %(new_stamp)s, tokens = {TOKENS} - count, counted_at = statement_timestamp(),
+        kept_until = {KEPT_UNTIL}{_STORE_HOLDERS}
+    FROM used WHERE known.ctid = used.place
 ),
-claimed AS ({start_run_sql(with_contents=False, line="task.line")})
-SELECT NULL::text[], claimed.* FROM claimed
+claimed AS ({start_run_sql(with_contents=False, line="task.line", payload=_SMALL_PAYLOAD)}),
+remaining AS (
+    SELECT share.line, least(run_at, statement_timestamp() - interval '{LATE_SECONDS} s') AS next_at, id AS next_id
+    FROM share CROSS JOIN LATERAL (
+        SELECT run_at, id FROM dhara_task WHERE {_FROM_POSITION} AND coalesce(id NOT IN (SELECT id FROM chosen), true)
+        ORDER BY run_at, id LIMIT 1) AS task
+)
+SELECT NULL::text, claimed.* FROM claimed
 UNION ALL
-SELECT ARRAY(SELECT unnest(%(line)s::text[]) EXCEPT SELECT line FROM share), {", ".join(["NULL"] * len(fields(Claim)))}
+SELECT json_build_array(
+    ARRAY(SELECT unnest(%(line)s::text[]) EXCEPT SELECT line FROM share),
+    ARRAY(SELECT json_build_array(line, next_at, next_id) FROM remaining),
+    ARRAY(SELECT json_build_array(line, next_at, next_id) FROM oldest))::text,
+    {", ".join(["NULL"] * len(fields(Claim)))}
 """
 
 
 class ClaimOutcome(NamedTuple):
-    """The result of a claim. `claims` holds the claimed tasks, without their contents. `missed` holds the lines (groups
-    of tasks with the same limit keys) that were skipped because their capacity changed after it was read.
+    """The result of a claim. In `claims`, a task's payload is None if its contents still have to be read. `missed`
+    holds the lines (groups of tasks with the same limit keys) that were skipped because their capacity changed after it
+    was read.
     """
 
     claims: list[Claim]
@@ -115,7 +148,14 @@ class ClaimOutcome(NamedTuple):
 
 
 def claim_limited(
-    execute: Execute, lane: Lane, shares: Mapping[str, int], rooms: Capacities, terms: ClaimSettings
+    execute: Execute,
+    lane: Lane,
+    shares: Mapping[str, int],
+    rooms: Capacities,
+    terms: ClaimSettings,
+    *,
+    starts: dict[str, Position] | None = None,
+    fifo: FifoPositions | None = None,
 ) -> ClaimOutcome:
     """Claim the first tasks of the given lines (groups of tasks with the same limit keys): HELD -> RUNNING.
 
@@ -124,21 +164,48 @@ def claim_limited(
         shares: the maximum number of tasks to claim from each line, as returned by `Capacities.allocate()`.
         rooms: the remaining capacity of the lines' keys.
         terms: the claiming worker's id and settings.
+        starts: where to start searching each line. It is updated in place, and loses the lines that are now empty.
+        fifo: where to start searching for the oldest task of each `fifo` key. It is updated too.
     """
+    starts = {} if starts is None else starts
+    fifo = fifo if fifo and rooms.is_migrated else FifoPositions()
     used_keys = sorted({key for line in shares for key in split_line(line) if rooms.is_counted(key)})
     rooms.create_missing(execute, used_keys)
     parameters = {
         **rooms.parameters(used_keys),
         **lane._asdict(),
         **terms._asdict(),
+        **_line_parameters(shares, rooms, starts, fifo),
         "lease": terms.lease_seconds,
+    }
+    rows = execute(_CLAIM if rooms.is_migrated else _CLAIM.replace(_STORE_HOLDERS, ""), parameters)
+    [(missed, remaining, oldest)] = [json.loads(row[0]) for row in rows if row[0]]
+    for line in shares.keys() - missed:
+        starts.pop(line, None)
+    starts.update((line, Position(*position)) for line, *position in remaining)
+    for line, *position in oldest:
+        fifo.save(line, Position(*position))
+    claims = [Claim(*row[1:]) for row in rows if row[0] is None]
+    return ClaimOutcome(sorted(claims, key=lambda claim: (claim.run_at, claim.id.int)), set(missed))
+
+
+def _line_parameters(
+    shares: Mapping[str, int], rooms: Capacities, starts: Mapping[str, Position], fifo: FifoPositions
+) -> dict[str, Any]:
+    fifo_lines = [*map(rooms.is_fifo, shares)]
+    line_starts = [starts.get(line, START) for line in shares]
+    key_starts = [*map(fifo.get, shares)] if any(fifo_lines) else []
+    return {
         "line": array(list(shares)),
         "count": array(list(shares.values())),
-        "fifo": array([rooms.is_fifo(line) for line in shares]),
+        "fifo": array(fifo_lines),
+        "line_at": array([start.at for start in line_starts]),
+        "line_id": array([start.id for start in line_starts]),
+        "key_at": array([start.at for start in key_starts]),
+        "key_id": array([start.id for start in key_starts]),
+        "committed_before": fifo.committed_before,
+        "payload_bytes": PAYLOAD_BYTES // max(sum(shares.values()), 1),
     }
-    rows = execute(_CLAIM, parameters)
-    claims = sorted((Claim(*row[1:]) for row in rows if row[0] is None), key=lambda claim: (claim.run_at, claim.id))
-    return ClaimOutcome(claims, {line for row in rows for line in row[0] or ()})
 
 
 #: Selects limited tasks that are PENDING instead of HELD. This happens when a worker running this package's first

@@ -22,6 +22,8 @@ from django_dhara.limits import rules
 from django_dhara.limits.capacity import Capacities
 from django_dhara.limits.claim import ClaimOutcome, claim_limited
 from django_dhara.limits.fairness import SLICE, RoundRobin
+from django_dhara.limits.fifo import FifoPositions
+from django_dhara.limits.holders import LastScan
 from django_dhara.limits.keys import Lane, split_key, split_line
 from django_dhara.models import IN_LINE
 from django_dhara.tasks import registry
@@ -90,6 +92,10 @@ class LimitClaimer:
         #: How many lines (groups of tasks with the same limit keys) to try at once. The number keeps growing while
         #: every attempt finds only blocked tasks.
         self._batch_size = 0
+        self._last_scan, self._fifo = LastScan(), FifoPositions()
+        #: The `fifo` keys with a line that was dropped from its rotation since the last scan, although it has tasks.
+        #: Those tasks may be waiting for an older task in another line.
+        self._dropped_fifo_keys: set[str] = set()
 
     @property
     def is_needed(self) -> bool:
@@ -119,9 +125,10 @@ class LimitClaimer:
         """Keep the cached limit definitions (rules) for `seconds`.
 
         Right after a database outage, the workers that declared the rules appear to be dead. Reloading the rules at
-        that point would wrongly discard them.
+        that point would wrongly discard them. The saved positions are discarded, since the server may be another one.
         """
         self._keep_rules_until = monotonic() + seconds if self._rules else 0.0
+        self._last_scan, self._fifo = LastScan(), FifoPositions()
 
     def wake(self) -> None:
         """Schedule a scan soon."""
@@ -132,8 +139,8 @@ class LimitClaimer:
         for key in split_line(line):
             for rotation in self._rotations.values():
                 rotation.free(key)
-            if (rule := self._rules.get(split_key(key)[0])) and rule.fifo:
-                self.wake()  # rescan, because blocked tasks may have been dropped from the rotation
+            if key in self._dropped_fifo_keys:
+                self.wake()
 
     def scan(self, execute: Execute) -> None:
         """Find the queues, functions and priorities that have waiting tasks, and reload the limits' rules."""
@@ -156,6 +163,7 @@ class LimitClaimer:
         }
         for rotation in self._rotations.values():
             rotation.rescan()
+        self._dropped_fifo_keys.clear()
         self.has_waiting_tasks = bool(lanes)
         self._scanned_at, self._scan_seconds, self._wakes_at = started_at, monotonic() - started_at, inf
 
@@ -179,7 +187,7 @@ class LimitClaimer:
         return min(due_lanes, key=lambda lane: _lane_sort_key(self._rotations[lane]), default=None)
 
     def claim(self, execute: Execute, terms: ClaimSettings, most: int, left_out: Collection[str] = ()) -> list[Claim]:
-        """Claim tasks of one function and queue, without loading their contents. `most` is the maximum number.
+        """Claim at most `most` tasks of one function and queue. Large contents are not loaded; see `ClaimOutcome`.
 
         Only the highest priority that has due tasks is tried. The functions in `left_out` are excluded.
         """
@@ -211,21 +219,22 @@ class LimitClaimer:
         capacities = self._read_capacities(execute, rotation.lane, {key for line in lines for key in split_line(line)})
         capacities.rewind(execute)
         allocation = {} if self._unblock_higher_lanes(rotation, capacities) else capacities.allocate(lines, limit)
-        outcome = (
-            claim_limited(execute, rotation.lane, allocation, capacities, claim_settings)
-            if allocation
-            else ClaimOutcome([], set())
-        )
+        outcome = self._claim_shares(execute, rotation, allocation, capacities, claim_settings)
         counts = Counter(claim.line or "" for claim in outcome.claims)
         for line, count in counts.items():
             capacities.use(line, count)
-        # If a line (tasks with the same limit keys) returned fewer tasks than requested, assume that it is empty and
-        # drop it from the rotation.
+        # A line (tasks with the same limit keys) is dropped from the rotation if it is empty now, or if it returned
+        # fewer tasks than requested.
         waiting_lines = [line for line in lines if line not in allocation or line in outcome.missed]
         served_lines = [
-            line for line in rotation.mark_served([*filter(counts.get, allocation)]) if counts[line] == allocation[line]
+            line
+            for line in rotation.mark_served([*filter(counts.get, allocation)])
+            if counts[line] == allocation[line] and line in rotation.starts
         ]
         _requeue_lines(rotation, capacities, waiting_lines + served_lines)
+        for line in (allocation.keys() & rotation.starts.keys()).difference(waiting_lines, served_lines):
+            if capacities.is_fifo(line):
+                self._dropped_fifo_keys.add(line.partition("\n")[0])
         if outcome.missed:
             rotation.skip_ahead()
         # This worker cannot check a limit whose module has not been imported yet. Remove the keys of such limits from
@@ -233,6 +242,22 @@ class LimitClaimer:
         for claim in outcome.claims:
             claim.line = "".join(f"{key}\n" for key in split_line(claim.line or "") if key in capacities)
         return outcome.claims
+
+    def _claim_shares(
+        self,
+        execute: Execute,
+        rotation: RoundRobin,
+        shares: Mapping[str, int],
+        capacities: Capacities,
+        claim_settings: ClaimSettings,
+    ) -> ClaimOutcome:
+        if not shares:
+            return ClaimOutcome([], set())
+        if any(map(capacities.is_fifo, shares)):
+            self._fifo.check_writers(execute)
+        return claim_limited(
+            execute, rotation.lane, shares, capacities, claim_settings, starts=rotation.starts, fifo=self._fifo
+        )
 
     def _unblock_higher_lanes(self, rotation: RoundRobin, capacities: Capacities) -> bool:
         """Unblock tasks that should run before the tasks in `rotation`. Return whether any were unblocked.
@@ -243,7 +268,7 @@ class LimitClaimer:
         return sum(other.free(key) for other in higher_lanes for key, state in capacities.items() if state.free) > 0
 
     def _read_capacities(self, execute: Execute, lane: Lane, keys: set[str]) -> Capacities:
-        return Capacities(execute, self._selection.backend, self._rules, keys, lane.function)
+        return Capacities(execute, self._selection.backend, self._rules, keys, lane.function, self._last_scan)
 
     # Old names, kept for backward compatibility.
     look_at = scan_at

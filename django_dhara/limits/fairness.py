@@ -4,6 +4,9 @@ A *line* is a group of waiting tasks with the same limit keys, and a *lane* cons
 function and priority. A lane's lines are served round-robin, so a long line does not delay a short one. A line whose
 key is full is set aside but keeps its position. The line rejoins the rotation when one of this worker's tasks frees the
 key, when the key is expected to have capacity again, or after the next scan.
+
+A claim starts searching a line where the last claim ended, which skips the index entries that an old snapshot keeps. A
+task can appear before that point, for example if it is requeued. The next scan finds it and moves the start back.
 """
 
 from __future__ import annotations
@@ -15,7 +18,8 @@ from math import inf
 from time import monotonic
 
 from django_dhara.database.sql import Execute
-from django_dhara.limits.keys import Lane, split_line
+from django_dhara.lifecycle.claim import LATE_SECONDS
+from django_dhara.limits.keys import Lane, Position, split_line
 from django_dhara.models import IN_LINE
 
 #: `SLICE` is the number of lines (distinct sets of limit keys) that one query returns. `MAX_LINES` is roughly how many
@@ -24,9 +28,9 @@ SLICE, MAX_LINES = 2500, 20_000
 #: The interval between periodic retries of blocked keys. At most `SLICE` keys are retried each time.
 RETRY_SECONDS = 2.5
 
-_FIRST_TASK_IN_GROUP = f"""SELECT line, run_at FROM dhara_task
+_FIRST_TASK_IN_GROUP = f"""SELECT line, run_at, id FROM dhara_task
     WHERE {IN_LINE} AND backend = %(backend)s AND queue = %(queue)s AND function = %(function)s
-          AND priority = %(priority)s AND line {{}} ORDER BY line, run_at LIMIT 1"""
+          AND priority = %(priority)s AND line {{}} ORDER BY line, run_at, id LIMIT 1"""
 #: A loose index scan: it reads the first task for each distinct `line` (set of limit keys) and skips all the others.
 _SCAN_LINES = f"""/* dhara:lines */
 WITH RECURSIVE head AS (
@@ -34,7 +38,9 @@ WITH RECURSIVE head AS (
     UNION ALL
     SELECT next.* FROM head CROSS JOIN LATERAL ({_FIRST_TASK_IN_GROUP.format("> head.line")}) AS next
 )
-SELECT date_part('epoch', run_at - statement_timestamp()), line FROM head LIMIT %(limit)s
+SELECT date_part('epoch', run_at - statement_timestamp()), line,
+       to_json(least(run_at, statement_timestamp() - interval '{LATE_SECONDS} s')) #>> '{{}}', id::text
+FROM head LIMIT %(limit)s
 """
 
 
@@ -48,6 +54,8 @@ class RoundRobin:
         self._backend, self.lane = backend, lane
         #: When a task was last claimed from this rotation.
         self.served_at = 0.0
+        #: Where the next claim starts searching each line. A line that is not listed is searched from its beginning.
+        self.starts: dict[str, Position] = {}
         #: A heap of the task groups that are ready to be tried, as (position in the rotation, limit keys) pairs.
         self._ready: list[tuple[int, str]] = []
         self._position_counter = count(1)
@@ -124,9 +132,11 @@ class RoundRobin:
             self._scan_from = rows[-1][1]
         else:
             self._scan_from, self._needs_rescan = "" if self._needs_rescan else None, False
-        for _, line in sorted(row for row in rows if row[1] not in self._positions and row[0] <= 0):
-            self.add(line)
-        return min((due_in for due_in, _ in rows if due_in > 0), default=inf)
+        for due_in, line, *start in sorted(rows):
+            if due_in <= 0:
+                self.starts[line] = Position(*start)
+                self.add(line)
+        return min((row[0] for row in rows if row[0] > 0), default=inf)
 
     def add(self, line: str) -> None:
         """Add a group of tasks (`line`) to the end of the rotation. A group returned by `pop()` keeps its previous
@@ -146,6 +156,8 @@ class RoundRobin:
         """
         self._unblock_due_keys()
         self._popped = {}
+        if len(self.starts) > len(self._positions) + SLICE:
+            self.starts = {line: start for line, start in self.starts.items() if line in self._positions}
         while self._ready and len(self._popped) < most:
             _, line = heappop(self._ready)
             if self._blocked and (full_key := next((key for key in split_line(line) if key in self._blocked), None)):

@@ -38,6 +38,16 @@ class Lane(NamedTuple):
     priority: int
 
 
+class Position(NamedTuple):
+    """Where a search of an index starts: a task's `run_at` or `enqueued_at`, and its id. Both are PostgreSQL's text."""
+
+    at: str
+    id: str
+
+
+START = Position("-infinity", "00000000-0000-0000-0000-000000000000")
+
+
 def make_limit_key(name: str, value: str = "") -> str:
     return f"{name}\t{value}" if value else name
 

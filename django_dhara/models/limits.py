@@ -100,6 +100,9 @@ class LimitKey(models.Model):
     counted_at = models.DateTimeField(db_default=Now())
     throttled_until = models.DateTimeField(null=True)
     kept_until = models.DateTimeField()
+    holders = models.BinaryField(
+        null=True, help_text="A stamp, followed by the ids of the tasks that had a slot then. See `limits/holders.py`."
+    )
 
     class Meta:
         db_table = "dhara_limit_key"

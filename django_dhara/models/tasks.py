@@ -29,6 +29,11 @@ WAITING, SUSPECTED = "state = 'PENDING' AND lost = 0", "state = 'PENDING' AND lo
 #: using the same expression as the index `dhara_task_limited`.
 AWAITING, IN_LINE = "state = 'HELD' AND awaits IS NOT NULL", "state = 'HELD' AND awaits IS NULL"
 LIMITED, FIRST_KEY = "line IS NOT NULL AND awaits IS NULL AND finished_at IS NULL", "left(line, strpos(line, E'\\n'))"
+#: The condition of the index `dhara_task_rejoined`: limited tasks that may have joined their line after they were
+#: enqueued. BETWEEN keeps the planner from using the other indexes of held tasks instead.
+REJOINED = (
+    "(line IS NOT NULL AND awaits IS NULL AND state BETWEEN 'HELD' AND 'HELD' AND (lease > 0 OR run_at <> enqueued_at))"
+)
 
 #: Columns that were added by later migrations, and so may not exist yet during an upgrade.
 NEW_COLUMNS = ("line", "awaits", "expires_at", "reason")
@@ -285,6 +290,14 @@ class Task(models.Model):
                 F("id"),
                 name="dhara_task_limited",
                 condition=Q(line__isnull=False, awaits__isnull=True, finished_at__isnull=True),
+            ),
+            models.Index(
+                F("backend"),
+                Left("line", StrIndex("line", Value("\n"))),
+                F("enqueued_at"),
+                F("id"),
+                name="dhara_task_rejoined",
+                condition=Q(PostgresExpression(REJOINED, models.BooleanField())),
             ),
             models.Index(
                 name="dhara_task_awaiting", fields=("id",), condition=Q(state=State.HELD, awaits__isnull=False)

@@ -22,7 +22,8 @@ from django_dhara.access import redaction
 from django_dhara.database import sql
 from django_dhara.database.sql import Execute, array
 from django_dhara.limits import rules
-from django_dhara.limits.capacity import SLOT_HOLDERS, Capacities, KeyCapacity
+from django_dhara.limits.capacity import Capacities, KeyCapacity
+from django_dhara.limits.holders import SLOT_HOLDERS
 from django_dhara.limits.keys import make_limit_key, split_key, split_line
 from django_dhara.limits.rules import DeclaredLimit, Rule
 from django_dhara.models import PAUSED

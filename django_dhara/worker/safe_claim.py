@@ -99,6 +99,9 @@ class SafeClaimer:
         claims = taker.claim(
             execute, self._get_claim_settings(demand), 1 if self._one_by_one else demand.limit, demand.left_out
         )
+        if all(task.payload is not None for task in claims):  # the claim returns small contents
+            self._one_by_one = max(self._one_by_one - len(claims), 0)
+            return claims
         if len(claims) > 1:
             # If the read times out, this value stays set, and the control loop requeues the tasks.
             self._one_by_one = len(claims)
