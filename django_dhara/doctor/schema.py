@@ -232,7 +232,7 @@ STORAGE: dict[str, dict[str, float]] = {
         "autovacuum_analyze_threshold": 1000, "autovacuum_vacuum_cost_delay": 1,
     },
     "dhara_worker": {"fillfactor": 50},
-    "dhara_limit_key": {"fillfactor": 50},
+    "dhara_limit_key": {"fillfactor": 20},
     "dhara_link": {"autovacuum_vacuum_scale_factor": 0.02, "autovacuum_vacuum_threshold": 1000},
 }  # fmt: skip
 

@@ -16,10 +16,11 @@ from dataclasses import fields
 from typing import Any, NamedTuple
 
 from django_dhara.database.sql import Execute, array
-from django_dhara.lifecycle.claim import LATE_SECONDS, Claim, start_run_sql
+from django_dhara.lifecycle.claim import Claim, start_run_sql
 from django_dhara.lifecycle.claim_one import ClaimSettings
 from django_dhara.lifecycle.suspicion import CLEARED, at_most_one_repeated_sql, suspicion_level_sql
 from django_dhara.limits.capacity import KEPT_UNTIL, KEY_ROW, OVERRIDES, TOKENS, Capacities
+from django_dhara.limits.fairness import LATEST_START, LineStarts
 from django_dhara.limits.fifo import OLDEST_AHEAD, OLDEST_BEHIND, FifoPositions
 from django_dhara.limits.holders import MAX_HOLDERS
 from django_dhara.limits.keys import START, Lane, Position, split_line
@@ -122,7 +123,7 @@ stamped AS (
 ),
 claimed AS ({start_run_sql(with_contents=False, line="task.line", payload=_SMALL_PAYLOAD)}),
 remaining AS (
-    SELECT share.line, least(run_at, statement_timestamp() - interval '{LATE_SECONDS} s') AS next_at, id AS next_id
+    SELECT share.line, least(run_at, {LATEST_START}) AS next_at, id AS next_id
     FROM share CROSS JOIN LATERAL (
         SELECT run_at, id FROM dhara_task WHERE {_FROM_POSITION} AND coalesce(id NOT IN (SELECT id FROM chosen), true)
         ORDER BY run_at, id LIMIT 1) AS task
@@ -132,7 +133,8 @@ UNION ALL
 SELECT json_build_array(
     ARRAY(SELECT unnest(%(line)s::text[]) EXCEPT SELECT line FROM share),
     ARRAY(SELECT json_build_array(line, next_at, next_id) FROM remaining),
-    ARRAY(SELECT json_build_array(line, next_at, next_id) FROM oldest))::text,
+    ARRAY(SELECT json_build_array(line, next_at, next_id) FROM oldest),
+    {LATEST_START})::text,
     {", ".join(["NULL"] * len(fields(Claim)))}
 """
 
@@ -154,7 +156,7 @@ def claim_limited(
     rooms: Capacities,
     terms: ClaimSettings,
     *,
-    starts: dict[str, Position] | None = None,
+    starts: LineStarts | None = None,
     fifo: FifoPositions | None = None,
 ) -> ClaimOutcome:
     """Claim the first tasks of the given lines (groups of tasks with the same limit keys): HELD -> RUNNING.
@@ -164,10 +166,10 @@ def claim_limited(
         shares: the maximum number of tasks to claim from each line, as returned by `Capacities.allocate()`.
         rooms: the remaining capacity of the lines' keys.
         terms: the claiming worker's id and settings.
-        starts: where to start searching each line. It is updated in place, and loses the lines that are now empty.
+        starts: where to start searching each line. It is updated in place.
         fifo: where to start searching for the oldest task of each `fifo` key. It is updated too.
     """
-    starts = {} if starts is None else starts
+    starts = starts or LineStarts()
     fifo = fifo if fifo and rooms.is_migrated else FifoPositions()
     used_keys = sorted({key for line in shares for key in split_line(line) if rooms.is_counted(key)})
     rooms.create_missing(execute, used_keys)
@@ -179,10 +181,8 @@ def claim_limited(
         "lease": terms.lease_seconds,
     }
     rows = execute(_CLAIM if rooms.is_migrated else _CLAIM.replace(_STORE_HOLDERS, ""), parameters)
-    [(missed, remaining, oldest)] = [json.loads(row[0]) for row in rows if row[0]]
-    for line in shares.keys() - missed:
-        starts.pop(line, None)
-    starts.update((line, Position(*position)) for line, *position in remaining)
+    [(missed, remaining, oldest, latest_start)] = [json.loads(row[0]) for row in rows if row[0]]
+    starts.record_claim(shares.keys() - missed, {line: Position(*start) for line, *start in remaining}, latest_start)
     for line, *position in oldest:
         fifo.save(line, Position(*position))
     claims = [Claim(*row[1:]) for row in rows if row[0] is None]
@@ -190,10 +190,10 @@ def claim_limited(
 
 
 def _line_parameters(
-    shares: Mapping[str, int], rooms: Capacities, starts: Mapping[str, Position], fifo: FifoPositions
+    shares: Mapping[str, int], rooms: Capacities, starts: LineStarts, fifo: FifoPositions
 ) -> dict[str, Any]:
     fifo_lines = [*map(rooms.is_fifo, shares)]
-    line_starts = [starts.get(line, START) for line in shares]
+    line_starts = [*map(starts.get, shares)]
     key_starts = [*map(fifo.get, shares)] if any(fifo_lines) else []
     return {
         "line": array(list(shares)),

@@ -4,8 +4,8 @@ Waiting tasks with the same queue, function and priority form a *lane*. Within a
 form a *line*. The worker finds the lanes, chooses lines, reads their capacity and then claims tasks.
 
 A scan picks up changes made by other processes: new tasks, freed slots and changed limits. The worker normally scans on
-every poll and wake-up. If there are so many lines that scans become slow, it scans less often to reduce the database
-load. A worker whose code declares no limits does not scan until the sweep reports that limited tasks are waiting.
+every poll and wake-up. Scans become slow if there are many lines, or if an old snapshot keeps many dead index entries.
+The worker then scans less often, and finds new tasks by their ids instead. A worker whose code declares no limits does not scan until the sweep reports that limited tasks are waiting.
 """
 
 from __future__ import annotations
@@ -31,8 +31,12 @@ from django_dhara.tasks import registry
 #: The maximum number of tasks per claim, chosen so that the result fits into the socket buffers; see `limits/claim.py`.
 MAX_TASKS = 250
 #: The minimum interval between scans, as a multiple of the last scan's duration. The first value applies after a
-#: wake-up, and the second applies when polling.
+#: wake-up. The second applies when polling, and when a slow scan would follow a notification.
 WAKE_UP_RATIO, POLL_RATIO = 4.0, 25.0
+#: A scan that takes longer than this is slow.
+SLOW_SECONDS = 0.002
+#: While scans are slow, a lane that has become empty is kept for this long, so that its next task needs no scan.
+EMPTY_SECONDS = 60.0
 #: The upper bound on a scan's measured duration. Without it, a worker that froze during a scan would wait far too long
 #: before its next scan.
 MAX_COST_SECONDS = 0.2
@@ -87,6 +91,8 @@ class LimitClaimer:
         #: keys.
         self._scanned_at = self._scan_seconds = 0.0
         self._wakes_at = 0.0
+        #: Whether the worker has been woken since the last scan.
+        self._owes_scan = True
         #: When full scans are slow, a wake-up first checks only the newest tasks.
         self._checks_newest_first = False
         #: How many lines (groups of tasks with the same limit keys) to try at once. The number keeps growing while
@@ -119,7 +125,7 @@ class LimitClaimer:
     def has_work_within(self, left_out: Collection[str], seconds: float) -> bool:
         """Return whether the worker should keep running, because a scan is due or a task may start within `seconds`."""
         times = [rotation.opens_at for lane, rotation in self._rotations.items() if lane.function not in left_out]
-        return self.is_needed and (not self._wakes_at or min(times, default=inf) < monotonic() + seconds)
+        return self.is_needed and (self._owes_scan or min(times, default=inf) < monotonic() + seconds)
 
     def keep_rules(self, seconds: float) -> None:
         """Keep the cached limit definitions (rules) for `seconds`.
@@ -132,7 +138,16 @@ class LimitClaimer:
 
     def wake(self) -> None:
         """Schedule a scan soon."""
-        self._wakes_at, self._checks_newest_first = 0.0, self._scan_seconds > SEARCH_SECONDS
+        self._wakes_at, self._checks_newest_first, self._owes_scan = 0.0, self._scan_seconds > SLOW_SECONDS, True
+
+    def expect_new_tasks(self) -> None:
+        """Like `wake()`, but a slow scan may come later, because a check of the newest tasks usually finds them."""
+        if self._scan_seconds <= SLOW_SECONDS:
+            self.wake()
+            return
+        pause = min(self._scan_seconds * POLL_RATIO, MAX_COST_SECONDS * WAKE_UP_RATIO)
+        self._wakes_at, self._checks_newest_first = min(self._wakes_at, self._scanned_at + pause), True
+        self._owes_scan = True
 
     def free(self, line: str) -> None:
         """Unblock the tasks waiting on any of the given limit keys. Called when a run that holds these keys ends."""
@@ -154,18 +169,30 @@ class LimitClaimer:
             for lane, is_paused in waiting_lanes(execute, self._selection.backend).items()
             if self._serves_lane(lane)
         }
+        self._update_rotations(lanes)
         kept_rules = self._rules if started_at < self._keep_rules_until else {}
-        self._rules = {**(rules.current_rules(execute, self._selection.backend) if lanes else {}), **kept_rules}
-        self._rotations = {
-            lane: self._rotations.get(lane) or RoundRobin(self._selection.backend, lane)
-            for lane in lanes
-            if not lanes[lane]
-        }
-        for rotation in self._rotations.values():
-            rotation.rescan()
+        needs_rules = lanes or self._rotations
+        self._rules = {**(rules.current_rules(execute, self._selection.backend) if needs_rules else {}), **kept_rules}
         self._dropped_fifo_keys.clear()
-        self.has_waiting_tasks = bool(lanes)
+        self.has_waiting_tasks, self._owes_scan = bool(lanes), False
         self._scanned_at, self._scan_seconds, self._wakes_at = started_at, monotonic() - started_at, inf
+
+    def _update_rotations(self, lanes: Mapping[Lane, bool]) -> None:
+        """Keep one rotation for each of the `lanes` that is not paused, and start a scan of its lines."""
+        rotations = {
+            lane: self._rotations.get(lane) or RoundRobin(self._selection.backend, lane)
+            for lane, is_paused in lanes.items()
+            if not is_paused
+        }
+        for rotation in rotations.values():
+            rotation.rescan()
+        if self._scan_seconds > SLOW_SECONDS:
+            rotations |= {
+                lane: rotation.emptied()
+                for lane, rotation in self._rotations.items()
+                if lane not in lanes and rotation.served_at > monotonic() - EMPTY_SECONDS
+            }
+        self._rotations = rotations
 
     def _add_newest_lines(self, execute: Execute) -> None:
         self._checks_newest_first = False
@@ -229,10 +256,10 @@ class LimitClaimer:
         served_lines = [
             line
             for line in rotation.mark_served([*filter(counts.get, allocation)])
-            if counts[line] == allocation[line] and line in rotation.starts
+            if counts[line] == allocation[line] and line in rotation.starts.remaining
         ]
         _requeue_lines(rotation, capacities, waiting_lines + served_lines)
-        for line in (allocation.keys() & rotation.starts.keys()).difference(waiting_lines, served_lines):
+        for line in (allocation.keys() & rotation.starts.remaining).difference(waiting_lines, served_lines):
             if capacities.is_fifo(line):
                 self._dropped_fifo_keys.add(line.partition("\n")[0])
         if outcome.missed:

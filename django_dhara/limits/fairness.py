@@ -12,6 +12,7 @@ task can appear before that point, for example if it is requeued. The next scan 
 from __future__ import annotations
 
 import random
+from collections.abc import Collection, Iterable, Mapping
 from heapq import heappop, heappush
 from itertools import count
 from math import inf
@@ -19,7 +20,7 @@ from time import monotonic
 
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle.claim import LATE_SECONDS
-from django_dhara.limits.keys import Lane, Position, split_line
+from django_dhara.limits.keys import START, Lane, Position, split_line
 from django_dhara.models import IN_LINE
 
 #: `SLICE` is the number of lines (distinct sets of limit keys) that one query returns. `MAX_LINES` is roughly how many
@@ -27,6 +28,8 @@ from django_dhara.models import IN_LINE
 SLICE, MAX_LINES = 2500, 20_000
 #: The interval between periodic retries of blocked keys. At most `SLICE` keys are retried each time.
 RETRY_SECONDS = 2.5
+#: SQL for the latest `run_at` at which a search of a line may start. The margin is for tasks that are about to commit.
+LATEST_START = f"statement_timestamp() - interval '{LATE_SECONDS} s'"
 
 _FIRST_TASK_IN_GROUP = f"""SELECT line, run_at, id FROM dhara_task
     WHERE {IN_LINE} AND backend = %(backend)s AND queue = %(queue)s AND function = %(function)s
@@ -39,9 +42,35 @@ WITH RECURSIVE head AS (
     SELECT next.* FROM head CROSS JOIN LATERAL ({_FIRST_TASK_IN_GROUP.format("> head.line")}) AS next
 )
 SELECT date_part('epoch', run_at - statement_timestamp()), line,
-       to_json(least(run_at, statement_timestamp() - interval '{LATE_SECONDS} s')) #>> '{{}}', id::text
+       to_json(least(run_at, {LATEST_START})) #>> '{{}}', id::text
 FROM head LIMIT %(limit)s
 """
+
+
+class LineStarts:
+    """Where the next claim starts searching each line of a lane."""
+
+    def __init__(self) -> None:
+        self._starts: dict[str, Position] = {}
+        #: The lines that still had tasks after the last claim.
+        self.remaining: Collection[str] = ()
+
+    def get(self, line: str) -> Position:
+        return self._starts.get(line, START)
+
+    def save(self, line: str, start: Position) -> None:
+        self._starts[line] = start
+
+    def record_claim(self, lines: Iterable[str], remaining: Mapping[str, Position], latest_start: str) -> None:
+        """Record that a claim searched `lines`. `remaining` has the first task of each line that is not empty."""
+        self._starts |= dict.fromkeys(lines, Position(latest_start, START.id))
+        self._starts |= remaining
+        self.remaining = remaining
+
+    def trim(self, lines: Collection[str]) -> None:
+        """Forget all other lines, if there are many of them."""
+        if len(self._starts) > len(lines) + SLICE:
+            self._starts = {line: start for line, start in self._starts.items() if line in lines}
 
 
 class RoundRobin:
@@ -54,8 +83,7 @@ class RoundRobin:
         self._backend, self.lane = backend, lane
         #: When a task was last claimed from this rotation.
         self.served_at = 0.0
-        #: Where the next claim starts searching each line. A line that is not listed is searched from its beginning.
-        self.starts: dict[str, Position] = {}
+        self.starts = LineStarts()
         #: A heap of the task groups that are ready to be tried, as (position in the rotation, limit keys) pairs.
         self._ready: list[tuple[int, str]] = []
         self._position_counter = count(1)
@@ -97,6 +125,12 @@ class RoundRobin:
         self._needs_rescan, self._scan_from = bool(self._scan_from), self._scan_from or ""
         self._retry_at = 0.0 if len(self._blocked) <= SLICE else min(self._retry_at, monotonic() + RETRY_SECONDS)
 
+    def emptied(self) -> RoundRobin:
+        """Return a rotation without lines and without a scan in progress, but with the same starts."""
+        rotation = RoundRobin(self._backend, self.lane)
+        rotation.served_at, rotation.starts, rotation._scan_from = self.served_at, self.starts, None
+        return rotation
+
     def _unblock_due_keys(self) -> None:
         now = monotonic()
         if self._retry_at <= now:
@@ -134,7 +168,7 @@ class RoundRobin:
             self._scan_from, self._needs_rescan = "" if self._needs_rescan else None, False
         for due_in, line, *start in sorted(rows):
             if due_in <= 0:
-                self.starts[line] = Position(*start)
+                self.starts.save(line, Position(*start))
                 self.add(line)
         return min((row[0] for row in rows if row[0] > 0), default=inf)
 
@@ -156,8 +190,7 @@ class RoundRobin:
         """
         self._unblock_due_keys()
         self._popped = {}
-        if len(self.starts) > len(self._positions) + SLICE:
-            self.starts = {line: start for line, start in self.starts.items() if line in self._positions}
+        self.starts.trim(self._positions)
         while self._ready and len(self._popped) < most:
             _, line = heappop(self._ready)
             if self._blocked and (full_key := next((key for key in split_line(line) if key in self._blocked), None)):

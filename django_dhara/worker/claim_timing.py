@@ -104,7 +104,7 @@ class ClaimCoordinator:
     def wake(self) -> None:
         """Claim as soon as possible, because there may be new tasks."""
         self._claim_at, self.scope.exhausted_kinds, self._has_caught_up = 0.0, frozenset(), False
-        self.limit_claimer.wake()
+        self.limit_claimer.expect_new_tasks()
 
     def expect_held_tasks(self) -> None:
         """Start scanning for held tasks. Call this when a task is known to be blocked by a limit or a pause."""
@@ -173,7 +173,7 @@ class ClaimCoordinator:
                 only_task = self._listening.only_task
             self._wake_and_recheck()
         if (self.rechecks_left or self._listening.is_paused) and monotonic() >= self._claim_at:
-            self.limit_claimer.wake()
+            self.limit_claimer.expect_new_tasks()
         return only_task
 
     def _wake_and_recheck(self) -> None:

@@ -45,7 +45,10 @@ BRIEF = (
 #: If a long transaction holds a lock, the migration gives up after this timeout and can be run again.
 LOCK_TIMEOUT = re.compile(r"\s*SET LOCAL lock_timeout = '[1-3]s';?\s*", re.IGNORECASE)
 #: These storage parameters need only SHARE UPDATE EXCLUSIVE.
-TUNING = re.compile(r"ALTER TABLE \w+ SET \(((fillfactor|autovacuum_\w+) = [\d.]+(, )?)+\)")
+TUNING = re.compile(
+    r"ALTER TABLE \w+ SET \(((fillfactor|autovacuum_\w+) = [\d.]+(, )?)+\)"
+    r"|ALTER INDEX \w+ SET \(deduplicate_items = off\)"
+)
 #: Defaults that are evaluated once for all rows. Django's Now() is STATEMENT_TIMESTAMP(), which is not volatile.
 CONSTANT = (Value, Now)
 
