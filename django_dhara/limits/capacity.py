@@ -14,9 +14,9 @@ from time import monotonic
 from typing import Any, NamedTuple
 from uuid import uuid4
 
-from django_dhara.database.sql import Execute, array
+from django_dhara.database.sql import Execute, FrequentStatement, array
 from django_dhara.limits.holders import (
-    HOLDERS,
+    HOLDERS_AS_TEXT,
     MAX_HOLDERS,
     MUST_SCAN,
     STORED_HOLDERS,
@@ -59,23 +59,40 @@ KEY_ROW = """SELECT ctid AS place, * FROM dhara_limit_key
 
 #: Reads the state of the keys. This is a single statement because the keys' versions (`stamp`) and the task counts must
 #: come from the same snapshot.
-_READ_KEYS = f"""/* dhara:room */
+_READ_KEYS = FrequentStatement(f"""/* dhara:room */
 WITH known AS MATERIALIZED (
     SELECT asked.key, stamp, tokens, counted_at, throttled_until, {STORED_HOLDERS} AS holders
     FROM unnest(%(asked)s::text[]) AS asked(key) LEFT JOIN LATERAL ({KEY_ROW}) AS known ON true
 ),
 counting AS MATERIALIZED (SELECT overrides, {MUST_SCAN} AS must_scan FROM ({OVERRIDES}) AS found(overrides))
-SELECT extract(epoch FROM statement_timestamp())::float8, overrides, {STORES_HOLDERS}, must_scan, {HOLDERS},
+SELECT extract(epoch FROM statement_timestamp())::float8, overrides, {STORES_HOLDERS}, must_scan, {HOLDERS_AS_TEXT},
        (SELECT json_object_agg(key, json_build_array(stamp, tokens, date_part('epoch', counted_at),
                                                      date_part('epoch', throttled_until)))
         FROM known WHERE stamp IS NOT NULL)::text
 FROM counting
-"""
-#: The commit does not wait for the disk. The commit of the claim that follows flushes both.
-_CREATE_KEYS = """/* dhara:new_keys */
+""")
+#: A condition that is always true, and lets the statement commit without waiting for the disk. If a new key's row is
+#: used, the commit of that later statement flushes both.
+_NO_FLUSH = "(SELECT set_config('synchronous_commit', 'off', true)) IS NOT NULL"
+#: Also inserts the missing rows of keys that are known to have no holders, which saves a statement before the claim.
+_READ_AND_CREATE_KEYS = FrequentStatement(
+    _READ_KEYS.replace(
+        "\nSELECT extract(",
+        f""",
+created AS (
+    INSERT INTO dhara_limit_key (key, backend, stamp, holders, counted_at, kept_until)
+    SELECT key, %(backend)s, %(stamp)s, uuid_send(%(stamp)s), statement_timestamp(),
+           statement_timestamp() + interval '1 hour'
+    FROM known, counting WHERE stamp IS NULL AND key = ANY (%(counted)s::text[]) AND NOT must_scan AND {_NO_FLUSH}
+    ORDER BY key COLLATE "C" ON CONFLICT (key, backend) DO NOTHING
+)
+SELECT extract(""",
+    )
+)
+_CREATE_KEYS = f"""/* dhara:new_keys */
 INSERT INTO dhara_limit_key (key, backend, stamp, counted_at, kept_until)
 SELECT unnest(%(key)s::text[]), %(backend)s, %(stamp)s, statement_timestamp(), statement_timestamp() + interval '1 hour'
-WHERE (SELECT set_config('synchronous_commit', 'off', true)) IS NOT NULL
+WHERE {_NO_FLUSH}
 ON CONFLICT (key, backend) DO NOTHING
 """
 _REWIND = """/* dhara:rewind_keys */
@@ -169,27 +186,46 @@ class Capacities(dict[str, KeyCapacity]):
             "function": function,
             "asked": array([*{*names, *names.values()}]),
         }
-        started_at, last_scan = monotonic(), last_scan or LastScan()
-        counting = last_scan.parameters({key: rules[name] for key, name in names.items()})
-        [[self._now, self._overrides, stores_holders, has_scanned, holders, rows]] = execute(
-            _READ_KEYS, self._query_parameters | counting
-        )
-        #: Whether the tables have the column `holders` and the index `dhara_task_rejoined`.
-        self.is_migrated: bool = stores_holders
-        self._holders = parse_holders(holders)
-        if has_scanned:
-            last_scan.record(self._holders, started_at)
+        self._last_scan = last_scan or LastScan()
+        rows, new_stamps = self._read(execute, {key: rules[name] for key, name in names.items()})
         #: The pause of the task function itself, or None if it is not paused.
         self.pause: Pause | None = None
         #: Keys whose `counted_at` is in the future, because the server's clock was set back.
         self._future_keys: list[str] = []
         numbers, pauses = self._read_overrides()
-        rows = json.loads(rows or "{}")
         for key, name in names.items():
             number = numbers.get(key) or numbers.get(name) or rules[name].number
             running = len(self._holders.get(key, ()))
             self[key] = KeyCapacity(rules[name], number, running, pauses.get(key) or pauses.get(name))
-            self._load_bucket(key, *rows.get(key, (None, None, self._now, None)))
+            self._load_bucket(key, *rows.get(key, (new_stamps.get(key), None, self._now, None)))
+
+    def _read(self, execute: Execute, rules: Mapping[str, Rule]) -> tuple[dict[str, Any], dict[str, str]]:
+        """Return the rows of the keys, and the version with which each missing row was inserted, if it was.
+
+        If another process inserts a row first, the claim statement detects this as a version mismatch.
+        """
+        started_at, stamp, last_scan = monotonic(), uuid4(), self._last_scan
+        counted_keys = [key for key, rule in rules.items() if rule.counts_slots]
+        # The flag stays unset if the statement fails, because the cause may be that a migration was reversed.
+        creates_keys, last_scan.is_migrated = last_scan.is_migrated, False
+        [[self._now, self._overrides, last_scan.is_migrated, has_scanned, holders, rows]] = execute(
+            _READ_AND_CREATE_KEYS if creates_keys else _READ_KEYS,
+            {
+                **self._query_parameters,
+                **last_scan.parameters(counted_keys),
+                "has_unlimited": any(rule.number is None for rule in rules.values()),
+                "stamp": stamp,
+            },
+        )
+        self._holders = parse_holders(holders)
+        if has_scanned:
+            last_scan.record(self._holders, started_at)
+        new_stamps = dict.fromkeys(counted_keys, str(stamp)) if creates_keys and not has_scanned else {}
+        return json.loads(rows or "{}"), new_stamps
+
+    @property
+    def is_migrated(self) -> bool:
+        return self._last_scan.is_migrated
 
     def _read_overrides(self) -> tuple[dict[str, int], dict[str, Pause | None]]:
         numbers, pauses = {}, {}
@@ -285,7 +321,7 @@ class Capacities(dict[str, KeyCapacity]):
 
     def _holders_to_store(self, key: str) -> str | None:
         rule, holders = self[key].rule, self._holders.get(key, ())
-        return "".join(holders) if rule.number and not rule.seconds and len(holders) < MAX_HOLDERS else None
+        return "".join(holders) if rule.counts_slots and len(holders) < MAX_HOLDERS else None
 
     # Old names, kept for backward compatibility.
     share_out = allocate

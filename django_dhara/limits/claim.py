@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from dataclasses import fields
 from typing import Any, NamedTuple
 
-from django_dhara.database.sql import Execute, array
+from django_dhara.database.sql import Execute, FrequentStatement, array
 from django_dhara.lifecycle.claim import Claim, start_run_sql
 from django_dhara.lifecycle.claim_one import ClaimSettings
 from django_dhara.lifecycle.suspicion import CLEARED, at_most_one_repeated_sql, suspicion_level_sql
@@ -67,7 +67,7 @@ _STORE_HOLDERS = f""",
 #: `coalesce` hides conditions from the planner, so that it can only choose the right index. The statement only returns
 #: small payloads, which keeps the result small. If the worker froze, the server would block while sending a large
 #: result and could not commit.
-_CLAIM = f"""/* dhara:take */
+_CLAIM = FrequentStatement(f"""/* dhara:take */
 WITH given AS MATERIALIZED (
     SELECT * FROM unnest(%(key)s::text[], %(stamp)s::uuid[], %(per_second)s::float8[], %(capacity)s::float8[],
                          %(holders)s::text[]) AS given(key, stamp, per_second, capacity, holders)
@@ -136,7 +136,7 @@ SELECT json_build_array(
     ARRAY(SELECT json_build_array(line, next_at, next_id) FROM oldest),
     {LATEST_START})::text,
     {", ".join(["NULL"] * len(fields(Claim)))}
-"""
+""")
 
 
 class ClaimOutcome(NamedTuple):

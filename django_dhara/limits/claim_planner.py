@@ -5,7 +5,8 @@ form a *line*. The worker finds the lanes, chooses lines, reads their capacity a
 
 A scan picks up changes made by other processes: new tasks, freed slots and changed limits. The worker normally scans on
 every poll and wake-up. Scans become slow if there are many lines, or if an old snapshot keeps many dead index entries.
-The worker then scans less often, and finds new tasks by their ids instead. A worker whose code declares no limits does not scan until the sweep reports that limited tasks are waiting.
+The worker then scans less often, and finds new tasks by their ids instead. A worker whose code declares no limits does
+not scan until the sweep reports that limited tasks are waiting.
 """
 
 from __future__ import annotations

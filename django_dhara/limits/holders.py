@@ -8,7 +8,7 @@ stored with it. Otherwise the count falls back to the scan, for example after a 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Sequence
 from math import inf
 from time import monotonic
 from typing import Any
@@ -16,7 +16,6 @@ from typing import Any
 from django_dhara.database.schema import optional_column
 from django_dhara.database.sql import array
 from django_dhara.limits.keys import split_line
-from django_dhara.limits.rules import Rule
 from django_dhara.models import LIMITED
 
 #: The maximum number of holders that a key's row lists. This keeps the row too small to be compressed or split.
@@ -44,7 +43,7 @@ MUST_SCAN = """%(must_scan)s OR (%(has_unlimited)s AND overrides <> '[]') OR EXI
         AND coalesce(substr(holders, 1, 16) <> uuid_send(stamp), stamp IS NOT NULL OR key = ANY (%(held)s::text[])))"""
 _AS_TEXT = "SELECT string_agg(encode(uuid_send(id), 'hex') || line, E'\\r')"
 #: The holders' ids and limit keys, as text for `parse_holders()`. `coalesce` makes the planner use the primary key.
-HOLDERS = f"""CASE WHEN must_scan THEN ({_AS_TEXT} FROM ({SLOT_HOLDERS}) AS task) ELSE ({_AS_TEXT} FROM (
+HOLDERS_AS_TEXT = f"""CASE WHEN must_scan THEN ({_AS_TEXT} FROM ({SLOT_HOLDERS}) AS task) ELSE ({_AS_TEXT} FROM (
         SELECT task.* FROM (SELECT DISTINCT encode(substr(holders, start, 16), 'hex')::uuid AS id
                             FROM known, generate_series(17, length(holders), 16) AS start) AS listed
         CROSS JOIN LATERAL (SELECT id, line FROM dhara_task
@@ -66,18 +65,18 @@ class LastScan:
     """The keys that had holders when a worker last scanned all running tasks."""
 
     def __init__(self) -> None:
+        #: Whether the last read found the column `holders`, and so also the index `dhara_task_rejoined`.
+        self.is_migrated = False
         self._held_keys: Collection[str] = ()
         self._valid_until = -inf
 
     def record(self, held_keys: Collection[str], started_at: float) -> None:
         self._held_keys, self._valid_until = held_keys, started_at + SCAN_SECONDS
 
-    def parameters(self, rules: Mapping[str, Rule]) -> dict[str, Any]:
-        """Return the parameters of `MUST_SCAN`, given the rule of each key that is read."""
-        counted_keys = [key for key, rule in rules.items() if rule.number and not rule.seconds]
+    def parameters(self, counted_keys: Sequence[str]) -> dict[str, Any]:
+        """Return parameters for `MUST_SCAN`, given the keys whose slots are always counted."""
         return {
             "must_scan": monotonic() >= self._valid_until,
-            "has_unlimited": any(rule.number is None for rule in rules.values()),
             "counted": array(counted_keys),
             "held": array([key for key in counted_keys if key in self._held_keys]),
         }

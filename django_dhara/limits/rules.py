@@ -31,6 +31,11 @@ class Rule(NamedTuple):
     fifo: bool = False
     per: str = ""
 
+    @property
+    def counts_slots(self) -> bool:
+        """Whether running tasks are counted even without an override."""
+        return self.number is not None and self.seconds is None
+
 
 class DeclaredLimit(NamedTuple):
     """A rule, the functions that use it, and whether a live worker has declared it."""

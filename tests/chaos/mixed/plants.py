@@ -25,7 +25,7 @@ def _replace(path, name, old, new):
 
 @plant("running tasks have no slot", "limit")
 def _running_tasks_have_no_slot():
-    _replace("limits.capacity", "_READ_KEYS", "state > 'HELD'", "state = 'PENDING'")
+    _module("limits.capacity").parse_holders = lambda text: {}
 
 
 @plant("tokens are not spent", "rate")
