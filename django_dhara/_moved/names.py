@@ -866,7 +866,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "split": "split_key",
         "value_of": "format_key_value",
     },
-    "limiting.room": {"HOLDERS": "SLOT_HOLDERS", "Room": "KeyCapacity", "Rooms": "Capacities"},
+    "limiting.room": {"HOLDERS": "limits.holders.SLOT_HOLDERS", "Room": "KeyCapacity", "Rooms": "Capacities"},
     "limiting.rules": {
         "Declared": "DeclaredLimit",
         "declared": "read_declared_limits",

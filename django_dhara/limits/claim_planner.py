@@ -200,6 +200,8 @@ class LimitClaimer:
         for *lane, line in execute(_NEWEST_LINES, {"backend": self._selection.backend}):
             if rotation := self._rotations.get(Lane(*lane)):
                 rotation.add(line)
+            elif self._serves_lane(Lane(*lane)):
+                self._wakes_at = 0.0  # only a scan adds a lane
 
     def _serves_lane(self, lane: Lane) -> bool:
         return self._selection.includes(lane.queue)
