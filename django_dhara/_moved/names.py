@@ -1020,7 +1020,14 @@ RENAMED: dict[str, dict[str, str]] = {
     "run.children": {"MOST_FAILURES": "MAX_FAILURES"},
     "run.context": {"result": "build_run_result"},
     "run.execution": {"Reporter": "run.state.Reporter", "judge": "outcome_for_exception"},
-    "run.executors": {"Done": "DoneCallback", "Fail": "FailCallback", "PATIENCE_SECONDS": "MAX_WAIT_SECONDS"},
+    "run.executors": {
+        "AsyncExecutor": "run.async_executor.AsyncExecutor",
+        "BLOCKED_SECONDS": "run.async_executor.BLOCKED_SECONDS",
+        "call_coroutine": "run.async_executor.call_coroutine",
+        "Done": "DoneCallback",
+        "Fail": "FailCallback",
+        "PATIENCE_SECONDS": "MAX_WAIT_SECONDS",
+    },
     "run.isolation": {
         "fresh_numbers": "reset_decimal_context",
         "own_context": "make_thread_context",
@@ -1291,9 +1298,10 @@ RENAMED: dict[str, dict[str, str]] = {
         "LONGEST_SECONDS": "MAX_RETRY_SECONDS",
     },
     "worker.executors": {
+        "BLOCKED_SECONDS": "run.async_executor.BLOCKED_SECONDS",
         "Crew": "PlainExecutor",
         "Done": "DoneCallback",
-        "EventLoop": "AsyncExecutor",
+        "EventLoop": "run.async_executor.AsyncExecutor",
         "Fail": "FailCallback",
         "Herald": "run.signal_thread.SignalThread",
         "PATIENCE_SECONDS": "MAX_WAIT_SECONDS",

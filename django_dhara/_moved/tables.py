@@ -191,6 +191,7 @@ ARRIVED = {
         "tasks": "backend_of",
     },
     "tasks.calls": {"operations": "checked_calls enqueue_many id_of with_upstreams"},
+    "run.async_executor": {"worker.executors": "AsyncExecutor call_coroutine"},
     "run.state": {"execution": "Reporter Run"},
     "tasks.options": {"backend": "check_queue", "limits": "TaskLimits"},
     "tasks.rows": {"enqueue_rows": "Row new_task", "lifecycle.insert": "NewTask"},

@@ -214,8 +214,8 @@ def check_project(app_configs: object = None, **kwargs: object) -> Iterator[Chec
     if backends := list(_dhara_backends()):
         yield from _check_environment()
         yield from _check_time_zone()
-        for database, concurrency in _queue_databases(backends).items():
-            yield from _check_connections(database, concurrency)
+        for database, all_options in _queue_databases(backends).items():
+            yield from _check_connections(database, all_options)
 
 
 def _check_dhara_setting() -> Iterator[CheckMessage]:
@@ -271,14 +271,17 @@ def _check_time_zone() -> Iterator[CheckMessage]:
         )
 
 
-def _check_connections(database: str, concurrency: int) -> Iterator[CheckMessage]:
+def _check_connections(database: str, all_options: list[conf.Options]) -> Iterator[CheckMessage]:
+    concurrency = max(options.concurrency for options in all_options)
+    reuses = all(options.reuse_connections for options in all_options)
     connection = connections[database]
     setting_path = f"DATABASES[{database!r}]"
     pool = connection.settings_dict["OPTIONS"].get("pool")
-    if not pool and connection.settings_dict["CONN_MAX_AGE"] == 0:
+    if not pool and connection.settings_dict["CONN_MAX_AGE"] == 0 and not reuses:
         yield Warning(
-            f"{setting_path}['CONN_MAX_AGE'] is 0: each task that uses the database spends about 5 ms connecting.",
-            hint="Set CONN_MAX_AGE (to 60, for example), or enable OPTIONS['pool'].",
+            f"{setting_path}['CONN_MAX_AGE'] is 0 and REUSE_CONNECTIONS is off: each task that uses the database "
+            "spends about 5 ms connecting.",
+            hint="Turn REUSE_CONNECTIONS on, set CONN_MAX_AGE (to 60, for example), or enable OPTIONS['pool'].",
             id="dhara.W006",
         )
     if pool and (size := _pool_size(pool)) < concurrency:
@@ -424,13 +427,11 @@ def _dhara_backends() -> Iterator[DharaBackend]:
     return (backend for backend in task_backends.all() if isinstance(backend, DharaBackend))
 
 
-def _queue_databases(backends: Iterable[DharaBackend]) -> dict[str, int]:
-    """Map the alias of each PostgreSQL database that holds a queue to the largest CONCURRENCY of its backends."""
-    concurrency_by_database: dict[str, int] = {}
+def _queue_databases(backends: Iterable[DharaBackend]) -> dict[str, list[conf.Options]]:
+    """Map the alias of each PostgreSQL database that holds a queue to the options of its backends."""
+    options_by_database: dict[str, list[conf.Options]] = {}
     for backend in backends:
         options = conf.read_with_fallbacks(backend.alias, backend.options)
         if options.database in connections and connections[options.database].vendor == "postgresql":
-            concurrency_by_database[options.database] = max(
-                options.concurrency, concurrency_by_database.get(options.database, 0)
-            )
-    return concurrency_by_database
+            options_by_database.setdefault(options.database, []).append(options)
+    return options_by_database

@@ -16,6 +16,7 @@ from typing import Any, Literal, NamedTuple
 
 from django.core.exceptions import ImproperlyConfigured
 
+from django_dhara.conf.cores import choose_processes
 from django_dhara.conf.routes import Route
 from django_dhara.conf.routes import parse as parse_routes
 from django_dhara.durations import to_seconds
@@ -41,8 +42,8 @@ class Options:
     #: Number of threads that run synchronous functions. Ten threads that mostly wait for I/O keep one core busy.
     concurrency: int = number_field(10, at_least=1, at_most=1000)
     #: Number of child processes for running synchronous functions; 0 means that threads are used instead. Each process
-    #: runs one function at a time. Use processes for CPU-bound Python code, or if timeouts must be able to stop any
-    #: function.
+    #: runs one function at a time. Processes can use several cores, and let timeouts stop any function. "auto" means
+    #: two for each available core, and at most 32.
     processes: int = number_field(0, at_least=0, at_most=1000)
     #: Number of runs after which a child process is replaced, which frees memory that it has leaked; 0 means never.
     max_tasks_per_child: int = number_field(0, at_least=0, at_most=1_000_000_000)
@@ -117,6 +118,9 @@ class Options:
     #: Use a prepared statement to enqueue tasks on persistent connections, unless they go through a pooler. Leave this
     #: off if anything runs DISCARD ALL on Django's connections.
     prepared_enqueues: bool = False
+    #: If a function's connection would be closed after the run, as with `CONN_MAX_AGE = 0`, reset its session and pass
+    #: it on to a run that follows within half a second. If this is off, each such run opens a new connection.
+    reuse_connections: bool = True
 
     #: Wake workers with NOTIFY when a newly enqueued task is committed. If this is off, workers find tasks by polling.
     notify: bool = True
@@ -264,6 +268,8 @@ def parse(name: str, raw: Any) -> Any:
     """
     if name == "routes":
         return parse_routes(raw)
+    if name == "processes":
+        return _parse_processes(raw)
     return parse_field_value(OPTIONS[name], raw)
 
 
@@ -281,6 +287,15 @@ def parse_field_value(option: Field[Any], raw: Any) -> Any:
     if isinstance(default, str):
         return _parse_string(raw)
     return _check_bounds(option, _parse_int(raw) if isinstance(default, int) else _parse_seconds(raw))
+
+
+def _parse_processes(raw: Any) -> Any:
+    if isinstance(raw, str) and raw.strip().lower() == "auto":
+        return choose_processes()
+    try:
+        return parse_field_value(OPTIONS["processes"], raw)
+    except ValueError as error:
+        raise ValueError(f'{error} or "auto"') from None
 
 
 def _parse_bool(raw: Any) -> bool:

@@ -38,6 +38,12 @@ def run(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[
     return cursor.fetchall()
 
 
+def forget(raw: psycopg.Connection[Any]) -> bool:
+    """Restart the connection's count of statements. Return False if it may already have prepared statements."""
+    cursors: _Cursors | None = vars(raw).pop(__name__, None)
+    return cursors is None or not cursors.may_prepare
+
+
 @lru_cache(maxsize=256)
 def number_parameters(statement: str) -> tuple[str, list[str]]:
     """Convert named parameters to $1, $2, ..., and return the new statement and the names in order.

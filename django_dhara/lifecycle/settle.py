@@ -287,20 +287,58 @@ def _ending_to_row(ending: Ending, now: float) -> tuple[Any, ...]:
     return ending.id, ending.lease, outcome.verb, ending.seconds, seconds_ago, delay, None, *error_columns
 
 
+#: Completes a single task. Django's connections plan each statement anew, so this one is as simple as possible. The
+#: state is compared as an expression, so that the planner uses the primary key and not the index of running tasks.
+_COMPLETE_ONE = """/* dhara:settle */
+UPDATE dhara_task AS task
+SET state = 'COMPLETED', lease_until = NULL, result = %(result)s, finished_at = statement_timestamp(),
+    attempted_at = statement_timestamp() - %(duration)s::interval,
+    started_at = CASE WHEN started_at IS DISTINCT FROM attempted_at THEN started_at
+                      ELSE statement_timestamp() - %(duration)s::interval END
+WHERE task.id = %(id)s AND task.lease = %(lease)s AND task.worker_id = %(worker)s AND task.state || '' = 'RUNNING'
+RETURNING id, state
+"""
+
+
 def settle_in_transaction(execute: Execute, worker: UUID, ending: Ending) -> State:
     """Mark a running task as completed, in the open transaction of `execute`'s connection.
+
+    If another transaction has the task's row locked, this waits for it. Such locks are only held for a moment.
 
     Raises:
         LeaseLost: the run has lost its lease. The caller must roll back.
     """
-    # `settle` skips locked rows, so take the lock first. Other transactions hold it only for a moment.
-    previous_states = execute("SELECT state FROM dhara_task WHERE id = %(id)s FOR NO KEY UPDATE", {"id": ending.id})
-    [result] = settle(execute, worker, [ending], max_interrupted=1)
-    if result.state is not State.COMPLETED or (State.RUNNING,) not in previous_states:
+    complete = _complete_one if _has_plain_result(ending.outcome) else _lock_and_settle
+    if not complete(execute, worker, ending):
         raise LeaseLost(
             f"task {ending.id} no longer belongs to this run (lease {ending.lease}); its work is rolled back"
         )
-    return result.state
+    return State.COMPLETED
+
+
+def _has_plain_result(outcome: Outcome) -> bool:
+    return isinstance(outcome, Completed) and not outcome.warning and not outcome.type_note
+
+
+def _complete_one(execute: Execute, worker: UUID, ending: Ending) -> bool:
+    assert isinstance(ending.outcome, Completed)
+    statement = f"WITH settled AS ({_COMPLETE_ONE}) {FOLLOWERS_PLACEHOLDER} SELECT id FROM settled"
+    statement, followers = with_followers(statement, "SELECT id, state FROM settled")
+    parameters = {
+        "id": ending.id,
+        "lease": ending.lease,
+        "worker": worker,
+        "result": ending.outcome.result,
+        "duration": f"{ending.seconds or 0:f} s",
+    }
+    return bool(execute(statement if followers else _COMPLETE_ONE, parameters | followers))
+
+
+def _lock_and_settle(execute: Execute, worker: UUID, ending: Ending) -> bool:
+    # `settle` skips locked rows, so take the lock first.
+    previous_states = execute("SELECT state FROM dhara_task WHERE id = %(id)s FOR NO KEY UPDATE", {"id": ending.id})
+    [result] = settle(execute, worker, [ending], max_interrupted=1)
+    return result.state is State.COMPLETED and (State.RUNNING,) in previous_states
 
 
 #: Finds runs that this worker has already settled, although it never received the database's response. Only the worker

@@ -1,9 +1,9 @@
 """The code that runs in a child process. A child runs one function at a time, and can be killed if it gets stuck.
 
 The child is a fresh interpreter with the project's settings and tasks. `child_process.py` starts it with one end of a
-socket pair, over which both sides send tuples. The parent sends runs and changes to their state; the child sends
-progress, checkpoints and outcomes. A listener thread passes cancellations on to the function, and exits the process
-when the parent has exited.
+socket pair, over which both sides send tuples. The parent sends batches of runs (see `child_gate.py`) and changes to
+the current run's state; the child sends progress, checkpoints and outcomes. A listener thread passes cancellations on
+to the function, and exits the process when the parent has exited.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import contextvars
 import ctypes
 import locale
 import os
+import pickle
 import signal
 import sys
 import threading
@@ -20,7 +21,6 @@ from asyncio import CancelledError
 from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import Connection
-from pathlib import Path
 from queue import Empty, SimpleQueue
 from time import monotonic, sleep
 from typing import Any, NoReturn
@@ -30,9 +30,10 @@ from django_dhara import __version__, signals
 from django_dhara.compat import task_backends
 from django_dhara.conf import Options
 from django_dhara.lifecycle import Claim
-from django_dhara.run import announcements, execution, isolation, query_interrupt, stacks
+from django_dhara.run import announcements, child_gate, execution, isolation, query_interrupt, spare_connections, stacks
+from django_dhara.run.async_executor import call_coroutine
 from django_dhara.run.checkpoints import lease_lost_error
-from django_dhara.run.executors import call_coroutine
+from django_dhara.run.child_gate import PROTOCOL
 from django_dhara.run.state import Run
 from django_dhara.states import Outcome
 from django_dhara.tasks import registry
@@ -44,22 +45,25 @@ IDLE_SECONDS = 60.0
 EXIT_GRACE_SECONDS = 1.0
 #: A cancellation is postponed for at most this long while the function is in the middle of a database operation.
 MAX_POSTPONED_SECONDS = 1.0
+#: The parent is woken before this many bytes of messages are unread, so that sending never waits for a sleeping parent.
+MAX_UNREAD_BYTES = 7000
 _PR_SET_PDEATHSIG = 1
 
 
 def _process_state() -> tuple[str, str]:
     """Return the locale and the working directory. If a function changed them, later runs would be affected."""
     try:
-        return locale.setlocale(locale.LC_ALL), str(Path.cwd())
+        return locale.setlocale(locale.LC_ALL), os.getcwd()  # noqa: PTH109 - faster than Path.cwd()
     except OSError:  # the directory was deleted
         return locale.setlocale(locale.LC_ALL), ""
 
 
-def main(socket: int) -> None:
+def main(socket: int, gate: int | None = None) -> None:
     """The entry point of a child process. Django has already been set up.
 
     Args:
-        socket: the inherited file descriptor.
+        socket, gate: the inherited file descriptors. A worker of an earlier version passes no gate. It rejects this
+            child when it learns the child's version.
     """
     _exit_with_parent()
     # Ignore signals sent to the whole process group, because the parent decides when the child stops.
@@ -69,8 +73,10 @@ def main(socket: int) -> None:
     isolation.watch_connections()
     signals.send_signal(signals.child_started, None)
     isolation.close_all()  # tasks must not reuse connections that apps opened during setup
-    os.set_inheritable(socket, False)  # subprocesses started by tasks must not inherit the socket
-    Child(Connection(socket)).serve()
+    for descriptor in {socket, gate or socket}:
+        os.set_inheritable(descriptor, False)  # subprocesses started by tasks must not inherit it
+    Child(Connection(socket), gate).serve()
+    spare_connections.close_all()
     signals.send_signal(signals.child_stopping, None)
 
 
@@ -89,8 +95,11 @@ def _exit_with_parent() -> None:
 class Child:
     """Runs functions in the child process, and exchanges messages with the parent."""
 
-    def __init__(self, connection: Connection[Any, Any]) -> None:
-        self._connection = connection
+    def __init__(self, connection: Connection[Any, Any], gate: int | None = None) -> None:
+        self._connection, self._gate = connection, gate
+        #: How many more bytes may be sent before the parent has to be woken. None if it is reading messages already.
+        self._quiet_bytes: int | None = None
+        self._options: Options | None = None
         self._pid = os.getpid()
         self._send_lock = threading.Lock()
         self._commands: SimpleQueue[tuple[Any, ...] | None] = SimpleQueue()
@@ -116,9 +125,32 @@ class Child:
         """Run functions until the parent closes the connection."""
         self._reset_signal_handlers()
         threading.Thread(target=self._listen, name="dhara-parent", daemon=True).start()
-        self._send("ready", __version__)
-        while (arguments := self._next_run()) is not None:
-            self._context.copy().run(self._run, *arguments)
+        self._send("ready", __version__, PROTOCOL)
+        while (arguments := self._next_batch()) is not None:
+            self._run_batch(*arguments)
+
+    def _run_batch(
+        self, claims: list[tuple[Any, ...]], worker: UUID, alias: str, options: Options | None, start_until: float
+    ) -> None:
+        """Run the tasks in order, until the parent takes the rest back or the monotonic time `start_until` has passed.
+
+        The token for the next run is taken before an outcome is sent. Otherwise, the parent might already have sent
+        another batch, and the token would belong to that batch.
+        """
+        self._options = options = options or self._options
+        assert self._gate is not None
+        assert options is not None
+        backend = type(task_backends[alias])
+        self._quiet_bytes = MAX_UNREAD_BYTES if len(claims) > 1 else None
+        has_token = child_gate.take_token(self._gate)
+        for claim in claims:
+            if not has_token:
+                return
+            run = Run(Claim(*claim), worker, backend, alias, options, reporter=self, lease_ends=float("inf"))
+            report = self._context.copy().run(self._run, run)
+            self._exit_if_forked()
+            has_token = claim is not claims[-1] and monotonic() < start_until and child_gate.take_token(self._gate)
+            self._send("ended", *report, has_token, is_urgent=not has_token)
 
     def _reset_signal_handlers(self) -> None:
         """Reset the signal handlers and timers.
@@ -143,37 +175,27 @@ class Child:
                 locale.setlocale(locale.LC_ALL, locale_name)
                 os.chdir(directory)
 
-    def _next_run(self) -> tuple[Any, ...] | None:
+    def _next_batch(self) -> tuple[Any, ...] | None:
         try:
             return self._commands.get(timeout=IDLE_SECONDS)
         except Empty:
             isolation.close_all()
             return self._commands.get()
 
-    def _run(self, claim: Claim, worker: UUID, alias: str, options: Options) -> None:
-        self._send("started")
-        run = Run(
-            claim=claim,
-            worker=worker,
-            backend=type(task_backends[alias]),
-            alias=alias,
-            options=options,
-            reporter=self,
-            lease_ends=float("inf"),
-        )
+    def _run(self, run: Run) -> tuple[Any, ...]:
         run.outcome = execution.run_task(run, self._call)
         self._reset_signal_handlers()
         unknown_function_message = str(run.exception) if run.unknown else None
         exception, run.exception = run.exception, None
         if exception is not None:
             announcements.clear_locals(exception)  # break the reference cycle between the exception and the run
-        self._send("ended", run.outcome, run.settled, unknown_function_message, counters.ENQUEUED.take())
+        return run.outcome, run.settled, unknown_function_message, counters.ENQUEUED.take(), (run.started, monotonic())
 
     def _call(self, run: Run) -> Outcome:
         isolation.reset_decimal_context()
         isolation.before_run()
         outcome = self._call_stoppable(run)
-        isolation.after_run(run.claim.function)
+        isolation.after_run(run.claim.function, reuse=run.options.reuse_connections)
         self._restore_process_state()
         return outcome
 
@@ -219,20 +241,32 @@ class Child:
 
     # --------------------------------------------------------------------------------------------- the connection
 
-    def _send(self, *message: Any) -> None:
+    def _exit_if_forked(self) -> None:
         if os.getpid() != self._pid:
             os._exit(1)  # this process was forked by a function; the original process reports the outcome
+
+    def _send(self, *message: Any, is_urgent: bool = True) -> None:
+        """Send a message to the parent. If it is not urgent, the parent may read it later, together with others."""
+        self._exit_if_forked()
         is_main = threading.current_thread() is threading.main_thread()
         if is_main:
             self._is_sending = True
         try:
             with self._send_lock:
-                self._connection.send(message)
+                self._write(pickle.dumps(message), is_urgent)
         except OSError:
             os._exit(1)
         if is_main:
             self._is_sending = False
             self._stop_here()
+
+    def _write(self, data: bytes, is_urgent: bool) -> None:
+        if self._gate is not None and self._quiet_bytes is not None:
+            self._quiet_bytes -= len(data)
+            if is_urgent or self._quiet_bytes < 0:
+                self._quiet_bytes = None
+                child_gate.wake_worker(self._gate)  # before the write, which blocks if the message is large
+        self._connection.send_bytes(data)
 
     def _listen(self) -> None:
         try:

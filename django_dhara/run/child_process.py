@@ -1,4 +1,4 @@
-"""The parent's side of a child process: start it, send it one run at a time, and kill it.
+"""The parent's side of a child process: start it, send it runs, and kill it.
 
 `child_main.py` is the other side.
 
@@ -10,15 +10,21 @@ from __future__ import annotations
 
 import json
 import os
+import pickle
+import select
 import signal
 import socket
 import subprocess
 import sys
 import threading
 from asyncio import CancelledError
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import fields
 from functools import partial
 from multiprocessing.connection import Connection
+from operator import attrgetter
 from pathlib import Path
 from time import monotonic
 from typing import Any
@@ -27,14 +33,19 @@ from django.conf import settings
 from django.db import connections
 
 from django_dhara import __version__
+from django_dhara.conf import Options
 from django_dhara.errors import ChildDied, LeaseLost, UnknownFunction
+from django_dhara.lifecycle import Claim
 from django_dhara.run import execution, stacks
+from django_dhara.run.child_gate import PROTOCOL, Gate
 from django_dhara.run.state import Run
-from django_dhara.states import HandedBack, Outcome
+from django_dhara.states import HandedBack, Outcome, State
 from django_dhara.telemetry import counters
 
 #: How often the parent checks whether the current run should be stopped.
 TICK_SECONDS = 0.1
+#: If a run of a batch has not started after this many seconds, it is taken back, so that another child can run it.
+BATCH_SECONDS = 0.08
 #: A function's stack is recorded this many seconds before its timeout.
 STACK_BEFORE_TIMEOUT_SECONDS = 0.3
 #: How long to wait for a process to exit after it has closed its connection.
@@ -46,7 +57,7 @@ START_SECONDS = 120.0
 #: settings.
 _BOOT_SCRIPT = """
 import json, sys
-fd, sys.path[:], names = json.loads(sys.argv[1])
+descriptors, sys.path[:], names = json.loads(sys.argv[1])
 import django
 from django.db import connections
 for alias in names.keys() & connections.settings.keys():
@@ -55,8 +66,10 @@ django.setup()
 from django_dhara.management.console import setup_logging
 from django_dhara.run.child_main import main
 setup_logging()
-main(fd)
+main(*descriptors)
 """
+#: Returns the arguments that recreate a claim. A tuple is pickled several times as fast as a dataclass.
+_claim_values = attrgetter(*[field.name for field in fields(Claim)])
 
 
 class ChildError(Exception):
@@ -75,29 +88,27 @@ class ChildProcess:
     """
 
     def __init__(self, folder: str | None) -> None:
-        parent_socket, child_socket = socket.socketpair()
-        with parent_socket, child_socket:
-            for sock in (parent_socket, child_socket):
-                sock.setblocking(True)  # a function may have called socket.setdefaulttimeout()
-            child_socket.set_inheritable(True)
-            self._process = subprocess.Popen(  # noqa: S603 - our own interpreter
-                [
-                    sys.executable,
-                    *[f"-W{option}" for option in sys.warnoptions],
-                    "-c",
-                    _BOOT_SCRIPT,
-                    json.dumps([child_socket.fileno(), [*map(str, sys.path)], _database_names()], default=str),
-                ],
-                env=os.environ | {"DJANGO_SETTINGS_MODULE": settings.SETTINGS_MODULE},
-                pass_fds=[child_socket.fileno()],
-                stdin=subprocess.DEVNULL,
-                cwd=folder if folder and Path(folder).is_dir() else None,
-                start_new_session=True,  # Ctrl-C in a terminal must reach only the worker
-            )
-            self._connection: Connection[Any, Any] = Connection(parent_socket.detach())
-        #: The number of runs that were sent to this child.
+        self._gate = Gate()
+        try:
+            self._process, self._connection = _spawn(folder, self._gate.child_end)
+        except BaseException:
+            self._gate.close()
+            raise
+        self._has_message, self._is_woken = select.poll(), select.poll()
+        self._has_message.register(self._connection.fileno(), select.POLLIN)
+        self._is_woken.register(self._gate.own_end, select.POLLIN)
+        self._is_woken.register(self._connection.fileno(), 0)  # only reports that the child has closed the connection
+        #: The number of runs that this child has started.
         self.tasks = 0
-        self._run: Run | None = None
+        #: The runs of the current batch that have neither ended nor been taken back. The first one has started.
+        self._runs: deque[Run] = deque()
+        #: Runs that `kill()` has taken back, and that have not been passed on yet.
+        self._unstarted: list[Run] = []
+        #: The monotonic time after which the child starts no more runs of the batch.
+        self._start_until = 0.0
+        self._is_closed = False
+        #: The options that the child has received. They are sent again only if they change.
+        self._sent_options: Options | None = None
         self._lock = threading.Lock()
         #: The callbacks that are waiting for the child's stack. Requests that have been sent are keyed by their number.
         self._stack_requests: list[stacks.AnswerCallback] = []
@@ -118,7 +129,7 @@ class ChildProcess:
     def wait_until_ready(self) -> str:
         """Wait until the child is ready, then return an empty string. If it fails to start, kill it and return the
         reason."""
-        if self._wait_for_first_message() == ("ready", __version__):
+        if self._wait_for_first_message() == ("ready", __version__, PROTOCOL):
             return ""
         if self.is_alive:
             self.end(0.0)
@@ -137,43 +148,132 @@ class ChildProcess:
 
     def perform(self, run: Run) -> Outcome:
         """Run the function in the child process and return its outcome. A crash of the child also yields an outcome."""
-        with self._lock:
-            self._run = run
-        self.tasks += 1
-        self._sent_state, self._kill_at, self._has_requested_stack = (False, False, False), float("inf"), False
-        has_started = False
-        try:
-            self._connection.send(("run", run.claim, run.worker, run.alias, run.options))
-            while (message := self._next_message(run))[0] != "ended":
-                # A stack message may be left over from the previous run.
-                has_started = has_started or message[0] != "stack"
-                self._on_message(run, *message)
-            _, outcome, run.settled, unknown_function_message, enqueued = message
-            counters.ENQUEUED.add_all(enqueued)
-        except (EOFError, OSError):
-            return self._dead_child_outcome(run) if has_started else HandedBack()
-        except Exception as read_error:
-            self.end(0.0)
-            return execution.outcome_for_exception(
-                run, ChildDied(f"could not read a message from the child process: {read_error!r:.200}")
-            )
-        finally:
-            run.ended = monotonic()
-            self._close_stack_requests()
-        if unknown_function_message is not None:
-            run.unknown, run.exception = True, UnknownFunction(unknown_function_message)
-        error = getattr(outcome, "error", None)
-        if error is not None:
-            run.exception = ChildError(error.traceback or f"{error.class_path}: {error.message}")
-        return outcome  # type: ignore[no-any-return]
+        [(_, outcome)] = self.perform_batch([run], lambda runs: None)
+        return outcome
 
-    def _next_message(self, run: Run) -> Any:
-        self._send_state(run)
-        while not self._connection.poll(TICK_SECONDS):
-            if not self.is_alive and not self._connection.poll(0):
-                raise EOFError  # the child has exited, but a process that it forked may be keeping the connection open
+    def perform_batch(
+        self, runs: Sequence[Run], put_back: Callable[[list[Run]], None]
+    ) -> Iterator[tuple[Run, Outcome]]:
+        """Have the child execute the runs in order, and yield each run with its outcome.
+
+        The first run always gets an outcome. Any of the others may instead be passed to `put_back`, or be returned by
+        `take_back()`, which means that its function has not been called.
+        """
+        self.tasks += 1
+        try:
+            self._send_batch(runs)
+            if len(runs) > 1 and not self._is_woken.poll(BATCH_SECONDS * 1000):
+                put_back(self.take_back())
+            has_next = True
+            while has_next:
+                run = self._runs[0]
+                *report, has_next = self._wait_for_end(run, put_back)
+                outcome = _read_report(run, *report)
+                put_back(self._advance(has_next=has_next))
+                yield run, outcome
+        except Exception as error:
+            run, outcome = self._runs[0], self._outcome_after_failure(self._runs[0], error, put_back)
+            run.ended = monotonic()
+            put_back(self._advance(has_next=False))
+            yield run, outcome
+
+    def _send_batch(self, runs: Sequence[Run]) -> None:
+        first = runs[0]
+        self._reset_state()
+        with self._lock:
+            self._runs.extend(runs)
+            if self._is_closed:
+                raise EOFError
+            self._gate.add_tokens(len(runs))
+            self._gate.clear_wakeups()
+        self._start_until = start_until = min(monotonic() + BATCH_SECONDS, *[run.lease_ends for run in runs])
+        options = None if first.options is self._sent_options else first.options
+        claims = [_claim_values(run.claim) for run in runs]
+        self._connection.send_bytes(pickle.dumps(("run", claims, first.worker, first.alias, options, start_until)))
+        self._sent_options = first.options
+
+    def _reset_state(self) -> None:
+        self._sent_state, self._kill_at, self._has_requested_stack = (False, False, False), float("inf"), False
+
+    def take_back(self) -> list[Run]:
+        """Remove and return the runs of the batch that the child has not started. Safe to call from any thread."""
+        with self._lock:
+            return self._take_back()
+
+    def _take_back(self) -> list[Run]:
+        count = 0 if self._is_closed else self._gate.remove_tokens(len(self._runs) - 1)
+        runs, self._unstarted = [self._runs.pop() for _ in range(count)][::-1] + self._unstarted, []
+        return runs
+
+    def _advance(self, *, has_next: bool) -> list[Run]:
+        """Remove the run that has ended. If the batch is over, remove and return the runs that have not started."""
+        with self._lock:
+            unstarted_runs = [] if has_next else self._take_back()
+            ended_run = self._runs.popleft()
+            if has_next:
+                self.tasks += 1
+                next_run = self._runs[0]
+                next_run.picked = next_run.started = ended_run.ended
+                next_run.on_begin(next_run)
+            else:  # a child that died may have taken a token for a run that it did not start
+                unstarted_runs[:0] = self._runs
+                self._runs.clear()
+            callbacks = [*self._stack_requests, *self._sent_requests.values()]
+            self._stack_requests, self._sent_requests = [], {}
+        self._reset_state()
+        for callback in callbacks:
+            callback(stacks.ENDED)
+        return unstarted_runs
+
+    def _wait_for_end(self, run: Run, put_back: Callable[[list[Run]], None]) -> Sequence[Any]:
+        """Process the child's messages until the run has ended, and return the values of that last message."""
+        while True:
+            if not self._has_message.poll(0):
+                self._wait_for_message(run, put_back)
+            kind, *values = self._connection.recv()
+            if kind == "ended":
+                return tuple(values)
+            self._supervise(run, put_back)
+            self._on_message(run, kind, *values)
+
+    def _wait_for_message(self, run: Run, put_back: Callable[[list[Run]], None]) -> None:
+        if len(self._runs) == 1:
             self._send_state(run)
-        return self._connection.recv()
+        while not self._has_message.poll(1000 * (TICK_SECONDS if len(self._runs) == 1 else BATCH_SECONDS)):
+            if not self.is_alive and not self._has_message.poll(0):
+                raise EOFError  # the child has exited, but a process that it forked may be keeping the connection open
+            self._supervise(run, put_back)
+
+    def _supervise(self, run: Run, put_back: Callable[[list[Run]], None]) -> None:
+        """Take back the rest of a batch whose time is up, and pass the current run's state on to the child.
+
+        A state applies to whichever run the child is executing, so it is only sent if no other run can follow.
+        """
+        if monotonic() >= self._start_until:
+            put_back(self.take_back())
+        if len(self._runs) == 1:
+            self._send_state(run)
+
+    def _outcome_after_failure(self, run: Run, error: Exception, put_back: Callable[[list[Run]], None]) -> Outcome:
+        """Return the outcome of the current run if the child has died or has sent something unreadable.
+
+        An atomic function may have settled its task before the child died. The worker detects that case when it tries
+        to write this outcome.
+        """
+        is_dead = isinstance(error, (EOFError, OSError))
+        put_back(self.take_back())
+        with self._lock:
+            has_started = not self._is_closed and not self._gate.remove_tokens(1)
+        code = self.end(EXIT_WAIT_SECONDS if is_dead else 0.0)
+        if not is_dead:
+            error = ChildDied(f"could not read a message from the child process: {error!r:.200}")
+        elif not has_started:
+            return HandedBack()
+        elif run.canceled or run.abandoned or run.lost:
+            return execution.outcome_for_exception(run, CancelledError())
+        else:
+            error = ChildDied(f"the child process exited while running the task: {describe_exit_code(code)}")
+        return execution.outcome_for_exception(run, error)
 
     def _send_state(self, run: Run) -> None:
         """Send changes of the run's state to the child. Kill the child if a canceled function does not stop in time."""
@@ -213,19 +313,6 @@ class ChildProcess:
             else:
                 self._connection.send(("answer", number, True))
 
-    def _dead_child_outcome(self, run: Run) -> Outcome:
-        """Return the outcome of a run whose child process has died.
-
-        An atomic function may have settled its task before the child died. The worker detects that case when it tries
-        to write this outcome.
-        """
-        code = self.end(EXIT_WAIT_SECONDS)
-        if run.canceled or run.abandoned or run.lost:
-            return execution.outcome_for_exception(run, CancelledError())
-        return execution.outcome_for_exception(
-            run, ChildDied(f"the child process exited while running the task: {describe_exit_code(code)}")
-        )
-
     def request_stack(self, run: Run, tell: stacks.AnswerCallback) -> bool:
         """Request the child's stack if it is executing `run`, and return whether it is.
 
@@ -233,7 +320,7 @@ class ChildProcess:
         sent by the thread that serves the child.
         """
         with self._lock:
-            is_executing = self._run is run
+            is_executing = bool(self._runs) and self._runs[0] is run
             if is_executing:
                 self._stack_requests.append(tell)
         return is_executing
@@ -244,27 +331,26 @@ class ChildProcess:
             self._sent_requests[self._request_number] = self._stack_requests.pop()
             self._connection.send(("stack", self._request_number))
 
-    def _close_stack_requests(self) -> None:
-        """Respond to all pending stack requests, reporting that the run has ended."""
-        with self._lock:
-            self._run = None
-            callbacks = [*self._stack_requests, *self._sent_requests.values()]
-            self._stack_requests, self._sent_requests = [], {}
-        for callback in callbacks:
-            callback(stacks.ENDED)
-
     def kill(self, run: Run) -> None:
-        """Kill the child and its subprocesses if it is executing `run`. Safe to call from any thread."""
+        """Kill the child and its subprocesses if it is executing `run`. Safe to call from any thread.
+
+        Runs that would have followed in the batch are prevented from starting, so that none is killed halfway.
+        """
         with self._lock:
-            if self._run is run:
-                self._kill()
+            if run in self._runs:
+                self._unstarted = self._take_back()
+                if self._runs[-1] is run:
+                    self._kill()
 
     def close(self) -> None:
         """Close the connection, which makes an idle child exit. A busy child is killed."""
         with self._lock:
-            if self._run is not None:
+            if self._runs:
                 self._kill()
-            self._connection.close()
+            if not self._is_closed:
+                self._is_closed = True
+                self._connection.close()
+                self._gate.close()
 
     def end(self, seconds: float) -> int:
         """Wait for the process to exit and return its exit code. Kill it if that takes longer than `seconds`."""
@@ -286,6 +372,48 @@ class ChildProcess:
 
     # Old names, kept for backward compatibility.
     lives, problem, ask = is_alive, wait_until_ready, request_stack
+
+
+def _spawn(folder: str | None, gate: int) -> tuple[subprocess.Popen[bytes], Connection[Any, Any]]:
+    parent_socket, child_socket = socket.socketpair()
+    with parent_socket, child_socket:
+        for sock in (parent_socket, child_socket):
+            sock.setblocking(True)  # a function may have called socket.setdefaulttimeout()
+        descriptors = [child_socket.fileno(), gate]
+        process = subprocess.Popen(  # noqa: S603 - our own interpreter
+            [
+                sys.executable,
+                *[f"-W{option}" for option in sys.warnoptions],
+                "-c",
+                _BOOT_SCRIPT,
+                json.dumps([descriptors, [*map(str, sys.path)], _database_names()], default=str),
+            ],
+            env=os.environ | {"DJANGO_SETTINGS_MODULE": settings.SETTINGS_MODULE},
+            pass_fds=descriptors,
+            stdin=subprocess.DEVNULL,
+            cwd=folder if folder and Path(folder).is_dir() else None,
+            start_new_session=True,  # Ctrl-C in a terminal must reach only the worker
+        )
+        return process, Connection(parent_socket.detach())
+
+
+def _read_report(
+    run: Run,
+    outcome: Outcome,
+    settled: State | None,
+    unknown_function_message: str | None,
+    enqueued: Any,
+    times: tuple[float | None, float],
+) -> Outcome:
+    """Apply a child's report about an ended run. Its times come from the monotonic clock, which processes share."""
+    run.settled, run.started, run.ended = settled, times[0] or run.started, times[1]
+    counters.ENQUEUED.add_all(enqueued)
+    if unknown_function_message is not None:
+        run.unknown, run.exception = True, UnknownFunction(unknown_function_message)
+    error = getattr(outcome, "error", None)
+    if error is not None:
+        run.exception = ChildError(error.traceback or f"{error.class_path}: {error.message}")
+    return outcome
 
 
 def _save_stack(run: Run, response: dict[str, str]) -> None:

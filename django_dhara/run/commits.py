@@ -14,7 +14,7 @@ from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 
-def intercept(connection: BaseDatabaseWrapper, name: str, replacement: Callable[..., None]) -> None:
+def intercept(connection: BaseDatabaseWrapper, name: str, replacement: Callable[..., object]) -> None:
     """Patch the method `name` to call `replacement(connection, method, *arguments)`. Patching twice has no effect."""
     patched_names = vars(connection).setdefault("dhara_intercepted", set())
     if replacement not in patched_names:

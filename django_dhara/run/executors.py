@@ -1,4 +1,4 @@
-"""Executes task functions: synchronous ones on threads, and `async def` ones on a single event loop.
+"""Executes task functions: the base class of all executors, and the executor that uses threads.
 
 An executor accepts runs and passes each finished run to `done`, a callback of the control loop. It does not use the
 queue's database. Each run has a fresh context, so that its language, time zone and context variables do not affect the
@@ -7,27 +7,22 @@ next run.
 
 from __future__ import annotations
 
-import asyncio
 import contextvars
 import threading
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from functools import partial
 from queue import Empty, SimpleQueue
 from time import monotonic, sleep
 from types import TracebackType
 
-from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
-
-from django_dhara.run import execution, isolation, overdue, stacks
+from django_dhara.run import execution, isolation, stacks
 from django_dhara.run.state import Run
 from django_dhara.states import HandedBack, Outcome
 from django_dhara.telemetry import log_lines
 
 #: An idle thread closes its connections, even persistent ones, after this many seconds.
 IDLE_SECONDS = 60.0
-#: The event loop counts as blocked (by a function that does not await) if it has not run for this many seconds.
-BLOCKED_SECONDS = 1.0
 #: When functions are very short, only `BRIEF_THREADS` threads are used to run them. Another thread is woken if no run
 #: has started for `MAX_WAIT_SECONDS`.
 BRIEF_THREADS, MAX_WAIT_SECONDS = 2, 0.002
@@ -162,7 +157,7 @@ class PlainExecutor(Executor):
         """Process one run from start to finish. `call` must start the function through `_start`."""
         run.picked = now = monotonic()
         run.thread = threading.get_ident()
-        run.outcome = execution.run_task(run, call) if _should_start(run, now) else HandedBack()
+        run.outcome = execution.run_task(run, call) if should_start(run, now) else HandedBack()
         if run.outcome is None and self._pass_on is not None:
             self._pass_on(run)
         else:
@@ -173,7 +168,7 @@ class PlainExecutor(Executor):
         loop."""
         if run.is_async and self._pass_on is not None:
             return None
-        return call(run) if _record_start(run) and _try_mark_started(run) else HandedBack()
+        return call(run) if record_start(run) and try_mark_started(run) else HandedBack()
 
 
 class ThreadExecutor(PlainExecutor):
@@ -261,16 +256,16 @@ def _call_on_this_thread(run: Run) -> Outcome:
     isolation.before_run()
     outcome = execution.execute(run)
     run.ended = monotonic()
-    isolation.after_run(run.claim.function)
+    isolation.after_run(run.claim.function, reuse=run.options.reuse_connections)
     return outcome
 
 
-def _should_start(run: Run, now: float) -> bool:
+def should_start(run: Run, now: float) -> bool:
     """Whether the run should still start: its lease cannot have expired, and it is neither canceled nor abandoned."""
     return now <= run.lease_ends and not run.canceled and not run.abandoned
 
 
-def _record_start(run: Run) -> bool:
+def record_start(run: Run) -> bool:
     """Record the start in the database if one more lost run would make the task DEAD.
 
     Returns False if the lease has been lost.
@@ -278,10 +273,7 @@ def _record_start(run: Run) -> bool:
     return not run.claim.tells_start or run.reporter.start(run)
 
 
-_arecord_start = sync_to_async(_record_start, thread_sensitive=False)
-
-
-def _try_mark_started(run: Run) -> bool:
+def try_mark_started(run: Run) -> bool:
     """Mark the run as started, unless it was canceled, abandoned or lost its lease while its function was imported.
 
     The control loop may abandon a run while its function is being imported. It sets `abandoned` before it reads
@@ -289,160 +281,8 @@ def _try_mark_started(run: Run) -> bool:
     change, and no function starts after its task has returned to the queue.
     """
     run.started = now = monotonic()
-    if not _should_start(run, now):
+    if not should_start(run, now):
         run.started = None
         return False
     run.on_begin(run)
     return True
-
-
-class AsyncExecutor(Executor):
-    """Runs all `async def` functions on one event loop. The loop has its own thread, which is started on first use.
-
-    Args:
-        size: the number of functions that run at the same time.
-        done: called with each finished run, on the event loop's thread.
-        fail: called when the event loop's thread has crashed.
-    """
-
-    ground = "event loop"
-
-    def __init__(self, size: int, done: DoneCallback, fail: FailCallback) -> None:
-        super().__init__()
-        self._size, self._done, self._fail = size, done, fail
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._thread: int | None = None
-        self._tasks: dict[Run, asyncio.Task[None]] = {}
-        self._last_tick = monotonic()
-        self._loop_lock = threading.Lock()
-        self._closed = False
-
-    def submit(self, run: Run) -> None:
-        self._waiting.append(run)
-        self._get_or_start_loop().call_soon_threadsafe(self._start_waiting_runs)
-
-    def replace(self, run: Run) -> bool:
-        """Cancel the function. Return False, because it may not stop immediately."""
-        self.stop(run)
-        return False
-
-    def stop(self, run: Run) -> None:
-        """Raise CancelledError in the function."""
-        if self._loop is not None:
-            self._loop.call_soon_threadsafe(self._cancel, run)
-
-    def _stack(self, run: Run) -> stacks.Frames:
-        """Return the coroutine's stack, which shows where it is waiting or where it is blocking the event loop."""
-        task = self._tasks.get(run)
-        if task is None or self._loop is None:
-            return []
-        if task is asyncio.current_task(self._loop):
-            return stacks.thread_frames(self._thread)
-        return stacks.coroutine_frames(task.get_coro())
-
-    def blocked_by(self) -> tuple[Run, float] | None:
-        """Return the run that is blocking the event loop and for how many seconds, or None if it is not blocked."""
-        blocked_seconds = monotonic() - self._last_tick - BLOCKED_SECONDS / 2
-        if self._loop is None or not self._tasks or blocked_seconds < BLOCKED_SECONDS:
-            return None
-        current_task = asyncio.current_task(self._loop)
-        for run, task in list(self._tasks.items()):
-            if task is current_task:
-                return run, blocked_seconds
-        return None
-
-    def close(self) -> None:
-        self._closed = True
-        if self._loop is not None:
-            self._loop.call_soon_threadsafe(self._loop.stop)
-
-    def _get_or_start_loop(self) -> asyncio.AbstractEventLoop:
-        with self._loop_lock:
-            if self._loop is None:
-                self._loop = asyncio.new_event_loop()
-                self._thread = start_thread("dhara-async", self._serve, self._fail).ident
-            return self._loop
-
-    def _serve(self) -> None:
-        assert self._loop is not None
-        asyncio.set_event_loop(self._loop)
-        self._context = contextvars.copy_context()
-        self._record_tick()
-        while not self._closed:
-            try:
-                self._loop.run_forever()
-            except Exception:
-                raise  # not caused by a function: the loop's selector is broken, or the loop was closed
-            except BaseException:
-                # The loop also stops when an asyncio task started by a function raises SystemExit or KeyboardInterrupt.
-                log_lines.LOOP_STOPPED.log_throttled("", exc_info=True)
-        self._loop.close()  # closes its selector and sockets, which would outlive a worker that runs in a test
-
-    def _record_tick(self) -> None:
-        assert self._loop is not None
-        self._last_tick = monotonic()
-        self._loop.call_later(BLOCKED_SECONDS / 2, self._record_tick)
-
-    def _start_waiting_runs(self) -> None:
-        while len(self._tasks) < self._size and (run := self._next()) is not None:
-            self._start(run)
-
-    def _start(self, run: Run) -> None:
-        assert self._loop is not None
-        task = self._loop.create_task(self._run(run), context=self._context.copy())
-        self._tasks[run] = task
-        task.add_done_callback(lambda task: self._on_task_done(run, task))
-
-    def _cancel(self, run: Run) -> None:
-        if run in self._tasks:
-            if run.abandoned:
-                overdue.allow_cleanup_queries(run)
-            self._tasks[run].cancel()
-
-    async def _run(self, run: Run) -> None:
-        # Each run gets a thread of its own for `sync_to_async`, which the ORM uses. By default asgiref shares one
-        # thread, where one slow query would delay all other functions.
-        run.picked = monotonic()
-        result = execution.run_task(run, _start_coroutine)
-        run.outcome = await result if isinstance(result, Coroutine) else result
-
-    def _on_task_done(self, run: Run, task: asyncio.Task[None]) -> None:
-        del self._tasks[run]
-        error = asyncio.CancelledError() if task.cancelled() else task.exception()
-        if run.outcome is None:  # the asyncio task was canceled before it started
-            run.outcome = execution.outcome_for_exception(run, error or asyncio.CancelledError())
-        self._done(run)
-        self._start_waiting_runs()
-
-
-async def _start_coroutine(run: Run) -> Outcome:
-    """Call an `async def` function, unless the run was canceled, was abandoned or has lost its lease."""
-    is_recorded = not run.claim.tells_start or await _arecord_start(run)
-    return await call_coroutine(run) if is_recorded and _try_mark_started(run) else HandedBack()
-
-
-async def call_coroutine(run: Run) -> Outcome:
-    """Call an `async def` function, and close the connections that it has opened through `sync_to_async`."""
-    isolation.reset_decimal_context()
-    async with ThreadSensitiveContext() as context:
-        run.sync_context = context
-        outcome = await execution.aexecute(run)
-        run.ended = monotonic()
-        if context in SyncToAsync.context_to_thread_executor:
-            await _clean_up(run)
-        run.sync_context = None  # leaving the block shuts the thread down
-    return outcome
-
-
-async def _clean_up(run: Run) -> None:
-    """Close the database connections of the run's `sync_to_async` thread, which exits when the run ends."""
-    try:
-        await sync_to_async(_close_connections, thread_sensitive=True)(run)
-    except BaseException:  # canceled again, or a connection failed to close; the run has ended either way
-        function = run.claim.function
-        log_lines.CONNECTIONS_STUCK.log_throttled(function, function=function, exc_info=True)
-
-
-def _close_connections(run: Run) -> None:
-    isolation.after_run(run.claim.function)  # logs a warning if a transaction was left open
-    isolation.close_all()

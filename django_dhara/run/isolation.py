@@ -14,6 +14,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context
+from functools import lru_cache
 from typing import Any
 
 from django.core.cache import caches
@@ -26,7 +27,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
 from django_dhara.compat import task_backends
-from django_dhara.run import commits, overdue, soft_timeout
+from django_dhara.run import commits, overdue, soft_timeout, spare_connections
 from django_dhara.telemetry import log_lines
 
 #: Matches statements whose effect on the session may outlast the transaction. DO and CALL match, because they can run
@@ -39,6 +40,8 @@ _ALTERS_SESSION = re.compile(
     r"|\b(?:set_config|setseed|pg_(?:try_)?advisory_lock(?:_shared)?)\s*\(",
     re.IGNORECASE | re.DOTALL,
 )
+#: The search takes a tenth as long as a simple query, and the ORM sends the same texts again and again.
+_cached_search, _MAX_CACHED_LENGTH = lru_cache(maxsize=500)(_ALTERS_SESSION.search), 8000
 
 
 class _ThreadState(threading.local):
@@ -75,7 +78,7 @@ def _inspect_query(execute: Callable[..., Any], sql: Any, params: Any, many: boo
     if "SAVEPOINT" not in text:  # skip the check for savepoint statements, because `atomic()` must be able to clean up
         overdue.raise_if_superseded()
         soft_timeout.raise_if_due()
-    if _ALTERS_SESSION.search(text):
+    if _cached_search(text) if len(text) <= _MAX_CACHED_LENGTH else _ALTERS_SESSION.search(text):
         context["connection"].dhara_altered = True
     return execute(sql, params, many, context)
 
@@ -115,24 +118,44 @@ def before_run() -> None:
     reset_queries()
 
 
-def after_run(function: str) -> None:
-    """Undo any state that `function` left on this thread's connections. Log mistakes, such as an open transaction."""
+def after_run(function: str, *, reuse: bool = False) -> None:
+    """Undo any state that `function` left on this thread's connections. Log mistakes, such as an open transaction.
+
+    Args:
+        reuse: keep connections that are not persistent as spares; see `spare_connections.py`.
+    """
     if _watching and not _thread_state.connected:
         return
     for connection in connections.all(initialized_only=True):
         with _discard_on_error(connection):
-            leftover_state = _describe_leftover_state(connection)
-            if leftover_state:
-                log_lines.CONNECTION_LEFT.log_throttled(
-                    (function, leftover_state, connection.alias),
-                    function=function,
-                    what=leftover_state,
-                    database=connection.alias,
-                )
-                _force_close(connection)
-            elif _is_altered(connection):
-                _force_close(connection)
+            _close_if_changed(connection, function)
+            if reuse and connection.connection is not None and connection.settings_dict["CONN_MAX_AGE"] == 0:
+                spare_connections.keep(connection)
             connection.close_if_unusable_or_obsolete()
+
+
+def release_all(function: str, *, reuse: bool) -> None:
+    """Like `after_run`, but also release persistent connections, because this thread may stay idle for a long time."""
+    for connection in connections.all(initialized_only=True):
+        with _discard_on_error(connection):
+            _close_if_changed(connection, function)
+            if reuse and connection.connection is not None:
+                spare_connections.keep(connection)
+            _force_close(connection)
+    reset_queries()
+
+
+def _close_if_changed(connection: BaseDatabaseWrapper, function: str) -> None:
+    leftover_state = _describe_leftover_state(connection)
+    if leftover_state:
+        log_lines.CONNECTION_LEFT.log_throttled(
+            (function, leftover_state, connection.alias),
+            function=function,
+            what=leftover_state,
+            database=connection.alias,
+        )
+    if leftover_state or _is_altered(connection):
+        _force_close(connection)
 
 
 def close_all() -> None:
@@ -159,7 +182,7 @@ def _describe_leftover_state(connection: BaseDatabaseWrapper) -> str:
     if connection.in_atomic_block:
         return "an open atomic block"
     raw = _session(connection)
-    if raw is not None and raw.info.transaction_status in (TransactionStatus.INTRANS, TransactionStatus.INERROR):
+    if raw is not None and raw.pgconn.transaction_status in (TransactionStatus.INTRANS, TransactionStatus.INERROR):
         return "an open transaction"
     if connection.connection is None or getattr(connection.connection, "closed", False) is True:
         return ""

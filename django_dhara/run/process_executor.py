@@ -1,8 +1,9 @@
 """Runs synchronous functions in child processes, where they can be killed and cannot block the worker's interpreter.
 
 Each child is a fresh interpreter (see `child_main.py`), not a fork, because a fork would inherit connections, locks and
-threads in an arbitrary state. For each child, a thread in the worker sends it one run at a time and waits for the
-outcome. So the control loop works the same way as with threads, and never waits for a child.
+threads in an arbitrary state. For each child, a thread in the worker sends it runs and waits for their
+outcomes. Functions that are known to be short are sent in batches (see `child_gate.py`). The control loop works the
+same way as with threads, and never waits for a child.
 
 A function that times out is killed along with its child. A canceled function gets a CancelledError, and is killed if it
 is still running after CANCEL_SECONDS. If a child crashes, only the task that it was running uses up an attempt.
@@ -14,6 +15,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from math import inf
 from pathlib import Path
 from queue import Empty
 from time import monotonic, sleep
@@ -22,11 +24,18 @@ from types import TracebackType
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
-from django_dhara.run import isolation, stacks
+from django_dhara.run import execution, isolation, stacks
 from django_dhara.run.child_process import ChildProcess
-from django_dhara.run.executors import DoneCallback, FailCallback, PlainExecutor, start_thread
+from django_dhara.run.executors import (
+    DoneCallback,
+    FailCallback,
+    PlainExecutor,
+    should_start,
+    start_thread,
+    try_mark_started,
+)
 from django_dhara.run.state import Run
-from django_dhara.states import Outcome
+from django_dhara.states import HandedBack, Outcome
 
 #: How often a thread checks whether its idle child is alive.
 IDLE_TICK_SECONDS = 1.0
@@ -38,6 +47,10 @@ LATE_SECONDS = 5.0
 MAX_FAILURES, PAUSE_SECONDS = 5, 0.5
 #: How long idle children are given to exit before they are killed.
 CLOSE_SECONDS = 2.0
+#: The runs of a batch are expected to take at most this many seconds together, and there are at most this many of them.
+EXPECTED_BATCH_SECONDS, MAX_BATCH_RUNS = 0.04, 50
+#: Only runs with at least this timeout, in seconds, and with at most this many bytes of arguments are sent in batches.
+MIN_BATCH_TIMEOUT, MAX_BATCH_PAYLOAD = 1.0, 20_000
 
 
 class ProcessExecutor(PlainExecutor):
@@ -84,6 +97,8 @@ class ProcessExecutor(PlainExecutor):
         self._importing: set[Run] = set()
         self._abandoned_imports: set[Run] = set()
         self._lock = threading.Lock()
+        #: The moving average of each function's duration in seconds.
+        self._durations: dict[str, float] = {}
         for _ in range(size):
             self._start_thread()
 
@@ -100,6 +115,13 @@ class ProcessExecutor(PlainExecutor):
     @property
     def children(self) -> list[int]:
         return [child.pid for child in list(self._children)]
+
+    def submit(self, run: Run) -> None:
+        self._waiting.append(run)
+        self._wake_one()
+
+    def take_back(self) -> list[Run]:
+        return [run for child in list(self._children) for run in child.take_back()] + super().take_back()
 
     def replace(self, run: Run) -> bool:
         """Kill the child whose function has timed out, so that a new child replaces it.
@@ -171,17 +193,20 @@ class ProcessExecutor(PlainExecutor):
     def _serve_child(self, child: ChildProcess) -> bool:
         """Send runs to the child for as long as it can accept them. Return False if this thread should exit."""
         while self._can_take_run(child):
-            try:
-                keep_running = self._wakeups.get(timeout=IDLE_TICK_SECONDS)
-            except Empty:
-                continue
-            if not keep_running:
-                return False
-            if not self._can_take_run(child):
-                self._wakeups.put(True)  # this child has exited, so wake the thread of another child
+            if not self._waiting:
+                with suppress(Empty):
+                    if not self._wakeups.get(timeout=IDLE_TICK_SECONDS):
+                        return False
+            elif batch := self._next_batch(child):
+                self._serve_batch(child, batch)
             elif (run := self._next()) is not None and not self._serve_one(child, run):
                 return False
+        self._wake_one()  # this thread may have been woken for a run that its child can no longer take
         return True
+
+    def _wake_one(self) -> None:
+        if self._wakeups.qsize() < self.size:  # busy threads take further runs without being woken
+            self._wakeups.put(True)
 
     def _can_take_run(self, child: ChildProcess) -> bool:
         return child.is_alive and (not self._max_tasks or child.tasks < self._max_tasks)
@@ -198,7 +223,51 @@ class ProcessExecutor(PlainExecutor):
 
     def _run_in_child(self, child: ChildProcess, run: Run) -> Outcome:
         self._importing.discard(run)
-        return child.perform(run)
+        outcome = child.perform(run)
+        self._record_duration(run)
+        return outcome
+
+    def _record_duration(self, run: Run) -> None:
+        if (seconds := run.seconds) is not None and not run.unknown:
+            mean = self._durations.get(run.claim.function, seconds)
+            self._durations[run.claim.function] = mean + (seconds - mean) * 0.25
+
+    def _next_batch(self, child: ChildProcess) -> list[Run]:
+        """Remove and return the short runs at the front of the queue, but leave the other children their share."""
+        size = min(len(self._waiting) // self.size + 1, MAX_BATCH_RUNS)
+        if self._max_tasks:
+            size = min(size, self._max_tasks - child.tasks)
+        batch: list[Run] = []
+        seconds_left, now = EXPECTED_BATCH_SECONDS, monotonic()
+        while size > max(len(batch), 1) and (run := self._next()) is not None:
+            seconds_left -= self._durations.get(run.claim.function, inf)
+            if seconds_left < 0 or not _prepare_for_batch(run, now):
+                self._waiting.appendleft(run)
+                self._wake_one()  # another thread may have found the queue empty in the meantime
+                break
+            batch.append(run)
+        return batch
+
+    def _serve_batch(self, child: ChildProcess, runs: list[Run]) -> None:
+        runs[0].picked = monotonic()
+        if not try_mark_started(runs[0]):
+            self._put_back(runs)
+            return
+        for run, outcome in child.perform_batch(runs, self._put_back):
+            run.outcome = outcome
+            self._record_duration(run)
+            self._done(run)
+
+    def _put_back(self, runs: list[Run]) -> None:
+        """Return unstarted runs to the front of the queue, or to the database if the worker is stopping."""
+        for run in reversed(runs):
+            if run.stopping:
+                run.outcome = HandedBack()
+                self._done(run)
+            else:
+                run.picked = None
+                self._waiting.appendleft(run)
+                self._wake_one()
 
     def _new_child(self) -> ChildProcess | None:
         """Start a child. Returns None if the worker is stopping or no child can be started."""
@@ -215,5 +284,24 @@ class ProcessExecutor(PlainExecutor):
             reason = child.wait_until_ready()
             if not reason:
                 return child
+            child.close()
         self._fail(f"child processes failed to start: {reason}")
         return None
+
+
+def _prepare_for_batch(run: Run, now: float) -> bool:
+    """Find the run's function, which has been imported before, and return whether the run may be part of a batch.
+
+    The worker learns about the start and end of such runs a little late. That rules out tasks that must run at most
+    once, and very short timeouts.
+    """
+    claim = run.claim
+    return (
+        should_start(run, now)
+        and not (claim.tells_start or claim.lost or claim.is_expired or claim.is_paused or run.stopping)
+        and len(claim.payload or "") <= MAX_BATCH_PAYLOAD
+        and (execution.find(run) or execution.decode(run)) is None
+        and not run.is_async
+        and run.survives_loss
+        and run.timeout >= MIN_BATCH_TIMEOUT
+    )

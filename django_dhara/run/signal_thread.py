@@ -22,7 +22,8 @@ class SignalThread:
     #: If more than this many calls are queued, the worker stops claiming tasks until the receivers catch up.
     FULL = 10_000
 
-    def __init__(self, fail: FailCallback) -> None:
+    def __init__(self, fail: FailCallback, *, reuse_connections: bool = False) -> None:
+        self._reuse_connections = reuse_connections
         self._waiting: SimpleQueue[Callable[[], Any] | None] = SimpleQueue()
         self._context = contextvars.copy_context()
         self._thread = start_thread("dhara-signals", self._serve, fail)
@@ -51,8 +52,8 @@ class SignalThread:
         context = isolation.make_thread_context(self._context)
         while (call := self._waiting.get()) is not None:
             context.copy().run(self._call, call)
-            if self._waiting.empty():
-                self._call(lambda: isolation.after_run("a signal receiver"))
+            if self._waiting.empty() or self._reuse_connections:  # `before_run` would close what is not kept
+                self._call(lambda: isolation.after_run("a signal receiver", reuse=self._reuse_connections))
         isolation.close_all()
 
     def _call(self, call: Callable[[], Any]) -> None:

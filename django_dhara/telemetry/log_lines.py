@@ -250,6 +250,9 @@ CONNECTION_LEFT = _worker_event(
 CONNECTION_STUCK = _worker_event(
     "connection.not_closed", ERROR, "Connection '%(database)s' could not be closed and was discarded"
 )
+RESET_FAILED = _worker_event(
+    "connection.not_reset", WARNING, "Could not reset a session of '%(database)s', so it was closed: %(reason)s"
+)
 CONNECTIONS_STUCK = _worker_event(
     "run.connections_not_closed", WARNING, "Could not close the connections opened by %(function)s"
 )

@@ -16,7 +16,8 @@ from uuid import UUID
 from django_dhara.conf import Options
 from django_dhara.lifecycle import Claim, Ending
 from django_dhara.run import announcements, execution, overdue, stacks
-from django_dhara.run.executors import AsyncExecutor, Executor, PlainExecutor, ThreadExecutor
+from django_dhara.run.async_executor import AsyncExecutor
+from django_dhara.run.executors import Executor, PlainExecutor, ThreadExecutor
 from django_dhara.run.signal_thread import SignalThread
 from django_dhara.run.state import Reporter, Run
 from django_dhara.run.suspects import SuspectProcess
@@ -82,11 +83,11 @@ class ClaimedRuns:
         #: The exceptions of runs that have ended and are not settled yet.
         self._exceptions: dict[Run, announcements.HeldException] = {}
 
-        self._prefetch = Prefetch(options.slots, options.max_prefetch)
+        self._prefetch = Prefetch(options.slots, options.max_prefetch, in_children=options.processes > 0)
         self._async_prefetch = Prefetch(options.async_concurrency, options.max_prefetch)
         self._claim_sizer = MixedClaimSizer()
         self._lease_backup = LeaseBackup(options, alarm, max_held_runs(options))
-        self._signal_thread = SignalThread(fail)
+        self._signal_thread = SignalThread(fail, reuse_connections=options.reuse_connections)
         self._loop = AsyncExecutor(max(options.async_concurrency, 1), self._on_ended, fail)
         self._plain = self._create_plain_executor(fail)
         max_tasks = options.max_tasks_per_child
@@ -156,6 +157,12 @@ class ClaimedRuns:
         threshold = self._prefetch.refill_threshold
         threshold += self._async_prefetch.refill_threshold if self._active_async else 0
         return ended_count > 0 and (not self.endings or len(self._active) - ended_count <= threshold)
+
+    @property
+    def backlog_rate(self) -> float:
+        """How many runs are expected to end each second, or 0 unless claimed runs are waiting for a slot."""
+        pairs = (self._plain, self._prefetch), (self._loop, self._async_prefetch)
+        return sum(prefetch.runs_per_second for executor, prefetch in pairs if executor.oldest() is not None)
 
     @property
     def running(self) -> int:
@@ -265,6 +272,7 @@ class ClaimedRuns:
             elif outcome is not None and is_accepted:
                 self._record_outcome(run, outcome)
         self._plain.are_brief = self._prefetch.is_brief
+        self._async_prefetch.slots = min(self._loop.slots, self._options.async_concurrency)
 
     def _record_outcome(self, run: Run, outcome: Outcome) -> None:
         if run not in self._active:
@@ -417,7 +425,7 @@ class ClaimedRuns:
         self.drain()
         for run in list(self._active):
             executor = self._get_executor(run)
-            run.abandoned = True  # must be set before `started` is read; see `executors._try_mark_started`
+            run.abandoned = True  # must be set before `started` is read; see `executors.try_mark_started`
             if run.lost:
                 self._close_run(run)
             else:

@@ -21,7 +21,7 @@ from django_dhara import signals, stats
 from django_dhara.conf import Options
 from django_dhara.database.session import BUSY_SECONDS, Busy, Disconnected, Session
 from django_dhara.lifecycle import QueueSelection, RescuedTask, SettleResult
-from django_dhara.run import announcements, isolation
+from django_dhara.run import announcements, isolation, spare_connections
 from django_dhara.states import State
 from django_dhara.telemetry import counters, log_lines
 from django_dhara.worker import log_queue, registration
@@ -403,6 +403,7 @@ class Worker:
             self.exit_code = 1
         self._summary.log_summary()
         self._claimed.close()
+        spare_connections.close_all()
         self._settle_thread.close(self._session.deadline_seconds)
         self._listening.close()
         self._session.close()

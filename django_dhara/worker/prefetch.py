@@ -15,6 +15,9 @@ from django_dhara.tasks import registry
 #: Prefetched tasks should start within this many seconds. Prefetching more would only withhold tasks from other
 #: workers.
 PREFETCH_SECONDS = 0.05
+#: A claim costs as much as several short tasks. So if functions take less than `SHORT_SECONDS`, tasks are prefetched
+#: for longer. Child processes need more still, because their batches count as prefetched.
+SHORT_SECONDS, SHORT_PREFETCH_SECONDS, CHILD_PREFETCH_SECONDS = 0.025, 0.1, 0.15
 #: The arguments of prefetched tasks should fit into this many bytes.
 PREFETCH_BYTES = 32_000_000
 #: Functions that take less than this many seconds are assumed not to block on I/O.
@@ -63,10 +66,11 @@ class Prefetch:
     Args:
         slots: how many functions run at once.
         limit: the maximum number of tasks to prefetch.
+        in_children: whether the functions run in child processes.
     """
 
-    def __init__(self, slots: int, limit: int) -> None:
-        self.slots, self.limit = slots, limit
+    def __init__(self, slots: int, limit: int, *, in_children: bool = False) -> None:
+        self.slots, self.limit, self._in_children = slots, limit, in_children
         self._mean_seconds = _UNKNOWN_MEAN
         self._max_prefetch, self._weight = limit, _WEIGHT
 
@@ -76,11 +80,17 @@ class Prefetch:
         return self._mean_seconds < BRIEF_SECONDS
 
     @property
+    def runs_per_second(self) -> float:
+        """An estimate of how many runs end each second while all slots are busy."""
+        slots = min(self.slots, BRIEF_THREADS) if self.is_brief and not self._in_children else self.slots
+        return slots / max(self._mean_seconds, 1e-6)
+
+    @property
     def prefetch(self) -> int:
-        slot_seconds = (min(self.slots, BRIEF_THREADS) if self.is_brief else self.slots) * PREFETCH_SECONDS
-        if slot_seconds > self._mean_seconds * self._max_prefetch:
-            return self._max_prefetch
-        return int(slot_seconds / max(self._mean_seconds, 1e-6))
+        seconds = CHILD_PREFETCH_SECONDS if self._in_children else SHORT_PREFETCH_SECONDS
+        if self._mean_seconds >= SHORT_SECONDS:
+            seconds = PREFETCH_SECONDS
+        return min(int(self.runs_per_second * seconds), self._max_prefetch)
 
     @property
     def has_capacity_soon(self) -> bool:

@@ -6,7 +6,7 @@ If an outcome cannot be stored, that must not cause the task to run again or del
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 from logging import INFO
 from math import inf
@@ -39,6 +39,8 @@ _COMPLETED = SettleResult(State.COMPLETED)
 
 #: While other functions are running, an outcome waits this long so that it can be batched with their outcomes.
 FLUSH_SECONDS = 0.005
+#: While the worker has a backlog, an outcome waits longer: until about `TARGET_RUNS` have ended, but at most this long.
+MAX_FLUSH_SECONDS, TARGET_RUNS = 0.04, 50
 #: How long to wait before a retry: after a failed statement, and after the database has rejected a single outcome.
 RETRY_SECONDS, REFUSED_SECONDS = 0.1, 1.0
 #: The maximum number of runs and bytes in one statement. PostgreSQL rejects values larger than 1 GB, and a statement
@@ -110,7 +112,13 @@ class Settler:
         if self._jobs and not at_once and (unwritten_count < MIN_RUNS_FOR_THREAD or not self._settle_thread.is_free):
             return max(self._settle_at, self._jobs[0][0] + RETRY_SECONDS)  # the settle thread may be waiting for a lock
         should_wait = self._claimed.is_busy and len(self._claimed.endings) < MAX_RUNS and not at_once
-        return max(self._settle_at, self._claimed.endings.waiting_since + FLUSH_SECONDS if should_wait else 0.0)
+        return max(self._settle_at, self._claimed.endings.waiting_since + self._flush_seconds() if should_wait else 0.0)
+
+    def _flush_seconds(self) -> float:
+        rate = self._claimed.backlog_rate
+        if rate * MAX_FLUSH_SECONDS < 2:
+            return FLUSH_SECONDS  # waiting would not gather more outcomes, or the worker may run out of tasks
+        return min(max(TARGET_RUNS / rate, FLUSH_SECONDS), MAX_FLUSH_SECONDS)
 
     def count(self) -> tuple[int, int]:
         """Return how many runs were settled since the last call, and how many of them failed."""
@@ -130,8 +138,8 @@ class Settler:
             self._reports.write(execute)
             # Progress cannot be stored once the task has ended, so an outcome waits until its progress is written.
             runs = [run for run in runs if run not in self._reports.skipped_runs]
-        for run in [run for run in runs if run.settled is not None]:
-            self._on_result(run, SettleResult(run.settled))
+        if atomic_runs := [run for run in runs if run.settled is not None]:
+            self._on_results(atomic_runs, [SettleResult(run.settled) for run in atomic_runs])
         unsettled_runs = [run for run in runs if run in endings]
         job = partial(
             write_outcomes,
@@ -146,8 +154,7 @@ class Settler:
             self._settle_at = 0.0
             return
         try:
-            for run, result in zip(unsettled_runs, job(execute), strict=True):
-                self._on_result(run, result)
+            self._on_results(unsettled_runs, job(execute))
         except Busy:
             self._batch_size.failed(len(unsettled_runs))
             raise
@@ -209,7 +216,7 @@ class Settler:
             log_lines.STRAYS_RETURNED.log(count=len(endings))
             lifecycle.settle(execute, self._worker, endings, max_interrupted=self._max_interrupted)
 
-    def _on_results(self, runs: Sequence[Run], results: Sequence[WriteResult]) -> None:
+    def _on_results(self, runs: Sequence[Run], results: Iterable[WriteResult]) -> None:
         """Process the results of a settle job. If the job failed, there are fewer results than runs.
 
         Successful runs take a fast path, unless they must be logged or a signal must be sent.

@@ -237,6 +237,9 @@ def test_warns_when_use_tz_is_false(settings, tasks):
 def test_warns_once_per_database_about_conn_max_age_of_zero(settings, monkeypatch):
     settings.TASKS = {"default": {"BACKEND": BACKEND}, "mail": {"BACKEND": BACKEND}}
     monkeypatch.setitem(connections["default"].settings_dict, "CONN_MAX_AGE", 0)
+    assert messages() == []
+    backend = {"BACKEND": BACKEND, "OPTIONS": {"REUSE_CONNECTIONS": False}}
+    settings.TASKS = {"default": backend, "mail": backend}
     message = only_message()
     assert message.id == "dhara.W006"
     assert "DATABASES['default']['CONN_MAX_AGE']" in message.msg

@@ -38,7 +38,7 @@ def test_numeric_options_refuse_non_numbers_and_out_of_range_values(name, value)
 @pytest.mark.parametrize("value", [10.0, 10.5, "10.5", "1e3"])
 def test_a_whole_number_is_not_rounded(name, value):
     [problem] = problems(**{name: value})
-    assert problem.message.startswith("must be a whole number, not ")
+    assert problem.message.startswith(("must be a whole number, not ", 'must be a whole number or "auto", not '))
 
 
 @pytest.mark.parametrize("name", NUMBERS)

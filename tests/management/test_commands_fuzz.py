@@ -173,7 +173,7 @@ def scene(commits, monkeypatch, settings, tmp_path):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "a folder").mkdir()
     (tmp_path / "a file").write_text("of somebody")
-    settings.SILENCED_SYSTEM_CHECKS = ["dhara.W006", "dhara.W012"]  # caused by the test setup
+    settings.SILENCED_SYSTEM_CHECKS = ["dhara.W012"]  # caused by the test setup
     a_task(State.DEAD)
     a_task()
     pause("paused")

@@ -40,7 +40,7 @@ from tests.support.processes import for_as_long_as, until
 def test_an_invalid_value_prints_one_line_and_exits_with_an_error(crew, database, flags, env, word):
     command = crew.run("dhara_worker", *flags, **env)
     assert command.ends() in (1, 2)
-    lines = [line for line in command.log.splitlines() if line.strip() and "W006" not in line and "HINT" not in line]
+    lines = [line for line in command.log.splitlines() if line.strip() and "HINT" not in line]
     lines = [line for line in lines if "System check identified" not in line and line not in ("WARNINGS:", "ERRORS:")]
     assert len(lines) == 1, command.log
     assert word in lines[0]

@@ -82,7 +82,7 @@ def after_many(seconds):
     return pace
 
 
-@pytest.mark.parametrize(("seconds", "ahead"), [(0.00001, 1000), (0.0005, 200), (0.002, 500), (0.1, 10), (2, 0)])
+@pytest.mark.parametrize(("seconds", "ahead"), [(0.00001, 1000), (0.0005, 400), (0.004, 500), (0.1, 10), (2, 0)])
 def test_the_prefetch_size_depends_on_the_run_time(seconds, ahead):
     assert after_many(seconds).prefetch == pytest.approx(ahead, abs=1)
 

@@ -108,9 +108,7 @@ def test_without_the_lease_in_the_guard_a_lost_run_would_commit(set_hook, monkey
 
     result = write.enqueue()
     set_hook(lambda: take_over(result.id))
-    blind = settle._COMPLETE.replace("task.id = ending.id AND task.lease = ending.lease", "task.id = ending.id")
-    blind = blind.replace("task.lease = held.lease AND", "")
-    monkeypatch.setattr(settle, "_COMPLETE", blind)
+    monkeypatch.setattr(settle, "_COMPLETE_ONE", settle._COMPLETE_ONE.replace("AND task.lease = %(lease)s", ""))
     run_worker()
     assert Effect.objects.count() == 1
 

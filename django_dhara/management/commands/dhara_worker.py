@@ -47,7 +47,12 @@ class Command(flags.Command):
         )  # fmt: skip
         flags.add_backend(parser)
         flags.add_option(parser, "--concurrency", "concurrency", "Number of threads for synchronous functions.")
-        flags.add_option(parser, "--processes", "processes", "Number of child processes to use instead of threads.")
+        flags.add_option(
+            parser,
+            "--processes",
+            "processes",
+            "Number of child processes to use instead of threads, or auto to use all cores.",
+        )
         flags.add_option(
             parser,
             "--max-tasks-per-child",

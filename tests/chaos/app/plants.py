@@ -55,6 +55,9 @@ def _settle_by_state():
         ):
             assert guard in getattr(settle, name), guard
             setattr(settle, name, getattr(settle, name).replace(guard, ""))
+    for guard in ("AND task.lease = %(lease)s", "AND task.worker_id = %(worker)s"):
+        assert guard in settle._COMPLETE_ONE, guard
+        settle._COMPLETE_ONE = settle._COMPLETE_ONE.replace(guard, "")
 
 
 def _settle_by_any_worker():
@@ -62,6 +65,7 @@ def _settle_by_any_worker():
     for module, name, guard, instead in (
         ("settle", "_SETTLE", "AND task.worker_id = %(worker)s", ""),
         ("settle", "_COMPLETE", "AND task.worker_id = %(worker)s", ""),
+        ("settle", "_COMPLETE_ONE", "AND task.worker_id = %(worker)s", ""),
         ("reclaim", "_RECLAIM", "task.worker_id IS DISTINCT FROM %(worker)s", "task.lease < own_run.lease"),
     ):
         statements = vars(import_module(f"django_dhara.lifecycle.{module}"))

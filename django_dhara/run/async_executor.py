@@ -1,0 +1,238 @@
+"""Runs `async def` functions on a single event loop. See `executors.py` for what all executors have in common."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import threading
+from collections.abc import Coroutine
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from time import monotonic
+from typing import Any
+
+from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
+
+from django_dhara.run import execution, isolation, overdue, pace, stacks, sync_threads
+from django_dhara.run.executors import (
+    DoneCallback,
+    Executor,
+    FailCallback,
+    record_start,
+    start_thread,
+    try_mark_started,
+)
+from django_dhara.run.state import Run
+from django_dhara.run.sync_threads import BorrowedThread
+from django_dhara.states import HandedBack, Outcome
+from django_dhara.telemetry import log_lines
+
+#: The event loop counts as blocked (by a function that does not await) if it has not run for this many seconds.
+BLOCKED_SECONDS = 1.0
+#: While `Pace` holds runs back, it is asked again at least this often.
+RETRY_SECONDS = 0.004
+
+
+class AsyncExecutor(Executor):
+    """Runs all `async def` functions on one event loop. The loop has its own thread, which is started on first use.
+
+    Args:
+        size: the number of functions that run at the same time.
+        done: called with each finished run, on the event loop's thread or on the thread that the function borrowed.
+        fail: called when the event loop's thread has crashed.
+    """
+
+    ground = "event loop"
+
+    def __init__(self, size: int, done: DoneCallback, fail: FailCallback) -> None:
+        super().__init__()
+        self._size, self._done, self._fail = size, done, fail
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._thread: int | None = None
+        self._tasks: dict[Run, asyncio.Task[None]] = {}
+        self._last_tick = monotonic()
+        self._loop_lock = threading.Lock()
+        self._closed = False
+        self._pace = pace.Pace()
+        #: The functions whose latest run made no `sync_to_async` call.
+        self._functions_without_threads: set[str] = set()
+        self._next_check: asyncio.TimerHandle | None = None
+        self._is_waking = False
+
+    @property
+    def slots(self) -> int:
+        """How many functions can run at once at the moment."""
+        return min(len(self._tasks) + self._pace.limit, self._size) if self._pace.is_in_effect else self._size
+
+    def submit(self, run: Run) -> None:
+        self._waiting.append(run)
+        if not self._is_waking:
+            self._is_waking = True
+            self._get_or_start_loop().call_soon_threadsafe(self._on_woken)
+
+    def _on_woken(self) -> None:
+        self._is_waking = False  # reset before checking for runs, so that the next `submit()` wakes the loop
+        self._start_waiting_runs()
+
+    def replace(self, run: Run) -> bool:
+        """Cancel the function. Return False, because it may not stop immediately."""
+        self.stop(run)
+        return False
+
+    def stop(self, run: Run) -> None:
+        """Raise CancelledError in the function."""
+        if self._loop is not None:
+            self._loop.call_soon_threadsafe(self._cancel, run)
+
+    def _stack(self, run: Run) -> stacks.Frames:
+        """Return the coroutine's stack, which shows where it is waiting or where it is blocking the event loop."""
+        task = self._tasks.get(run)
+        if task is None or self._loop is None:
+            return []
+        if task is asyncio.current_task(self._loop):
+            return stacks.thread_frames(self._thread)
+        return stacks.coroutine_frames(task.get_coro())
+
+    def blocked_by(self) -> tuple[Run, float] | None:
+        """Return the run that is blocking the event loop and for how many seconds, or None if it is not blocked."""
+        blocked_seconds = monotonic() - self._last_tick - BLOCKED_SECONDS / 2
+        if self._loop is None or not self._tasks or blocked_seconds < BLOCKED_SECONDS:
+            return None
+        current_task = asyncio.current_task(self._loop)
+        for run, task in list(self._tasks.items()):
+            if task is current_task:
+                return run, blocked_seconds
+        return None
+
+    def close(self) -> None:
+        self._closed = True
+        if self._loop is not None:
+            self._loop.call_soon_threadsafe(self._loop.stop)
+
+    def _get_or_start_loop(self) -> asyncio.AbstractEventLoop:
+        with self._loop_lock:
+            if self._loop is None:
+                self._loop = asyncio.new_event_loop()
+                self._thread = start_thread("dhara-async", self._serve, self._fail).ident
+            return self._loop
+
+    def _serve(self) -> None:
+        assert self._loop is not None
+        asyncio.set_event_loop(self._loop)
+        self._context = contextvars.copy_context()
+        self._record_tick()
+        while not self._closed:
+            try:
+                self._loop.run_forever()
+            except Exception:
+                raise  # not caused by a function: the loop's selector is broken, or the loop was closed
+            except BaseException:
+                # The loop also stops when an asyncio task started by a function raises SystemExit or KeyboardInterrupt.
+                log_lines.LOOP_STOPPED.log_throttled("", exc_info=True)
+        self._loop.close()  # closes its selector and sockets, which would outlive a worker that runs in a test
+
+    def _record_tick(self) -> None:
+        assert self._loop is not None
+        self._last_tick = monotonic()
+        self._loop.call_later(BLOCKED_SECONDS / 2, self._record_tick)
+
+    def _start_waiting_runs(self) -> None:
+        """Start runs while there are free slots.
+
+        Functions that may use threads are started one per iteration of the event loop, and only if `Pace` allows it. By
+        the next iteration, a function has made its first `sync_to_async` call, which then counts toward the limit.
+        """
+        while len(self._tasks) < self._size and (oldest_run := self.oldest()) is not None:
+            is_paced = oldest_run.claim.function not in self._functions_without_threads
+            if is_paced and not self._pace.allows_start(sync_threads.count_busy()):
+                self._start_later(RETRY_SECONDS)
+                return
+            if (run := self._next()) is not None:
+                self._start(run)
+            if is_paced:
+                self._start_later(0)
+                return
+
+    def _start_later(self, seconds: float) -> None:
+        """Check for waiting runs after this delay. This replaces any check that is already scheduled."""
+        assert self._loop is not None
+        if self._next_check is not None:
+            self._next_check.cancel()
+        self._next_check = self._loop.call_later(seconds, self._start_waiting_runs) if self._waiting else None
+
+    def _start(self, run: Run) -> None:
+        assert self._loop is not None
+        thread = BorrowedThread()
+        task = self._loop.create_task(self._run(run, thread), context=self._context.copy())
+        self._tasks[run] = task
+        task.add_done_callback(partial(self._on_task_done, run, thread))
+
+    def _cancel(self, run: Run) -> None:
+        if run in self._tasks:
+            if run.abandoned:
+                overdue.allow_cleanup_queries(run)
+            self._tasks[run].cancel()
+
+    async def _run(self, run: Run, thread: BorrowedThread) -> None:
+        run.picked = monotonic()
+        result = execution.run_task(run, partial(_start_coroutine, thread))
+        run.outcome = await result if isinstance(result, Coroutine) else result
+
+    def _on_task_done(self, run: Run, thread: BorrowedThread, task: asyncio.Task[None]) -> None:
+        del self._tasks[run]
+        error = asyncio.CancelledError() if task.cancelled() else task.exception()
+        if run.outcome is None:  # the asyncio task was canceled before it started
+            run.outcome = execution.outcome_for_exception(run, error or asyncio.CancelledError())
+        if thread.is_used:
+            self._functions_without_threads.discard(run.claim.function)
+            _give_back(thread, run).add_done_callback(lambda _: self._done(run))
+        else:
+            if run.started is not None:
+                self._functions_without_threads.add(run.claim.function)
+            self._done(run)
+        self._start_waiting_runs()
+
+
+_arecord_start = sync_to_async(record_start, thread_sensitive=False)
+
+
+async def _start_coroutine(thread: BorrowedThread, run: Run) -> Outcome:
+    """Call an `async def` function, unless the run was canceled, was abandoned or has lost its lease."""
+    is_recorded = not run.claim.tells_start or await _arecord_start(run)
+    return await _call_with_thread(thread, run) if is_recorded and try_mark_started(run) else HandedBack()
+
+
+async def call_coroutine(run: Run) -> Outcome:
+    """Call an `async def` function, and release the connections that it has opened through `sync_to_async`."""
+    thread = BorrowedThread()
+    outcome = await _call_with_thread(thread, run)
+    if thread.is_used:
+        with suppress(asyncio.CancelledError):  # the function has ended, so there is nothing left to cancel
+            await asyncio.wrap_future(_give_back(thread, run))
+    return outcome
+
+
+async def _call_with_thread(thread: BorrowedThread, run: Run) -> Outcome:
+    isolation.reset_decimal_context()
+    async with ThreadSensitiveContext() as context:
+        threads: Any = SyncToAsync.context_to_thread_executor
+        run.sync_context, threads[context] = context, thread
+        try:
+            return await execution.aexecute(run)
+        finally:
+            run.ended, run.sync_context = monotonic(), None
+            del threads[context]
+
+
+def _give_back(thread: BorrowedThread, run: Run) -> Future[None]:
+    """Release the connections of the run's thread once its last call has returned, and give the thread back."""
+
+    def release_connections() -> None:
+        function = run.claim.function
+        try:
+            isolation.release_all(function, reuse=run.options.reuse_connections)
+        except BaseException:  # a connection failed to close; the run has ended either way
+            log_lines.CONNECTIONS_STUCK.log_throttled(function, function=function, exc_info=True)
+
+    return thread.give_back(release_connections)

@@ -1,0 +1,105 @@
+"""Lends a thread to each `async def` function for its `sync_to_async` calls, which is how it uses the ORM.
+
+By default, asgiref runs these calls on one shared thread, where one slow query would delay all other functions. It can
+also start a thread for each function, but that takes longer than a typical query, so threads are reused.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from contextlib import suppress
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+#: A thread exits if no function has borrowed it for this many seconds.
+IDLE_SECONDS = 10.0
+
+_Calls = SimpleQueue[tuple[Future[Any], Callable[[], Any]]]
+#: The call queues of the threads that are not lent to a function.
+_idle: deque[_Calls] = deque()
+#: The latest call of each thread that is lent to a function, until that call has returned.
+_pending: set[Future[Any]] = set()
+
+
+def count_busy() -> int:
+    """Return how many threads are running a call, in the whole process."""
+    return len(_pending)
+
+
+class BorrowedThread(Executor):
+    """Runs the calls of one function in order. A thread is borrowed for the first call, and kept until `give_back`."""
+
+    def __init__(self) -> None:
+        self._calls: _Calls | None = None
+        self._latest: Future[Any] | None = None
+
+    @property
+    def is_used(self) -> bool:
+        return self._calls is not None
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        if self._calls is None:
+            self._calls = _borrow()
+        future: Future[T] = Future()
+        _pending.discard(self._latest)
+        _pending.add(future)
+        self._latest = future
+        future.add_done_callback(_pending.discard)
+        self._calls.put((future, partial(function, *args, **kwargs)))
+        return future
+
+    def give_back(self, clean_up: Callable[[], None]) -> Future[None]:
+        """Run `clean_up` after the calls that are still pending, and then let other functions borrow the thread.
+
+        The returned future cannot be canceled, so the cleanup always takes place.
+        """
+        calls, self._calls, self._latest = self._calls, None, None
+        assert calls is not None
+
+        def finish() -> None:
+            try:
+                clean_up()
+            finally:
+                _idle.append(calls)
+
+        future: Future[None] = Future()
+        future.set_running_or_notify_cancel()
+        calls.put((future, finish))
+        return future
+
+
+def _borrow() -> _Calls:
+    with suppress(IndexError):
+        return _idle.pop()
+    calls = _Calls()
+    threading.Thread(target=_serve, args=(calls,), name="dhara-sync", daemon=True).start()
+    return calls
+
+
+def _serve(calls: _Calls) -> None:
+    while True:
+        try:
+            _call(*calls.get(timeout=IDLE_SECONDS))
+        except Empty:
+            with suppress(ValueError):  # the thread is lent to a function that is waiting for something else
+                _idle.remove(calls)
+                return
+
+
+def _call(future: Future[Any], function: Callable[[], Any]) -> None:
+    if not future.running() and not future.set_running_or_notify_cancel():
+        return
+    try:
+        value = function()
+    except BaseException as error:
+        future.set_exception(error)
+        del future, function  # the traceback refers to this frame, so these references would form a cycle
+    else:
+        future.set_result(value)
