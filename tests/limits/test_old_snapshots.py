@@ -65,15 +65,15 @@ def buffers_per_task(claimer, execute):
     return (after - before) / len(claims)
 
 
-@pytest.mark.parametrize(("function", "keys", "per_round"), [(capped, 2, 10), (capped, 20, 100), (ordered, 20, 20)])
+@pytest.mark.parametrize(("function", "keys", "per_round"), [(capped, 2, 10), (capped, 10, 50), (ordered, 30, 30)])
 def test_the_cost_of_a_claim_does_not_grow_with_the_tasks_that_have_run(function, keys, per_round):
     """The test's own transaction keeps the old rows, as an old snapshot would."""
     here("SET LOCAL enable_seqscan = off", {})  # as in a worker's session
-    enqueue_many(function.bind(number % keys, number) for number in range(per_round * 26))
+    enqueue_many(function.bind(number % keys, number) for number in range(per_round * 41))
     Task.objects.update(run_at=(long_ago := ago(60)), enqueued_at=long_ago)
     claimer = a_claimer()
     claimer.scan(here)
-    costs = [buffers_per_task(claimer, here) for _ in range(25)]
+    costs = [buffers_per_task(claimer, here) for _ in range(40)]
     assert sum(costs[-4:]) < 1.4 * sum(costs[2:6])
 
 
