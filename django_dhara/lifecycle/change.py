@@ -15,6 +15,7 @@ from django_dhara.database.link_sql import RELINK, REOPEN
 from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle.followers import FOLLOWERS_PLACEHOLDER, with_followers
+from django_dhara.lifecycle.insert import stall_mark_sql
 from django_dhara.lifecycle.remove import IS_REMOVABLE, remove
 from django_dhara.lifecycle.wait_again import wait_for_revived
 
@@ -143,7 +144,7 @@ copied AS (
 INSERT INTO dhara_task (id, backend, function, queue, priority, payload, payload_hash, idempotency_key, max_attempts,
                         timeout, metadata, parent_id, enqueued_at, run_at, state{{waits_for}})
 SELECT pair.copy, backend, function, queue, priority, payload, payload_hash, {_COPY_KEY.format(task="held")},
-       max_attempts, timeout, metadata, held.id, statement_timestamp(), statement_timestamp(),
+       max_attempts, timeout, metadata, held.id, statement_timestamp(), statement_timestamp(){{stall_mark}},
        {{waiting_state}}{{waits_for}}
 FROM held JOIN unnest(%(id)s::uuid[], %(copy)s::uuid[]) AS pair (id, copy) ON pair.id = held.id
 ON CONFLICT (function, idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING
@@ -160,6 +161,7 @@ _WITH_HELD = {
     "waiting_state": "CASE WHEN line IS NULL AND awaits IS NULL THEN 'PENDING' ELSE 'HELD' END",
     "waits_for": ", line, awaits",
     "reset": ", expires_at = NULL, reason = NULL",
+    "stall_mark": f" + {stall_mark_sql('statement_timestamp()')}",
     "relink": RELINK,
     "reopen": REOPEN,
 }

@@ -75,6 +75,16 @@ def unnest_arguments_sql(prefix: str = "") -> str:
     return ", ".join(f"%({prefix}{name})s::{type_}" for name, type_ in zip(NewTask._fields, _TYPES, strict=True))
 
 
+def stall_mark_sql(now: str) -> str:
+    """Return SQL for an interval to add to a new task's `run_at`: a microsecond if the insert was stalled, else 0.
+
+    A search for the oldest `fifo` task may already have passed the `enqueued_at` of a stalled insert. But it always
+    finds the tasks whose `run_at` differs from their `enqueued_at`; see `limits/fifo.py`.
+    """
+    return f"""CASE WHEN line IS NOT NULL AND clock_timestamp() > {now} + interval '0.5 s'
+            THEN interval '1 microsecond' ELSE interval '0' END"""
+
+
 def insert_from_sql(source: str, now: str = "statement_timestamp()") -> str:
     """Return a general INSERT statement that supports all task options.
 
@@ -84,7 +94,7 @@ def insert_from_sql(source: str, now: str = "statement_timestamp()") -> str:
     """
     return f"""{_INSERT_INTO.replace("enqueued_at", "enqueued_at, line, awaits, expires_at")}
 SELECT backend, parent, id, function, queue, priority,
-       coalesce(run_at, {now} + make_interval(secs => coalesce(delay, 0))),
+       coalesce(run_at, {now} + make_interval(secs => coalesce(delay, 0))) + {stall_mark_sql(now)},
        payload, hash, key, max_attempts, timeout, metadata,
        CASE WHEN line IS NULL AND awaits IS NULL THEN 'PENDING' ELSE 'HELD' END, {now},
        line, awaits, coalesce(expires_at, {now} + make_interval(secs => expires_in))

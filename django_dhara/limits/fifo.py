@@ -20,7 +20,8 @@ from django_dhara.limits.keys import START, Position
 from django_dhara.models import FIRST_KEY, LIMITED, REJOINED
 
 #: A statement gets its timestamp, which becomes `enqueued_at`, just before it asks for its lock on the task table. This
-#: is the time allowed for that step. It does not include any wait for a lock.
+#: is the time allowed for that step. An insert that takes longer puts its task into `dhara_task_rejoined`; see
+#: `lifecycle.insert.stall_mark_sql`.
 PARSE_SECONDS = 1.0
 #: How often a worker that claims `fifo` tasks checks which transactions are writing to the task table.
 CHECK_SECONDS = 0.1

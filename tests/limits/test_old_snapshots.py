@@ -1,16 +1,21 @@
 """The shortcuts that keep limited claims cheap under an old snapshot: what they save, and that they lose no task."""
 
+from datetime import timedelta
 from uuid import UUID, uuid4
 
 import pytest
 from django.db import connection
 from django.db.models.functions import Now
+from django.utils import timezone
 
 from django_dhara import Limit, cancel, enqueue_many, limits, revive, task
+from django_dhara.enqueue.rows import build_row
 from django_dhara.lifecycle import QueueSelection
+from django_dhara.lifecycle.insert import insert
 from django_dhara.limits import claim_planner, fifo, holders
 from django_dhara.limits.claim_planner import LimitClaimer
 from django_dhara.models import LimitKey, Task
+from django_dhara.tasks.rows import new_task
 from tests.app.limited import book, mail, refund, render, sync
 from tests.app.tasks import add
 from tests.limits.test_limits import arguments, end
@@ -219,6 +224,16 @@ def test_with_fifo_a_task_that_commits_late_is_next(sessions):
     assert numbers_run(claimer, 4) == [0, 1, 2, 3]
     late.end()
     assert numbers_run(claimer, 3) == ["late", 4, 5]
+
+
+def test_with_fifo_a_task_whose_insert_was_stalled_is_next():
+    enqueue_many(ordered.bind(0, number) for number in range(6))
+    claimer = a_claimer()
+    claimer.scan(here)
+    assert numbers_run(claimer, 4) == [0, 1, 2, 3]
+    row = build_row(ordered.get_backend(), ordered.bind(0, "stalled"))
+    insert(here, "default", None, [new_task(row)], now=timezone.now() - timedelta(seconds=5))
+    assert numbers_run(claimer, 3) == ["stalled", 4, 5]
 
 
 def test_with_fifo_the_end_of_a_run_starts_the_next_task_in_another_line():
