@@ -49,7 +49,8 @@ class Profile:
 
     Args:
         workers: the flags of each worker.
-        worker_env: additional environment variables for each worker.
+        extra_workers: the flags of further workers, which only runs of a minute or more start.
+        worker_env: additional environment variables for each worker, including the extra ones.
         floors: the expected hits per minute of each fault.
         actions: operator actions per second. 0 means no operator.
         proxied: the roles that reach the server through the proxy.
@@ -74,6 +75,7 @@ class Profile:
     load: Load
     lanes: tuple = ()
     workers: tuple = ((), (), ("--processes", "2"))
+    extra_workers: tuple = ()
     floors: dict = field(default_factory=dict)
     worker_env: tuple = ()
     enqueuers: int = 2
@@ -118,7 +120,11 @@ ALL_MODES = {
 
 FAKETIME = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1"
 ROLES = ("worker", "enqueuer", "operator")
+#: The queue for bursts of short tasks in the mixed profile.
+BURSTS = "bursts"
 
+_NO_BURSTS = ("--exclude-queues", BURSTS)
+_CLOSES, _PREFETCHES = {"CHAOS_CONN_MAX_AGE": 0}, {"CHAOS_ASSUMED_SECONDS": 0.01}
 _KILLS = {"kill worker": 4, "kill child": 2, "kill all": 1}
 _DATABASE = {"crash": 3, "crash long": 2, "crash backend": 1, "end sessions": 4, "end some sessions": 6}
 
@@ -326,7 +332,20 @@ PROFILES = {
             (
                 Lane({"kill busy worker": 4, "kill child": 1, "freeze": 3}, 3.0),
                 Lane({"crash": 2, "end sessions": 1, "end some sessions": 3}, 6.0),
+                Lane({"kill in batch": 1, "freeze in batch": 1}, 3.0),
             ),
+            workers=(
+                _NO_BURSTS,
+                _NO_BURSTS,
+                (*_NO_BURSTS, "--processes", "1"),
+                ("--queues", BURSTS, "--processes", "1"),
+            ),
+            extra_workers=(
+                (*_NO_BURSTS, "--concurrency", "2"),
+                (*_NO_BURSTS, "--concurrency", "2"),
+                ("--queues", BURSTS, "--processes", "2"),
+            ),
+            worker_env=(_CLOSES, {}, {}, _CLOSES | _PREFETCHES, _CLOSES, {}, _PREFETCHES),
             env={"DJANGO_SETTINGS_MODULE": "tests.chaos.mixed.settings", "DHARA_SCHEDULE": 1},
             server={**audit.SETTINGS, "max_wal_size": "256MB"},
             floors={"F1": 1, "F2": 0.5, "F4": 1, "F5": 2},

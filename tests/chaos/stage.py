@@ -45,6 +45,7 @@ class Stage:
 
     def __init__(self, plan, profile, minutes):
         self.plan, self.profile = plan, profile
+        self.has_extra_workers = minutes >= 1
         #: Half of the expected hits, but at least one of each, however short the run is.
         self.floors = {code: ceil(n * minutes / 2) or 1 for code, n in (self.expected | profile.floors).items()}
         self.folder = Path(plan.folder)
@@ -111,7 +112,8 @@ class Stage:
             self._add("operator", 0, "-m", "tests.chaos.operator")
 
     def _cast_workers(self):
-        for number, flags in enumerate(self.profile.workers):
+        extra_workers = self.profile.extra_workers if self.has_extra_workers else ()
+        for number, flags in enumerate(self.profile.workers + extra_workers):
             env = self.profile.worker_env[number] if self.profile.worker_env else {}
             words = ("manage.py", "dhara_worker", "--concurrency", "4", "--drain-timeout", "3", *flags)
             self._add("worker", number, *words, **env)

@@ -13,6 +13,7 @@ from tests.chaos.mixed.audit import Note, Version
 from tests.chaos.mixed.capabilities import (
     arguments,
     basics,
+    bursts,
     celery,
     checkpoints,
     events,
@@ -24,6 +25,7 @@ from tests.chaos.mixed.capabilities import (
     pauses,
     retention,
     schedules,
+    sessions,
     tidiness,
     unique,
     wakeups,
@@ -422,6 +424,23 @@ def a_decimal_arrives_as_an_equal_integer(s, wrong):
 @breaks(arguments.no_function_is_called_without_its_instances)
 def a_function_is_called_without_its_instance(s, wrong):
     s.add("a", arguments.forward, label="a").note("incomplete", label="a" if wrong else "b").run("a")
+
+
+@breaks(sessions.no_run_sees_the_session_state_of_another)
+def a_role_outlives_its_run(s, wrong):
+    s.event("session", id="a", role="guest" if wrong else "app", setting=None)
+
+
+@breaks(sessions.no_run_sees_the_session_state_of_another)
+def a_setting_outlives_its_run(s, wrong):
+    s.event("session", id="b", role="app", setting="a" if wrong else "")
+
+
+@breaks(bursts.a_dead_child_fails_at_most_one_run)
+def a_whole_batch_fails_with_its_child(s, wrong):
+    s.add("a").add("b").start("a").start("b").event("batch", runs=[["a", 1], ["b", 1]])
+    for uid in "ab" if wrong else "a":
+        s.change(uid, "PENDING", failures=1, error_class="django_dhara.errors.ChildDied")
 
 
 @breaks(tidiness.tables_empty)

@@ -87,6 +87,7 @@ class Limits:
     """The settings of a run and the bounds that it must meet. Times are in seconds.
 
     Args:
+        sessions: the most sessions allowed. It must be below the server's `max_connections`, to have any effect.
         recovery: the time allowed, beyond the lease and the sweep, until a dead worker's tasks can start again. It
             covers a busy machine, and the start of a new process if all were killed.
         pickup: the time allowed from the acknowledgement to the start. None disables the check.
@@ -104,7 +105,7 @@ class Limits:
     drain: float = 3.0
     max_lost: int = 20
     max_interrupted: int = 20
-    sessions: int = 300
+    sessions: int = 120
     recovery: float = 6.0
     back: float = 5.0
     pickup: float | None = None

@@ -15,7 +15,7 @@ from django.db import connection, transaction
 from tests.chaos.mixed import catalog
 from tests.chaos.mixed.records import described, event
 from tests.chaos.plan import Plan
-from tests.chaos.profiles import PROFILES
+from tests.chaos.profiles import BURSTS, PROFILES
 
 #: Users pause while more tasks than this are unfinished. With a long backlog, little would happen during the faults.
 BACKLOG = 200
@@ -76,7 +76,7 @@ class Actor:
     def _perform(self, act, role):
         self.made = []
         try:
-            if role == "user" and self.tasks.filter(finished_at=None).count() > BACKLOG:
+            if role == "user" and self.tasks.filter(finished_at=None).exclude(queue=BURSTS).count() > BACKLOG:
                 return
             act(self)
         except _RolledBack:

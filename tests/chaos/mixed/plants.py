@@ -82,6 +82,18 @@ def _time_zones_lose_their_names():
     _module("encoding.restore")._SCALARS["datetime"] = lambda text, zone=None: datetime.fromisoformat(text)
 
 
+@plant("sessions are not reset", "session")
+def _sessions_are_not_reset():
+    spares = _module("run.spare_connections")
+    start_reset = spares._start_reset
+
+    def sends_nothing(session):
+        session.reset = b"SELECT"
+        return start_reset(session)
+
+    spares._start_reset = sends_nothing
+
+
 @plant("attempts are never deleted", "left")
 def _attempts_are_never_deleted():
     _replace(

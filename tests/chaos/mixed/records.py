@@ -2,7 +2,9 @@
 
 import json
 import os
+from contextlib import contextmanager
 from functools import cache, wraps
+from inspect import iscoroutinefunction
 
 from django.core.management import CommandError
 from django.db import InterfaceError, OperationalError, connection
@@ -37,18 +39,28 @@ def recorded(body, *, is_atomic):
 
     @wraps(body)
     def runs(context, *args, **kwargs):
-        event("start", **run_of(context))
-        try:
+        with _recording(context):
             if is_atomic:
                 note("effect", **run_of(context))
-            value = body(context, *args, **kwargs)
-        except BaseException as error:
-            event("end", ok=False, **described(error), **run_of(context))
-            raise
-        event("end", ok=True, **run_of(context))
-        return value
+            return body(context, *args, **kwargs)
 
-    return runs
+    @wraps(body)
+    async def awaits(context, *args, **kwargs):
+        with _recording(context):
+            return await body(context, *args, **kwargs)
+
+    return awaits if iscoroutinefunction(body) else runs
+
+
+@contextmanager
+def _recording(context):
+    event("start", **run_of(context))
+    try:
+        yield
+    except BaseException as error:
+        event("end", ok=False, **described(error), **run_of(context))
+        raise
+    event("end", ok=True, **run_of(context))
 
 
 def described(error):

@@ -8,6 +8,7 @@ import psycopg
 from tests.chaos import history
 from tests.chaos.checker import Verdict
 from tests.chaos.mixed import audit, catalog, verdict
+from tests.chaos.mixed.capabilities import sessions, standby
 from tests.chaos.mixed.evidence import MixedEvidence
 from tests.chaos.mixed.plants import PLANTS
 from tests.chaos.stage import Stage
@@ -28,8 +29,14 @@ class MixedStage(Stage):
     expected = verdict.FLOORS
     check = staticmethod(verdict.check)
 
+    def __init__(self, plan, profile, minutes):
+        super().__init__(plan, profile, minutes)
+        if not self.has_extra_workers:  # the group is too small for standby
+            del self.floors[standby.BEGUN], self.floors[standby.FOUND]
+
     def _cast(self):
         self.server.ask(audit.TRIGGERS)
+        self.server.ask(sessions.SCHEMA)
         self._cast_workers()
         for number in range(self.profile.enqueuers):
             self._add("enqueuer", number, *ACTOR, "user")

@@ -10,7 +10,7 @@ from tests.chaos.mixed.catalog import hook, rule
 from tests.chaos.mixed.records import event
 
 #: Tables that keep a row for each backend or queue, as docs/database.md says, and the most rows that they may have.
-PERMANENT = {"dhara_reaper": 1, "dhara_sweep": 1, "dhara_queue": 2}
+PERMANENT = {"dhara_reaper": 1, "dhara_sweep": 1, "dhara_queue": 3}
 #: Longer than any record is kept.
 AGE = timedelta(days=400)
 

@@ -1,0 +1,41 @@
+"""Standby: in a group of five or more, a worker whose claims find nothing stops listening and polls instead."""
+
+from functools import wraps
+
+from tests.chaos.mixed.catalog import IS_IN_A_RUN, occurrence
+from tests.chaos.mixed.records import event
+
+BEGUN, FOUND = "workers put on standby", "tasks found on standby"
+
+
+def _record_standby():
+    from django_dhara.worker.standby import Standby
+
+    begin, should_end = Standby.begin, Standby.should_end
+
+    @wraps(begin)
+    def begins(self):
+        event("standby")
+        return begin(self)
+
+    @wraps(should_end)
+    def ends(self, *, is_busy):
+        if is_over := should_end(self, is_busy=is_busy):
+            event("standby ended", has_claimed=self._has_claimed)
+        return is_over
+
+    Standby.begin, Standby.should_end = begins, ends
+
+
+if IS_IN_A_RUN:
+    _record_standby()
+
+
+@occurrence(BEGUN, 2)
+def begun(e):
+    return len(e.of("standby"))
+
+
+@occurrence(FOUND, 2)
+def found(e):
+    return sum(end["has_claimed"] for end in e.of("standby ended"))
