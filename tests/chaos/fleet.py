@@ -28,10 +28,13 @@ class Slot:
 
     @property
     def children(self):
-        """Child processes of a worker."""
+        """Child processes of a worker. Linux lists each one under the thread that started it."""
+        found = []
         with suppress(OSError):
-            return [int(pid) for pid in Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text().split()]
-        return []
+            for thread in Path(f"/proc/{self.pid}/task").iterdir():
+                with suppress(OSError):
+                    found += map(int, (thread / "children").read_text().split())
+        return found
 
 
 class Fleet:
