@@ -23,12 +23,19 @@ def choose_processes() -> int:
 
 def _cpu_quotas() -> list[float]:
     """Return the CPU limits of this process's container or service, in cores. There are none outside Linux."""
-    own_path = next((line[4:] for line in _read(_OWN_CGROUPS).splitlines() if line.startswith("0::/")), "")
-    texts = [_read(_CGROUP / folder / "cpu.max") for folder in (Path(own_path), *Path(own_path).parents)]
-    texts.append(" ".join(_read(_CGROUP / f"cpu/cpu.cfs_{name}_us") for name in ("quota", "period")))  # cgroup v1
+    texts = [_read(_CGROUP / folder / "cpu.max") for folder in _own_cgroups("")]
+    for folder in _own_cgroups("cpu"):  # cgroup v1
+        texts.append(" ".join(_read(_CGROUP / "cpu" / folder / f"cpu.cfs_{name}_us") for name in ("quota", "period")))
     # Each text has a quota and a period. Without a limit, the quota is "max" or -1.
     pairs = [words for text in texts if len(words := text.split()) == 2 and words[0].isdecimal()]
     return [int(quota) / int(period) for quota, period in pairs]
+
+
+def _own_cgroups(controller: str) -> list[Path]:
+    """Return the relative paths of this process's cgroup and of those above it. In cgroup v2, the controller is ""."""
+    lines = [line.partition(":")[2].partition(":/") for line in _read(_OWN_CGROUPS).splitlines()]
+    own = Path(next((path for controllers, _, path in lines if controller in controllers.split(",")), ""))
+    return [own, *own.parents]
 
 
 def _read(file: Path) -> str:

@@ -35,7 +35,7 @@ from django_dhara.run.async_executor import call_coroutine
 from django_dhara.run.checkpoints import lease_lost_error
 from django_dhara.run.child_gate import PROTOCOL
 from django_dhara.run.state import Run
-from django_dhara.states import Outcome
+from django_dhara.states import HandedBack, Outcome
 from django_dhara.tasks import registry
 from django_dhara.telemetry import counters
 
@@ -130,12 +130,19 @@ class Child:
             self._run_batch(*arguments)
 
     def _run_batch(
-        self, claims: list[tuple[Any, ...]], worker: UUID, alias: str, options: Options | None, start_until: float
+        self,
+        claims: list[tuple[Any, ...]],
+        worker: UUID,
+        alias: str,
+        options: Options | None,
+        start_until: float,
+        lease_ends: float,
     ) -> None:
         """Run the tasks in order, until the parent takes the rest back or the monotonic time `start_until` has passed.
 
         The token for the next run is taken before an outcome is sent. Otherwise, the parent might already have sent
-        another batch, and the token would belong to that batch.
+        another batch, and the token would belong to that batch. Sending blocks while the parent is frozen, so a run
+        with a token must still check its lease.
         """
         self._options = options = options or self._options
         assert self._gate is not None
@@ -146,7 +153,7 @@ class Child:
         for claim in claims:
             if not has_token:
                 return
-            run = Run(Claim(*claim), worker, backend, alias, options, reporter=self, lease_ends=float("inf"))
+            run = Run(Claim(*claim), worker, backend, alias, options, reporter=self, lease_ends=lease_ends)
             report = self._context.copy().run(self._run, run)
             self._exit_if_forked()
             has_token = claim is not claims[-1] and monotonic() < start_until and child_gate.take_token(self._gate)
@@ -183,7 +190,7 @@ class Child:
             return self._commands.get()
 
     def _run(self, run: Run) -> tuple[Any, ...]:
-        run.outcome = execution.run_task(run, self._call)
+        run.outcome = execution.run_task(run, self._call) if monotonic() <= run.lease_ends else HandedBack()
         self._reset_signal_handlers()
         unknown_function_message = str(run.exception) if run.unknown else None
         exception, run.exception = run.exception, None

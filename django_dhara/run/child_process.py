@@ -186,10 +186,12 @@ class ChildProcess:
                 raise EOFError
             self._gate.add_tokens(len(runs))
             self._gate.clear_wakeups()
-        self._start_until = start_until = min(monotonic() + BATCH_SECONDS, *[run.lease_ends for run in runs])
+        lease_ends = min([run.lease_ends for run in runs])
+        self._start_until = min(monotonic() + BATCH_SECONDS, lease_ends)
         options = None if first.options is self._sent_options else first.options
         claims = [_claim_values(run.claim) for run in runs]
-        self._connection.send_bytes(pickle.dumps(("run", claims, first.worker, first.alias, options, start_until)))
+        message = ("run", claims, first.worker, first.alias, options, self._start_until, lease_ends)
+        self._connection.send_bytes(pickle.dumps(message))
         self._sent_options = first.options
 
     def _reset_state(self) -> None:

@@ -21,6 +21,7 @@ from typing import Any
 import psycopg
 from django.db.backends.postgresql.base import DatabaseWrapper
 from psycopg import sql
+from psycopg.adapt import AdaptersMap
 from psycopg.pq import ExecStatus
 
 from django_dhara.database import prepared
@@ -41,6 +42,8 @@ _RESET = (
     b"CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; DEALLOCATE ALL; UNLISTEN *; "
     b"SELECT pg_catalog.pg_advisory_unlock_all(); DISCARD TEMP; DISCARD SEQUENCES"
 )
+#: The attributes in which a psycopg connection keeps callbacks and unread notifications.
+_CLIENT_STATE = ("_notice_handlers", "_notify_handlers", "_notifies_backlog")
 
 
 @dataclass(slots=True, eq=False)
@@ -50,7 +53,7 @@ class _Session:
     raw: psycopg.Connection[Any]
     alias: str
     parameters: dict[str, Any]
-    expires_at: float
+    opened_at: float
     reset: bytes = _RESET
     #: The reference count of `raw` when only this object refers to it.
     references: int = 0
@@ -64,6 +67,8 @@ _lock = threading.Lock()
 _closer: threading.Thread | None = None
 #: The databases whose sessions cannot be reset, for example because a pooler shares them with other clients.
 _unsuitable_aliases: set[str] = set()
+#: When this process last forked. The forked process shares the sockets that were open then, and may use or close them.
+_forked_at = float("-inf")
 
 
 def keep(connection: Any) -> None:
@@ -109,10 +114,10 @@ def _can_be_reset(session: _Session) -> bool:
     the cursor is closed later, it would send a statement into another run's transaction.
     """
     return (
-        monotonic() < session.expires_at
+        session.opened_at > max(monotonic() - MAX_AGE_SECONDS, _forked_at)
         and session.raw.prepare_threshold is None
         and prepared.forget(session.raw)
-        and not any(getattr(session.raw, name, None) for name in ("_notice_handlers", "_notify_handlers"))
+        and not any(getattr(session.raw, name, None) for name in _CLIENT_STATE)
         and sys.getrefcount(session.raw) == session.references
     )
 
@@ -131,8 +136,11 @@ def _take_or_connect(connection: Any, connect: Callable[[dict[str, Any]], Any], 
     if connection.alias in _unsuitable_aliases:
         return connect(parameters)
     session = _take(connection.alias, parameters)
-    if session is None or not _finish_reset(session):
-        session = _Session(connect(parameters), connection.alias, parameters, monotonic() + MAX_AGE_SECONDS)
+    if session is not None and _finish_reset(session, RESET_SECONDS):
+        # Drop the adapters that were registered on the connection. psycopg has no public method for that.
+        session.raw._adapters = AdaptersMap(parameters["context"].adapters)  # noqa: SLF001
+    else:
+        session = _Session(connect(parameters), connection.alias, parameters, monotonic())
         if not _is_own_session(session.raw):
             _unsuitable_aliases.add(connection.alias)
             return session.raw
@@ -155,11 +163,11 @@ def _is_own_session(raw: psycopg.Connection[Any]) -> bool:
         raise
 
 
-def _finish_reset(session: _Session) -> bool:
+def _finish_reset(session: _Session, seconds: float) -> bool:
     """Wait for the response to the reset. Return whether the session can be used; if it cannot, close it."""
     is_usable = False
     try:
-        is_usable = _read_reset_response(session)
+        is_usable = _read_reset_response(session, seconds)
     except (psycopg.Error, OSError):  # the server has closed the session, so the caller opens a new one
         return False
     finally:
@@ -168,13 +176,13 @@ def _finish_reset(session: _Session) -> bool:
     return is_usable
 
 
-def _read_reset_response(session: _Session) -> bool:
+def _read_reset_response(session: _Session, seconds: float) -> bool:
     pgconn, socket = session.raw.pgconn, select.poll()
     socket.register(pgconn.socket, select.POLLIN)
     pgconn.consume_input()
     while True:
         while pgconn.is_busy():
-            if not socket.poll(RESET_SECONDS * 1000):
+            if not socket.poll(seconds * 1000):
                 return False
             pgconn.consume_input()
         if (result := pgconn.get_result()) is None:
@@ -223,13 +231,20 @@ def _close_idle(now: float) -> None:
     with _lock:
         idle_sessions = [session for session in _spares if session.idle_until <= now]
         del _spares[: len(idle_sessions)]
+    deadline = monotonic() + RESET_SECONDS
     for session in idle_sessions:
-        if _finish_reset(session):  # with an unread response, the server would log that the connection was reset
+        # With an unread response, the server would log that the connection was reset.
+        if _finish_reset(session, max(deadline - monotonic(), 0.0)):
             session.raw.close()
 
 
 #: In a forked process, the spares of the parent. They are neither used nor closed, because the parent still uses them.
 _inherited: list[_Session] = []
+
+
+def _record_fork() -> None:
+    global _forked_at
+    _forked_at = monotonic()
 
 
 def _after_fork() -> None:
@@ -240,4 +255,4 @@ def _after_fork() -> None:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork)
+    os.register_at_fork(after_in_parent=_record_fork, after_in_child=_after_fork)

@@ -15,13 +15,14 @@ from django_dhara.database import sql
 from django_dhara.errors import ArgumentsError
 from django_dhara.events import topics
 from django_dhara.events.topics import Topic, replay
+from django_dhara.lifecycle import Ending, settle_in_transaction
 from django_dhara.models import Event, Task
-from django_dhara.states import State
+from django_dhara.states import Completed, State
 from django_dhara.tasks import registry
 from django_dhara.testing import run_all
 from django_dhara.worker.maintenance import prune_events
 from tests.app.tasks import add, fail
-from tests.support.rows import a_task, ago
+from tests.support.rows import WORKER, a_task, ago
 from tests.support.verbs import rescue, settle
 
 KEPT = Topic("test.kept", keep=timedelta(days=7))
@@ -256,16 +257,21 @@ def test_an_async_function_can_be_a_follower(db, follows):
     assert [(done.id, State.COMPLETED)] == SEEN
 
 
+def complete_atomically(execute, row):
+    settle_in_transaction(execute, WORKER, Ending(row.id, row.lease, Completed("1"), 1.0))
+
+
 @pytest.mark.promise
 @pytest.mark.parametrize(
     ("end", "state"),
     [
         (lambda execute, row: settle("complete", execute, row), "succeeded"),
+        (complete_atomically, "succeeded"),
         (lambda execute, row: settle("discard", execute, row), "dead"),
         (rescue, "dead"),
         (lambda execute, row: cancel(str(row.id)), "canceled"),
     ],
-    ids=["complete", "discard", "rescue", "cancel"],
+    ids=["complete", "atomic", "discard", "rescue", "cancel"],
 )
 @pytest.mark.parametrize("when", ["succeeded", "dead", "canceled", "ended"])
 def test_every_way_of_ending_a_task_starts_the_matching_followers(execute, follows, end, state, when):

@@ -25,3 +25,19 @@ def test_no_session_is_held_while_functions_run(crew, database, tmp_path):
     until(lambda: len(begun.read_text().splitlines()) == 20)
     assert database.states() == {"RUNNING"}
     assert database.value(sessions) - before <= 3
+
+
+@pytest.mark.promise
+def test_spare_connections_are_closed_while_functions_run(crew, database, tmp_path):
+    crew.start("--concurrency", "5")
+    for _ in range(2):  # a thread's first connection is never kept
+        tasks = [database.add("", 5, function="tests.app.sessions.meet_in_database") for _ in range(5)]
+        until(lambda: database.states() == {"COMPLETED"})
+    begun = tmp_path / "begun"
+    begun.touch()
+    offline = [database.add("", str(begun), n, 60, function="tests.app.faults.wait_offline") for n in range(5)]
+    until(lambda: len(begun.read_text().splitlines()) == 5)
+    spares = {database.task(task)["result"] for task in tasks}
+    assert len(spares) == 5
+    until(lambda: not spares & database.sessions("%"), 5)
+    assert database.states(*offline) == ["RUNNING"] * 5
