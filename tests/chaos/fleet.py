@@ -4,6 +4,7 @@ import os
 import signal
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from time import sleep
@@ -94,7 +95,8 @@ class Fleet:
             with suppress(ProcessLookupError):
                 slot.process.signal(signal.SIGTERM)
             self._summary.write("fault", kind="term", pids=[slot.pid], last=True)
-        return [self._await_end(slot, seconds) for slot in leaving]
+        with ThreadPoolExecutor(len(leaving) or 1) as threads:  # one slow exit must not delay the records of the others
+            return list(threads.map(lambda slot: self._await_end(slot, seconds), leaving))
 
     def _await_end(self, slot, seconds):
         try:
