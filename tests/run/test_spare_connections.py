@@ -1,5 +1,6 @@
 """A connection that is passed on looks like a new one, and is not passed on if that cannot be ensured."""
 
+import gc
 import os
 from contextlib import ExitStack, closing, contextmanager, suppress
 from types import SimpleNamespace
@@ -199,6 +200,7 @@ def prepare_enqueues(wrapper):
 def cause_an_error(wrapper):
     with suppress(DatabaseError):
         query(wrapper, "SELECT * FROM missing")
+    gc.collect()  # otherwise the error's cursor would prevent the reuse
 
 
 def fork(wrapper):
