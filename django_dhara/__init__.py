@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from django_dhara.results import TaskResult
     from django_dhara.run.context import Context
     from django_dhara.schedules.options import cron, every
+    from django_dhara.steps.messages import asend, send
     from django_dhara.tasks import Call, Task, task
     from django_dhara.tasks.calls import enqueue_many
     from django_dhara.unique import Unique
@@ -34,6 +35,7 @@ __all__ = [
     "TaskResult",
     "Topic",
     "Unique",
+    "asend",
     "batch",
     "cancel",
     "chain",
@@ -49,6 +51,7 @@ __all__ = [
     "revive",
     "run_now",
     "schedules",
+    "send",
     "task",
 ]
 
@@ -64,6 +67,7 @@ _MODULES = {
     **dict.fromkeys(("cron", "every"), "schedules"),
     **dict.fromkeys(("Call", "Task", "task"), "tasks"),
     **dict.fromkeys(("Topic", "on", "publish"), "events"),
+    **dict.fromkeys(("asend", "send"), "steps.messages"),
     "Context": "run.context",
     "TaskResult": "results",
     "Unique": "unique",

@@ -32,6 +32,8 @@ from django_dhara.tasks.options import check_queue
 
 if TYPE_CHECKING:
     from django_dhara.results import TaskResult
+    from django_dhara.steps.messages import SendResult
+    from django_dhara.steps.records import StepStore
 
 
 #: How many successful validations `validate_task()` remembers.
@@ -159,6 +161,18 @@ class QueueBackend(BaseTaskBackend):
         """Record the start of a task with `Unique(replace=True)`. Returns False if a newer call has already started."""
         raise NotImplementedError
 
+    def step_store(self, task: UUID, lease: int, worker: UUID) -> StepStore:
+        """Return the storage for the steps of a running task."""
+        raise NotImplementedError
+
+    def send_message(self, task: UUID, name: str, value: str, types: str | None) -> SendResult:
+        """Store an encoded message for a task; see `send`."""
+        raise NotImplementedError
+
+    def find_by_key(self, functions: Sequence[str], key: str) -> UUID | None:
+        """Return the id of the newest task that has one of these function names and this idempotency key."""
+        raise NotImplementedError
+
     def flow_of(self, member: TaskResult) -> Flow:
         """Return the task together with all tasks that are connected to it by dependencies."""
         return Flow(member)
@@ -251,6 +265,23 @@ class DharaBackend(QueueBackend):
 
         revivable = max(self.settings.retain_dead_seconds, self.settings.retain_canceled_seconds)
         return keys.record_start(sql.on(self.settings.database), key, task, seconds=revivable)
+
+    def step_store(self, task: UUID, lease: int, worker: UUID) -> StepStore:
+        from django_dhara.steps.store import DatabaseSteps
+
+        return DatabaseSteps(self, task, lease, worker)
+
+    def send_message(self, task: UUID, name: str, value: str, types: str | None) -> SendResult:
+        from django_dhara.steps.messages import store_message
+
+        return store_message(self.settings.database, task, name, value, types)
+
+    def find_by_key(self, functions: Sequence[str], key: str) -> UUID | None:
+        from django_dhara.models import Task as Row
+
+        rows = Row.objects.using(self.settings.database).filter(function__in=functions, idempotency_key=key)
+        with sql.explain_setup_errors(self.settings.database):
+            return max(rows.values_list("id", flat=True), default=None)
 
     def count_flow(self, member: UUID) -> dict[str, int]:
         return count_by_state(self.settings.database, member)

@@ -14,10 +14,11 @@ DharaError
 ├── UnknownFunction (LookupError)      a path that does not exist in this process
 ├── LeaseLost                          a write by a run that has lost its lease
 ├── NotCommitted                       waiting for a task inside the transaction that enqueued it
-├── WaitTimeout (TimeoutError)         a task has not ended within the timeout of `wait()`
-├── TaskFailed                         the task that `wait()` waited for is DEAD or CANCELED
+├── WaitTimeout (TimeoutError)         `wait()`, `context.receive()` or `context.run()` has timed out
+├── TaskFailed                         the task that `wait()` or `context.run()` waited for is DEAD or CANCELED
 ├── Cancel                             raise it in a task to cancel it, and the tasks that depend on it
 ├── Discard                            raise it in a task to make it DEAD without a retry
+│   └── StepError                      a step or a wait that is used wrongly
 ├── Retry                              raise it in a task to retry after a given delay
 ├── Snooze                             raise it in a task to run again later, without using an attempt
 ├── SoftTimeout                        raised in a function that has exceeded its `soft_timeout`
@@ -27,6 +28,8 @@ DharaError
     ├── TaskTimeout (TimeoutError)     the run exceeded its timeout
     ├── TaskInterrupted                worker shutdowns interrupted the task too often
     └── TaskCanceled                   the task was canceled
+
+Suspended (BaseException)              ends the run of a task that waits; do not catch it
 """
 
 from datetime import timedelta
@@ -55,6 +58,8 @@ __all__ = [
     "ScheduleError",
     "Snooze",
     "SoftTimeout",
+    "StepError",
+    "Suspended",
     "TaskCanceled",
     "TaskFailed",
     "TaskInterrupted",
@@ -140,11 +145,11 @@ class NotCommitted(DharaError):
 
 
 class WaitTimeout(DharaError, TimeoutError):
-    """The task did not finish within the timeout passed to `wait()`. The task itself is not canceled."""
+    """The timeout of `wait()`, `context.receive()` or `context.run()` has passed. No task is canceled."""
 
 
 class TaskFailed(DharaError):
-    """The task that `wait()` was waiting for is DEAD or CANCELED. See `errors` and `reason` on its result."""
+    """The task that `wait()` or `context.run()` was waiting for is DEAD or CANCELED. The message says why."""
 
 
 class Cancel(DharaError):
@@ -157,6 +162,23 @@ class Cancel(DharaError):
 
 class Discard(DharaError):
     """Raise this in a task that can never succeed. The task becomes DEAD immediately, even if it has attempts left."""
+
+
+class StepError(Discard):
+    """A step or a wait is used wrongly. The task becomes DEAD, and keeps its steps, so you can retry it after a fix."""
+
+
+class Suspended(BaseException):
+    """Ends the run of a task that has to wait. It is not an `Exception`, so that `except Exception` lets it pass.
+
+    Args:
+        delay: the seconds until the next run, unless the task is woken earlier.
+        step: the name of the step at which the run ends.
+    """
+
+    def __init__(self, delay: float = 0.0, step: str = "") -> None:
+        super().__init__(f"the task continues at {step!r} in a later run")
+        self.delay, self.step = delay, step
 
 
 class _DelayError(DharaError):

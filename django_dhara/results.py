@@ -204,9 +204,9 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
                 "COMMITTED. Call wait() outside the transaction."
             )
         if part is None:
-            raise TaskFailed(f"Task {_describe_failure(self)}")
+            raise TaskFailed(f"Task {describe_failure(self)}")
         failure = (
-            _describe_failure(backend_of(self.task).get_result(part.id)) if part.state else f"{part.id} was deleted."
+            describe_failure(backend_of(self.task).get_result(part.id)) if part.state else f"{part.id} was deleted."
         )
         raise TaskFailed(f"Task {self.id} of {self.task.module_path} has completed, but its subtask {failure}")
 
@@ -241,7 +241,7 @@ def has_typed_value(result: object) -> bool:
     return isinstance(getattr(result, "_return_value", None), calls.TypedResult)
 
 
-def _describe_failure(result: TaskResult) -> str:
+def describe_failure(result: TaskResult) -> str:
     """Describe a DEAD or CANCELED task: its id, its function, and the cause."""
     last = result.errors[-1] if result.errors else None
     error = last and (last.traceback.strip().rpartition("\n")[2] or last.exception_class_path)

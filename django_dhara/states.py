@@ -26,6 +26,26 @@ class State(TextChoices):
     CANCELED = "CANCELED", _("Canceled")
 
 
+class StepKind(TextChoices):
+    """The kind of a step: the method of the context that has created it."""
+
+    STEP = "STEP", _("Step")
+    EACH = "EACH", _("Rows")
+    SLEEP = "SLEEP", _("Sleep")
+    MESSAGE = "MESSAGE", _("Message")
+    CALL = "CALL", _("Call")
+
+
+class StepState(TextChoices):
+    """The state of a step. SENT means that a message or the end of the called tasks has not been seen by a run yet."""
+
+    OPEN = "OPEN", _("Open")
+    SENT = "SENT", _("Answered")
+    DONE = "DONE", _("Done")
+    TIMED_OUT = "TIMED_OUT", _("Timed out")
+    FAILED = "FAILED", _("Failed")
+
+
 QUEUED = (State.PENDING, State.HELD)
 FINAL = (State.COMPLETED, State.DEAD, State.CANCELED)
 REVIVABLE = (State.DEAD, State.CANCELED)
@@ -154,6 +174,8 @@ class Snoozed:
     """The function raised `Snooze`: the task is PENDING for `delay` seconds, and no attempt is used."""
 
     delay: float
+    #: The name of the step at which the run ended, if it was not the function itself that raised `Snooze`.
+    step: str | None = None
     verb = "snooze"
 
 

@@ -12,6 +12,7 @@ from django_dhara.flows import links
 from django_dhara.flows.cycles import parts_in_cycles
 from django_dhara.flows.release import break_cycles, release
 from django_dhara.lifecycle.expire import DecidedTask
+from django_dhara.lifecycle.waits import wake_answered
 
 #: The maximum number of tasks per statement.
 BATCH = 1000
@@ -33,12 +34,18 @@ class Advance:
         #: The parents (task sets or tasks) of members and subtasks that have just succeeded. A success changes the
         #: parent's status only if none of its other members or subtasks is unfinished.
         self.progressed: set[UUID] = set()
+        #: Suspended tasks whose wait may be over; see `lifecycle/waits.py`.
+        self.suspended: set[UUID] = set()
         #: Tasks that were released or canceled but have not been returned by `run()` yet, for example because a later
         #: statement failed.
         self.decided: list[DecidedTask] = []
 
     def __bool__(self) -> bool:
-        return bool(self.ended or self.progressed or self.waiters or self.decided)
+        return self._has_statements or bool(self.decided)
+
+    @property
+    def _has_statements(self) -> bool:
+        return bool(self.ended or self.progressed or self.waiters or self.suspended)
 
     def step(self, execute: Execute) -> list[DecidedTask]:
         """Run the next SQL statement. If it fails, the periodic sweep does the work later."""
@@ -46,6 +53,8 @@ class Advance:
             decided_tasks = release(execute, _pop_batch(self.waiters))
             self.ended.update(task.id for task in decided_tasks if task.reason)
             return decided_tasks
+        if self.suspended:
+            return wake_answered(execute, _pop_batch(self.suspended))
         if self.ended:
             self.mark(execute, _pop_batch(self.ended))
         else:
@@ -58,6 +67,7 @@ class Advance:
         self.ended.update(result.wholes, ids if result.has_more else ())
         self.progressed.update(result.progressed)
         self.waiters.update(result.waiters)
+        self.suspended.update(result.callers)
 
     def break_cycles(self, execute: Execute, ids: list[UUID]) -> None:
         """Cancel the subtasks in any dependency cycle reachable from these tasks, and queue the follow-up work."""
@@ -69,7 +79,7 @@ class Advance:
     def run(self, execute: Execute, seconds: float = float("inf")) -> list[DecidedTask]:
         """Run statements until there is no work left or `seconds` have passed."""
         deadline = monotonic() + seconds
-        while (self.ended or self.progressed or self.waiters) and monotonic() < deadline:
+        while self._has_statements and monotonic() < deadline:
             self.decided += self.step(execute)
         decided_tasks, self.decided = self.decided, []
         return decided_tasks

@@ -101,6 +101,7 @@ def read(database: str, task: UUID) -> dict[str, Any]:
     from django_dhara.models import Link, Task
 
     links = Link.objects.using(database).filter(status__in=Link.Status.values, owner_id=task, argument__isnull=False)
+    links = links.exclude(kind=Link.Kind.CALL)
     ids = dict(links.values_list("argument", "upstream_id"))
     results = {row.id: result for row, result in read_results(Task.objects.using(database).filter(id__in=ids.values()))}
     return {str(argument): results.get(id_) for argument, id_ in ids.items()}

@@ -67,7 +67,7 @@ def link_new_tasks(database: str, rows: Sequence[Row | Waiter]) -> None:
             )
     links.insert(execute, new_links)
     owners = {link.owner for link in new_links}
-    _check_upstreams_on_commit(database, list(owners), [UUID(row.id) for row in rows if row.id not in owners])
+    check_upstreams_on_commit(database, list(owners), [UUID(row.id) for row in rows if row.id not in owners])
 
 
 def _build_links(row: Row | Waiter, sets: dict[TaskSet, str]) -> Iterator[NewLink]:
@@ -110,10 +110,15 @@ def add_parts(database: str, step: UUID, lease: int, parts: Sequence[str]) -> No
         raise LeaseLost(f"this run of task {step} has lost its lease, so no subtasks were added")
     if rows[0][0]:
         raise TaskCanceled(f"task {step} was canceled, so no subtasks were added")
-    if execute(_WAITS_FOR_STEP, {"id": step, "parts": sql.array(parts)}):
+    if waits_for_task(execute, parts, step):
         raise InvalidTask(CYCLE)
     links.insert(execute, [NewLink(str(step), part, "PART") for part in parts])
-    _check_upstreams_on_commit(database, [str(step)], [], [*map(UUID, parts)])
+    check_upstreams_on_commit(database, [str(step)], [], [*map(UUID, parts)])
+
+
+def waits_for_task(execute: sql.Execute, ids: Sequence[str], task: UUID) -> bool:
+    """Return whether one of the tasks `ids` is `task` itself, or waits for it directly or indirectly."""
+    return bool(execute(_WAITS_FOR_STEP, {"id": task, "parts": sql.array(ids)}))
 
 
 _ENDED_UPSTREAMS = f"""/* dhara:ended_upstreams */
@@ -123,7 +128,7 @@ WHERE link.is_set OR (SELECT finished_at IS NOT NULL FROM dhara_task WHERE id = 
 """
 
 
-def _check_upstreams_on_commit(
+def check_upstreams_on_commit(
     database: str, owners: list[str], without_links: list[UUID], parts: Sequence[UUID] = ()
 ) -> None:
     """After the commit, check whether any of the upstream tasks have already finished.

@@ -60,12 +60,14 @@ class MarkResult(NamedTuple):
         has_more: whether there were too many links for one statement.
         progressed: the parents whose changed members or subtasks have all succeeded. These parents are not listed in
             `wholes`.
+        callers: the tasks that are waiting in `context.run()` for one of the changed tasks.
     """
 
     wholes: set[UUID]
     waiters: set[UUID]
     has_more: bool
     progressed: frozenset[UUID] = frozenset()
+    callers: frozenset[UUID] = frozenset()
 
 
 _NEW_STATUS = f"""CASE WHEN evaluated.was_not_needed AND link.kind = 'PART'
@@ -143,4 +145,5 @@ def mark(execute: Execute, ids: Sequence[UUID], *, just_ended: bool = True, if_d
         {owner for owner, kind, _, _ in rows if kind == "AFTER"},
         has_more=sum(count for _, _, count, _ in rows) >= CHUNK,
         progressed=frozenset(owner for owner, kind, _, has_succeeded in rows if kind == "PART" and has_succeeded),
+        callers=frozenset(owner for owner, kind, _, _ in rows if kind == "CALL"),
     )

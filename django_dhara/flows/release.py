@@ -68,7 +68,7 @@ failed AS MATERIALIZED (
     SELECT link.upstream_id, link.is_set, waiter.awaits, array_agg(waiter.id) AS waiters
     FROM waiter CROSS JOIN LATERAL (
         SELECT upstream_id, is_set FROM dhara_link
-        WHERE status IN ({_FAILED}) AND owner_id = waiter.id OFFSET 0) AS link
+        WHERE status IN ({_FAILED}) AND owner_id = waiter.id AND kind <> 'CALL' OFFSET 0) AS link
     WHERE {ANY_FAILED} GROUP BY 1, 2, 3
 ),
 fact AS MATERIALIZED (

@@ -1,4 +1,5 @@
-"""The periodic sweep. It checks all links that are not COMPLETED, and then all tasks with unmet dependencies.
+"""The periodic sweep. It checks all links that are not COMPLETED, then all tasks with unmet dependencies, and
+then all tasks that wait in `context.run()`.
 
 The sweep handles three cases: a worker crashed before it could advance a flow, a task was finished by a worker running
 this package's first release, or a row was deleted manually. It runs in batches, called *slices*. One worker at a time
@@ -14,6 +15,7 @@ from uuid import UUID
 from django_dhara.database.link_sql import COMPLETED
 from django_dhara.database.sql import Execute
 from django_dhara.flows.advance import Advance
+from django_dhara.lifecycle import waits
 from django_dhara.lifecycle.expire import DecidedTask
 from django_dhara.models import AWAITING
 
@@ -21,9 +23,10 @@ from django_dhara.models import AWAITING
 SLICE = 2000
 
 #: The sweep's cursor: the status, owner and upstream of the last link checked. After all links have been checked, the
-#: status is COMPLETED and the owner is the last task checked.
+#: status is COMPLETED and the owner is the last task checked. In the last phase, the status is `_CALLERS`.
 SweepCursor = list[Any]
 _NIL_ID = str(UUID(int=0))
+_CALLERS = COMPLETED + 1
 START: SweepCursor = [0, _NIL_ID, _NIL_ID]
 
 _UNFINISHED = f"SELECT * FROM dhara_link WHERE status < {COMPLETED} {{}} ORDER BY status, owner_id, upstream_id LIMIT"
@@ -63,10 +66,16 @@ def sweep_slice(execute: Execute, place: SweepCursor, advance: Advance) -> Sweep
         if len(rows) == SLICE:
             return [*rows[-1][:2], str(rows[-1][2])]
         params["owner"] = _NIL_ID
-    waiters = [id_ for (id_,) in execute(_WAITERS, params)]
-    advance.waiters.update(waiters)
-    advance.break_cycles(execute, waiters)
-    return [COMPLETED, str(waiters[-1]), _NIL_ID] if len(waiters) == SLICE else None
+    if params["status"] < _CALLERS:
+        waiters = [id_ for (id_,) in execute(_WAITERS, params)]
+        advance.waiters.update(waiters)
+        advance.break_cycles(execute, waiters)
+        if len(waiters) == SLICE:
+            return [COMPLETED, str(waiters[-1]), _NIL_ID]
+        params["owner"] = _NIL_ID
+    callers = waits.callers(execute, params["owner"], limit=SLICE)
+    advance.suspended.update(callers)
+    return [_CALLERS, str(callers[-1]), _NIL_ID] if len(callers) == SLICE else None
 
 
 def sweep_all(execute: Execute) -> list[DecidedTask]:

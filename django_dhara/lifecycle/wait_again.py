@@ -21,7 +21,7 @@ WITH RECURSIVE unfinished(id, is_revived, is_waiter) AS (
     UNION
     SELECT owner_id, is_revived, kind = 'AFTER' FROM unfinished CROSS JOIN LATERAL (
         SELECT owner_id, kind FROM dhara_link
-        WHERE upstream_id = unfinished.id AND kind <> 'WATCH' AND status <> {COMPLETED} OFFSET 0) AS link
+        WHERE upstream_id = unfinished.id AND kind IN ('AFTER', 'PART') AND status <> {COMPLETED} OFFSET 0) AS link
     WHERE NOT is_waiter
 )
 UPDATE dhara_task SET state = 'HELD', awaits = CASE WHEN {IS_HANDLER} THEN 'dead' ELSE 'ended' END

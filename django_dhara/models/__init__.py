@@ -18,6 +18,7 @@ from django_dhara.models.records import AppliedMigration, BulkChange, Token
 from django_dhara.models.retention import PruneCursor
 from django_dhara.models.schedules import Schedule, Slot
 from django_dhara.models.statistics import Aggregate, Minute, Quarter
+from django_dhara.models.steps import Step
 from django_dhara.models.tasks import (
     AWAITING,
     FIRST_KEY,
@@ -64,6 +65,7 @@ __all__ = [
     "ReaperContact",
     "Schedule",
     "Slot",
+    "Step",
     "Sweep",
     "Task",
     "TaskQuerySet",

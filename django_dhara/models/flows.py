@@ -17,6 +17,7 @@ class Link(models.Model):
         AFTER = "AFTER", "The owner task starts after the upstream task"
         PART = "PART", "Tasks that wait for the owner task also wait for the upstream task"
         WATCH = "WATCH", "A process is waiting for the upstream task's result"
+        CALL = "CALL", "The owner task has called the upstream task in one of its steps"
 
     class Status(models.IntegerChoices):
         """The combined outcome of the upstream task and any tasks that are linked to it with `Kind.PART`.

@@ -20,6 +20,7 @@ from django_dhara.encoding.calls import restore_call_if_possible
 from django_dhara.errors import TaskCanceled
 from django_dhara.results import to_django_datetime
 from django_dhara.run import soft_timeout
+from django_dhara.run.step_methods import StepMethods
 from django_dhara.schedules.slots import TaskSlot, parse_slot
 from django_dhara.states import State
 from django_dhara.tasks import Call, celery_hints
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from django_dhara.run.state import Run
 
 
-class Context(TaskContext):
+class Context(TaskContext, StepMethods):
     """The first argument of a function with `takes_context=True`."""
 
     __slots__ = ("_run",)

@@ -32,6 +32,8 @@ from django_dhara.errors import (
     InstanceMissing,
     PayloadError,
     Snooze,
+    StepError,
+    Suspended,
     TaskCanceled,
     TaskInterrupted,
     TaskTimeout,
@@ -71,6 +73,10 @@ Ended = TypeVar("Ended")
 UNKNOWN_DELAY_SECONDS = 15.0
 
 _COMPLETED_WITH_NONE = Completed("null")
+_SWALLOWED = (
+    "The function returned although it had to wait at {!r}. Let the exception Suspended pass: catch Exception instead "
+    "of BaseException, and do not return from a `finally` block."
+)
 
 
 def run_task(run: Run, call: Callable[[Run], Ended]) -> Ended | Outcome:
@@ -306,6 +312,8 @@ def complete(run: Run, value: Any) -> Outcome:
 
     Any part of the value that cannot be stored is changed or left out, with a warning.
     """
+    if run.steps is not None and run.steps.suspension is not None:
+        return outcome_for_exception(run, StepError(_SWALLOWED.format(run.steps.suspension.step)))
     if value is None:
         return _COMPLETED_WITH_NONE
     if type(value) is CoroutineType:  # isinstance() would evaluate a lazy object
@@ -320,6 +328,8 @@ def complete(run: Run, value: Any) -> Outcome:
 def outcome_for_exception(run: Run, error: BaseException) -> Outcome:
     """Return a storable outcome for a function that raised `error`. This never raises an exception."""
     run.exception = error
+    if suspension := run.steps and _find_suspension(error):
+        return Snoozed(suspension.delay, suspension.step)
     if isinstance(error, Snooze):
         checkpoints.warn_if_all_rolled_back(run)
         return Snoozed(backoff.get_requested_delay(error))
@@ -334,6 +344,13 @@ def outcome_for_exception(run: Run, error: BaseException) -> Outcome:
         return Discarded(error_info)
     delay = backoff.get_retry_delay(run, error, error_info)
     return Discarded(error_info) if delay is None else Failed(error_info, delay)
+
+
+def _find_suspension(error: BaseException) -> Suspended | None:
+    """Return the error if it is a suspension, or a group that has nothing else, as `asyncio.TaskGroup` raises it."""
+    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+        error = error.exceptions[0]
+    return error if isinstance(error, Suspended) else None
 
 
 def time_out(run: Run, place: TracebackType | None = None) -> tuple[Outcome, TaskTimeout]:

@@ -75,6 +75,8 @@ def _watch_connection(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
 def _inspect_query(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
     # `str()` does not return the SQL of a statement composed with psycopg.sql, such as one that quotes a schema name.
     text = sql if isinstance(sql, str) else sql.as_string(None) if isinstance(sql, Composable) else str(sql)
+    if text.startswith("/* dhara:step_"):  # a step that has done its work is stored even if the run's time is up
+        return execute(sql, params, many, context)
     if "SAVEPOINT" not in text:  # skip the check for savepoint statements, because `atomic()` must be able to clean up
         overdue.raise_if_superseded()
         soft_timeout.raise_if_due()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from time import monotonic
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 from uuid import UUID
 
 from django_dhara.compat import DjangoTask, TaskResult
@@ -17,6 +17,9 @@ from django_dhara.states import (
     State,
 )
 from django_dhara.tasks import Task, registry
+
+if TYPE_CHECKING:
+    from django_dhara.run.steps import Steps
 
 
 class Reporter(Protocol):
@@ -114,6 +117,8 @@ class Run:
     last_saved: str | None = None
     #: The last value passed to `progress()`, as JSON text.
     last_progress: str | None = None
+    #: The run's steps, once the function has asked for one.
+    steps: Steps | None = None
 
     @property
     def key(self) -> tuple[UUID, int]:

@@ -40,6 +40,7 @@ from django.utils import timezone, translation
 from django_dhara.backend import DharaBackend, QueueBackend
 from django_dhara.compat import TaskResultDoesNotExist, task_backends
 from django_dhara.durations import parse_time_or_duration
+from django_dhara.errors import Suspended
 from django_dhara.lifecycle import Claim
 from django_dhara.limits import rate_tokens
 from django_dhara.results import TaskResult
@@ -406,4 +407,4 @@ def _call_hooks(run: Run, shield: Shield) -> None:
 
 
 def _should_reraise(error: BaseException) -> bool:
-    return not isinstance(error, (Exception, SystemExit, GeneratorExit, asyncio.CancelledError))
+    return not isinstance(error, (Exception, SystemExit, GeneratorExit, asyncio.CancelledError, Suspended))

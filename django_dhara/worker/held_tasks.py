@@ -16,12 +16,13 @@ from uuid import UUID
 from django_dhara import stats
 from django_dhara.conf import Options
 from django_dhara.database import notify
+from django_dhara.database.schema import KnownTables
 from django_dhara.database.session import BUSY_SECONDS
 from django_dhara.database.sql import Execute
 from django_dhara.flows import sweep
 from django_dhara.flows.advance import BATCH, Advance
 from django_dhara.flows.follow_up import announce_decided
-from django_dhara.lifecycle import Claim
+from django_dhara.lifecycle import Claim, waits
 from django_dhara.lifecycle.expire import OVERDUE, DecidedTask, expire
 from django_dhara.limits import rules
 from django_dhara.limits.claim import PENDING_LIMITED, hold_again
@@ -45,6 +46,7 @@ DECLARE_SECONDS = 60.0
 _HAS_SWEEP_WORK = f"""/* dhara:has_held */
 SELECT EXISTS ({FIRST_LANE} OFFSET 0), EXISTS ({PENDING_LIMITED}), EXISTS ({OVERDUE} OFFSET 0), {sweep.HAS_WORK}
 """
+_HAS_SWEEP_WORK_WITH_STEPS = f"{_HAS_SWEEP_WORK} OR {waits.HAS_CALLERS}, {waits.HAS_MESSAGES}"
 
 
 class Releaser:
@@ -77,6 +79,7 @@ class Releaser:
         self._declared_count = 0
         #: True until this worker has finished its first sweep.
         self._is_starting = True
+        self._tables = KnownTables()
 
     @property
     def due_at(self) -> float:
@@ -107,6 +110,13 @@ class Releaser:
         """Record that this worker has requeued a task without starting it, so that other workers are woken."""
         self._to_wake.add((self._backend, claim.queue))
 
+    def suspended(self, claim: Claim, delay: float) -> None:
+        """Record that a run has ended at a step. What it waits for may have happened before the run was settled."""
+        if delay:
+            self._advance.suspended.add(claim.id)
+        else:
+            self._to_wake.add((self._backend, claim.queue))
+
     def tick(self, execute: Execute) -> None:
         """Do one step of the work that is due: wake workers, declare limits, release tasks and sweep."""
         self._wake_workers(execute)
@@ -131,6 +141,7 @@ class Releaser:
             self._advance.ended = self._advance.ended.difference(ended_ids) | remaining_work.ended
             self._advance.progressed |= remaining_work.progressed
             self._advance.waiters |= remaining_work.waiters
+            self._advance.suspended |= remaining_work.suspended
             self._advance.decided += remaining_work.decided
         if self._advance:
             self._announce_decisions(execute, self._advance.run(execute, STEP_SECONDS))
@@ -146,9 +157,11 @@ class Releaser:
 
     def _sweep(self, execute: Execute) -> None:
         is_starting, self._is_starting = self._is_starting, False
-        [[has_limited, has_pending_limited, has_overdue, has_waiting]] = execute(
-            _HAS_SWEEP_WORK, {"backend": self._backend}
+        has_limited, has_pending_limited, has_overdue, has_waiting, has_messages = self._tables.run(
+            self._find_sweep_work, execute
         )
+        receivers = waits.tasks_with_messages(execute, limit=BATCH) if has_messages else []
+        self._advance.suspended.update(receivers)
         held_count = hold_again(execute, self._backend, limit=BATCH) if has_pending_limited else 0
         if held_count or (has_limited and not self._coordinator.limit_claimer.has_waiting_tasks):
             self._coordinator.expect_held_tasks()
@@ -156,9 +169,13 @@ class Releaser:
         self._advance.ended.update(task.id for task in expired_tasks)
         self._announce_decisions(execute, expired_tasks)
         has_more = has_waiting and self._sweep_links(execute)
-        if BATCH in (held_count, len(expired_tasks)):
+        if BATCH in (held_count, len(expired_tasks), len(receivers)):
             self._sweep_at, has_more = monotonic() + STEP_SECONDS, True
         self._is_starting = is_starting and has_more
+
+    def _find_sweep_work(self, execute: Execute) -> tuple[bool, ...]:
+        statement = _HAS_SWEEP_WORK_WITH_STEPS if waits.has_table(execute) else f"{_HAS_SWEEP_WORK}, false"
+        return execute(statement, {"backend": self._backend})[0]
 
     def _sweep_links(self, execute: Execute) -> bool:
         """Sweep one batch of task dependencies, unless another worker has reserved it. Return whether more remain."""

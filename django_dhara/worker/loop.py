@@ -109,6 +109,7 @@ class Worker:
         self._coordinator.tasks_left = max_tasks
         self._releaser = Releaser(self.id, options, self._coordinator, self._recorder, self.run_on_signal_thread)
         self._settler.on_settled, self._settler.on_handed_back = self._releaser.settled, self._releaser.handed_back
+        self._settler.on_suspended = self._releaser.suspended
         self._settler.on_ended_in_thread = self._releaser.follow_up_in_thread
         self._burst = Burst(options, wanted, self._claimed, self._coordinator, self.fail) if burst else None
         self._is_stopping = False

@@ -25,7 +25,7 @@ from django_dhara.lifecycle import Claim, Ending, SettleResult
 from django_dhara.run import announcements
 from django_dhara.run.state import Run
 from django_dhara.signals import has_active_receivers
-from django_dhara.states import FINAL, Completed, Error, HandedBack, State
+from django_dhara.states import FINAL, Completed, Error, HandedBack, Snoozed, State
 from django_dhara.telemetry import counters, log_lines
 from django_dhara.worker.batch_size import BatchSize
 from django_dhara.worker.settle_thread import Job, SettleThread
@@ -97,6 +97,8 @@ class Settler:
         self.on_settled: Callable[[Claim, State], None] = lambda claim, state: None
         #: Called with each claim that has returned to the queue without having started.
         self.on_handed_back: Callable[[Claim], None] = lambda claim: None
+        #: Called with the claim and the delay of each run that has ended at a step.
+        self.on_suspended: Callable[[Claim, float], None] = lambda claim, delay: None
         #: Called on the settle thread, with the ids of the tasks that it has moved to a final state.
         self.on_ended_in_thread: Callable[[Execute, list[UUID]], None] = lambda execute, ids: None
 
@@ -239,6 +241,8 @@ class Settler:
             self.on_settled(run.claim, result.state)
             if result.state is State.PENDING and isinstance(ending.outcome, HandedBack):
                 self.on_handed_back(run.claim)
+            elif isinstance(ending.outcome, Snoozed) and ending.outcome.step is not None:
+                self.on_suspended(run.claim, ending.outcome.delay)
             for event in stats.events_for_run(run, ending, result.state, run.alias):
                 self._failed += event.what == "failed"
                 self._recorder.add(event)

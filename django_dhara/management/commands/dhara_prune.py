@@ -54,7 +54,7 @@ class Command(flags.Command):
         erased_count += retention.erase_all(execute, backend.alias)  # deleting tasks may have made more tasks erasable
         if erased_count:
             self.stdout.write(f"{erased_count} erased")
-        for prune_job in maintenance.get_record_pruning_jobs(backend_options):
+        for prune_job in maintenance.get_record_pruning_jobs(backend_options, is_thorough=True):
             while prune_job(execute):
                 pass
 

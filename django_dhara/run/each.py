@@ -1,0 +1,174 @@
+"""Implements `Context.each`: works through a queryset in pages, and keeps its position in one step."""
+
+# ruff: noqa: SLF001 - `_meta` is public, and Django has no public way to inspect a queryset
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from contextlib import nullcontext
+from dataclasses import replace
+from inspect import iscoroutine
+from time import monotonic
+from typing import TYPE_CHECKING, Any
+
+from django.db import Error, router
+from django.db.models import Manager, Model, QuerySet
+from django.db.models.query import ModelIterable
+
+from django_dhara.encoding.jsonb import compact
+from django_dhara.errors import LeaseLost, StepError
+from django_dhara.states import StepKind, StepState
+from django_dhara.steps.records import Record
+
+if TYPE_CHECKING:
+    from django_dhara.run.steps import Steps
+
+#: A page is cut short after this many seconds, which bounds both the work that a crash repeats and the time for which
+#: an atomic page holds its locks.
+PAGE_SECONDS = 1.0
+#: Rows are counted up to this number. For more rows, the progress has no total.
+MAX_COUNTED = 5_000_000
+
+
+def each(
+    steps: Steps, name: str, rows: object, function: Callable[[Any], object], *, atomic: bool, batch_size: int
+) -> int:
+    """Call the function with each row, and return the number of rows."""
+    with steps.entered(StepKind.EACH, name) as record:
+        if type(batch_size) is not int or batch_size < 1:
+            raise StepError(f"The batch_size of {name!r} must be a whole number of 1 or more, not {batch_size!r}.")
+        if record is not None and record.state is StepState.DONE:
+            return int(json.loads(record.value or "{}")["done"])
+        queryset = _check_queryset(name, rows, steps.run.options.database if atomic else None)
+        return _Pager(steps, record or _begin(steps, name, queryset), queryset, function, atomic).run(batch_size)
+
+
+def _check_queryset(name: str, rows: object, atomic_database: str | None) -> Any:
+    """Return the queryset in order of its primary key. For atomic pages, it must write to `atomic_database`."""
+    queryset: Any = rows.all() if isinstance(rows, Manager) else rows
+    if not isinstance(queryset, QuerySet) or not issubclass(queryset._iterable_class, ModelIterable):
+        raise StepError(f"{name!r} needs a queryset of model instances. Use only() instead of values().")
+    query, key_names = queryset.query, {"pk", queryset.model._meta.pk.name}
+    if query.is_sliced or query.combinator or query.distinct_fields or not set(query.order_by) <= key_names:
+        raise StepError(
+            f"{name!r} goes through its rows in order of their primary key, so the queryset cannot be sliced, "
+            "combined, ordered in another way or use distinct(*fields). Use filter(pk__in=...) instead."
+        )
+    queryset = (queryset if query.standard_ordering else queryset.reverse()).order_by(*_key_names(queryset.model))
+    if atomic_database is None:
+        return queryset
+    database = queryset._db or router.db_for_write(queryset.model)
+    if database != atomic_database:
+        raise StepError(
+            f"{name!r} cannot be atomic, because its rows are in the database {database!r} and the task is in "
+            f"{atomic_database!r}. Remove atomic=True, and make the function safe to repeat."
+        )
+    return queryset.using(database)  # never a replica, which could return rows that are out of date
+
+
+def _key_names(model: type[Model]) -> list[str]:
+    """Return the attribute names of the key. Ordering by a relation's name would use the related model's ordering."""
+    return [field.attname for field in model._meta.pk_fields]
+
+
+def _key_as_text(row: Model) -> list[str]:
+    return [field.value_to_string(row) for field in row._meta.pk_fields]
+
+
+def _key_from_text(model: type[Model], texts: list[str]) -> Any:
+    values = tuple(field.to_python(text) for field, text in zip(model._meta.pk_fields, texts, strict=True))
+    return values if len(values) > 1 else values[0]
+
+
+def _begin(steps: Steps, name: str, queryset: QuerySet[Any]) -> Record:
+    """Store the largest key, at which the step ends. Otherwise it might never catch up with new rows."""
+    steps.stop_if_needed()
+    plain = queryset.all().prefetch_related(None)
+    plain.query.select_for_update = False
+    last_row, count = plain.last(), plain.order_by()[: MAX_COUNTED + 1].count()
+    position: dict[str, Any] = {"done": 0, "of": count if count <= MAX_COUNTED else None, "after": None}
+    position["last"] = last_row and _key_as_text(last_row)
+    record = Record(StepKind.EACH, name, StepState.OPEN, compact(position))
+    steps.insert(record)
+    steps.committed(record, may_interrupt=False)
+    return record
+
+
+class _Pager:
+    """Continues an `each` step from its stored position."""
+
+    def __init__(
+        self, steps: Steps, record: Record, queryset: QuerySet[Any], function: Callable[[Any], object], is_atomic: bool
+    ) -> None:
+        self._steps, self._record, self._queryset = steps, record, queryset
+        self._function, self._is_atomic = function, is_atomic
+        self._position: dict[str, Any] = json.loads(record.value or "{}")
+        #: The key of the last row of the current page that has been processed, and the number of such rows.
+        self._last_key: Any = None
+        self._count = 0
+
+    def run(self, batch_size: int) -> int:
+        size, run = batch_size, self._steps.run
+        while self._record.state is StepState.OPEN:
+            self._steps.stop_if_needed()
+            with self._steps.store.atomic() if self._is_atomic else nullcontext():
+                record = self._process_page(size)
+            self._record, self._position = record, json.loads(record.value or "{}")
+            run.last_progress = compact({name: self._position[name] for name in ("done", "of")})
+            run.reporter.progress(run, run.last_progress)
+            self._steps.committed(record)
+            size = min(2 * self._count + 1, batch_size)  # a slow function would leave most of a full page unused
+        return int(self._position["done"])
+
+    def _process_page(self, size: int) -> Record:
+        rows, self._count = self._load_page(size), 0
+        try:
+            is_complete = self._process_rows(rows)
+        except BaseException as error:
+            if self._count and not self._is_atomic:
+                self._store_position_after(error)
+            raise
+        return self._store_position(is_done=is_complete and len(rows) < size)
+
+    def _load_page(self, size: int) -> list[Model]:
+        model, position = self._queryset.model, self._position
+        if position["last"] is None:
+            return []
+        rows = self._queryset.filter(pk__lte=_key_from_text(model, position["last"]))
+        if position["after"] is not None:
+            rows = rows.filter(pk__gt=_key_from_text(model, position["after"]))
+        return list(rows[:size])
+
+    def _process_rows(self, rows: list[Model]) -> bool:
+        """Call the function with the rows. Return False if the page was cut short."""
+        steps, function = self._steps, self._function
+        end_at = monotonic() + min(PAGE_SECONDS, steps.seconds_left)
+        for row in rows:
+            key = row.pk  # the function may delete the row, which clears its key
+            if self._count and key == self._last_key:
+                continue  # a filter across a relation can return a row more than once
+            if self._count and (monotonic() > end_at or steps.should_stop):
+                return False
+            if (value := function(row)) is not None and iscoroutine(value):
+                value.close()
+                raise StepError(f"The function of {self._record.name!r} is async. Use `await context.aeach(...)`.")
+            self._last_key, self._count = key, self._count + 1
+        return True
+
+    def _store_position(self, *, is_done: bool) -> Record:
+        position = self._position | {"done": self._position["done"] + self._count}
+        if self._count:
+            position["after"] = _key_as_text(self._queryset.model(pk=self._last_key))
+        if is_done:
+            position["of"] = position["done"]
+        record = replace(self._record, state=StepState.DONE if is_done else StepState.OPEN, value=compact(position))
+        self._steps.update(self._record, record)
+        return record
+
+    def _store_position_after(self, error: BaseException) -> None:
+        """Keep the rows that were processed before an exception, without hiding that exception."""
+        try:
+            self._steps.committed(self._store_position(is_done=False), may_interrupt=False)
+        except (Error, LeaseLost) as store_error:
+            error.add_note(f"The last {self._count} rows will be processed again: {store_error}")

@@ -1,0 +1,250 @@
+"""The methods that a context has for steps and waits. They check their arguments, and leave the rest to `steps.py`.
+
+Like `context.py`, this module must be importable before the models are loaded.
+"""
+
+# ruff: noqa: ASYNC109 - these timeouts are stored, and outlast the run
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from datetime import datetime, timedelta
+from inspect import isawaitable
+from typing import TYPE_CHECKING, Any, TypeVar, overload
+
+from asgiref.sync import async_to_sync, sync_to_async
+from django.utils import timezone
+
+from django_dhara.compat import task_backends
+from django_dhara.database.blocking import blocking
+from django_dhara.durations import SMALLEST_TIMESTAMP, to_seconds
+from django_dhara.errors import StepError
+from django_dhara.steps.records import check_name
+from django_dhara.tasks import Call, Task
+from django_dhara.tasks.calls import validate_calls
+
+if TYPE_CHECKING:
+    from django.db.models import Manager, Model, QuerySet
+
+    from django_dhara.run.state import Run
+    from django_dhara.run.steps import Steps
+
+T = TypeVar("T")
+M = TypeVar("M", bound="Model")
+#: A number of seconds or a timedelta from now, or a point in time.
+When = float | timedelta | datetime
+
+BATCH_SIZE = 500
+
+
+class StepMethods:
+    """The part of `Context` for durable tasks."""
+
+    __slots__ = ()
+    _run: Run
+
+    @property
+    def _steps(self) -> Steps:
+        from django_dhara.run.steps import Steps
+
+        run = self._run
+        if run.steps is None:
+            backend: Any = task_backends[run.alias]
+            run.steps = Steps(run, backend.step_store(*run.key, run.worker))
+        return run.steps
+
+    def token(self, name: str) -> str:
+        """Return a text that is the same in every run of this task, to pass to another system as an idempotency key."""
+        return f"{self._run.claim.id}:{name}"
+
+    @blocking("astep")
+    def step(self, name: str, function: Callable[[], T], *, atomic: bool = False, returns: Any = None) -> T:
+        """Call the function and store its value. Later runs get the stored value, and do not call the function.
+
+        An exception is not stored, so a later run calls the function again.
+
+        Args:
+            name: identifies the step within this task.
+            function: takes no arguments, and returns anything that an argument can be.
+            atomic: call the function in a transaction that also stores the value. Its writes to the queue's database
+                and its enqueues then happen exactly once. Otherwise, a crash can make the function run again.
+            returns: the type of the value, if it contains your own classes and the function has no return annotation.
+
+        Raises:
+            StepError: the step is used wrongly, or its value cannot be stored. The task becomes DEAD.
+        """
+        _check_callable(name, function)
+        value: T = self._steps.step(check_name(name), function, atomic=atomic, returns=returns, origin=function)
+        return value
+
+    async def astep(self, name: str, function: Callable[[], Awaitable[T]], *, returns: Any = None) -> T:
+        """Asynchronous version of `step()`, for a function that returns an awaitable. It cannot be atomic."""
+        _check_callable(name, function)
+        step = sync_to_async(self._steps.step)
+        value: T = await step(check_name(name), _as_sync(function), atomic=False, returns=returns, origin=function)
+        return value
+
+    @blocking("aeach")
+    def each(
+        self,
+        name: str,
+        queryset: QuerySet[M] | Manager[M],
+        function: Callable[[M], object],
+        *,
+        atomic: bool = False,
+        batch_size: int = BATCH_SIZE,
+    ) -> int:
+        """Call the function with each row, in order of the primary key, and return the number of rows.
+
+        The position is stored regularly, and a later run continues from there. The step ends at the largest key that
+        existed when it began. It reports progress, and stops if the task is canceled.
+
+        Args:
+            atomic: process each batch in a transaction that also stores the position, so that the function's writes to
+                the queue's database happen exactly once for each row.
+            batch_size: the maximum number of rows to load at once.
+        """
+        from django_dhara.run.each import each
+
+        _check_callable(name, function)
+        return each(self._steps, check_name(name), queryset, function, atomic=atomic, batch_size=batch_size)
+
+    async def aeach(
+        self,
+        name: str,
+        queryset: QuerySet[M] | Manager[M],
+        function: Callable[[M], Awaitable[object]],
+        *,
+        batch_size: int = BATCH_SIZE,
+    ) -> int:
+        """Asynchronous version of `each()`, for a function that returns an awaitable. It cannot be atomic."""
+        _check_callable(name, function)
+        return await sync_to_async(self.each)(name, queryset, _as_sync(function), batch_size=batch_size)
+
+    @blocking("asleep")
+    def sleep(self, name: str, until: When) -> None:
+        """End this run, and continue in a new one after some seconds, after a timedelta, or at a datetime."""
+        self._steps.sleep(check_name(name), _seconds_until(name, until))
+
+    async def asleep(self, name: str, until: When) -> None:
+        """Asynchronous version of `sleep()`."""
+        await sync_to_async(self.sleep)(name, until)
+
+    @overload
+    def receive(self, name: str, *, timeout: When | None = None, returns: type[T]) -> T: ...
+    @overload
+    def receive(self, name: str, *, timeout: When | None = None, returns: Any = None) -> Any: ...
+
+    @blocking("areceive")
+    def receive(self, name: str, *, timeout: When | None = None, returns: Any = None) -> Any:
+        """Return the value of the message `name`; see `send()`. Until it arrives, the task waits without a thread.
+
+        Args:
+            timeout: seconds, a timedelta or a datetime. None waits without a limit.
+            returns: the type of the value. It is needed for your own classes, and converts plain JSON to that type.
+
+        Raises:
+            WaitTimeout: no message has arrived in time. Later runs raise this too.
+            PayloadError: the message does not fit `returns`.
+        """
+        return self._steps.receive(check_name(name), _timeout_seconds(name, timeout), returns)
+
+    @overload
+    async def areceive(self, name: str, *, timeout: When | None = None, returns: type[T]) -> T: ...
+    @overload
+    async def areceive(self, name: str, *, timeout: When | None = None, returns: Any = None) -> Any: ...
+
+    async def areceive(self, name: str, *, timeout: When | None = None, returns: Any = None) -> Any:
+        """Asynchronous version of `receive()`."""
+        return await sync_to_async(self.receive)(name, timeout=timeout, returns=returns)
+
+    @overload
+    def run(self, name: str, calls: Call[T], *, timeout: When | None = None) -> T: ...
+    @overload
+    def run(self, name: str, calls: Iterable[Call[T]], *, timeout: When | None = None) -> list[T]: ...
+
+    @blocking("arun")
+    def run(self, name: str, calls: Call[Any] | Iterable[Call[Any]], *, timeout: When | None = None) -> Any:
+        """Enqueue a call once, wait without a thread until its task has ended, and return the task's return value.
+
+        Args:
+            calls: created with `task.bind(...)`. The calls of a list run in parallel, and their values form a list.
+            timeout: seconds, a timedelta or a datetime. None waits without a limit.
+
+        Raises:
+            TaskFailed: all the tasks have ended, and one of them is DEAD or CANCELED.
+            WaitTimeout: the tasks have not ended in time. They are not canceled.
+        """
+        call_list = validate_calls([calls] if isinstance(calls, Call) else calls, "context.run")
+        _check_calls(self._run, name, call_list)
+        values = self._steps.call(check_name(name), call_list, _timeout_seconds(name, timeout))
+        if isinstance(calls, Call) and len(values) != 1:
+            raise StepError(f"In an earlier run, {name!r} was a list of {len(values)} calls. Give it a new name.")
+        return values[0] if isinstance(calls, Call) else values
+
+    @overload
+    async def arun(self, name: str, calls: Call[T], *, timeout: When | None = None) -> T: ...
+    @overload
+    async def arun(self, name: str, calls: Iterable[Call[T]], *, timeout: When | None = None) -> list[T]: ...
+
+    async def arun(self, name: str, calls: Call[Any] | Iterable[Call[Any]], *, timeout: When | None = None) -> Any:
+        """Asynchronous version of `run()`."""
+        run: Any = self.run
+        return await sync_to_async(run)(name, calls, timeout=timeout)
+
+
+def _check_callable(name: object, function: object) -> None:
+    if isinstance(function, Call) or hasattr(function, "enqueue"):
+        raise StepError(f"{name!r} was given a task. Use context.run(name, task.bind(...)), or pass a plain function.")
+    if not callable(function):
+        raise StepError(
+            f"{name!r} needs a function, not a value of type {type(function).__name__}. "
+            "Write `lambda: charge(order)` instead of `charge(order)`."
+        )
+
+
+def _as_sync(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a function so that the step's thread can call it on the event loop."""
+
+    async def call(*args: Any) -> Any:
+        value = function(*args)
+        return await value if isawaitable(value) else value
+
+    def call_and_wait(*args: Any) -> Any:
+        return async_to_sync(call)(*args)  # it must be created on the step's thread, not on the event loop
+
+    return call_and_wait
+
+
+def _timeout_seconds(name: object, timeout: object) -> float | None:
+    return None if timeout is None else _seconds_until(name, timeout)
+
+
+def _seconds_until(name: object, when: object) -> float:
+    if isinstance(when, datetime):
+        seconds = (when if timezone.is_aware(when) else timezone.make_aware(when)).timestamp()
+        seconds -= timezone.now().timestamp()
+    else:
+        seconds = to_seconds(when)
+    if not seconds < SMALLEST_TIMESTAMP:
+        raise StepError(
+            f"{name!r} cannot wait for {when!r}. Pass a number of seconds, a timedelta or a datetime that is less than "
+            "30 years away."
+        )
+    return max(seconds, 0.0)
+
+
+def _check_calls(run: Run, name: object, calls: list[Call[Any]]) -> None:
+    from django_dhara.limits import keys
+
+    fifo_names = {limit.name for limit in getattr(run.task, "limits", None) or () if limit.fifo}
+    own_keys = {key for key in keys.split_line(run.claim.line or "") if keys.split_key(key)[0] in fifo_names}
+    for call in calls:
+        if call.task.backend != run.alias:
+            raise StepError(f"{name!r} can only call tasks of the backend {run.alias!r}, not {call.task.backend!r}.")
+        line = keys.line_of(call.task, call.args, call.kwargs) if own_keys and isinstance(call.task, Task) else ""
+        if own_keys.intersection(keys.split_line(line)):
+            raise StepError(
+                f"{name!r} calls {call.task.module_path} with this task's own fifo key, so each would wait for the "
+                "other. Use context.step(), or a limit with another name."
+            )

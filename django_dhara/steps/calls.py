@@ -1,0 +1,85 @@
+"""The tasks that a step of `context.run()` has called.
+
+Each called task gets a link of the kind CALL, whose status tells when the task and its subtasks have ended. The link's
+`argument` identifies the step. As with a result that is passed as an argument, it keeps the task from being pruned.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+from uuid import UUID
+
+from django_dhara.database import sql
+from django_dhara.database.link_sql import ANY_STATUS, COMPLETED, OPEN
+from django_dhara.errors import StepError
+from django_dhara.flows.link_tasks import check_upstreams_on_commit, waits_for_task
+from django_dhara.flows.links import mark
+from django_dhara.lifecycle.pins import pin
+from django_dhara.lifecycle.waits import step_id_sql
+from django_dhara.models import Task
+from django_dhara.results import describe_failure, read_results
+from django_dhara.states import State
+
+if TYPE_CHECKING:
+    from django_dhara.backend import DharaBackend
+    from django_dhara.results import TaskResult
+    from django_dhara.tasks import Call
+
+_STEP_ID = step_id_sql("%(name)s::text")
+#: A call may be a duplicate of a task that an earlier step has called. That link then passes to the new step.
+_LINK = f"""/* dhara:step_link */
+INSERT INTO dhara_link AS link (owner_id, upstream_id, kind, argument)
+SELECT %(task)s, unnest(%(id)s::uuid[]), 'CALL', {_STEP_ID}
+ON CONFLICT (upstream_id, owner_id) DO UPDATE SET argument = excluded.argument WHERE link.kind = 'CALL'
+RETURNING upstream_id::text"""
+_OF_STEP = f"{ANY_STATUS} AND owner_id = %(task)s AND kind = 'CALL' AND argument = {_STEP_ID}"
+_STATUSES = f"/* dhara:step_links */ SELECT upstream_id::text, status FROM dhara_link WHERE {_OF_STEP}"
+_RELEASE = f"/* dhara:step_unlink */ UPDATE dhara_link SET argument = NULL WHERE {_OF_STEP}"
+
+
+def start(backend: DharaBackend, task: UUID, name: str, calls: Sequence[Call]) -> list[str]:
+    """Enqueue and link the calls, in the open transaction. Return the ids of their tasks, in the order of the calls.
+
+    Raises:
+        StepError: the task and one of the calls would wait for each other.
+    """
+    database = backend.settings.database
+    execute, results = sql.on(database), backend.enqueue_many(calls)
+    ids = list(dict.fromkeys(result.id for result in results))
+    pin(database, [result.id for result in results if result.duplicate])
+    if waits_for_task(execute, ids, task):
+        raise StepError(f"{name!r} calls this task itself, or a task that waits for it, so neither could ever end.")
+    linked_ids = {id_ for (id_,) in execute(_LINK, {"task": task, "name": name, "id": sql.array(ids)})}
+    if other := next((result for result in results if result.id not in linked_ids and not result.is_finished), None):
+        raise StepError(f"{name!r} calls task {other.id}, which is already a subtask or an upstream of this task.")
+    check_upstreams_on_commit(database, [str(task)], [])
+    return [result.id for result in results]
+
+
+def read(database: str, task: UUID, name: str, ids: Sequence[str]) -> list[TaskResult | str] | None:
+    """See `StepStore.read_calls`."""
+    statuses: dict[str, int] = dict(sql.on(database)(_STATUSES, {"task": task, "name": name}))
+    if OPEN in statuses.values():
+        return None
+    results = {result.id: result for _, result in read_results(Task.objects.using(database).filter(id__in=ids))}
+    if unfinished_ids := [UUID(id_) for id_, result in results.items() if not result.is_finished]:
+        # These tasks have just been revived. Their links must be open, or the caller would be woken again at once.
+        mark(sql.on(database), unfinished_ids)
+        return None
+    return [_result_or_failure(id_, results.get(id_), statuses.get(id_, COMPLETED)) for id_ in ids]
+
+
+def _result_or_failure(id_: str, result: TaskResult | None, status: int) -> TaskResult | str:
+    if result is None:
+        return f"Task {id_} was deleted."
+    if result.state != State.COMPLETED:
+        return f"Task {describe_failure(result)}"
+    if status != COMPLETED:
+        return f"Task {id_} of {result.task.module_path} has completed, but one of its subtasks has not."
+    return result
+
+
+def release(database: str, task: UUID, name: str) -> None:
+    """Allow the called tasks to be pruned. Their links stay, so that they remain part of the flow."""
+    sql.on(database)(_RELEASE, {"task": task, "name": name})

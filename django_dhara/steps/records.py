@@ -1,0 +1,86 @@
+"""A stored step, and the interface through which a run reads and writes its steps."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol
+
+from django_dhara.errors import StepError
+from django_dhara.states import StepKind, StepState
+
+if TYPE_CHECKING:
+    from django_dhara.results import TaskResult
+    from django_dhara.tasks import Call
+
+#: The maximum number of steps of one task, and the maximum total size of their values. Each run loads them all.
+MAX_STEPS, MAX_BYTES = 10_000, 10_000_000
+MAX_NAME_LENGTH = 200
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """A stored step. `value`, `types` and `tasks` are JSON text; see the model `Step`."""
+
+    kind: StepKind
+    name: str
+    state: StepState
+    value: str | None = None
+    types: str | None = None
+    tasks: str | None = None
+    #: The seconds from when the record was read until its deadline, or None if it has no deadline.
+    seconds_left: float | None = None
+
+    @property
+    def size(self) -> int:
+        return sum(len(text.encode()) for text in (self.value, self.types, self.tasks) if text)
+
+    @property
+    def is_due(self) -> bool:
+        return self.seconds_left is not None and self.seconds_left <= 0
+
+
+class StepStore(Protocol):
+    """The steps of one task, as seen by one run. Each write raises LeaseLost if the run no longer owns the task."""
+
+    def atomic(self) -> AbstractContextManager[object]:
+        """Return a context manager in which the function's writes commit together with those of the store."""
+
+    def load(self) -> list[Record]:
+        """Return all steps, except for messages that the task has not received yet."""
+
+    def read(self, kind: StepKind, name: str) -> Record | None:
+        """Return the current state of one step."""
+
+    def insert(self, record: Record, *, seconds: float = 0.0) -> bool:
+        """Store a step that started `seconds` ago. Return False if it exists already."""
+
+    def update(self, old: Record, new: Record) -> bool:
+        """Change a step's state and value. Return False if they are no longer those of `old`."""
+
+    def start_calls(self, name: str, calls: Sequence[Call]) -> list[str]:
+        """Enqueue the calls of a step, link them to it, and return their ids. Call this inside `atomic()`."""
+
+    def read_calls(self, name: str, ids: Sequence[str]) -> list[TaskResult | str] | None:
+        """Return None if a called task has not ended. Otherwise, return each one's result, or why it has none."""
+
+    def release_calls(self, name: str) -> None:
+        """Allow the called tasks of a step to be pruned. Call this inside `atomic()`."""
+
+    def reset_budgets(self) -> bool:
+        """Set the task's counts of failed, lost and interrupted runs to zero. Return False if that was not possible."""
+
+
+def check_name(name: object) -> str:
+    """Return the name of a step or a message.
+
+    Raises:
+        StepError: the name cannot be stored.
+    """
+    if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME_LENGTH or not name.isprintable():
+        raise StepError(
+            f"The name of a step or message must be printable text of 1 to {MAX_NAME_LENGTH} characters, "
+            f"not {name!r:.250}."
+        )
+    return str.__str__(name)  # the value of an enum member, not its name

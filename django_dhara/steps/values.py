@@ -1,0 +1,68 @@
+"""Encodes and restores the values of steps and messages, by the same rules as arguments."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable
+from functools import partial
+from inspect import Signature, signature, unwrap
+from typing import Any
+
+from django_dhara.encoding import payload, typed
+from django_dhara.encoding.annotations import Annotation
+from django_dhara.encoding.json_reader import convert_value
+from django_dhara.encoding.jsonb import Walk
+from django_dhara.encoding.restore import restore
+from django_dhara.errors import PayloadError
+
+#: Returns the annotation that lists the classes of a value. It is only called for values that are not plain JSON.
+GetAnnotation = Callable[[], Annotation]
+
+
+def encode(value: object, annotation: GetAnnotation, *, max_bytes: int) -> tuple[str, str | None]:
+    """Return a value and its type note as JSON text.
+
+    Raises:
+        PayloadError: the value cannot be stored.
+    """
+    try:
+        return payload.encode_value(value, "value", max_bytes=max_bytes), None
+    except PayloadError:
+        converted = typed.convert(value, annotation(), "value", Walk(max_bytes))
+        if converted is None:
+            raise
+    plain, note = converted
+    text = payload.encode_value(plain, "value", max_bytes=max_bytes)
+    return text, payload.encode_value(note, "value", max_bytes=max_bytes) if note else None
+
+
+def decode(text: str | None, types: str | None, annotation: GetAnnotation) -> Any:
+    """Restore a value, and load its model instances. See `restore.restore()` for the errors."""
+    plain = json.loads(text or "null")
+    return restore(plain, json.loads(types), annotation(), load=True) if types else plain
+
+
+def convert(plain: Any, annotation: Annotation) -> Any:
+    """Convert plain JSON, as the admin and the HTTP API send it, to the annotated type. Model instances are loaded."""
+    converted = typed.convert(value := convert_value(plain, annotation, "value"), annotation, "value", Walk(2**31))
+    return restore(*converted, annotation, load=True) if converted else value
+
+
+def annotation_for(name: str, returns: object, function: Any) -> Annotation:
+    """Return the annotation for the value of a step: `returns` if it is given, or else the function's."""
+    while isinstance(function, partial):
+        function = function.func
+    if returns is None:
+        returns = function if isinstance(function, type) else _return_annotation(function)
+    module = sys.modules.get(getattr(function, "__module__", None) or "")
+    namespace = getattr(unwrap(function), "__globals__", None) or getattr(module, "__dict__", {})
+    return Annotation(f"the value of {name!r} (pass its type as `returns=`)", returns, namespace)
+
+
+def _return_annotation(function: Any) -> object:
+    try:
+        annotation = signature(function).return_annotation
+    except (TypeError, ValueError):  # there is no function, or it is a built-in without a signature
+        return Any
+    return Any if annotation is Signature.empty else annotation
