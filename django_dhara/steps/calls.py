@@ -67,10 +67,10 @@ def read(database: str, task: UUID, name: str, ids: Sequence[str]) -> list[TaskR
         # These tasks have just been revived. Their links must be open, or the caller would be woken again at once.
         mark(sql.on(database), unfinished_ids)
         return None
-    return [_result_or_failure(id_, results.get(id_), statuses.get(id_, COMPLETED)) for id_ in ids]
+    return [result_or_failure(id_, results.get(id_), statuses.get(id_, COMPLETED)) for id_ in ids]
 
 
-def _result_or_failure(id_: str, result: TaskResult | None, status: int) -> TaskResult | str:
+def result_or_failure(id_: str, result: TaskResult | None, status: int) -> TaskResult | str:
     if result is None:
         return f"Task {id_} was deleted."
     if result.state != State.COMPLETED:

@@ -13,7 +13,7 @@
 from a worker. `fire` and `fire_all` enqueue the tasks of schedules without waiting, and `assert_published` checks
 published events. For tests without the queue, `InlineBackend` runs each call immediately, and `ManualBackend` keeps
 calls in memory. `make_context` lets a test call a function directly, and `simulate_shutdown` and `simulate_cancel` stop
-a run. Importing this package imports no models.
+a run. `steps_of` returns the steps of a durable task. Importing this package imports no models.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from django_dhara.testing.limits import assert_limited, assert_throttles
     from django_dhara.testing.schedules import assert_scheduled, fire, fire_all
     from django_dhara.testing.simulate import simulate_cancel, simulate_shutdown
+    from django_dhara.testing.steps import steps_of
 
 __all__ = [
     "InlineBackend",
@@ -52,6 +53,7 @@ __all__ = [
     "run_one",
     "simulate_cancel",
     "simulate_shutdown",
+    "steps_of",
 ]
 
 _NAMES_BY_MODULE = {
@@ -63,6 +65,7 @@ _NAMES_BY_MODULE = {
     "limits": ("assert_limited", "assert_throttles"),
     "schedules": ("assert_scheduled", "fire", "fire_all"),
     "simulate": ("simulate_cancel", "simulate_shutdown"),
+    "steps": ("steps_of",),
 }
 
 

@@ -4,8 +4,8 @@
 
 Both accept the options of the real backend and use its Task class, so modules with `@task(max_attempts=5)` can be
 imported. They need no database. `publish()` enqueues the subscribers, `@on(task, "dead")` is triggered when a task
-dies, and dependencies and expiry work. Canceling, reviving, pausing and resuming all change database rows, as do
-`limits.set()` and `schedules.set()`, so they need the real backend.
+dies, and dependencies, steps and expiry work. Canceling, reviving, pausing and resuming all change database rows, as
+do `limits.set()` and `schedules.set()`, so they need the real backend.
 """
 
 from __future__ import annotations
@@ -38,16 +38,20 @@ from django_dhara.humanize import format_duration
 from django_dhara.lifecycle import Claim
 from django_dhara.lifecycle.followers import follower_row
 from django_dhara.signals import send_signal, task_canceled, task_committed
-from django_dhara.states import FINAL, NOT_NEEDED, State
+from django_dhara.states import FINAL, NOT_NEEDED, QUEUED, State, StepKind
+from django_dhara.steps.explain import describe_wait
 from django_dhara.tasks import Call, registry
 from django_dhara.tasks.backends import backend_of
-from django_dhara.testing import graph
+from django_dhara.testing import graph, memory_steps
 from django_dhara.testing.erasing import erase_unneeded
 from django_dhara.testing.memory import Entry, Memory, mark_running
+from django_dhara.testing.store import Plan
 from django_dhara.unique.deduplicate import copy_as_duplicate
 
 if TYPE_CHECKING:
     from django_dhara.results import TaskResult
+    from django_dhara.steps.messages import SendResult
+    from django_dhara.steps.records import StepStore
     from django_dhara.tasks import Task
     from django_dhara.tasks.rows import Row
     from django_dhara.unique import Unique
@@ -201,11 +205,26 @@ class MemoryBackend(QueueBackend):
         started_duplicates = [entry for entry in self.memory.entries if entry.twin_key == key and entry.claim.lease]
         return started_duplicates[-1].id == task
 
+    def step_store(self, task: UUID, lease: int, worker: UUID) -> StepStore:
+        return memory_steps.EntrySteps(self, self.memory.find(task), lease)
+
+    def send_message(self, task: UUID, name: str, value: str, types: str | None) -> SendResult:
+        entry = _combined_memory().find(task)
+        with self.atomic() as block:
+            block.undo.callback(entry.steps.restore, memory_steps.StepTable(entry.steps))
+            return memory_steps.store_message(entry, name, value, types)
+
+    def find_by_key(self, functions: Sequence[str], key: str) -> UUID | None:
+        entries = (self.memory.keyed(function, key) for function in functions)
+        return max((entry.id for entry in entries if entry), default=None)
+
     def count_flow(self, member: UUID) -> dict[str, int]:
         return graph.count_flow(_combined_memory().find(member), _combined_memory().entries)
 
     def waits_for(self, task: UUID) -> str | None:
         entry = self.memory.find(task)
+        if entry.state in QUEUED and (waits := entry.steps.open_waits()):
+            return describe_wait((entry.wait or waits[-1]).read())
         if entry.state is not State.HELD:
             return None
         if entry.awaits:
@@ -277,7 +296,8 @@ class InlineBackend(MemoryBackend):
     It does not wait: `run_after` is ignored, and a task that fails or snoozes runs again immediately, until it succeeds
     or has no attempts left. Exceptions are stored in the result, not raised.
 
-    A task with `after` runs as soon as its condition is met. Limits are not enforced.
+    A task with `after` runs as soon as its condition is met. Limits are not enforced. Sleeps are skipped, and a task
+    that waits for a message continues when it is sent.
     """
 
     def _commit(self, block: _AtomicBlock) -> None:
@@ -326,7 +346,8 @@ def _release_tasks() -> list[Entry]:
         if entry.reason != NOT_NEEDED:
             send_signal(task_canceled, type(backend), task_result=entry.result)
         backend.follow(entry)
-    return [entry for entry in changed_entries if entry.is_released]
+    woken_entries = memory_steps.wake_answered(_combined_memory().entries)
+    return [entry for entry in changed_entries if entry.is_released] + woken_entries
 
 
 def _combined_memory() -> Memory:
@@ -376,9 +397,14 @@ def _copy_call_values(existing: Entry, source: Entry) -> None:
 def _run_until_finished(entry: Entry, backend: InlineBackend) -> None:
     from django_dhara.testing.drain import MAX_RUNS, Drain  # avoid a circular import
 
-    drain = Drain(backend, backend.memory, horizon=timedelta(0))
+    drain = Drain(backend, backend.memory, Plan())
     for _run in range(MAX_RUNS):
         drain.run(mark_running(entry, drain.worker))
+        wait = entry.wait
+        if wait and wait.record.kind is StepKind.SLEEP:
+            backend.memory.end_wait(entry.id, StepKind.SLEEP, wait.record.name)
+        elif wait:
+            return
         if entry.state in FINAL or drain.has_stopped:
             return
     raise RuntimeError(

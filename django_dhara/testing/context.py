@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
 from math import inf
-from typing import Any
+from typing import Any, NoReturn
 from uuid import uuid4
 
 from django.db import connections
@@ -18,7 +18,9 @@ from django_dhara import results
 from django_dhara.compat import DjangoTask
 from django_dhara.conf import Options
 from django_dhara.encoding import payload
+from django_dhara.encoding.annotations import ANY_CLASS
 from django_dhara.enqueue.rows import build_row
+from django_dhara.errors import Suspended, TaskFailed, WaitTimeout
 from django_dhara.lifecycle import Claim
 from django_dhara.limits.rate_tokens import throttle_seconds
 from django_dhara.run.checkpoints import lease_lost_error
@@ -26,10 +28,15 @@ from django_dhara.run.context import Context
 from django_dhara.run.execution import decode
 from django_dhara.run.state import Run
 from django_dhara.schedules.slots import TaskSlot, as_metadata
+from django_dhara.states import StepKind, StepState
+from django_dhara.steps import values as step_values
+from django_dhara.steps.records import Record
 from django_dhara.tasks import Call
 from django_dhara.tasks.backends import backend_of
 from django_dhara.testing.limits import record_throttle
+from django_dhara.testing.memory_steps import MemorySteps, StepTable, StoredStep
 from django_dhara.testing.simulate import SimulatedRun
+from django_dhara.testing.steps import SimulatedSteps, check_by_name, finished_values, is_timeout
 
 
 def make_context(
@@ -43,15 +50,19 @@ def make_context(
     previous_slot: datetime | None = None,
     lease: int | None = None,
     lease_at_risk: bool = False,
+    messages: Mapping[str, Any] | None = None,
+    calls: Mapping[str, Any] | None = None,
 ) -> RecordingContext:
     """Return a context to pass to a function that the test calls directly, as in `reindex.call(context)`.
 
-    The keyword arguments are the values of the context's attributes. All attempts before `attempt` count as failures,
-    and `lease` defaults to `attempt`.
+    Most keyword arguments are the values of the context's attributes. All attempts before `attempt` count as failures,
+    and `lease` defaults to `attempt`. Steps run, sleeps return at once, and a wait without a value raises `Suspended`.
 
     Args:
         task: supplies the options, such as `max_attempts`, limits and metadata. Pass `task.bind(...)` if the function
             needs the arguments in `context.task_result`, or if the test checks the key of a throttle.
+        messages: the value of each `receive()` by name, or `WaitTimeout`.
+        calls: the value of each `run()` by name, or `TaskFailed` or `WaitTimeout`. No task is enqueued.
 
     Raises:
         TypeError, ValueError: one of the values is not valid for a real context.
@@ -66,11 +77,12 @@ def make_context(
     claim.metadata = json.dumps(
         stored_metadata | (as_metadata(TaskSlot(claim.function, slot, previous_slot)) if slot else {})
     )
+    run.steps = _DirectSteps(run, check_by_name(messages, "messages"), check_by_name(calls, "calls"))
     return RecordingContext(run)
 
 
 class RecordingContext(Context):
-    """The context that `make_context()` returns. Four extra attributes record what the function did."""
+    """The context that `make_context()` returns. Its extra attributes record what the function did."""
 
     __slots__ = ("_records",)
     _records: _Records
@@ -102,6 +114,32 @@ class RecordingContext(Context):
         return list(self._records.throttles)
 
     @property
+    def steps(self) -> dict[str, Any]:
+        """The stored values of the finished steps and waits by name, as `steps_of()` returns them, except for calls."""
+        steps = self._direct_steps
+        records = {step.record.name: step.record for step in steps.table.values()}
+        return finished_values([records[name] for name in steps.requested if name in records])
+
+    @property
+    def sleeps(self) -> dict[str, float]:
+        """The duration, in seconds, of each `sleep()` by name."""
+        return dict(self._direct_steps.sleeps)
+
+    @property
+    def called(self) -> dict[str, list[Call]]:
+        """The calls that were passed to each `run()` by name. They are validated, but not enqueued."""
+        return dict(self._direct_steps.called)
+
+    @property
+    def _direct_steps(self) -> _DirectSteps:
+        assert isinstance(self._run.steps, _DirectSteps)
+        return self._run.steps
+
+    def run(self, name: str, calls: Call[Any] | Iterable[Call[Any]], *, timeout: Any = None) -> Any:
+        """Return the value that `make_context()` was given for this name."""
+        return super().run(name, [calls] if isinstance(calls, Call) else calls, timeout=timeout)[0]
+
+    @property
     def checkpoint(self) -> Any:
         checkpoint_texts = (
             checkpoint.text for checkpoint in reversed(self._records.checkpoints) if not checkpoint.is_rolled_back
@@ -122,6 +160,49 @@ class RecordingContext(Context):
     def _throttle(self, keys: Sequence[str], seconds: float | timedelta | str) -> None:
         self._records.throttles.append(throttle_seconds(seconds))
         record_throttle(keys, seconds)
+
+
+class _DirectSteps(SimulatedSteps):
+    """The steps of a direct call. There is no later run, so the test supplies the answers to its waits in advance."""
+
+    def __init__(self, run: Run, messages: dict[str, Any], results: dict[str, Any]) -> None:
+        self.table, self._results = StepTable(), results
+        self.sleeps: dict[str, float] = {}
+        self.called: dict[str, list[Call]] = {}
+        super().__init__(run, MemorySteps(self.table, run.options.database))
+        for name, value in messages.items():
+            record = Record(StepKind.MESSAGE, name, StepState.TIMED_OUT)
+            if not is_timeout(value):
+                text, types = step_values.encode(value, lambda: ANY_CLASS, max_bytes=run.options.max_result_bytes)
+                record = Record(StepKind.MESSAGE, name, StepState.SENT, text, types)
+            self.table.put(StoredStep(record))
+
+    def sleep(self, name: str, seconds: float) -> None:
+        super().sleep(name, 0.0)
+        self.sleeps[name] = seconds
+
+    def call(self, name: str, calls: Sequence[Call], timeout: float | None) -> list[Any]:
+        """Return a list with one item: the value of the whole step."""
+        with self.entered(StepKind.CALL, name):
+            self.stop_if_needed()
+            for call in calls:
+                build_row(backend_of(call.task), call)
+            self.called[name] = list(calls)
+            if calls and name not in self._results:
+                self.suspend(inf, name)
+        result = self._results.get(name, [])
+        if result is TaskFailed or result is WaitTimeout or isinstance(result, TaskFailed | WaitTimeout):
+            raise result
+        return [result]
+
+    def suspend(self, seconds: float, name: str) -> NoReturn:
+        try:
+            super().suspend(seconds, name)
+        except Suspended as suspension:
+            if seconds:
+                option = "calls" if name in self.called else "messages"
+                suspension.add_note(f"To go on, pass {option}={{{name!r}: ...}} to make_context().")
+            raise
 
 
 class _Checkpoint:

@@ -9,7 +9,7 @@ It uses the SQL from `lifecycle` and the functions from `run.execution`. It diff
 - In a TestCase, functions run inside the test's transaction. As in a worker, changes that a function made before
   raising an exception are kept, and its `on_commit` callbacks are called when its outermost `atomic()` block ends (see
   `shield`). But after a failed query outside `atomic()`, in the function or in a receiver of `task_started`, its later
-  queries fail too, and all of its changes are rolled back, including its checkpoints.
+  queries fail too, and its changes since its last step are rolled back, including its checkpoints.
 - A plain function that exceeds its timeout runs to completion and is then recorded as timed out. An `async def`
   function gets a CancelledError at its timeout.
 - `context.lease_at_risk` is always False, and so are `canceled` and `stopping` unless the test uses `simulate`.
@@ -25,12 +25,12 @@ import asyncio
 import contextvars
 import logging
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import nullcontext, suppress
 from datetime import datetime, timedelta
 from functools import partial
 from time import monotonic
-from typing import Any, Protocol
+from typing import Any
 from uuid import UUID, uuid4
 
 from asgiref.sync import async_to_sync, sync_to_async
@@ -48,56 +48,18 @@ from django_dhara.run import announcements, checkpoints, execution
 from django_dhara.run.state import Run
 from django_dhara.states import Completed, Discarded, Failed, HandedBack, Outcome, Snoozed, State, TimedOut
 from django_dhara.testing import causes
-from django_dhara.testing.backends import MemoryBackend
+from django_dhara.testing.backends import InlineBackend, MemoryBackend
 from django_dhara.testing.limits import keeping_throttles
 from django_dhara.testing.rows import DatabaseStore
 from django_dhara.testing.shield import Shield
 from django_dhara.testing.simulate import SimulatedRun, running
+from django_dhara.testing.steps import Answers, SimulatedSteps
+from django_dhara.testing.store import Plan, Store
 
 logger = logging.getLogger("django_dhara.testing")
 
 #: After this many runs, `run_all` gives up and assumes that a task is endlessly re-enqueuing itself or snoozing.
 MAX_RUNS = 1000
-
-
-class Store(Protocol):
-    """The interface to the task storage, which is either the database or a list in memory."""
-
-    def claim(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
-        """Claim one ready task (pending -> running), or return None."""
-
-    def settle(self, run: Run, outcome: Outcome) -> State | None:
-        """Record the outcome of a run, and return the new state. Returns None if the run no longer owns the task."""
-
-    def request_cancel(self, run: Run) -> None:
-        """Record a cancellation request for the running task, as `cancel()` does."""
-
-    def set_aside(self, id_: UUID) -> None:
-        """Temporarily hide a waiting task, so that it is not claimed and `next_due` ignores it."""
-
-    def put_back(self) -> None:
-        """Undo `set_aside` for all tasks."""
-
-    def follow(self, run: Run) -> None:
-        """Enqueue or release the tasks that depend on a finished task, unless `settle` has already done so."""
-
-    def execute(self, run: Run) -> Outcome:
-        """Run a synchronous function to completion."""
-
-    def report(self, run: Run, progress: str | None, checkpoint: str | None) -> None: ...
-
-    def now(self) -> datetime: ...
-
-    def next_due(self, after: datetime, unknown: Collection[str]) -> timedelta | None:
-        """Return the time until the next task is due, or None if there is none. Due times up to `after` are ignored."""
-
-    def shift(self, back: timedelta) -> None:
-        """Move the due times of all waiting tasks back by this amount, to simulate the passing of time."""
-
-    def unshift(self, forth: timedelta) -> None:
-        """Undo `shift` for tasks that are still waiting."""
-
-    def result(self, id_: UUID) -> TaskResult: ...
 
 
 def run_all(
@@ -108,6 +70,9 @@ def run_all(
     include_scheduled: bool = False,
     at: datetime | timedelta | float | None = None,
     leave_waiting: bool = False,
+    messages: Mapping[str, Any] | None = None,
+    skip_sleeps: bool = False,
+    replay: bool = False,
 ) -> list[TaskResult]:
     """Run all ready tasks, and those that become ready meanwhile, in this thread and on its connection.
 
@@ -116,10 +81,14 @@ def run_all(
         backend: the alias in TASKS of a `DharaBackend` or of a `ManualBackend`.
         max_runs: the number of runs after which to give up.
         include_scheduled: also run scheduled tasks, retries and snoozed tasks, in the order in which they are due.
-        at: also run the tasks that are due by this datetime, or within this many seconds or this timedelta. Only the
-            stored due times are changed, not the clock that functions read.
-        leave_waiting: do not start throttled tasks, and do not run a task again after it has snoozed. This takes
-            precedence over `include_scheduled` and `at`.
+            Sleeps end and waits time out on the way.
+        at: like `include_scheduled`, but only up to this datetime, or for this many seconds or this timedelta. Only the
+            stored times are changed, not the clock that functions read.
+        leave_waiting: do not start throttled tasks, do not run a task again after it has snoozed, and let no time pass
+            for sleeps and waits. This takes precedence over `include_scheduled` and `at`.
+        messages: values by name, to send to each task that waits for one. The value `WaitTimeout` times the wait out.
+        skip_sleeps: end each `context.sleep()` at once. No other time passes.
+        replay: end the run after each step, to expose code that is not safe to repeat.
 
     Returns:
         A result for each task that ran, with its current state, in the order of their first runs.
@@ -129,10 +98,10 @@ def run_all(
         TransactionGone: a function ended the test's transaction.
     """
     horizon = _horizon(at, include_scheduled=include_scheduled)
-    drain = _make_drain(backend, queues, horizon=horizon, leave_waiting=leave_waiting)
+    drain = _make_drain(backend, queues, Plan(horizon, leave_waiting, messages, skip_sleeps, replay))
     try:
         while drain.run_next():
-            if sum(drain.ran.values()) >= max_runs and drain.has_more():
+            if drain.counts.total() >= max_runs and drain.has_more():
                 raise RuntimeError(_too_many_runs_message(drain, max_runs))
     finally:
         drain.end()
@@ -146,10 +115,13 @@ def run_one(
     include_scheduled: bool = False,
     at: datetime | timedelta | float | None = None,
     leave_waiting: bool = False,
+    messages: Mapping[str, Any] | None = None,
+    skip_sleeps: bool = False,
+    replay: bool = False,
 ) -> TaskResult | None:
     """Run the next task once and return its result, or None if there is none. See `run_all` for the arguments."""
     horizon = _horizon(at, include_scheduled=include_scheduled)
-    drain = _make_drain(backend, queues, horizon=horizon, leave_waiting=leave_waiting)
+    drain = _make_drain(backend, queues, Plan(horizon, leave_waiting, messages, skip_sleeps, replay))
     try:
         drain.run_next()
     finally:
@@ -162,16 +134,19 @@ async def arun_all(**options: Any) -> list[TaskResult]:
     return await sync_to_async(run_all, thread_sensitive=True)(**options)
 
 
-def _make_drain(alias: str, queues: Iterable[str] | None, *, horizon: timedelta, leave_waiting: bool) -> Drain:
+def _make_drain(alias: str, queues: Iterable[str] | None, plan: Plan) -> Drain:
     backend, queue_names = task_backends[alias], None if queues is None else tuple(queues)
     if isinstance(queues, str):
         raise TypeError(f"queues must be a list of names, not the string {queues!r}.")
+    if isinstance(backend, InlineBackend):
+        if plan.replay:
+            raise ValueError("InlineBackend has already run its tasks. For replay=True, use ManualBackend instead.")
+        plan = plan._replace(skip_sleeps=True)
     if isinstance(backend, MemoryBackend):
-        memory = backend.memory.on_queues(queue_names, backend.throttled_until if leave_waiting else None)
-        return Drain(backend, memory, horizon=horizon, leave_waiting=leave_waiting)
+        memory = backend.memory.on_queues(queue_names, backend.throttled_until if plan.leave_waiting else None)
+        return Drain(backend, memory, plan)
     if isinstance(backend, DharaBackend):
-        store = DatabaseStore(backend, queue_names, respects_throttles=leave_waiting)
-        return Drain(backend, store, horizon=horizon, leave_waiting=leave_waiting)
+        return Drain(backend, DatabaseStore(backend, queue_names, leave_waiting=plan.leave_waiting), plan)
     raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a django_dhara backend.")
 
 
@@ -183,36 +158,29 @@ def _horizon(at: datetime | timedelta | float | None, *, include_scheduled: bool
 
 
 def _too_many_runs_message(drain: Drain, max_runs: int) -> str:
-    counts = Counter[str]()
-    for id_, runs in drain.ran.items():
-        counts[drain.paths[id_]] += runs
-    top_functions = ", ".join(f"{path} ({count})" for path, count in counts.most_common(5))
+    top_functions = ", ".join(f"{path} ({count})" for path, count in drain.counts.most_common(5))
     return (
         f"There are still tasks to run after {max_runs} runs. Most frequently run: {top_functions}. "
-        "Check whether a task enqueues itself or always snoozes. Pass leave_waiting=True to leave snoozed and "
-        "throttled tasks waiting, or increase max_runs."
+        "Check whether a task enqueues itself or always snoozes, or whether the names of its steps change from run to "
+        "run. Pass leave_waiting=True to leave snoozed and throttled tasks waiting, or increase max_runs."
     )
 
 
 class Drain:
-    """Runs the tasks in a `Store` one at a time.
+    """Runs the tasks in a `Store` one at a time."""
 
-    Args:
-        horizon: how far into the future to simulate time, so that scheduled tasks become due.
-        leave_waiting: whether to set a task aside after it has snoozed.
-    """
-
-    def __init__(self, backend: QueueBackend, store: Store, *, horizon: timedelta, leave_waiting: bool = False) -> None:
-        self._backend, self._store, self._leave_waiting = backend, store, leave_waiting
+    def __init__(self, backend: QueueBackend, store: Store, plan: Plan) -> None:
+        self._backend, self._store, self._leave_waiting, self._replay = backend, store, plan.leave_waiting, plan.replay
+        self._answers = Answers(store, backend.alias, plan.messages, skip_sleeps=plan.skip_sleeps)
         #: Set to True by `simulate_shutdown()`. After that, no more tasks are claimed.
         self.has_stopped = False
-        self._horizon, self._elapsed = horizon, timedelta(0)
+        self._horizon, self._elapsed = plan.horizon, timedelta(0)
         self.worker = uuid4()
         self._unknown: set[str] = set()
-        #: Both dicts are keyed by task id, in the order in which the tasks first ran. `ran` holds each task's number of
-        #: runs, and `paths` holds the dotted path of its function.
-        self.ran: dict[UUID, int] = {}
-        self.paths: dict[UUID, str] = {}
+        #: The ids of the tasks that ran, in the order of their first runs, with the step at which the last run ended.
+        self._ran: dict[UUID, str | None] = {}
+        #: The number of runs of each function that count toward `max_runs`.
+        self.counts = Counter[str]()
         self._runs = 0
 
     def run_next(self) -> bool:
@@ -239,10 +207,9 @@ class Drain:
             state = contextvars.copy_context().run(self._run_and_settle, run)
         # A task that had expired, or that was requeued to wait for its limits, did not actually run.
         if not (claim.is_expired or getattr(run.outcome, "line", None) is not None):
-            self.ran[claim.id], self.paths[claim.id] = self.ran.get(claim.id, 0) + 1, claim.function
-            self._runs += 1
+            self._count(run)
         self.has_stopped |= run.stopping
-        if self._leave_waiting and isinstance(run.outcome, Snoozed):
+        if self._leave_waiting and isinstance(run.outcome, Snoozed) and run.outcome.step is None:
             self._store.set_aside(claim.id)
         _record_cause(run)
         if run.unknown:
@@ -261,6 +228,16 @@ class Drain:
         if run.exception is not None and _should_reraise(run.exception):
             raise run.exception
 
+    def _count(self, run: Run) -> None:
+        """Count a run. A replay is free if it has asked for the step at which the previous run ended."""
+        outcome, steps, last_step = run.outcome, run.steps, self._ran.get(run.claim.id)
+        step = outcome.step if isinstance(outcome, Snoozed) else None
+        is_replay = self._replay and isinstance(outcome, Snoozed) and step is not None and not outcome.delay
+        if not (is_replay and isinstance(steps, SimulatedSteps) and last_step in steps.requested):
+            self.counts[run.claim.function] += 1
+        self._ran[run.claim.id] = step
+        self._runs += 1
+
     def end(self) -> None:
         """Restore the original times of tasks that are still waiting."""
         with suppress(DatabaseError):  # if the transaction has ended, there are no rows to restore
@@ -270,7 +247,7 @@ class Drain:
 
     def results(self) -> list[TaskResult]:
         task_results = []
-        for id_ in self.ran:
+        for id_ in self._ran:
             try:
                 task_results.append(self._store.result(id_))
             except TaskResultDoesNotExist:
@@ -291,9 +268,12 @@ class Drain:
 
     def _claim(self) -> Claim | None:
         while not self.has_stopped:
+            while receiver := self._answers.deliver_message():
+                if isinstance(self._backend, InlineBackend):  # the message has run the task
+                    self._ran.setdefault(receiver)
             attempted_at = self._store.now()
             claim = self._store.claim(self.worker, self._unknown)
-            if claim is not None or not self._advance_time(attempted_at):
+            if claim is not None or not (self._answers.skip_sleep() or self._advance_time(attempted_at)):
                 return claim
         return None
 
@@ -317,7 +297,10 @@ class Drain:
         run.outcome = execution.prepare(run)
         if run.outcome is None:
             checkpoint = run.claim.checkpoint
+            store = self._backend.step_store(*run.key, run.worker)
+            run.steps = steps = SimulatedSteps(run, store, interrupts=self._replay)
             with Shield(run.claim.function) as shield, running(run):
+                steps.on_committed = shield.keep_changes
                 self._call(run)
                 _call_hooks(run, shield)
                 if shield.will_roll_back:

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from django_dhara.encoding import payload, rare_options
-from django_dhara.states import ERASED, FINAL, Completed, State
+from django_dhara.states import ERASED, FINAL, Completed, State, StepKind, StepState
 from django_dhara.testing import graph
 
 if TYPE_CHECKING:
@@ -27,9 +27,17 @@ def erase_unneeded(entries: list[Entry]) -> None:
         return
     unfinished = [entry for entry in entries if entry.state is not State.COMPLETED]
     needed_ids = {id_ for entry in unfinished for id_ in (*entry.inputs, payload.followed(entry.claim.payload))}
+    needed_ids |= {str(called.id) for entry in unfinished for called in _unread_calls(entry)}
     for entry in erasable_entries:
         if entry.is_followed and str(entry.id) not in needed_ids and _parts_have_ended(entry):
             _erase(entry)
+
+
+def _unread_calls(entry: Entry) -> list[Entry]:
+    """Return the tasks that this task has called, and whose results it has not stored in a step yet."""
+    unread = (StepState.OPEN, StepState.SENT)
+    records = [step.record for step in entry.steps.values() if step.record.kind is StepKind.CALL]
+    return [called for record in records if record.state in unread for called in entry.called[record.name]]
 
 
 def _parts_have_ended(entry: Entry) -> bool:
@@ -41,5 +49,6 @@ def _erase(entry: Entry) -> None:
     entry.reason = None if entry.outcome == Completed("null") else ERASED
     entry.args, entry.kwargs, entry.payload_hash, entry.progress = [], {}, None, None
     entry.outcome, entry.is_erased = Completed("null"), True
+    entry.steps.clear()
     entry.history = [(error_class, "", worker) for error_class, _, worker in entry.history]
     entry.claim = replace(entry.claim, payload=rare_options.ERASED_PAYLOAD, checkpoint=None, history=None, line=None)

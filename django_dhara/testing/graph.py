@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from django.utils import timezone
@@ -64,23 +65,33 @@ def find_incomplete_part(step: Entry) -> Entry | None:
     return min(incomplete_parts, key=lambda part: part.state not in FINAL, default=None)
 
 
+def have_ended(entries: list[Entry]) -> bool:
+    """Return whether these tasks and all of their subtasks have ended."""
+    return all(entry.state in FINAL for entry in _find_reachable(entries, _needed_parts))
+
+
 def _needed_parts(step: Entry) -> list[Entry]:
     return [part for part in step.parts if part.reason != NOT_NEEDED]
 
 
 def would_form_cycle(parts: list[Entry], step: Entry) -> bool:
     """Return whether any of the new subtasks waits, directly or indirectly, for the task that is adding them."""
-    return step in _find_reachable(parts, lambda entry: [*entry.after, *entry.parts])
+    return step in _find_reachable(parts, _linked)
 
 
 def count_flow(member: Entry, entries: list[Entry]) -> dict[str, int]:
     """Count the tasks of a flow by state. States without tasks are left out."""
     owners = defaultdict(list)
     for entry in entries:
-        for upstream in (*entry.after, *entry.parts):
+        for upstream in _linked(entry):
             owners[upstream].append(entry)
-    members = _find_reachable([member], lambda node: [*node.after, *node.parts, *owners[node]])
+    members = _find_reachable([member], lambda node: [*_linked(node), *owners[node]])
     return Counter(node.state.value for node in members)
+
+
+def _linked(entry: Entry) -> list[Entry]:
+    """Return the tasks that this one starts after, its subtasks, and the tasks that it has called."""
+    return [*entry.after, *entry.parts, *chain.from_iterable(entry.called.values())]
 
 
 def _find_reachable(frontier: list[Entry], neighbours: Callable[[Entry], Iterable[Entry]]) -> list[Entry]:

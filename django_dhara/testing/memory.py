@@ -28,10 +28,14 @@ from django_dhara.states import (
     Failed,
     Interrupted,
     Outcome,
+    Snoozed,
     State,
+    StepKind,
     TimedOut,
 )
 from django_dhara.tasks.options import MAX_DELAY
+from django_dhara.testing.memory_steps import StepTable, StoredStep
+from django_dhara.testing.store import NEVER
 
 if TYPE_CHECKING:
     from django_dhara.lifecycle import Claim
@@ -72,6 +76,15 @@ class Entry:
     after: list[Entry] = field(default_factory=list, repr=False)
     inputs: tuple[str, ...] = ()
     parts: list[Entry] = field(default_factory=list, repr=False)
+    #: `called` holds the tasks of each `context.run()`, by the name of the step.
+    steps: StepTable = field(default_factory=StepTable, repr=False)
+    called: dict[str, list[Entry]] = field(default_factory=dict, repr=False)
+
+    @property
+    def wait(self) -> StoredStep | None:
+        """The wait at which the last run ended, if it is still open."""
+        name = self.outcome.step if isinstance(self.outcome, Snoozed) and self.state in QUEUED else None
+        return next((step for step in self.steps.open_waits() if step.record.name == name), None)
 
     @property
     def waits_as(self) -> State:
@@ -129,7 +142,8 @@ class Memory:
     Args:
         entries: a list that several objects may share.
         queues: include only these queues; None for all.
-        throttled_until: for each throttled limit key, the time until which its tasks are not claimed.
+        throttled_until: for each throttled limit key, the time until which its tasks are not claimed. It is given
+            for `leave_waiting`, which also parks the tasks that are in a wait.
     """
 
     def __init__(
@@ -140,6 +154,7 @@ class Memory:
     ) -> None:
         self.entries, self._queues = entries, queues
         self._throttled_until = {} if throttled_until is None else throttled_until
+        self._leave_waiting = throttled_until is not None
         self._set_aside: set[UUID] = set()
 
     def on_queues(
@@ -232,33 +247,55 @@ class Memory:
         return timezone.now()
 
     def next_due(self, after: datetime, unknown: Collection[str]) -> timedelta | None:
-        next_run_at = min(
-            (entry.run_at for entry in self._pending_entries(unknown) if entry.run_at > after), default=None
-        )
+        entries = (entry for entry in self._pending_entries(unknown) if self._is_timed(entry))
+        next_run_at = min((entry.run_at for entry in entries if entry.run_at > after), default=None)
         return None if next_run_at is None else max(next_run_at - timezone.now(), timedelta(0))
 
     def shift(self, back: timedelta) -> None:
         for entry in self.entries:
-            entry.run_at -= back if entry.state in QUEUED else timedelta(0)
+            if self._is_timed(entry):
+                entry.run_at -= back
+                entry.steps.move_deadlines(-back)
             entry.expires_at = entry.expires_at and entry.expires_at - back
 
     def unshift(self, forth: timedelta) -> None:
         now = timezone.now()
         for entry in self.entries:
-            is_waiting = entry.state in QUEUED and (entry.run_at > now or entry.id in self._set_aside)
-            entry.run_at += forth if is_waiting else timedelta(0)
+            if self._is_timed(entry):
+                entry.run_at += forth if entry.run_at > now or entry.id in self._set_aside else timedelta(0)
+                entry.steps.move_deadlines(forth, after=now)
             if entry.expires_at and entry.expires_at > now:
                 entry.expires_at += forth
+
+    def _is_timed(self, entry: Entry) -> bool:
+        """Return whether the task is queued and not parked; see `store.NEVER`."""
+        waits = entry.steps.open_waits()
+        is_endless = any(step.deadline is None for step in waits) and entry.run_at > timezone.now() + NEVER
+        return entry.state in QUEUED and not is_endless and not (waits and self._leave_waiting)
+
+    def open_waits(self, kind: StepKind) -> list[tuple[UUID, str, bool]]:
+        entries = [entry for entry in self.entries if entry.state in QUEUED and self._is_selected(entry)]
+        waits = [(entry, step) for entry in entries for step in entry.steps.open_waits() if step.record.kind is kind]
+        waits.sort(key=lambda wait: (wait[1].deadline is None, wait[1].deadline))
+        return [(entry.id, step.record.name, step.deadline is not None) for entry, step in waits]
+
+    def end_wait(self, task: UUID, kind: StepKind, name: str) -> None:
+        entry, now = self.find(task), timezone.now()
+        entry.steps.put(replace(entry.steps[kind, name], deadline=now))
+        entry.run_at = min(entry.run_at, now)
 
     def result(self, id_: UUID) -> TaskResult:
         return self.find(id_).result
 
     def _pending_entries(self, unknown: Collection[str]) -> Iterator[Entry]:
         for entry in self.entries:
-            is_selected = self._queues is None or entry.claim.queue in self._queues
+            is_selected = self._is_selected(entry)
             is_left_waiting = entry.id in self._set_aside or self._is_throttled(entry)
             if entry.is_released and is_selected and entry.claim.function not in unknown and not is_left_waiting:
                 yield entry
+
+    def _is_selected(self, entry: Entry) -> bool:
+        return self._queues is None or entry.claim.queue in self._queues
 
     def _is_throttled(self, entry: Entry) -> bool:
         now = timezone.now()
@@ -293,6 +330,10 @@ def _apply_outcome(entry: Entry, outcome: Outcome, max_interrupted: int) -> None
         entry.reason = outcome.reason
     if entry.state in QUEUED and not is_interrupted:  # an interrupted task keeps its position in the queue
         entry.run_at = timezone.now() + min(timedelta(seconds=getattr(outcome, "delay", 0.0)), MAX_DELAY)
+    if (
+        wait := entry.wait
+    ) and wait.deadline:  # the delay is measured by another clock, which a test may not have frozen
+        entry.run_at = wait.deadline
     entry.finished_at = timezone.now() if entry.state in FINAL else None
 
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from datetime import datetime, timedelta
+from functools import cached_property
 from typing import cast
 from uuid import UUID
 
-from django.db.models import F, Q
-from django.db.models.functions import Now
+from django.db.models import Exists, F, OuterRef, Q, QuerySet
+from django.db.models.functions import Least, Now
 
 from django_dhara import lifecycle
 from django_dhara.backend import DharaBackend
@@ -16,7 +17,7 @@ from django_dhara.database import sql
 from django_dhara.flows.advance import Advance
 from django_dhara.flows.follow_up import announce_decided
 from django_dhara.flows.sweep import sweep_all
-from django_dhara.lifecycle import Claim, Ending, QueueSelection, Report
+from django_dhara.lifecycle import Claim, Ending, QueueSelection, Report, waits
 from django_dhara.lifecycle.claim_one import ClaimSettings
 from django_dhara.lifecycle.expire import expire
 from django_dhara.lifecycle.held import ClaimNotes
@@ -24,17 +25,20 @@ from django_dhara.lifecycle.retention import erase_all
 from django_dhara.limits.capacity import Capacities
 from django_dhara.limits.claim_planner import LimitClaimer
 from django_dhara.limits.keys import Lane
-from django_dhara.models import MAX_COUNT, Queue, Task, TaskQuerySet
+from django_dhara.models import MAX_COUNT, Queue, Step, Task, TaskQuerySet
 from django_dhara.results import TaskResult
 from django_dhara.run import execution
 from django_dhara.run.state import Run
-from django_dhara.states import QUEUED, Outcome, State
+from django_dhara.states import QUEUED, Outcome, State, StepKind, StepState
+from django_dhara.steps.explain import WAIT_KINDS
+from django_dhara.testing.store import NEVER
 
 #: Tasks claimed in a test get a long lease, because nothing renews it.
 LEASE_SECONDS = 86_400.0
 #: How long `set_aside()` postpones a task. The claim queries cannot skip a specific task, so the task is postponed
 #: instead.
 ASIDE = timedelta(days=365_000)
+_IS_OPEN_WAIT = Q(state=StepState.OPEN, kind__in=WAIT_KINDS)
 
 
 class _ClaimerWithoutRates(LimitClaimer):
@@ -55,27 +59,35 @@ class DatabaseStore:
 
     Args:
         queues: include only these queues; None for all.
-        respects_throttles: whether tasks with a throttled limit key have to wait.
+        leave_waiting: whether tasks with a throttled limit key have to wait, and tasks in any wait are parked.
     """
 
-    def __init__(
-        self, backend: DharaBackend, queues: tuple[str, ...] | None, *, respects_throttles: bool = False
-    ) -> None:
+    def __init__(self, backend: DharaBackend, queues: tuple[str, ...] | None, *, leave_waiting: bool = False) -> None:
         self._backend, self._queues = backend, queues
         self._database = backend.settings.database
         self._execute = sql.on(self._database)
         self._selection = QueueSelection(backend.alias, queues or ())
         self._claimer = _ClaimerWithoutRates(self._selection, 0.0)
-        self._claimer.respects_throttles = respects_throttles
+        self._claimer.respects_throttles = self._leave_waiting = leave_waiting
         self._set_aside: set[UUID] = set()
 
     def claim(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
         if self._queues == ():
             return None
+        if self._has_steps:  # in a TestCase, `send()` wakes no task, because its transaction never commits
+            self._wake_receivers()
         claim = self._claim_next(worker, unknown)
         if claim is None and self._sweep():
             return self._claim_next(worker, unknown)
         return claim
+
+    @cached_property
+    def _has_steps(self) -> bool:
+        return waits.has_table(self._execute)
+
+    def _wake_receivers(self) -> None:
+        if receivers := waits.tasks_with_messages(self._execute, limit=MAX_COUNT):
+            waits.wake_answered(self._execute, receivers)
 
     def _claim_next(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
         """Claim the task with the highest priority. At equal priority, pending tasks come before held ones."""
@@ -132,7 +144,10 @@ class DatabaseStore:
         return Q(id__in=self._set_aside, run_at__gt=Now() + ASIDE / 2)
 
     def follow(self, run: Run) -> None:
-        announce_decided(self._database, Advance([run.claim.id]).run(self._execute))
+        advance = Advance([run.claim.id])
+        if getattr(run.outcome, "step", None) is not None:
+            advance.suspended.add(run.claim.id)
+        announce_decided(self._database, advance.run(self._execute))
         erase_all(self._execute, self._backend.alias)
 
     def execute(self, run: Run) -> Outcome:
@@ -147,7 +162,7 @@ class DatabaseStore:
 
     def next_due(self, after: datetime, unknown: Collection[str]) -> timedelta | None:
         paused_queues = Queue.objects.using(self._database).filter(backend=self._backend.alias, paused_at__isnull=False)
-        waiting_tasks = self._queued_tasks().filter(run_at__gt=after).on_queues(self._queues or ())
+        waiting_tasks = self._timed_tasks().filter(run_at__gt=after).on_queues(self._queues or ())
         waiting_tasks = waiting_tasks.exclude(function__in=unknown).exclude(queue__in=paused_queues.values("name"))
         waiting_tasks = waiting_tasks.exclude(self._is_set_aside())
         wait = (
@@ -156,14 +171,41 @@ class DatabaseStore:
         return None if wait is None else max(wait, timedelta(0))
 
     def shift(self, back: timedelta) -> None:
-        self._queued_tasks().update(run_at=F("run_at") - back, expires_at=F("expires_at") - back)
+        if self._has_steps:
+            self._open_waits(self._timed_tasks()).update(deadline=F("deadline") - back)
+        self._timed_tasks().update(run_at=F("run_at") - back, expires_at=F("expires_at") - back)
 
     def unshift(self, forth: timedelta) -> None:
-        self._queued_tasks().filter(run_at__gt=Now()).update(run_at=F("run_at") + forth)
+        if self._has_steps:
+            self._open_waits(self._timed_tasks()).filter(deadline__gt=Now()).update(deadline=F("deadline") + forth)
+        self._timed_tasks().filter(run_at__gt=Now()).update(run_at=F("run_at") + forth)
         self._queued_tasks().filter(expires_at__gt=Now()).update(expires_at=F("expires_at") + forth)
+
+    def open_waits(self, kind: StepKind) -> list[tuple[UUID, str, bool]]:
+        if self._queues == ():
+            return []
+        steps = self._open_waits(self._queued_tasks().on_queues(self._queues or ())).filter(kind=kind)
+        rows = steps.order_by("deadline", "started_at").values_list("task_id", "name", "deadline")
+        return [(task, name, deadline is not None) for task, name, deadline in rows]
+
+    def end_wait(self, task: UUID, kind: StepKind, name: str) -> None:
+        Step.objects.using(self._database).filter(task_id=task, kind=kind, name=name).update(deadline=Now())
+        self._queued_tasks().filter(id=task).update(run_at=Least("run_at", Now()))
 
     def result(self, id_: UUID) -> TaskResult:
         return self._backend.get_result(str(id_))
+
+    def _open_waits(self, tasks: TaskQuerySet) -> QuerySet[Step]:
+        return Step.objects.using(self._database).filter(_IS_OPEN_WAIT, task_id__in=tasks.values("id"))
+
+    def _timed_tasks(self) -> TaskQuerySet:
+        """Return the queued tasks that are not parked; see `store.NEVER`."""
+        if not self._has_steps:
+            return self._queued_tasks()
+        own_waits = Step.objects.filter(_IS_OPEN_WAIT, task_id=OuterRef("id"))
+        if self._leave_waiting:
+            return self._queued_tasks().exclude(Exists(own_waits))
+        return self._queued_tasks().exclude(Exists(own_waits.filter(deadline=None)), run_at__gt=Now() + NEVER)
 
     def _queued_tasks(self) -> TaskQuerySet:
         return Task.objects.using(self._database).filter(backend=self._backend.alias, state__in=QUEUED)

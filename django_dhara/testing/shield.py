@@ -4,13 +4,15 @@ A worker calls functions in autocommit mode: changes that a function made before
 callbacks are called when the function's outermost `atomic()` block ends. To imitate this, a savepoint is created before
 each call. The transaction is rolled back to the savepoint only if the function broke it, either with a failed query or
 by leaving an `atomic()` block open. While the function runs, three methods of the connection are replaced: `close`,
-`on_commit` and `savepoint_commit`.
+`on_commit` and `savepoint_commit`. The blocks that are already open count as part of the test, even if the code under
+test has opened them, so that the function can use steps and `atomic(durable=True)`.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from copy import copy
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Self
@@ -63,6 +65,14 @@ class Shield:
             if not saved_transaction.is_broken and not saved_transaction.is_left_open:
                 saved_transaction.call_hooks()
 
+    def keep_changes(self) -> None:
+        """Keep the function's changes so far, even if it breaks the transaction later."""
+        for saved in self._saved:
+            is_on_this_thread = connections[saved.connection.alias] is saved.connection
+            if is_on_this_thread and not saved.is_broken and not saved.is_left_open:
+                type(saved.connection).savepoint_commit(saved.connection, str(saved.savepoint))
+                saved.savepoint = saved.connection.savepoint()
+
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
         lost_aliases = [saved.connection.alias for saved in reversed(self._saved) if not saved.restore(self._function)]
         if not self._saved and any(
@@ -83,7 +93,7 @@ class _SavedTransaction:
     connection: BaseDatabaseWrapper
     savepoint: str | None
     depth: int
-    blocks: int
+    blocks: list[Any]
     hooks: int
     #: Methods that an outer `Shield` has already replaced. Shields nest when a task enqueues another one inline.
     methods: dict[str, Any]
@@ -94,10 +104,11 @@ class _SavedTransaction:
             connection,
             connection.savepoint(),  # an atomic() block here would make atomic(durable=True) fail
             len(connection.savepoint_ids),
-            len(connection.atomic_blocks),
+            list(connection.atomic_blocks),
             len(connection.run_on_commit),
             {name: connection.__dict__[name] for name in _PATCHED_METHODS if name in connection.__dict__},
         )
+        connection.atomic_blocks[:] = map(_as_test_block, saved_transaction.blocks)
         # Disable `close()`. Long-running tasks often call `close_old_connections()`, which would close this connection
         # because autocommit is off.
         connection.__dict__["close"] = lambda: None
@@ -119,7 +130,7 @@ class _SavedTransaction:
 
     @property
     def is_left_open(self) -> bool:
-        return len(self.connection.atomic_blocks) > self.blocks
+        return len(self.connection.atomic_blocks) > len(self.blocks)
 
     @property
     def in_own_transaction(self) -> bool:
@@ -149,6 +160,7 @@ class _SavedTransaction:
         for name in _PATCHED_METHODS:
             del connection.__dict__[name]
         connection.__dict__.update(self.methods)
+        connection.atomic_blocks[: len(self.blocks)] = self.blocks
         if self.is_dead:
             type(connection).close(connection)  # updates Django's state, so that the test can end normally
             return False
@@ -156,7 +168,7 @@ class _SavedTransaction:
         if self.is_left_open:
             logger.warning("%s left an atomic block open, so the block was rolled back", function)
         connection.in_atomic_block = True
-        del connection.atomic_blocks[self.blocks :], connection.savepoint_ids[self.depth :]
+        del connection.atomic_blocks[len(self.blocks) :], connection.savepoint_ids[self.depth :]
         del connection.run_on_commit[self.hooks :]
         connection.needs_rollback = False
         return self._leave_savepoint(roll_back=roll_back)
@@ -171,6 +183,12 @@ class _SavedTransaction:
             connection.needs_rollback = True
             return False
         return True
+
+
+def _as_test_block(block: Any) -> Any:
+    test_block = copy(block)
+    test_block._from_testcase = True  # noqa: SLF001 - the mark that Django's TestCase sets
+    return test_block
 
 
 def _has_open_transaction(connection: BaseDatabaseWrapper) -> bool:
