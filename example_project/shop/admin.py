@@ -1,6 +1,9 @@
-from django.contrib import admin
+from django.contrib import admin, messages
 
+from django_dhara.compat import TaskResultDoesNotExist
+from example_project.shop import wholesale
 from example_project.shop.models import Order, Product, Receipt
+from example_project.shop.tasks import APPROVAL_LIMIT
 
 
 class ToLookAt(admin.ModelAdmin):
@@ -25,8 +28,33 @@ class ProductAdmin(ToLookAt):
 
 @admin.register(Order)
 class OrderAdmin(ToLookAt):
-    list_display = ("id", "placed_at", "quantity", "product", "customer")
+    list_display = ("id", "placed_at", "quantity", "product", "total", "customer")
     list_select_related = ("product",)
+    actions = ("approve", "reject")
+
+    def has_answer_permission(self, request):
+        return request.user.has_perm("dhara.send_message")
+
+    @admin.action(description="Approve the selected wholesale orders", permissions=["answer"])
+    def approve(self, request, queryset):
+        for order in queryset:
+            self._answer(request, order, is_approved=True)
+
+    @admin.action(description="Reject and refund the selected wholesale orders", permissions=["answer"])
+    def reject(self, request, queryset):
+        for order in queryset:
+            self._answer(request, order, is_approved=False)
+
+    def _answer(self, request, order, *, is_approved):
+        try:
+            result = wholesale.answer(order.pk, is_approved=is_approved) if order.total > APPROVAL_LIMIT else None
+        except TaskResultDoesNotExist:
+            result = None
+        if result == "sent":
+            self.message_user(request, f"Order {order.pk} is {'approved' if is_approved else 'rejected'}.")
+        else:
+            problem = "has already been decided" if result else "needs no approval"
+            self.message_user(request, f"Order {order.pk} {problem}.", messages.WARNING)
 
 
 @admin.register(Receipt)

@@ -5,6 +5,8 @@ exist, and an order may have several receipts. That way the demo's counts test D
 database's constraints.
 """
 
+from decimal import Decimal
+
 from django.db import models
 from django.db.models.functions import Now
 
@@ -27,6 +29,10 @@ class Order(models.Model):
 
     def __str__(self) -> str:
         return f"order {self.pk}: {self.quantity} x {self.product}"
+
+    @property
+    def total(self) -> Decimal:
+        return self.quantity * self.product.price
 
 
 class Receipt(models.Model):

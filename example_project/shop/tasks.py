@@ -2,19 +2,24 @@
 
 import random
 import time
+from datetime import timedelta
+from functools import partial
 
 from django.db import transaction
 from django.db.models import F, Sum
 
 from django_dhara import Context, Rate, Snooze, cron, on, task
-from django_dhara.errors import TaskCanceled
+from django_dhara.errors import TaskCanceled, TaskFailed, WaitTimeout
 from django_dhara.retry import constant, exponential
+from example_project.shop import bank
 from example_project.shop.models import Order, Product, Receipt
 from example_project.shop.orders import LARGE
 
 QUEUE = "shop"
 #: The rate limit of the carrier's API, shared by all workers.
 CARRIER = Rate(100, seconds=1, burst=20, name="carrier")
+#: A manager must approve a wholesale order whose total is higher than this.
+APPROVAL_LIMIT = 1000
 
 
 #: The number of calls that the supplier does not answer.
@@ -94,6 +99,22 @@ def ship(order_id: int, tracking_number: str) -> str:
 def tell_support(order_id: int) -> str:
     """Report a label that could not be printed after all retries. If the label is printed, this task is canceled."""
     return f"order {order_id} has no label"
+
+
+@task(queue_name=QUEUE, takes_context=True)
+def fulfill(context: Context, order: Order) -> str:
+    """Charge, approve and ship a wholesale order, or refund it. While the task waits, it holds no thread."""
+    charge = context.step("charge", partial(bank.charge, order.total, key=context.token("charge")))
+    try:
+        context.receive("paid", timeout=timedelta(days=1))  # sent by the provider's webhook
+        if charge.amount <= APPROVAL_LIMIT or context.receive("approved", returns=bool):
+            label = context.run("label", print_label.bind(order.pk))
+            return context.run("ship", ship.bind(order.pk, label))
+        reason = "The manager has rejected it."
+    except (WaitTimeout, TaskFailed) as error:
+        reason = str(error)
+    context.step("refund", lambda: bank.refund(charge.id, key=context.token("refund")))
+    return f"order {order.pk} is refunded. {reason}"
 
 
 @task(queue_name=QUEUE, takes_context=True, schedule=cron("0 2 * * *"))

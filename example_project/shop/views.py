@@ -1,17 +1,23 @@
-"""The shop's one page: order something, and watch what happens to the order."""
+"""The shop's one page, on which you order something and watch what happens, and the payment provider's webhook."""
 
 import random
 
 from django.contrib import messages
+from django.core.signing import BadSignature
+from django.http import HttpResponse, HttpResponseBadRequest, HttpResponseNotFound
 from django.shortcuts import get_object_or_404, redirect, render
-from django.views.decorators.http import require_http_methods
+from django.views.decorators.csrf import csrf_exempt
+from django.views.decorators.http import require_http_methods, require_POST
 
+from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.models import Task
-from example_project.shop import orders
+from example_project.shop import bank, orders, wholesale
 from example_project.shop.models import Order, Product
-from example_project.shop.tasks import send_receipt
+from example_project.shop.tasks import fulfill, send_receipt
 
 SHOWN = 15
+#: The number of pieces in a wholesale order.
+PALLET = 100
 
 
 @require_http_methods(["GET", "POST"])
@@ -26,11 +32,24 @@ def front(request):
     )
     by_order = {task.payload["kwargs"]["order_id"]: task for task in receipts}
     rows = [(order, by_order.get(order.pk)) for order in newest]
-    return render(request, "shop/front.html", {"rows": rows, "products": Product.objects.order_by("name")})
+    context = {"rows": rows, "wholesale": _wholesale_rows(), "products": Product.objects.order_by("name")}
+    return render(request, "shop/front.html", context | {"pallet": PALLET})
+
+
+def _wholesale_rows():
+    """The newest wholesale orders, each with its task and the event that would confirm its payment."""
+    ids = Task.objects.filter(function=fulfill.module_path).order_by("-id").values_list("id", flat=True)[:SHOWN]
+    results = [fulfill.get_result(str(id_)) for id_ in ids]
+    placed = Order.objects.select_related("product").in_bulk([result.args[0].pk for result in results])
+    return [(placed[result.args[0].pk], result, bank.paid_event(result.args[0].pk)) for result in results]
 
 
 def _order(request):
     product = get_object_or_404(Product, name=request.POST.get("product"))
+    if "wholesale" in request.POST:
+        order = wholesale.place(product, PALLET, "you@example.com")
+        messages.success(request, f"Thank you: {order}. A worker charges your card.")
+        return
     try:
         order = orders.place(
             product, random.randint(1, 4), "you@example.com", card_works="declined" not in request.POST
@@ -39,3 +58,15 @@ def _order(request):
         messages.error(request, "Payment declined: neither the order nor its tasks exist.")
     else:
         messages.success(request, f"Thank you: {order}. A worker sends the receipt.")
+
+
+@csrf_exempt
+@require_POST
+def payment_webhook(request):
+    """The provider reports that an order is paid. It may do so early, late or twice."""
+    try:
+        return HttpResponse(wholesale.confirm_payment(bank.read_event(request.POST.get("event", ""))))
+    except BadSignature:
+        return HttpResponseBadRequest("The event has no valid signature.")
+    except TaskResultDoesNotExist:
+        return HttpResponseNotFound("There is no such wholesale order.")

@@ -24,9 +24,9 @@ from django.utils import timezone
 
 from django_dhara import Discard, Snooze, revive
 from django_dhara.errors import TaskCanceled
-from django_dhara.models import Link, Task, Worker
-from django_dhara.testing import assert_not_published, assert_published, enqueued, fire, fire_all, run_all
-from example_project.shop import orders, tasks
+from django_dhara.models import Link, Step, Task, Worker
+from django_dhara.testing import assert_not_published, assert_published, enqueued, fire, fire_all, run_all, steps_of
+from example_project.shop import bank, orders, tasks, wholesale
 from example_project.shop.demo import open_shop, report, stage
 from example_project.shop.demo.crew import Crew
 from example_project.shop.demo.screen import Screen
@@ -132,6 +132,83 @@ def test_the_admin_shows_the_shop(tea, admin_client, page):
     answer = admin_client.get(f"/admin/shop/{page}/")
     assert answer.status_code == 200
     assert answer.context["cl"].result_count == 1
+
+
+# Wholesale orders
+
+
+def place_wholesale(tea, total):
+    tea.refresh_from_db()
+    order = wholesale.place(tea, total // 4, "a@example.com")
+    return order, enqueued(tasks.fulfill)[-1]
+
+
+def answer(client, action, order):
+    data = {"action": action, "_selected_action": order.pk}
+    return client.post("/admin/shop/order/", data, follow=True).content.decode()
+
+
+def test_a_wholesale_order_is_shipped_after_the_webhook(tea, client):
+    order, result = place_wholesale(tea, 1000)
+    run_all(replay=True)
+    assert list(steps_of(result)) == ["charge"]
+    for expected in (b"sent", b"duplicate"):
+        assert client.post("/webhooks/payment/", {"event": bank.paid_event(order.pk)}).content == expected
+    run_all(replay=True)
+    assert result.wait() == f"order {order.pk} is on its way as PARCEL-{order.pk}"
+    assert result.return_value in client.get("/").content.decode()
+
+
+def test_the_webhook_refuses_unsigned_events_and_unknown_orders(db, client):
+    assert client.post("/webhooks/payment/", {"event": "7"}).status_code == 400
+    assert client.post("/webhooks/payment/", {"event": bank.paid_event(7)}).status_code == 404
+
+
+@pytest.mark.parametrize(("action", "steps"), [("approve", ["label", "ship"]), ("reject", ["refund"])])
+def test_a_manager_decides_on_an_expensive_order(tea, admin_client, action, steps):
+    order, result = place_wholesale(tea, 1004)
+    run_all(messages={"paid": None}, include_scheduled=True)
+    assert f"Order {order.pk} is {action}" in answer(admin_client, action, order)
+    assert "has already been decided" in answer(admin_client, action, order)
+    run_all(replay=True)
+    assert list(steps_of(result)) == ["charge", "paid", "approved", *steps]
+
+
+def test_other_orders_need_no_approval(tea, admin_client):
+    for order in (place_wholesale(tea, 1000)[0], orders.place(tea, 300, "a@example.com")):
+        assert "needs no approval" in answer(admin_client, "reject", order)
+
+
+def test_an_order_that_is_not_paid_within_a_day_is_refunded(tea):
+    order, result = place_wholesale(tea, 40)
+    run_all(at=timedelta(hours=23))
+    assert "refund" not in steps_of(result)
+    run_all(at=timedelta(hours=25))
+    assert result.wait() == f"order {order.pk} is refunded. The message 'paid' did not arrive in time."
+
+
+def test_an_order_that_cannot_be_shipped_is_refunded_once(tea, monkeypatch):
+    monkeypatch.setattr(tasks.CARRIER, "take", Mock(side_effect=Discard("unknown address")))
+    monkeypatch.setattr(bank, "refund", refund := Mock(return_value="refund-1"))
+    _, result = place_wholesale(tea, 40)
+    run_all(messages={"paid": None}, replay=True)
+    assert "unknown address" in result.wait()
+    refund.assert_called_once_with(steps_of(result)["charge"]["id"], key=f"{result.id}:refund")
+
+
+def test_the_page_takes_wholesale_orders_and_plays_the_provider(tea, client):
+    page = client.post("/", {"product": "Tea", "wholesale": ""}, follow=True).content.decode()
+    [event] = re.findall(r'name="event" value="(.*?)"', page)
+    assert bank.read_event(event) == Order.objects.get(quantity=100).pk
+
+
+def test_the_demo_has_orders_that_wait(tea):
+    open_shop.exhibit_wholesale()
+    run_all()
+    assert [list(steps_of(result))[-1] for result in enqueued(tasks.fulfill)] == ["charge", "charge", "ship"]
+    assert sorted(Step.objects.filter(state="OPEN").values_list("name", flat=True)) == ["approved", "paid"]
+    stage._clear()
+    assert not Step.objects.exists()
 
 
 # The verdict

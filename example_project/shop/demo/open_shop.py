@@ -11,7 +11,7 @@ from django.contrib.auth import get_user_model
 from django.core.management import CommandError
 
 from django_dhara import cancel
-from example_project.shop import orders, tasks
+from example_project.shop import orders, tasks, wholesale
 from example_project.shop.demo import play
 from example_project.shop.demo.crew import Crew
 from example_project.shop.demo.screen import Screen
@@ -36,11 +36,13 @@ def serve(screen: Screen, crew: Crew) -> None:
     play.wait_for_workers(crew, worker)
     crew.wait_until(lambda: answers(port))
     exhibit()
+    exhibit_wholesale()
     screen.say()
     screen.say(f"  The shop   http://{HOST}:{port}/")
     screen.say(f"  The admin  http://{HOST}:{port}/admin/   {login}")
     screen.say("  A worker runs, and somebody orders now and then. Ctrl-C ends it all.")
     screen.say("  To try the admin's buttons on: tasks that are running, scheduled, dead and canceled.")
+    screen.say("  One wholesale order waits for its payment, and one for a manager. See the shop's page.")
     screen.say()
     while True:
         _one_order()
@@ -54,6 +56,15 @@ def exhibit() -> None:
     tonight.enqueue(3)
     cancel(tonight.enqueue(5).id)
     tasks.call_supplier.enqueue("Tea")  # dead within two seconds
+
+
+def exhibit_wholesale() -> None:
+    """Place three wholesale orders: one waits for its payment, one waits for a manager, and one is shipped."""
+    product = Product.objects.latest("price")
+    too_many = int(tasks.APPROVAL_LIMIT // product.price) + 1
+    wholesale.place(product, 10, "cafe@example.com")
+    for quantity in (too_many, 10):
+        wholesale.confirm_payment(wholesale.place(product, quantity, "hotel@example.com").pk)
 
 
 def make_login() -> str:

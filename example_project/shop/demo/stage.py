@@ -1,7 +1,8 @@
 """Prepares the database for the demo: connects, migrates, and deletes the data of any earlier demo.
 
 `DATABASE_URL` may name a database that holds other data too. Only these rows are deleted: those in the shop's own
-tables, the shop's tasks with their attempts, links, events and schedule, and the demo's stopped or dead workers.
+tables, the shop's tasks with their attempts, links, steps, events and schedule, and the demo's stopped or dead
+workers.
 """
 
 import time
@@ -13,7 +14,7 @@ from django.db import OperationalError, connection
 from django.db.models.functions import Now
 
 from django_dhara import schedules
-from django_dhara.models import Attempt, Event, Link, Task, Worker
+from django_dhara.models import Attempt, Event, Link, Step, Task, Worker
 from example_project.shop import tasks
 from example_project.shop.demo.screen import first_line
 from example_project.shop.models import Order, Product, Receipt
@@ -22,6 +23,7 @@ from example_project.shop.models import Order, Product, Receipt
 FUNCTIONS = [tasks.send_receipt.module_path, tasks.restock.module_path, tasks.pack.module_path]
 SHIPPING = [tasks.print_label.module_path, tasks.ship.module_path, tasks.tell_support.module_path]
 REPORT = tasks.report_sales.module_path
+WHOLESALE = tasks.fulfill.module_path
 EXHIBITS = [tasks.call_supplier.module_path, tasks.send_newsletter.module_path]
 #: The prefix of the names of the demo's workers.
 NAME = "demo-"
@@ -79,9 +81,10 @@ def _last_words() -> dict[int, datetime]:
 
 
 def _clear() -> None:
-    mine = Task.objects.filter(function__in=[*FUNCTIONS, *SHIPPING, *EXHIBITS, REPORT])
+    mine = Task.objects.filter(function__in=[*FUNCTIONS, *SHIPPING, *EXHIBITS, WHOLESALE, REPORT])
     Attempt.objects.filter(task_id__in=mine.values("id")).delete()
     Link.objects.filter(owner_id__in=mine.values("id")).delete()
+    Step.objects.filter(task_id__in=mine.values("id")).delete()
     mine.delete()
     Event.objects.filter(tasks__has_key=FUNCTIONS[0]).delete()
     schedules.remove(REPORT)
