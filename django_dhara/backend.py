@@ -182,7 +182,7 @@ class QueueBackend(BaseTaskBackend):
         raise NotImplementedError
 
     def waits_for(self, task: UUID) -> str | None:
-        """Return a description of what a HELD task is waiting for; see `TaskResult.waits_for`."""
+        """Return a description of what a task is waiting for; see `TaskResult.waits_for`."""
         raise NotImplementedError
 
     def watch(self, task: str, seconds: float) -> Any:
@@ -288,8 +288,11 @@ class DharaBackend(QueueBackend):
 
     def waits_for(self, task: UUID) -> str | None:
         from django_dhara.flows.explain import waits_for
+        from django_dhara.steps.explain import describe_wait
+        from django_dhara.steps.waiting import current_waits
 
-        return waits_for(self.settings.database, task)
+        wait = current_waits(sql.on(self.settings.database), [task]).get(task)
+        return describe_wait(wait.record) if wait else waits_for(self.settings.database, task)
 
     def watch(self, task: str, seconds: float) -> Any:
         return Watch(self, task, seconds)

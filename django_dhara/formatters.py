@@ -41,6 +41,7 @@ class LineFormatter(logging.Formatter):
         event = fields.get("event")
         if event in _RUN_EVENTS and fields.get("outcome") in _OUTCOMES:
             fields.setdefault("error_message", getattr(record, "_dhara_error_message", None))
+            fields["wait_seconds"] = getattr(record, "_dhara_wait_seconds", None)
             return _describe_run(fields, has_traceback=bool(record.exc_info))
         if event == "task.canceled":
             return f"CANCELED  {fields['function']} was canceled [{fields['task_id']}]"
@@ -89,6 +90,8 @@ def _describe_run(fields: dict[str, Any], *, has_traceback: bool) -> str:
 
     For example: "PENDING   shop.tasks.ship failed after 120 ms on attempt 1: OSError ... [id]".
     """
+    if "step" in fields:
+        return _describe_suspension(fields, fields["wait_seconds"])
     text = f"{fields['state']:9} {fields['function']} {_OUTCOMES[fields['outcome']]}"
     if "duration" in fields:
         text += f" after {_format_seconds(fields['duration'])}"
@@ -102,6 +105,23 @@ def _describe_run(fields: dict[str, Any], *, has_traceback: bool) -> str:
     elif error and fields["event"] == "task.dead" and not has_traceback:
         text += f" (fingerprint {fields['fingerprint']})"
     return f"{text} [{fields['task_id']}]"
+
+
+def _describe_suspension(fields: dict[str, Any], wait_seconds: float | None) -> str:
+    """Describe a run that has ended at a step. `wait_seconds` is None for a wait without a timeout.
+
+    For example: "PENDING   shop.tasks.fulfill ran for 12 ms and waits at 'paid' for up to 24.0 h [id]".
+    """
+    verb = "continues" if wait_seconds == 0 else "waits"
+    text = f"{fields['state']:9} {fields['function']} ran for {_format_seconds(fields['duration'])} and {verb}"
+    limit = f" for up to {_format_wait(wait_seconds)}" if wait_seconds else ""
+    return f"{text} at {fields['step']!r}{limit} [{fields['task_id']}]"
+
+
+def _format_wait(seconds: float) -> str:
+    if seconds < 7200:
+        return _format_seconds(seconds)
+    return f"{seconds / 3600:.1f} h" if seconds < 172_800 else f"{seconds / 86_400:.1f} days"
 
 
 def _format_seconds(seconds: float) -> str:

@@ -152,7 +152,10 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
 
     @blocking()
     def waits_for(self) -> str | None:
-        """Return what the task is waiting for, such as "pdf has 5 of 5 slots in use", or None if it is not HELD."""
+        """Return what the task is waiting for, such as "pdf has 5 of 5 slots in use" or "the message “paid”".
+
+        Returns None unless the task is HELD, or is asleep at a sleep, a message or a call.
+        """
         text = backend_of(self.task).waits_for(UUID(self.id))
         return None if text is None else strip_isolates(text)
 

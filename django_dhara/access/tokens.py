@@ -25,8 +25,8 @@ from django_dhara.tasks import backends
 from django_dhara.tasks.options import check_queue
 
 #: The "read" scope allows viewing tasks, queues, workers and counts. The "enqueue" scope allows adding tasks. The
-#: "operate" scope allows canceling, retrying, pausing and resuming.
-SCOPES = ("read", "enqueue", "operate")
+#: "operate" scope allows canceling, retrying, pausing and resuming. The "send" scope allows sending messages to tasks.
+SCOPES = ("read", "enqueue", "operate", "send")
 #: A fixed prefix allows secret scanners to recognize a leaked token.
 PREFIX = "dht_"
 _TOKEN_PATTERN = re.compile(r"dht_[A-Za-z0-9_-]{43}")

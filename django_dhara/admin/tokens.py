@@ -43,6 +43,7 @@ _SCOPE_PERMISSIONS = {
         "run_schedule",
         "delete_schedule",
     ),
+    "send": ("view_task", "send_message"),
 }
 
 

@@ -217,7 +217,7 @@ class Summary(BaseModel):
     idempotency_key: str | None
     error: str | None = Field(description="The exception class of the task's last error.")
     enqueued_at: Timestamp
-    run_at: Timestamp
+    run_at: Timestamp = Field(description="When the task is due. During a wait without a timeout, only a placeholder.")
     started_at: Timestamp | None
     attempted_at: Timestamp | None = Field(description="When the task's last run started.")
     finished_at: Timestamp | None
@@ -267,8 +267,8 @@ class Task(Summary):
         description="The task's key for each limit. A key is empty if the limit has no `per`, and `…` if redacted."
     )
     waits_for: str | None = Field(
-        description="A description of what a HELD task is waiting for. Null for a newly enqueued task, or if the "
-        "lookup times out."
+        description="What a HELD task, or a task at a sleep, a message or a call, is waiting for. Null for a newly "
+        "enqueued task, or if the lookup times out."
     )
 
 
@@ -337,7 +337,7 @@ class Queue(BaseModel):
     paused: bool
     paused_at: Timestamp | None
     ready: int = Field(description="Tasks that are due. They are counted even if the queue is paused.")
-    scheduled: int = Field(description="Tasks whose `run_at` is in the future.")
+    scheduled: int = Field(description="Tasks that are not due yet, including those at a sleep, a message or a call.")
     retrying: int = Field(description="Scheduled tasks that are waiting to be retried.")
     running: int
     suspects: int = Field(

@@ -17,11 +17,14 @@ from django_dhara.access import reasons, redaction
 from django_dhara.access.columns import displayed_text
 from django_dhara.api import schemas
 from django_dhara.api.access import Caller
+from django_dhara.database import sql
 from django_dhara.encoding import rare_options
 from django_dhara.encoding.calls import plain_text
 from django_dhara.encoding.payload import MAX_DEPTH, OPTIONS_KEY, encode_value
 from django_dhara.results import TaskResult
 from django_dhara.states import EXPIRED, NOT_NEEDED, QUEUED, State
+from django_dhara.steps.explain import describe_wait
+from django_dhara.steps.waiting import waits_of
 
 #: The task columns that can hold large values.
 LARGE_COLUMNS = ("payload", "payload_hash", "result", "progress", "checkpoint", "metadata")
@@ -72,10 +75,11 @@ def _visible_reason(row: models.Task, caller: Caller | None) -> str | None:
 
 
 def _waits_for(row: models.Task, alias: str, caller: Caller | None) -> str | None:
-    if caller and caller.queues and row.state == State.HELD:
+    wait = waits_of(sql.on(alias), [row]).get(row.id)
+    if wait is None and caller and caller.queues and row.state == State.HELD:
         return "other tasks" if row.awaits else "its turn"
     with translation.override("en"):
-        text = reasons.waits_for(alias, row)
+        text = describe_wait(wait.record) if wait else reasons.waits_for(alias, row)
     return text and humanize.strip_isolates(text)
 
 

@@ -10,7 +10,20 @@ from django.http import HttpRequest, HttpResponse
 from django.urls import include, path, re_path
 from django.utils.cache import get_conditional_response, set_response_etag
 
-from django_dhara.api import access, body, bulk, events, fleet, flows, limits, openapi, problems, schedules, tasks
+from django_dhara.api import (
+    access,
+    body,
+    bulk,
+    events,
+    fleet,
+    flows,
+    limits,
+    openapi,
+    problems,
+    schedules,
+    steps,
+    tasks,
+)
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import api
 
@@ -18,7 +31,7 @@ __all__ = ["urlpatterns"]
 
 View = Callable[..., HttpResponse]
 #: The modules that declare endpoints. Importing them registers the endpoints with the API.
-_ENDPOINT_MODULES = (tasks, bulk, flows, limits, schedules, events, fleet)
+_ENDPOINT_MODULES = (tasks, bulk, steps, flows, limits, schedules, events, fleet)
 
 
 def guard_view(view: View, *, is_open: Callable[[], bool] = lambda: False) -> View:

@@ -18,7 +18,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from django_dhara.backend import DharaBackend
 from django_dhara.database.session import Busy, Disconnected
-from django_dhara.doctor import fleet, held, queues, schedules, schema, server, vacuum
+from django_dhara.doctor import fleet, held, queues, schedules, schema, server, vacuum, waits
 from django_dhara.doctor.context import BackendContext, DatabaseContext, Limits
 from django_dhara.doctor.finding import Finding, ProblemType, Severity
 
@@ -65,7 +65,7 @@ BACKEND_CHECKS: tuple[Callable[[BackendContext], Iterator[Finding]], ...] = (
     queues.check_paused_queues, queues.check_backlog, queues.check_suspects, queues.check_dead_letters,
     queues.check_failing_functions, queues.check_abandoned_runs, queues.check_unpruned_tasks,
     schedules.check_late_schedules, schedules.check_skipping_schedules, schedules.check_dead_schedules,
-    schedules.check_unsubscribed_topics, held.check_held_tasks,
+    schedules.check_unsubscribed_topics, held.check_held_tasks, waits.check_answered_waits, waits.check_overdue_waits,
 )  # fmt: skip
 
 
@@ -131,7 +131,7 @@ def _run_check(
 
 def troubles() -> list[ProblemType]:
     """Return all problems that the doctor can find, sorted by id."""
-    modules = (inspect.getmodule(examine), fleet, held, queues, schedules, schema, server, vacuum)
+    modules = (inspect.getmodule(examine), fleet, held, queues, schedules, schema, server, vacuum, waits)
     by_id = {value.id: value for module in modules for value in vars(module).values() if isinstance(value, ProblemType)}
     return [by_id[id_] for id_ in sorted(by_id)]
 

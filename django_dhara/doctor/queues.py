@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from django_dhara.database.schema import supports_held_tasks
+from django_dhara.doctor import waits as durable_tasks
 from django_dhara.doctor.context import LANES, BackendContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_count, format_duration, format_list
 from django_dhara.lifecycle.suspicion import is_cleared_sql
@@ -48,7 +49,8 @@ def check_unknown_functions(case: BackendContext) -> Iterator[Finding]:
     held_groups = (
         claim_planner.waiting_lanes(case.db.execute, case.alias) if supports_held_tasks(case.db.execute) else {}
     )
-    for function in sorted({row.function for row in (*case.rows(_SAMPLE_FUNCTIONS_SQL), *held_groups)}):
+    sample = (*case.rows(_SAMPLE_FUNCTIONS_SQL), *held_groups, *durable_tasks.sample_functions(case))
+    for function in sorted({row.function for row in sample}):
         try:
             registry.resolve(function)
         except Exception as error:  # importing a module can raise anything

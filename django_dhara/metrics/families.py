@@ -36,7 +36,7 @@ _RUN_COUNTERS = (
         "Tasks that were canceled while running, that expired, or that depended on a canceled task.",
         "canceled",
     ),
-    ("dhara_runs_snoozed", "Runs that raised Snooze.", "snoozed"),
+    ("dhara_runs_snoozed", "Runs that raised Snooze, or that ended at a step or a wait.", "snoozed"),
     ("dhara_runs_interrupted", "Runs that were interrupted because their worker stopped.", "interrupted"),
 )
 

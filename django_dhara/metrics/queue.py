@@ -31,6 +31,7 @@ from django_dhara.metrics import held
 from django_dhara.metrics.families import gauge
 from django_dhara.stats import schedules
 from django_dhara.stats.held_problems import read_held_summaries
+from django_dhara.steps import waiting
 from django_dhara.telemetry import counters, log_lines
 
 #: How long collected metrics are cached.
@@ -89,6 +90,7 @@ class Scrape:
             self._try_collect(alias, f"workers of {backend.alias}", partial(self._collect_workers, backend))
             self._try_collect(alias, f"schedules of {backend.alias}", partial(self._collect_schedules, backend))
             self._try_collect(alias, f"limits of {backend.alias}", partial(self._collect_limits, backend))
+            self._try_collect(alias, f"waits of {backend.alias}", partial(self._collect_waits, backend))
         for alias in aliases:
             self._try_collect(alias, "tables", partial(self._collect_tables, alias))
         for name, (text, labels) in _GAUGES.items():
@@ -153,6 +155,12 @@ class Scrape:
             for name, labels, value in held.iter_samples(summary, timezone.now()):
                 self._values[name][backend.alias, *labels] = value
 
+    def _collect_waits(self, backend: DharaBackend) -> None:
+        with sql.time_limit(backend.settings.database, STATEMENT_SECONDS, jit="off"):
+            counts = waiting.count_by_kind(sql.on(backend.settings.database), backend.alias, most=stats.DEPTH_LIMIT)
+        for kind, number in counts.items():
+            self._values["dhara_tasks_waiting"][backend.alias, kind.lower()] = number
+
     def _collect_tables(self, alias: str) -> None:
         with sql.time_limit(alias, STATEMENT_SECONDS):
             rows: Any = sql.on(alias)(_TABLE_METRICS_SQL, {})
@@ -191,6 +199,10 @@ _GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
     "dhara_tasks": (
         f"Tasks by status, capped at {stats.COUNT_LIMIT}. Suspects are tasks that were running when a worker died.",
         ("backend", "status"),
+    ),
+    "dhara_tasks_waiting": (
+        f"Durable tasks by what they wait for (a message, a sleep or a call), capped at {stats.DEPTH_LIMIT} per kind.",
+        ("backend", "kind"),
     ),
     "dhara_queue_tasks": (
         f"Waiting tasks per queue, capped at {stats.DEPTH_LIMIT} per priority. The scheduled count includes retries.",

@@ -396,7 +396,7 @@ class Migration(migrations.Migration):
                 migrations.AlterField(
                     model_name='token',
                     name='scopes',
-                    field=models.JSONField(default=list, help_text='The granted scopes: any of read, enqueue and operate.'),
+                    field=models.JSONField(default=list, help_text='The granted scopes: any of read, enqueue, operate and send.'),
                 ),
                 migrations.AlterField(
                     model_name='token',

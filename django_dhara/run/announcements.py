@@ -27,9 +27,10 @@ from django_dhara.models import Task
 from django_dhara.results import append_canceled_error, read_results
 from django_dhara.run.context import build_run_result
 from django_dhara.run.state import Run
+from django_dhara.run.steps import FOREVER
 from django_dhara.schedules.tick import StartedTask
 from django_dhara.signals import has_active_receivers, send_signal
-from django_dhara.states import QUEUED, Discarded, Failed, Outcome, State, TimedOut
+from django_dhara.states import QUEUED, Discarded, Failed, Outcome, Snoozed, State, TimedOut
 
 Call = Callable[[], Any]
 
@@ -158,7 +159,14 @@ def run_log_fields(run: Run, outcome: Outcome, state: State) -> dict[str, Any]:
         "state": state.value,
         **({"error_class": error.class_path, "fingerprint": error.fingerprint} if error else {}),
         **({"_error_message": error.message} if error and state is State.DEAD else {}),
+        **(_step_fields(outcome) if isinstance(outcome, Snoozed) and state in QUEUED else {}),
     }
+
+
+def _step_fields(outcome: Snoozed) -> dict[str, Any]:
+    if outcome.step is None:
+        return {}
+    return {"step": outcome.step, "_wait_seconds": outcome.delay if outcome.delay < FOREVER else None}
 
 
 def _send_failure_signals(

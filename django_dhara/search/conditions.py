@@ -12,16 +12,19 @@ from uuid import UUID
 
 from django.contrib.postgres.fields import ArrayField
 from django.db.models import Case, F, Func, Q, TextField, Value, When
+from django.db.models.expressions import RawSQL
 from django.db.models.functions import Coalesce, Now
-from django.db.models.lookups import Exact, GreaterThan, GreaterThanOrEqual, LessThan, LessThanOrEqual
+from django.db.models.lookups import Exact, GreaterThan, GreaterThanOrEqual, LessThan, LessThanOrEqual, Regex
 
 from django_dhara.database import sql
 from django_dhara.database.schema import supports_held_tasks
+from django_dhara.lifecycle.waits import has_table
 from django_dhara.models import Worker
 from django_dhara.search import language
 from django_dhara.search.language import PAYLOAD, TEXT, Search, Term, is_id
 from django_dhara.search.times import parse_moment
 from django_dhara.states import QUEUED, State
+from django_dhara.steps.waiting import CURRENT_WAIT
 
 #: The maximum number of workers that one name can match.
 MAX_WORKERS = 1000
@@ -71,12 +74,25 @@ def _value_condition(field: str, value: language.Value, alias: str, now: datetim
         return Q((_TIME_LOOKUPS[field], parse_moment(value.text, now)))
     if field == "is" and value.text in HELD_KINDS:
         return Q(state=State.HELD) & (HELD_KINDS[value.text] if supports_held_tasks(sql.on(alias)) else Q())
+    if field == "waits" or (field, value.text) == ("is", "waiting"):
+        return _match_wait(value if field == "waits" else None) if has_table(sql.on(alias)) else Q(id__isnull=True)
     if field == "worker":
         by_name = Q(worker_id__in=find_worker_ids(value, alias))
         return by_name | _match_id_prefix("worker_id", value.text) if is_id(value.text) else by_name
     if field.startswith(PAYLOAD):
         return Q(Exact(_argument_as_text(field.removeprefix(PAYLOAD).split(".")), Value(value.text)))
     return _CONDITIONS.get(field, partial(_match_column, field))(value)
+
+
+def _match_wait(value: language.Value | None) -> Q:
+    """Return a filter for the tasks that are asleep at a wait with this name, or at any wait if there is no name."""
+    name = RawSQL(f"coalesce((SELECT step.name {CURRENT_WAIT}), '')", (), TextField())  # noqa: S611 - a constant
+    if value is None or (not value.exact and not value.text.strip("*")):
+        condition = ~Q(Exact(name, ""))
+    else:
+        is_pattern = "*" in value.text and not value.exact
+        condition = Q(Regex(name, _to_regex(value.text)) if is_pattern else Exact(name, value.text))
+    return Q(snoozed__gt=0) & condition
 
 
 def _match_word(value: language.Value) -> Q:
@@ -136,10 +152,13 @@ def _match_name(column: str, value: language.Value, plain: Q) -> Q:
     if value.exact:
         return Q((column, value.text))
     if "*" in value.text:
-        # Merge consecutive asterisks, because a long run of them would make the regex very slow.
-        pattern = ".*".join(map(re.escape, re.split(r"\*+", value.text)))
-        return Q((f"{column}__regex", f"^{pattern}$"))
+        return Q((f"{column}__regex", _to_regex(value.text)))
     return plain
+
+
+def _to_regex(pattern: str) -> str:
+    # Merge consecutive asterisks, because a long run of them would make the regex very slow.
+    return "^" + ".*".join(map(re.escape, re.split(r"\*+", pattern))) + "$"
 
 
 def _match_number(number: Any, text: str) -> Q:

@@ -70,6 +70,8 @@ _LINKS_SUBQUERY = f"""LATERAL (
 _TRAVERSAL_CTE = (
     f"WITH RECURSIVE node(id) AS (SELECT %(id)s::uuid UNION SELECT other FROM node CROSS JOIN {_LINKS_SUBQUERY})"
 )
+#: A task that a step has called is drawn like a subtask: below the task that has added it to the flow.
+_IS_PART = "kind IN ('PART', 'CALL')"
 _TASK_SUBQUERY = "LATERAL (SELECT function, state, awaits, queue FROM dhara_task WHERE id = node.id OFFSET 0) AS task"
 
 _NEAREST_TASKS = f"""/* dhara:flow_nearest */ {_TRAVERSAL_CTE}
@@ -77,14 +79,14 @@ SELECT id::text, coalesce(function, ''), coalesce(state, ''), awaits
 FROM (SELECT id FROM node LIMIT %(most)s) AS node LEFT JOIN {_TASK_SUBQUERY} ON true
 """
 _EDGES = f"""/* dhara:flow_edges */
-SELECT node.id::text, other::text, is_owner, kind = 'PART', is_set
+SELECT node.id::text, other::text, is_owner, {_IS_PART}, is_set
 FROM unnest(%(ids)s::uuid[]) AS node(id) CROSS JOIN {_LINKS_SUBQUERY} LIMIT %(most)s
 """
 #: Counts the tasks that are linked to a hub (a node with many links) but were not sampled. A task that is linked to two
 #: hubs is counted once.
 _COUNT_UNSAMPLED = f"""/* dhara:flow_others */
 WITH near AS MATERIALIZED (
-    SELECT other AS id, node.id AS hub, is_owner, kind = 'PART' AS is_part
+    SELECT other AS id, node.id AS hub, is_owner, {_IS_PART} AS is_part
     FROM unnest(%(hubs)s::uuid[]) AS node(id) CROSS JOIN {_LINKS_SUBQUERY} LIMIT %(fan)s
 )
 SELECT hub::text, is_owner, is_part, (SELECT count(*) FROM near) >= %(fan)s,

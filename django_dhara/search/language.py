@@ -34,7 +34,7 @@ PAYLOAD = "payload."
 _ANY_PAYLOAD = "payload.…"
 
 #: The values that the `is:` field accepts.
-KINDS = ("ready", "scheduled", "retrying", "suspect", "late", "stopping", "awaiting", "in_line")
+KINDS = ("ready", "scheduled", "retrying", "suspect", "late", "stopping", "awaiting", "in_line", "waiting")
 STATES = tuple(state.lower() for state in State.values)
 
 #: The names that Django and other task queues use for task states. If a search contains one of these names, the error
@@ -43,9 +43,10 @@ _SYNONYMS = {
     "state:dead": ("failed", "discarded", "buried"),
     "state:completed": ("successful", "succeeded", "success", "finished", "done"),
     "state:running": ("executing", "active", "started", "processing"),
-    "state:pending": ("queued", "enqueued", "waiting", "available"),
+    "state:pending": ("queued", "enqueued", "available"),
     "state:held": ("blocked", "deferred"),
     "is:retrying": ("retryable", "retry"),
+    "is:waiting": ("sleeping", "asleep", "suspended"),
     "is:late": ("stuck", "orphaned"),
 }
 
@@ -289,9 +290,11 @@ FIELDS: Mapping[str, Field] = {
         "is:scheduled",
         gettext_lazy(
             "ready, scheduled, retrying, suspect (was running when a worker died), late (its lease expired), "
-            "stopping, awaiting (waiting for other tasks), in_line (held by a limit)"
+            "stopping, awaiting (waiting for other tasks), in_line (held by a limit), waiting (at a sleep, a message "
+            "or a call)"
         ),
     ),
+    "waits": Field(_check_text, "waits:paid", gettext_lazy("the name of the sleep, message or call that it waits at")),
     "key": Field(_check_text, "key:receipt-7", gettext_lazy("the idempotency key")),
     "id": Field(_check_id, "id:018f", gettext_lazy("at least the first four digits of the id")),
     "parent": Field(_check_full_id, "parent:018f2c3a-…", gettext_lazy("the id of the task that enqueued it")),

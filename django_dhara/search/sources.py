@@ -148,13 +148,14 @@ _IMPLIED_STATES: dict[str, tuple[State, ...]] = {
     "late": (State.RUNNING,),
     "stopping": (State.RUNNING,),
     "retrying": QUEUED,
+    "waiting": QUEUED,
     **dict.fromkeys(HELD_KINDS, (State.HELD,)),
 }
 
 
 def _possible_states(search: Search) -> set[State]:
     """Return the states that a matching task can have."""
-    states = set(State)
+    states = set(QUEUED if search.of("waits") else State)
     for term in search.of("state"):
         states &= {State(text.upper()) for text in term.texts}
     for term in search.of("is"):
@@ -201,10 +202,13 @@ def _pending_querysets(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySe
 def _held_querysets(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySet, ...]:
     """Return querysets for the indexes of HELD tasks: those held by a limit, and those with unmet dependencies.
 
-    Tasks with unmet dependencies have never run, so they cannot match `is:retrying`.
+    Tasks with unmet dependencies have never run, so they cannot match `is:retrying` or `is:waiting`.
     """
     parts = [
-        ({"in_line", "retrying"}, tasks.in_line().order_by("backend", "queue", "function", "priority", "line")),
+        (
+            {"in_line", "retrying", "waiting"},
+            tasks.in_line().order_by("backend", "queue", "function", "priority", "line"),
+        ),
         ({"awaiting"}, tasks.awaiting().order_by("id")),
     ]
     requested_kinds = [set(term.texts) for term in search.of("is")]

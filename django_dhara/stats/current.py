@@ -19,6 +19,7 @@ from django_dhara.models import AWAITING, IN_LINE, WAITING, Task, TaskQuerySet
 from django_dhara.operate import fleet
 from django_dhara.states import State
 from django_dhara.stats.aggregates import LIMIT_SECONDS
+from django_dhara.steps.waiting import DISTANT_FUTURE
 
 #: Task counts are capped at this number, so that counting stays fast on large tables. The admin shows a capped count as
 #: "10,000+".
@@ -143,9 +144,9 @@ lane_counts AS (
               AND (backend, queue, priority) = (lane.backend, lane.queue, lane.priority)
             ORDER BY backend, queue, priority, run_at LIMIT {DEPTH_LIMIT}) AS few) AS ready
     CROSS JOIN LATERAL (
-        SELECT count(*) AS scheduled, count(*) FILTER (WHERE failures > 0) AS retries,
-               min(run_at) FILTER (WHERE failures > 0) AS next_retry FROM (
-            SELECT failures, run_at FROM dhara_task
+        SELECT count(*) AS scheduled, count(*) FILTER (WHERE is_retry) AS retries,
+               min(run_at) FILTER (WHERE is_retry) AS next_retry FROM (
+            SELECT failures > 0 AND run_at < {DISTANT_FUTURE} AS is_retry, run_at FROM dhara_task
             WHERE {WAITING} AND run_at > statement_timestamp()
               AND (backend, queue, priority) = (lane.backend, lane.queue, lane.priority)
             ORDER BY backend, queue, priority, run_at LIMIT {DEPTH_LIMIT}) AS few) AS later

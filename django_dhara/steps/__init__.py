@@ -10,7 +10,7 @@ still open, and snoozes again.
 - `records.py` defines a stored step, and the interface of the storage. `store.py` implements it with PostgreSQL.
 - `values.py` encodes and restores the values of steps and messages.
 - `messages.py` has `send()`, and `calls.py` links a task to the tasks that it calls.
-- `explain.py` describes what a task is waiting for.
+- `waiting.py` finds the wait at which a task is asleep, and `explain.py` describes it.
 - `run/steps.py` and `run/each.py` implement the methods of the context.
 - `lifecycle/waits.py` wakes tasks, and `lifecycle/step_cleanup.py` deletes the steps of deleted tasks.
 """

@@ -5,7 +5,7 @@ from __future__ import annotations
 from django.utils.translation import gettext as _
 
 from django_dhara.humanize import format_duration, isolate_name
-from django_dhara.states import StepKind
+from django_dhara.states import StepKind, StepState
 from django_dhara.steps.records import Record
 
 #: The kinds of steps at which a task can wait.
@@ -18,6 +18,8 @@ def describe_wait(record: Record) -> str:
     The step's name is wrapped with `humanize.isolate_name`.
     """
     subject = describe_subject(record.kind, record.name)
+    if record.state == StepState.SENT:
+        return _("%(wait)s (answered)") % {"wait": subject}
     if record.seconds_left is None or record.is_due:
         return subject
     text = _("%(wait)s, in %(time)s") if record.kind == StepKind.SLEEP else _("%(wait)s, for up to %(time)s")

@@ -230,6 +230,7 @@ RUN_ENDED = _worker_event(
     "Task %(task_id)s (%(function)s) in queue %(queue)s, attempt %(attempt)d: %(outcome)s after %(duration).3f s; "
     "its state is now %(state)s",
     "worker_id",
+    "step",
     *_ERROR,
 )
 RESULT_CHANGED = _worker_event("run.result_changed", WARNING, "The result of %(function)s %(task_id)s was %(change)s")

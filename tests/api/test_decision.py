@@ -35,6 +35,7 @@ EMPTY = "empty"
 DECISIONS = {
     **dict.fromkeys(("enqueue_task", "enqueue_tasks", "set_schedule", "publish_event"), (None, 403)),
     **dict.fromkeys(("get_task", "cancel_task", "retry_task"), (None, 404)),
+    **dict.fromkeys(("list_steps", "send_message", "send_keyed_message"), (None, 404)),
     **dict.fromkeys(("get_flow", "cancel_flow", "retry_flow", "delete_flow"), (None, 404)),
     **dict.fromkeys(("get_schedule", "remove_schedule", "run_schedule"), (None, 404)),
     **dict.fromkeys(("pause_schedule", "resume_schedule", "pause_queue", "resume_queue"), (None, 404)),
@@ -129,6 +130,7 @@ BUTTONS = {
     "resume_schedule": (Schedule, lambda page, request: page.may(request, ACTIONS["resume"])),
     "remove_schedule": (Schedule, lambda page, request: page.may(request, ACTIONS["remove"])),
     "set_schedule": (Schedule, lambda page, request: page.has_add_permission(request)),
+    "send_message": (Task, lambda page, request: page.may_send(request)),
     "pause_queue": (models.Queue, lambda page, request: page.may_pause(request)),
     "resume_queue": (models.Queue, lambda page, request: page.may_pause(request)),
     "set_limit": (models.Limit, lambda page, request: page._has_form_permission(request, "number")),

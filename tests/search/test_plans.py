@@ -41,6 +41,8 @@ PLANS = [
     "is:ready",
     'state:held queue:"queue 3"',
     "is:awaiting",
+    "is:waiting",
+    "waits:paid",
     "is:retrying",
     "queue:nothing",
     "after:1h before:30m -state:completed",

@@ -15,6 +15,7 @@ from tests.app.tasks import add
 from tests.support.rows import a_task
 
 NEW = {"type": "tests.app.tasks.add", "payload": {"a": 1}}
+MESSAGE = {"type": "tests.app.tasks.add", "idempotency_key": "scene", "name": "paid"}
 
 #: For each endpoint: a call that changes something if it is allowed, the required scope, and the required permissions.
 CALLS = {
@@ -29,6 +30,9 @@ CALLS = {
     "get_change": ("GET", "/changes/{change}", None, "read", ["view_task"]),
     "continue_change": ("POST", "/changes/{change}/continue", None, "operate", ["view_task", "cancel_task"]),
     "stop_change": ("DELETE", "/changes/{change}", None, "operate", ["view_task", "cancel_task"]),
+    "list_steps": ("GET", "/tasks/{pending}/steps", None, "read", ["view_task"]),
+    "send_message": ("POST", "/tasks/{pending}/messages", {"name": "paid"}, "send", ["view_task", "send_message"]),
+    "send_keyed_message": ("POST", "/messages", MESSAGE, "send", ["view_task", "send_message"]),
     "get_flow": ("GET", "/tasks/{pending}/flow", None, "read", ["view_task"]),
     "cancel_flow": ("POST", "/tasks/{pending}/flow/cancel", None, "operate", ["view_task", "cancel_task"]),
     "retry_flow": ("POST", "/tasks/{dead}/flow/retry", None, "operate", ["view_task", "revive_task"]),
@@ -78,7 +82,7 @@ def scene(db):
     ledger = Override(backend="default", name=LEDGER.name, number=2, paused_at=Now())
     function = Override(backend="default", name=render.module_path, is_function=True, paused_at=Now())
     Override.objects.bulk_create([ledger, function])
-    pending, dead = a_task(), a_task(State.DEAD)
+    pending, dead = a_task(idempotency_key="scene"), a_task(State.DEAD)
     change = bulk.create("default", "cancel", search.parse("state:pending"))
     return {"pending": pending.id, "dead": dead.id, "change": change.pk}
 

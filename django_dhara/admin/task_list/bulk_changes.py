@@ -324,7 +324,7 @@ def _make_log_callback(alias: str, author: Any) -> Callable[[BulkChange, Tally],
 
 #: Maps each action to the search fields that the action modifies.
 _CHANGED_FIELDS = {
-    "cancel": ("state", "is", "finished_after", "finished_before"),
+    "cancel": ("state", "is", "waits", "finished_after", "finished_before"),
     "change_queue": ("queue",),
     "change_priority": ("priority",),
 }

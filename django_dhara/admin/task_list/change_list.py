@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from datetime import datetime
 from typing import Any, ClassVar, NamedTuple
 from urllib.parse import urlencode
 from uuid import UUID
@@ -38,8 +39,10 @@ from django_dhara.admin.text import (
     state_badge,
     visible,
 )
+from django_dhara.database import sql
 from django_dhara.models import Attempt
-from django_dhara.states import FINAL, QUEUED, State
+from django_dhara.states import FINAL, QUEUED, State, StepKind
+from django_dhara.steps.waiting import Wait, waits_of
 
 #: The number of tasks per page, and the maximum lengths at which error messages and queue names are displayed.
 TASKS_PER_PAGE, MAX_ERROR_LENGTH, MAX_QUEUE_LENGTH = 100, 160, 32
@@ -233,8 +236,9 @@ class TaskChangeList(BoundedChangeList):
     @property
     def rows(self) -> Iterator[Row]:
         messages = _last_error_messages(self.alias, self.result_list)
+        waits = waits_of(sql.on(self.alias), self.result_list)
         for task in self.result_list:
-            yield _build_row(task, messages.get(task.pk, ""), self.model_admin.admin_site.name)
+            yield _build_row(task, messages.get(task.pk, ""), waits.get(task.pk), self.model_admin.admin_site.name)
 
 
 def _last_error_messages(alias: str, tasks: Sequence[Any]) -> dict[UUID, str]:
@@ -246,7 +250,7 @@ def _last_error_messages(alias: str, tasks: Sequence[Any]) -> dict[UUID, str]:
     }
 
 
-def _build_row(task: Any, message: str, site: str) -> Row:
+def _build_row(task: Any, message: str, wait: Wait | None, site: str) -> Row:
     url = reverse("admin:dhara_task_change", args=[task.pk], current_app=site)
     link = format_html('<a href="{}" title="{}">{}</a>', url, task.pk, format_name(task.function))
     error = visible(task.error_class or "")
@@ -261,7 +265,7 @@ def _build_row(task: Any, message: str, site: str) -> Row:
         queue=format_name(task.queue, MAX_QUEUE_LENGTH),
         priority=task.priority,
         attempts=f"{attempts_used(task)}/{attempts_allowed(task)}",
-        when=_timing_cell(task),
+        when=_wait_cell(wait, task.now) if wait else _timing_cell(task),
         age=age_html(task.enqueued_at, task.now),
     )
 
@@ -270,6 +274,16 @@ def _state_cell(task: Any) -> SafeString:
     if task.state == State.RUNNING and task.cancel_requested_at:
         return format_html('{} <span class="dhara-quiet">{}</span>', state_badge(task.state), _("asked to stop"))
     return state_badge(task.state)
+
+
+def _wait_cell(wait: Wait, now: datetime) -> SafeString:
+    """Return the "When" cell of a task that is asleep: the name of its wait, and when that ends at the latest."""
+    name = format_name(wait.record.name, MAX_QUEUE_LENGTH)
+    cell = format_html('<span class="dhara-quiet">{}</span> {}', _("waits at"), name)
+    if wait.deadline is None:
+        return cell
+    label = _("ends") if wait.record.kind == StepKind.SLEEP else _("times out")
+    return format_html('{}<div class="dhara-quiet">{} {}</div>', cell, label, relative_time_html(wait.deadline, now))
 
 
 def _timing_cell(task: Any) -> SafeString | str:

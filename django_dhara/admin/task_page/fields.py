@@ -131,11 +131,12 @@ def _detail_rows(data: TaskData) -> Iterator[tuple[str, Any]]:
     for label, number in (
         (_("Lost runs"), task.lost),
         (_("Interrupted"), task.interrupted),
-        (_("Snoozed"), task.snoozed),
+        (_("Waits") if data.step_count else _("Snoozed"), task.snoozed),
     ):
         if number:
             yield label, number
-    yield _("Run at"), relative_time_html(task.run_at, now)
+    if not timeline.is_run_at_unset(data):
+        yield _("Run at"), relative_time_html(task.run_at, now)
     for label, when in (
         (_("Enqueued"), task.enqueued_at),
         (_("Start by"), task.expires_at),

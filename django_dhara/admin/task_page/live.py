@@ -14,6 +14,8 @@ from django.utils.translation import gettext as _
 
 from django_dhara.admin.task_page import tracebacks
 from django_dhara.admin.text import first_line, format_number, visible
+from django_dhara.database import sql
+from django_dhara.lifecycle.waits import has_table
 from django_dhara.models import Command, Task
 from django_dhara.states import QUEUED, State
 from django_dhara.tasks.backends import wake_at_commit
@@ -101,7 +103,21 @@ def refresh_interval(task: Any) -> float | None:
 def reload_marker(task: Any) -> str:
     """Return a value that changes whenever the whole page needs reloading, rather than just its status section."""
     is_scheduled = task.state in QUEUED and task.run_at > task.now
-    return f"{task.state} {task.lease} {is_scheduled} {task.awaits} {task.cancel_requested_at is not None}"
+    is_stopping = task.cancel_requested_at is not None
+    return f"{task.state} {task.lease} {is_scheduled} {task.awaits} {is_stopping}{_step_marker(task)}"
+
+
+#: Changes when a running task stores a step, or when `each()` advances.
+_STEP_MARKER = """/* dhara:step_marker */
+SELECT count(*), sum(hashtext(value)) FILTER (WHERE kind = 'EACH') FROM dhara_step WHERE task_id = %(task)s"""
+
+
+def _step_marker(task: Any) -> str:
+    execute = sql.on(task.database)
+    if task.state != State.RUNNING or not has_table(execute):
+        return ""
+    [[count, positions]] = execute(_STEP_MARKER, {"task": task.pk})
+    return f" {count} {positions}" if count else ""
 
 
 def with_progress(queryset: Any) -> Any:

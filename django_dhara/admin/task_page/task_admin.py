@@ -25,15 +25,16 @@ from django_dhara.admin.task_list.operations import (
     SNOOZE,
     TaskAction,
 )
-from django_dhara.admin.task_page import fields, task_data
+from django_dhara.admin.task_page import fields, step_list, task_data
+from django_dhara.admin.task_page.sending import SendAdmin
 from django_dhara.admin.task_page.views import TaskPageAdmin
 from django_dhara.admin.text import missing_task_message, visible
 from django_dhara.models import Task
-from django_dhara.states import FINAL, QUEUED, REVIVABLE, State
+from django_dhara.states import FINAL, QUEUED, REVIVABLE, State, StepKind
 
 
 @admin.register(Task)
-class TaskAdmin(TaskPageAdmin, FlowAdmin, DeadLettersAdmin, TaskListAdmin):
+class TaskAdmin(TaskPageAdmin, SendAdmin, FlowAdmin, DeadLettersAdmin, TaskListAdmin):
     change_form_template = "admin/dhara/task/page.html"
     escaped_fields = ("function", "queue", "backend")
 
@@ -63,25 +64,34 @@ class TaskAdmin(TaskPageAdmin, FlowAdmin, DeadLettersAdmin, TaskListAdmin):
         if full_task is None:
             raise Http404
         full_task.database = task.database
+        data = task_data.load_page_data(task.database, full_task, self.admin_site.name)
+        may_send = (
+            data.step_count and full_task.state not in (State.COMPLETED, State.CANCELED) and self.may_send(request)
+        )
         context = {
             "title": visible(full_task.function),
             "original": task,
             "change": True,
             "has_view_permission": True,
-            "buttons": [*self._buttons(request, full_task)],
+            "buttons": [*self._buttons(request, data)],
+            "send": self._reverse("send", task.pk) if may_send else "",
+            "awaits_message": data.wait and data.wait.record.kind == StepKind.MESSAGE,
             "flow": self._reverse("flow", task.pk),
             "history": self._reverse("history", task.pk),
-            **fields.page_context(task_data.load_page_data(task.database, full_task, self.admin_site.name)),
+            **fields.page_context(data),
+            **step_list.steps_context(data, request.GET.get(step_list.PARAMETER, "")),
             **self.live_context(request, full_task),
             **(extra_context or {}),
         }
         return self.render_page(request, self.change_form_template, context)
 
-    def _buttons(self, request: HttpRequest, task: Any) -> Iterator[Button]:
+    def _buttons(self, request: HttpRequest, data: task_data.TaskData) -> Iterator[Button]:
         """Yield a button for each action that the user may apply to this task. The most common actions come first."""
-        for verb, is_applicable in _action_applicability(task):
+        for verb, is_applicable in _action_applicability(data.task):
             if is_applicable and self.may(request, verb):
-                yield Button(verb, self._reverse(verb.name, task.pk), _BUTTON_CLASSES.get(verb.name, "dhara-second"))
+                # A waiting task needs no help, so none of its buttons stands out.
+                look = "dhara-second" if data.wait else _BUTTON_CLASSES.get(verb.name, "dhara-second")
+                yield Button(verb, self._reverse(verb.name, data.task.pk), look)
 
     def _reverse(self, view: str, *arguments: Any) -> str:
         return reverse(f"admin:dhara_task_{view}", args=arguments, current_app=self.admin_site.name)

@@ -15,18 +15,20 @@ from django.db.models.fields.json import KeyTransform
 from django.db.models.functions import Left, Length, Now, Right
 from django.utils.translation import gettext_lazy
 
-from django_dhara.access import reasons, redaction
+from django_dhara.access import reasons, redaction, steps
 from django_dhara.access.columns import displayed_text
 from django_dhara.admin import audit, databases
 from django_dhara.admin.queue_pages.queue_data import make_key
 from django_dhara.admin.task_page import json_tree, origins
 from django_dhara.admin.text import format_number, indent_json
+from django_dhara.database import sql
 from django_dhara.encoding import rare_options
 from django_dhara.encoding.payload import OPTIONS_KEY
 from django_dhara.models import Attempt, Queue, Task, TaskQuerySet, Worker
 from django_dhara.operate import fleet
 from django_dhara.search import flow
 from django_dhara.states import QUEUED
+from django_dhara.steps import waiting
 
 #: The columns that can be large. List pages do not load them, and detail pages load them as truncated text.
 LARGE_COLUMNS = ("payload", "payload_hash", "result", "progress", "checkpoint", "metadata")
@@ -100,6 +102,9 @@ class TaskData:
     served: bool
     #: For a held task, a description of what it is waiting for.
     waits_for: str | None = None
+    #: The sleep, message or call at which a durable task is asleep.
+    wait: waiting.Wait | None = None
+    step_count: int = 0
     documents: Sequence[Document]
     #: Whether the task's backend is in this project's TASKS setting.
     backend_known: bool
@@ -147,6 +152,7 @@ def load_page_data(alias: str, task: Any, site: str) -> TaskData:
         if task.parent_id
         else None,
         is_linked=flow.is_linked(alias, task.id),
+        step_count=0 if own_retention(task).erased else steps.count_steps(alias, task.id),
         origin=origins.find_origin(alias, task, site),
         **_waiting_reasons(alias, task),
         documents=[*build_documents(task)],
@@ -176,11 +182,12 @@ def _waiting_reasons(alias: str, task: Any) -> dict[str, Any]:
     """Return the `TaskData` fields that explain why a pending or held task is waiting."""
     if task.state not in QUEUED:
         return {"paused_at": None, "served": True}
-    paused_at = _paused_at(alias, task)
+    paused_at, wait = _paused_at(alias, task), waiting.waits_of(sql.on(alias), [task]).get(task.id)
     return {
         "paused_at": paused_at,
         "paused_by": _paused_by(task, paused_at) if paused_at else "",
-        "waits_for": reasons.waits_for(alias, task),
+        "wait": wait,
+        "waits_for": None if wait else reasons.waits_for(alias, task),
         "served": fleet.is_served(alias, task.queue, task.backend),
     }
 

@@ -25,6 +25,7 @@ from django_dhara.admin.task_page.task_data import TaskData, own_retention
 from django_dhara.admin.text import (
     age_html,
     attempts_allowed,
+    exact_time,
     first_line,
     format_duration,
     format_name,
@@ -34,7 +35,20 @@ from django_dhara.admin.text import (
 )
 from django_dhara.errors import WorkerLost
 from django_dhara.models import Attempt
-from django_dhara.states import DISCARDED, ERASED, EXPIRED, NOT_NEEDED, NOT_STORED, QUEUED, REPLACED, State
+from django_dhara.states import (
+    DISCARDED,
+    ERASED,
+    EXPIRED,
+    NOT_NEEDED,
+    NOT_STORED,
+    QUEUED,
+    REPLACED,
+    State,
+    StepKind,
+    StepState,
+)
+from django_dhara.steps.explain import describe_subject
+from django_dhara.steps.waiting import Wait
 
 _WORKER_LOST = f"{WorkerLost.__module__}.{WorkerLost.__qualname__}"
 
@@ -52,6 +66,9 @@ class Event(NamedTuple):
 def describe_status(scene: TaskData) -> Iterator[SafeString | str]:
     """Yield sentences that describe a task's status and what it is waiting for."""
     match scene.task.state:
+        case _ if scene.wait:
+            yield from _describe_wait(scene, scene.wait)
+            yield from _describe_warnings(scene)
         case State.PENDING:
             yield _describe_pending(scene)
             yield from _describe_warnings(scene)
@@ -71,6 +88,18 @@ def describe_status(scene: TaskData) -> Iterator[SafeString | str]:
             "The backend {} is not in this project's TASKS setting. It was removed, or belongs to another project."
         )
         yield format_html(text, format_name(scene.task.backend))
+
+
+def _describe_wait(data: TaskData, wait: Wait) -> Iterator[SafeString | str]:
+    subject = sentence_to_html(describe_subject(wait.record.kind, wait.record.name))
+    if wait.record.state == StepState.SENT:
+        yield format_html(_("About to continue: {} has arrived."), subject)
+    elif wait.deadline is None:
+        yield format_html(_("Waiting for {}, without a timeout."), subject)
+    else:
+        is_sleep = wait.record.kind == StepKind.SLEEP
+        text = _("Waiting for {}: {} ({}).") if is_sleep else _("Waiting for {}. The wait times out {} ({}).")
+        yield format_html(text, subject, relative_time_html(wait.deadline, data.now), exact_time(wait.deadline))
 
 
 def _describe_pending(data: TaskData) -> SafeString:
@@ -186,10 +215,11 @@ def _describe_ended(data: TaskData) -> SafeString:
     when = relative_time_html(task.finished_at, data.now)
     if task.state == State.CANCELED:
         return format_html(_("Canceled {}."), when)
-    if task.attempted_at is None or task.finished_at is None:
+    started_at = task.started_at if data.step_count else task.attempted_at  # a durable task's work spans its runs
+    if started_at is None or task.finished_at is None:
         return format_html(_("Completed {}."), when)
     return format_html(
-        _("Completed {}, after {}."), when, format_duration((task.finished_at - task.attempted_at).total_seconds())
+        _("Completed {}, after {}."), when, format_duration((task.finished_at - started_at).total_seconds())
     )
 
 
@@ -277,11 +307,18 @@ def _user_action_events(data: TaskData) -> Iterator[Event]:
         yield _make_event(data, data.task.cancel_requested_at, "canceled", _("Cancel requested"))
 
 
+def is_run_at_unset(scene: TaskData) -> bool:
+    """Return whether `run_at` is only a placeholder: the task waits without a timeout, or was canceled in a wait."""
+    if scene.wait:
+        return scene.wait.deadline is None
+    return bool(scene.step_count and scene.task.finished_at and scene.task.run_at > scene.task.finished_at)
+
+
 def _final_events(data: TaskData) -> Iterator[Event]:
     task = data.task
     if task.finished_at:
         yield _make_event(data, task.finished_at, task.state.lower(), State(task.state).label)
-    elif task.state in QUEUED and task.run_at > data.now:
+    elif task.state in QUEUED and task.run_at > data.now and not is_run_at_unset(data):
         yield _make_event(data, task.run_at, "next", _("Due"))
     if task.state in QUEUED and task.expires_at and not task.started_at:
         yield _make_event(data, task.expires_at, "next", _("Expires"))

@@ -1,0 +1,104 @@
+"""Reads a task's steps for display in the admin and the API.
+
+A step's value or a message can contain any argument of the task, in a form that `REDACT` would not recognize. So all
+values are hidden if redaction is enabled.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from datetime import datetime
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.db.models import Func, IntegerField
+from django.db.models.functions import Left, Length
+
+from django_dhara.access import redaction
+from django_dhara.database import sql
+from django_dhara.lifecycle.waits import has_table
+from django_dhara.models import Step
+from django_dhara.states import StepKind, StepState
+
+_QUOTED_ID = re.compile(r'"([0-9a-f-]{36})"')
+#: The characters that one id takes in the column `tasks`, with its quotes and its comma.
+_ID_LENGTH = 39
+_TASK_COUNT = Func("tasks", template="json_array_length(%(expressions)s::json)", output_field=IntegerField())
+#: The characters to load of the position of an `each` step. It includes two primary keys.
+_POSITION_LENGTH = 20_000
+
+
+class Progress(NamedTuple):
+    """The rows that an `each` step has processed, and their total if it is known."""
+
+    done: int
+    of: int | None
+
+
+class DisplayedStep(NamedTuple):
+    """A step, with only the parts that may be shown."""
+
+    kind: str
+    name: str
+    state: str
+    started_at: datetime
+    ended_at: datetime | None
+    deadline: datetime | None
+    #: The beginning of the value as JSON text, and the length of the whole text.
+    value: str | None
+    size: int
+    is_hidden: bool
+    progress: Progress | None
+    #: The first of the called tasks, and the number of all of them.
+    tasks: list[UUID]
+    task_count: int
+
+    @property
+    def is_cut(self) -> bool:
+        return self.value is not None and len(self.value) < self.size
+
+
+def count_steps(alias: str, task: UUID) -> int:
+    """Return the number of a task's steps, which is zero if the table does not exist yet."""
+    return Step.objects.using(alias).filter(task_id=task).count() if has_table(sql.on(alias)) else 0
+
+
+def read_steps(alias: str, task: UUID, *, offset: int, limit: int, length: int, calls: int) -> list[DisplayedStep]:
+    """Return some of a task's steps, in the order in which they began.
+
+    Args:
+        length: the maximum number of characters of each value.
+        calls: the maximum number of called tasks of each step.
+    """
+    steps = Step.objects.using(alias).filter(task_id=task).order_by("started_at", "kind", "name")
+    rows = steps.defer("value", "types", "tasks").annotate(
+        text=Left("value", max(length, _POSITION_LENGTH)),
+        size=Length("value"),
+        first_tasks=Left("tasks", calls * _ID_LENGTH + 1),
+        task_count=_TASK_COUNT,
+    )
+    is_redacting = redaction.is_redacting()
+    return [_to_displayed(row, length, is_redacting=is_redacting) for row in rows[offset : offset + limit]]
+
+
+def _to_displayed(row: Any, length: int, *, is_redacting: bool) -> DisplayedStep:
+    is_each = row.kind == StepKind.EACH
+    has_value = not is_each and row.text not in (None, "null") and row.state != StepState.OPEN
+    return DisplayedStep(
+        *(row.kind, row.name, row.state, row.started_at, row.ended_at, row.deadline),
+        value=row.text[:length] if has_value and not is_redacting else None,
+        size=row.size or 0,
+        is_hidden=has_value and is_redacting,
+        progress=_parse_position(row.text) if is_each else None,
+        tasks=[UUID(id_) for id_ in _QUOTED_ID.findall(row.first_tasks or "")],
+        task_count=row.task_count or 0,
+    )
+
+
+def _parse_position(text: str | None) -> Progress | None:
+    try:
+        position = json.loads(text or "")
+    except ValueError:  # the keys are so long that the text was cut
+        return None
+    return Progress(position["done"], position["of"])

@@ -1,0 +1,156 @@
+"""The timeline of a durable task's steps."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.utils.html import format_html
+from django.utils.safestring import SafeString
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from django_dhara.access import steps
+from django_dhara.access.steps import DisplayedStep
+from django_dhara.admin import links
+from django_dhara.admin.task_page.live import Gauge
+from django_dhara.admin.task_page.task_data import TaskData
+from django_dhara.admin.text import (
+    colored_label,
+    exact_time,
+    format_duration,
+    format_name,
+    format_number,
+    indent_json,
+    relative_time_html,
+    state_badge,
+    visible,
+)
+from django_dhara.models import Task
+from django_dhara.states import FINAL, State, StepKind, StepState
+
+#: The query parameter with the number of the last step to show. By default, the newest steps are shown.
+PARAMETER = "steps"
+#: The maximum number of steps on a page, of characters of a value, and of called tasks of a step.
+MAX_STEPS, MAX_VALUE_LENGTH, MAX_CALLS = 100, 2000, 5
+#: A value of up to this many characters is shown in full. A longer one has to be expanded.
+SHORT_VALUE_LENGTH = 80
+
+#: The color and the symbol of each state. A timeout is an ordinary end of a wait, so it is not shown as an error.
+_LOOKS: dict[str, tuple[str, str]] = {
+    StepState.SENT: ("running", "✉"),
+    StepState.DONE: ("completed", "✓"),
+    StepState.TIMED_OUT: ("canceled", "⊘"),
+    StepState.FAILED: ("dead", "✕"),
+}
+
+
+class Row(NamedTuple):
+    """A step, formatted for the template."""
+
+    kind: str
+    name: SafeString
+    color: str
+    badge: SafeString
+    started_at: datetime
+    started: str
+    #: How long the step took or has taken so far, and when an open wait ends.
+    duration: SafeString | str
+    #: The value on one line. `value` is its indented text, if it is too long for that line.
+    summary: str
+    value: str
+    is_cut: bool
+    size: str
+    gauge: Gauge | None
+    calls: list[tuple[SafeString | str, SafeString | str]]
+    more_calls: int
+
+
+def steps_context(data: TaskData, last: str) -> dict[str, Any]:
+    """Return the template context for the steps of a task. `last` is the value of the query parameter."""
+    total, task = data.step_count, data.task
+    if not total:
+        return {}
+    end = min(max(int(last), 1), total) if last.isdecimal() and len(last) < 10 else total
+    start = max(end - MAX_STEPS, 0)
+    page = steps.read_steps(
+        task.database, task.pk, offset=start, limit=end - start, length=MAX_VALUE_LENGTH, calls=MAX_CALLS
+    )
+    called_tasks = Task.objects.using(task.database).only("function", "state")
+    called = called_tasks.in_bulk([id_ for step in page for id_ in step.tasks])
+    numbers = {"first": format_number(start + 1), "last": format_number(end), "total": format_number(total)}
+    return {
+        "steps": [_format_step(data, step, called) for step in page],
+        "steps_range": _("Steps %(first)s to %(last)s of %(total)s") % numbers if total > end - start else "",
+        "earlier_steps": f"?{PARAMETER}={start}#dhara-steps" if start else "",
+        "later_steps": f"?{PARAMETER}={min(end + MAX_STEPS, total)}#dhara-steps" if end < total else "",
+        "are_values_hidden": any(step.is_hidden for step in page),
+    }
+
+
+def _format_step(data: TaskData, step: DisplayedStep, called: dict[UUID, Task]) -> Row:
+    color, sign, label = _status(data, step)
+    text = step.value or ""
+    is_long = len(text) > SHORT_VALUE_LENGTH
+    return Row(
+        kind=str(StepKind(step.kind).label),
+        name=format_name(step.name),
+        color=color,
+        badge=colored_label(color, sign, label),
+        started_at=step.started_at,
+        started=exact_time(step.started_at),
+        duration=_describe_duration(data, step),
+        summary=visible(text[:SHORT_VALUE_LENGTH]) + "…" * is_long,
+        value=indent_json(text, 2 * MAX_VALUE_LENGTH) if is_long else "",
+        is_cut=step.is_cut,
+        size=format_number(step.size),
+        gauge=step.progress and _gauge(step.progress, is_open=step.state == StepState.OPEN),
+        calls=[_format_call(data, id_, called.get(id_)) for id_ in step.tasks],
+        more_calls=step.task_count - len(step.tasks),
+    )
+
+
+def _is_current_wait(data: TaskData, step: DisplayedStep) -> bool:
+    return data.wait is not None and (data.wait.record.kind, data.wait.record.name) == (step.kind, step.name)
+
+
+def _status(data: TaskData, step: DisplayedStep) -> tuple[str, str, str]:
+    """Return the color, the symbol and the label of a step's badge."""
+    if step.state != StepState.OPEN:
+        return *_LOOKS[step.state], str(StepState(step.state).label)
+    if _is_current_wait(data, step):
+        return "pending", "○", _("Waiting")
+    if data.task.state in FINAL or data.wait:
+        return "canceled", "–", _("Not finished")
+    if step.kind == StepKind.EACH and data.task.state == State.RUNNING:
+        return "running", "▸", _("In progress")
+    return "pending", "○", str(StepState.OPEN.label)
+
+
+def _describe_duration(data: TaskData, step: DisplayedStep) -> SafeString | str:
+    if step.ended_at:
+        seconds = (step.ended_at - step.started_at).total_seconds()
+        return format_duration(seconds) if seconds > 0 else ""  # an early message has no duration
+    if not _is_current_wait(data, step):
+        return ""
+    elapsed = _("%s so far") % format_duration(max(round((data.now - step.started_at).total_seconds()), 0))
+    if step.deadline is None:
+        return format_html(_("{}, no timeout"), elapsed)
+    text = _("{}, ends {}") if step.kind == StepKind.SLEEP else _("{}, times out {}")
+    return format_html(text, elapsed, relative_time_html(step.deadline, data.now))
+
+
+def _gauge(progress: steps.Progress, *, is_open: bool) -> Gauge:
+    done, total = progress
+    if is_open and total:
+        counts = {"done": format_number(done), "of": format_number(total)}
+        return Gauge(min(done / total, 1) * 100, _("%(done)s of %(of)s") % counts)
+    return Gauge(None, ngettext("%s row", "%s rows", done) % format_number(done))
+
+
+def _format_call(data: TaskData, id_: UUID, task: Task | None) -> tuple[SafeString | str, SafeString | str]:
+    if task is None:
+        return "", format_html(_("{} (deleted)"), id_)
+    url = links.admin_url(data.site, "task_change", id_)
+    return state_badge(task.state), links.link_or_text(url, format_name(task.function))

@@ -1,0 +1,124 @@
+"""Endpoints that list the steps of a task, and send messages to tasks."""
+
+from __future__ import annotations
+
+from uuid import UUID
+
+from django.http import HttpRequest
+from ninja import Query
+
+from django_dhara import models
+from django_dhara.access import steps
+from django_dhara.api import decision, enqueue, scope, serializers, step_schemas, tasks
+from django_dhara.api.access import SEND, VIEW_TASKS, Caller, get_caller
+from django_dhara.api.problems import Problem
+from django_dhara.api.service import endpoint
+from django_dhara.api.step_schemas import MAX_CALLS, MAX_VALUE_LENGTH
+from django_dhara.backend import DharaBackend
+from django_dhara.compat import TaskResultDoesNotExist
+from django_dhara.database import sql
+from django_dhara.errors import PayloadError, PayloadTooLarge
+from django_dhara.states import StepKind
+from django_dhara.steps import messages, waiting
+from django_dhara.tasks import registry
+from django_dhara.telemetry import log_lines
+
+_TAG = "steps"
+
+
+@endpoint("GET", "/tasks/{uuid:task_id}/steps", tag=_TAG, needs=VIEW_TASKS, answers={200: step_schemas.Steps})
+def list_steps(request: HttpRequest, task_id: UUID, query: Query[step_schemas.StepListQuery]) -> step_schemas.Steps:
+    """List the steps, waits and messages of a task."""
+    scope.reject_unknown_parameters(request, step_schemas.StepListQuery)
+    caller = get_caller(request)
+    alias = tasks.find_task_database(task_id, caller)
+    with scope.time_limited_transaction(alias):
+        total = steps.count_steps(alias, task_id)
+        if not total:
+            return step_schemas.Steps(steps=[], total=0)
+        page = steps.read_steps(
+            alias, task_id, offset=query.offset, limit=query.limit, length=MAX_VALUE_LENGTH, calls=MAX_CALLS
+        )
+        wait = waiting.current_waits(sql.on(alias), [task_id]).get(task_id)
+        decision.require_tasks(caller, alias, [task_id], tasks.task_not_found(task_id))
+    return step_schemas.Steps(steps=[_serialize_step(step, wait, caller) for step in page], total=total)
+
+
+def _serialize_step(step: steps.DisplayedStep, wait: waiting.Wait | None, caller: Caller) -> step_schemas.Step:
+    # The called tasks may be in queues that the caller may not see.
+    hides_calls = step.kind == StepKind.CALL and bool(caller.queues)
+    is_omitted = step.is_hidden or step.is_cut or (hides_calls and step.value is not None)
+    return step_schemas.Step(
+        kind=step.kind,  # type: ignore[arg-type]
+        name=step.name,
+        status=step.state,  # type: ignore[arg-type]
+        is_waiting=wait is not None and (wait.record.kind, wait.record.name) == (step.kind, step.name),
+        started_at=step.started_at,
+        ended_at=step.ended_at,
+        deadline=step.deadline,
+        value=None if is_omitted else serializers.parse_json_column(step.value),
+        value_omitted=is_omitted,
+        rows_done=step.progress.done if step.progress else None,
+        rows_total=step.progress.of if step.progress else None,
+        tasks=[] if hides_calls else step.tasks,
+    )
+
+
+@endpoint("POST", "/tasks/{uuid:task_id}/messages", tag=_TAG, needs=SEND, answers={200: step_schemas.Sent})
+def send_message(request: HttpRequest, task_id: UUID, item: step_schemas.NewMessage) -> step_schemas.Sent:
+    """Send a message to a task.
+
+    The message may arrive before the task waits for it. It is safe to repeat the request. The status is 200 whenever
+    the task exists, and `answer` says whether the message counts.
+    """
+    caller = get_caller(request)
+    return _send(tasks.find_task_database(task_id, caller), task_id, item, caller, tasks.task_not_found(task_id))
+
+
+@endpoint("POST", "/messages", tag=_TAG, needs=SEND, answers={200: step_schemas.Sent})
+def send_keyed_message(request: HttpRequest, item: step_schemas.NewKeyedMessage) -> step_schemas.Sent:
+    """Send a message to the task that has a function and an idempotency key.
+
+    Use this for webhooks, which know an order's number but not a task's id. The responses are the same as for a message
+    that is addressed by id.
+    """
+    function = enqueue.get_registered_task(item.type)
+    backend = scope.backend(item.backend or function.backend)
+    not_found = Problem(
+        "not-found",
+        f"No task of {item.type} has this idempotency key. It may not have been enqueued yet, it may have been "
+        "deleted, or you may not have permission to see it.",
+    )
+    with scope.time_limited_transaction(backend.settings.database):
+        task_id = backend.find_by_key(registry.names_of(function), item.idempotency_key)
+    if task_id is None:
+        raise not_found
+    return _send(backend.settings.database, task_id, item, get_caller(request), not_found)
+
+
+def _send(
+    alias: str, task_id: UUID, item: step_schemas.NewMessage, caller: Caller, not_found: Problem
+) -> step_schemas.Sent:
+    with scope.time_limited_transaction(alias):
+        row = models.Task.objects.using(alias).filter(id=task_id).only("queue", "backend").first()
+        if row is None or not decision.allows(caller, row):
+            raise not_found
+        try:
+            answer = messages.send(task_id, item.name, item.value, backend=_backend_of(row, alias).alias)
+        except TaskResultDoesNotExist:
+            raise not_found from None
+        except PayloadError as error:
+            kind = "too-large" if isinstance(error, PayloadTooLarge) else "invalid"
+            raise Problem(kind, str(error), field="value") from None
+        decision.require_tasks(caller, alias, [task_id], not_found)
+    target = f"the message {item.name!r} to {task_id}"
+    log_lines.API_CHANGED.log(
+        caller=caller.name, verb="send", what=target, answer=answer, task_id=str(task_id), count=1
+    )
+    return step_schemas.Sent(id=task_id, name=item.name, answer=answer)
+
+
+def _backend_of(row: models.Task, alias: str) -> DharaBackend:
+    """Return the task's backend or, if it belongs to another project, any backend in the same database."""
+    candidates = [backend for backend in scope.backends() if backend.settings.database == alias]
+    return next((backend for backend in candidates if backend.alias == row.backend), candidates[0])

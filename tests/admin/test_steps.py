@@ -1,0 +1,200 @@
+"""Durable tasks in the admin, in searches and in `waits_for()`."""
+
+import json
+from uuid import uuid4
+
+import pytest
+from django.contrib.admin.models import LogEntry
+
+from django_dhara import Context, search, stats, task
+from django_dhara.admin.task_page import step_list
+from django_dhara.compat import task_backends
+from django_dhara.models import Step, Task
+from django_dhara.testing import run_one
+from tests.app.steps import echo
+from tests.support.admin import LIST, a_client, button, messages, page_of, shown
+from tests.support.rows import a_task, ago, ahead
+from tests.support.waits import a_step, a_waiting_task, without_steps
+
+DAY = 86_400 + 600
+
+
+@task(takes_context=True)
+def approve(context: Context):
+    context.step("quote", lambda: {"total": 12})
+    return context.run("ship", echo.bind(context.receive("approval")))
+
+
+def redact(function, payload):
+    return payload
+
+
+@pytest.fixture
+def client(db):
+    return a_client(superuser=True)
+
+
+def found(text):
+    return set(search.page("default", search.parse(text)).ids)
+
+
+def waits_for(row):
+    return task_backends["default"].get_result(str(row.id)).waits_for()
+
+
+def send(client, row, name="paid", value=""):
+    return client.post(button("send", row), {"name": name, "value": value}, follow=True)
+
+
+def test_a_real_task_is_followed_from_its_wait_to_its_called_task(client, django_capture_on_commit_callbacks):
+    row = Task.objects.get(id=approve.enqueue().id)
+    run_one()
+    assert waits_for(row) == "the message “approval”"
+    assert "Step quote ✓ Done" in (page := shown(client.get(page_of(row))))
+    assert '{"total":12}' in page
+    assert client.get(button("send", row)).context["form"].initial == {"name": "approval"}
+    with django_capture_on_commit_callbacks(execute=True):
+        assert messages(send(client, row, "approval", '"yes"')) == ["The message “approval” was sent."]
+    run_one()
+    page = client.get(page_of(row))
+    assert "Waiting for the tasks of the call “ship”, without a timeout." in shown(page)
+    assert page_of(Task.objects.get(function=echo.module_path)) in page.context["steps"][-1].calls[0][1]
+    boxes = client.get(button("flow", row)).context["boxes"]
+    assert [(box["short"], box["after"], box["added_by"]) for box in boxes] == [("approve", [], []), ("echo", [], [1])]
+
+
+@pytest.mark.parametrize(
+    ("kind", "timeout", "status", "short"),
+    [
+        ("MESSAGE", None, "Waiting for the message “x”, without a timeout.", "the message “x”"),
+        ("MESSAGE", DAY, "Waiting for the message “x”. The wait times out in 1 d (", "the message “x”, for up to 1 d"),
+        ("SLEEP", DAY, "Waiting for the end of the sleep “x”: in 1 d (", "the end of the sleep “x”, in 1 d"),
+    ],
+)
+@pytest.mark.parametrize("columns", [{}, {"state": "HELD", "line": "pdf\n"}])
+def test_a_task_says_what_it_waits_for_and_until_when(client, kind, timeout, status, short, columns):
+    row = a_waiting_task("x", kind, timeout, **columns)
+    assert status in shown(client.get(page_of(row)))
+    assert status in shown(client.get(button("live", row)))
+    assert waits_for(row) == short
+    assert "waits at x" in shown(client.get(LIST))
+    assert found("is:waiting") == found("waits:x") == {row.id}
+
+
+def test_nothing_shows_the_ten_years_of_a_wait_without_a_timeout(client):
+    answered = a_waiting_task()
+    Step.objects.update(state="SENT", wakes=True)
+    rows = [answered, a_waiting_task(failures=1), a_waiting_task(state="CANCELED")]
+    for address in (*map(page_of, rows), LIST, "/admin/dhara/", "/admin/dhara/queue/"):
+        assert "in 36" not in shown(client.get(address, follow=True))
+    assert "About to continue: the message “paid” has arrived." in shown(client.get(page_of(answered)))
+    assert [backlog.retries for backlog in stats.waiting("default", "default")] == [0]
+
+
+def test_only_the_newest_wait_of_a_sleeping_task_counts(client):
+    deployed = a_waiting_task("new")
+    a_step(deployed, "old", "MESSAGE", "OPEN", age=500)
+    others = [
+        a_waiting_task(state="CANCELED"),
+        a_waiting_task(run_at=ago(1)),
+        a_waiting_task(run_at=ahead(300), failures=1),
+        a_waiting_task(timeout=-5, run_at=ahead(300)),
+        a_task(run_at=ahead(300), snoozed=1),
+    ]
+    assert [waits_for(row) for row in (deployed, *others)] == ["the message “new”", *[None] * 5]
+    assert found("is:waiting") == found("waits:n*") == found("waits:*") == found("waits:new,paid") == {deployed.id}
+    assert found("waits:old") == found('waits:"n*"') == set()
+    assert found("-is:waiting") == found("-waits:new") == {row.id for row in others}
+    assert "Message old – Not finished" in shown(client.get(page_of(deployed)))
+    assert "Waiting for a retry" in shown(client.get(page_of(others[2])))
+
+
+def test_values_are_escaped_cut_and_hidden_by_redaction(client, settings):
+    row = a_waiting_task("<i>name")
+    a_step(row, "short", value=json.dumps("<b>secret\u202e", ensure_ascii=False))
+    a_step(row, "long", value=json.dumps("<b>secret" + "x" * 500_000))
+    a_step(row, "rows", "EACH", "OPEN", value='{"done":3,"of":10,"after":["key-7"],"last":["key-9"]}')
+    page = client.get(page_of(row))
+    assert ("<b>secret\\u202e" in shown(page), "3 of 10" in shown(page)) == (True, True)
+    assert "The full value has 500,011 characters." in shown(page)
+    assert len(page.content) < 50_000
+    assert not [text for text in (b"<b>", b"<i>", b"key-7") if text in page.content]
+    settings.DHARA = {"REDACT": f"{__name__}.redact"}
+    page = shown(client.get(page_of(row)))
+    assert ("secret" in page, "3 of 10" in page, "values of steps and messages are hidden" in page) == (
+        False,
+        True,
+        True,
+    )
+
+
+def test_many_steps_and_called_tasks_are_shown_in_parts(client, monkeypatch):
+    monkeypatch.setattr(step_list, "MAX_STEPS", 2)
+    row = a_task("COMPLETED")
+    for number in range(4):
+        a_step(row, f"s{number}", age=100 - number)
+    a_step(row, "s4", "CALL", tasks=json.dumps([str(uuid4()) for _ in range(8)], separators=(",", ":")))
+
+    def names(query):
+        return [step.name[-8:-6] for step in client.get(page_of(row) + query).context["steps"]]
+
+    assert names("") == names("?steps=x") == names("?steps=99") == ["s3", "s4"]
+    assert (names("?steps=3"), names("?steps=0")) == (["s1", "s2"], ["s0"])
+    page = client.get(page_of(row))
+    assert (page.context["earlier_steps"], page.context["later_steps"]) == ("?steps=3#dhara-steps", "")
+    assert (shown(page).count("(deleted)"), "and 3 more tasks" in shown(page)) == (5, True)
+
+
+def test_the_page_of_a_running_task_reloads_when_a_step_advances(client):
+    row, marks = a_task("RUNNING"), set()
+    for change in (
+        lambda: None,
+        lambda: a_step(row, "rows", "EACH", "OPEN", value='{"done":1,"of":9}'),
+        lambda: Step.objects.update(value='{"done":2,"of":9}'),
+    ):
+        change()
+        marks |= {client.get(address).context["mark"] for address in (page_of(row), button("live", row))}
+    assert len(marks) == 3
+
+
+def test_sending_needs_its_own_permission(db):
+    row = a_waiting_task()
+    for permissions in (("view_task", "revive_task", "run_task_now"), ("send_message",)):
+        client = a_client(*permissions)
+        assert (client.get(button("send", row)).status_code, send(client, row).status_code) == (403, 403)
+    assert "Send message" not in shown(a_client("view_task").get(page_of(row)))
+    assert "Send message" in shown(a_client("view_task", "send_message").get(page_of(row)))
+    assert Step.objects.get().state == "OPEN"
+
+
+def test_each_result_of_sending_has_its_answer_and_only_changes_are_logged(client):
+    row, dead = a_waiting_task(), a_task("DEAD")
+    a_step(row, "slow", "MESSAGE", "TIMED_OUT")
+    assert "was sent" in messages(send(client, row, value='{"card": 4242}'))[0]
+    assert "already has a message" in messages(send(client, row, value="2"))[0]
+    assert "has timed out" in messages(send(client, row, "slow"))[0]
+    assert "has ended" in messages(send(client, a_task("COMPLETED")))[0]
+    assert "if you retry it" in messages(send(client, dead))[0]
+    assert "not in this project's TASKS" in messages(send(client, a_task(backend="gone")))[0]
+    assert "does not exist" in messages(send(client, Task(id=uuid4())))[0]
+    assert Step.objects.get(task_id=row.id, name="paid").value == '{"card":4242}'
+    entries = set(LogEntry.objects.values_list("object_id", "change_message"))
+    assert entries == {(str(each.id), "Sent the message “paid”.") for each in (row, dead)}
+
+
+def test_a_bad_message_stays_in_the_form(client):
+    row = a_waiting_task()
+    values = ("yes", "NaN", "[" * 100_000, '"\\u0000"', json.dumps("x" * 2_000_000))
+    for name, value in (("", "1"), ("a\tb", "1"), ("x" * 201, "1"), *(("paid", value) for value in values)):
+        assert list(send(client, row, name, value).context["form"].errors) == ["value" if name == "paid" else "name"]
+    assert (Step.objects.get().state, LogEntry.objects.count()) == ("OPEN", 0)
+
+
+def test_everything_works_before_the_table_of_steps_exists(client):
+    rows = [a_task(run_at=ahead(300), snoozed=1), a_task("RUNNING")]
+    without_steps()
+    for address in (LIST, *map(page_of, rows), button("live", rows[1])):
+        assert "Steps" not in shown(client.get(address))
+    assert (found("is:waiting"), found("waits:x"), len(found("-is:waiting"))) == (set(), set(), 2)
+    assert waits_for(rows[0]) is None
+    assert "manage.py migrate" in messages(send(client, rows[0]))[0]

@@ -1,0 +1,61 @@
+"""The steps of a durable task in a real browser."""
+
+import json
+
+import pytest
+
+from django_dhara.models import Link
+from tests.support.browser import LOOKS, WIDE
+from tests.support.rows import a_task, ago
+from tests.support.waits import a_step, a_waiting_task
+
+pytestmark = pytest.mark.browser
+
+
+def an_order():
+    """An order that waits for a manager. Returns the address of its page."""
+    times = {"enqueued_at": ago(7500), "started_at": ago(7499)}
+    task = a_waiting_task("approval", timeout=2 * 86_400, function="shop.tasks.fulfill", snoozed=4, **times)
+    called = a_task("COMPLETED", function="shop.tasks.check_fraud", parent_id=task.id)
+    Link.objects.create(owner_id=task.id, upstream_id=called.id, kind="CALL", status=3)
+    payment = {"event": "payment.succeeded", "amount": "1249.00", "currency": "EUR", "fee": "0.30", "method": "card"}
+    a_step(task, "charge", age=7499, value='"ch_3PqK8v2eZvKYlo2C"')
+    a_step(task, "paid", "MESSAGE", age=7497, ended_at=ago(7210), value=json.dumps(payment))
+    a_step(task, "reserve-items", "EACH", age=7209, value='{"done":14,"of":14}')
+    a_step(task, "fraud-check", "CALL", age=7206, ended_at=ago(7195), value='["low"]', tasks=f'["{called.id}"]')
+    a_step(task, "cooling-off", "SLEEP", age=7194, ended_at=ago(31))
+    return f"/admin/dhara/task/{task.id}/change/"
+
+
+@pytest.mark.parametrize(("size", "scheme"), LOOKS)
+def test_the_steps_fit_the_window_and_a_message_is_sent_from_them(browse, picture, accessible, size, scheme):
+    address = an_order()
+
+    def check(page, name):
+        picture(page, f"{name}-{'wide' if size is WIDE else 'narrow'}-{scheme}")
+        assert page.evaluate("document.documentElement.scrollWidth - window.innerWidth") <= 0
+        accessible(page)
+
+    with browse(size, scheme) as page:
+        page.goto("/admin/dhara/task/")
+        check(page, "waiting-list")
+        page.goto(address)
+        page.locator("#dhara-steps summary").click()
+        check(page, "steps")
+        page.get_by_role("button", name="Send message…").click()
+        page.get_by_label("Value").fill("yes")
+        page.get_by_role("button", name="Send", exact=True).click()
+        check(page, "send")
+        page.get_by_label("Value").fill("true")
+        page.get_by_role("button", name="Send", exact=True).click()
+        assert page.locator(".messagelist").inner_text() == "The message “approval” was sent."
+        assert "Ready: waiting for a worker" in page.locator(".dhara-live").inner_text()
+
+
+@pytest.mark.slow
+def test_the_docs_have_their_picture_of_steps(browse, picture):
+    address = an_order()
+    with browse({"width": 1280, "height": 680}) as page:
+        page.goto(address)
+        assert page.get_by_text("Waiting for the message").is_visible()
+        picture(page, "task-steps", whole=False)
