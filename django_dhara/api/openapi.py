@@ -38,7 +38,7 @@ _QUERY_MODELS = (
     "LimitDetailQuery",
 )
 #: The order of the tags in the document.
-_TAGS = ("tasks", "changes", "flows", "limits", "schedules", "events", "queues", "workers", "stats")
+_TAGS = ("tasks", "changes", "steps", "flows", "limits", "schedules", "events", "queues", "workers", "stats")
 #: The OpenAPI `links` of the enqueue response. They point to the endpoints that accept the new task's id.
 _LINKS = {
     name: {"operationId": name, "parameters": {"task_id": "$response.body#/id"}}

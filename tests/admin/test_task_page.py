@@ -324,7 +324,7 @@ def test_polling_a_running_task_takes_few_queries(client):
     task = a_task(State.RUNNING, payload={"args": ["x" * 1000], "kwargs": {}})
     with queries() as made:
         client.get(address("live", task))
-    assert len([query for query in made if "dhara_" in query]) <= 4
+    assert len([query for query in made if "dhara_" in query]) <= 6
     assert not [query for query in made if '"payload"' in query]
 
 

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from django_dhara.models import Link
+from tests.support.admin import a_worker
 from tests.support.browser import LOOKS, WIDE
 from tests.support.rows import a_task, ago
 from tests.support.waits import a_step, a_waiting_task
@@ -14,6 +15,7 @@ pytestmark = pytest.mark.browser
 
 def an_order():
     """An order that waits for a manager. Returns the address of its page."""
+    a_worker()
     times = {"enqueued_at": ago(7500), "started_at": ago(7499)}
     task = a_waiting_task("approval", timeout=2 * 86_400, function="shop.tasks.fulfill", snoozed=4, **times)
     called = a_task("COMPLETED", function="shop.tasks.check_fraud", parent_id=task.id)
@@ -55,7 +57,7 @@ def test_the_steps_fit_the_window_and_a_message_is_sent_from_them(browse, pictur
 @pytest.mark.slow
 def test_the_docs_have_their_picture_of_steps(browse, picture):
     address = an_order()
-    with browse({"width": 1280, "height": 680}) as page:
+    with browse({"width": 1280, "height": 720}) as page:
         page.goto(address)
         assert page.get_by_text("Waiting for the message").is_visible()
         picture(page, "task-steps", whole=False)

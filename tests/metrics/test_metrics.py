@@ -226,6 +226,7 @@ def test_an_unresponsive_database_costs_one_timeout_and_the_others_are_reported(
         "workers of far",
         "schedules of far",
         "limits of far",
+        "waits of far",
         "tables",
     }
     assert not any(value for (alias, _), value in failed.items() if alias == "default")
