@@ -37,6 +37,7 @@ class Contender:
         done: The tasks that ended in success, counted as ``remaining`` is.
             Empty: the queue does not keep it.
         commit: For django_dhara only: the commit whose ``django_dhara`` it runs. Empty: this tree.
+        only: The workloads that its driver supports. Empty: all that take it.
     """
 
     name: str
@@ -49,3 +50,4 @@ class Contender:
     slow: float = 1.0
     done: Count = ""
     commit: str = ""
+    only: tuple[str, ...] = ()

@@ -150,7 +150,8 @@ def steps(
     for part in filter(scale.includes, workload.parts(scale)):
         if number == 0 or not workload.is_once(part):
             for contender in in_turn:
-                if workload.takes(OURS if contender.commit else contender, part):
+                is_supported = not contender.only or workload.name in contender.only
+                if is_supported and workload.takes(OURS if contender.commit else contender, part):
                     yield part, contender
 
 

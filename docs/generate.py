@@ -41,6 +41,7 @@ from django_dhara.api import openapi, problems, urls  # noqa: F401 - the address
 from django_dhara.conf import project
 from django_dhara.enqueue import general
 from django_dhara.run import execution
+from django_dhara.run.step_methods import StepMethods
 from django_dhara.telemetry import log_lines
 
 
@@ -175,7 +176,8 @@ def result_attributes() -> str:
 
 def context_attributes() -> str:
     """What a context has: properties, then methods, from their docstrings."""
-    own = {name: thing for name, thing in vars(execution.Context).items() if not name.startswith("_")}
+    members = vars(execution.Context) | vars(StepMethods)
+    own = {name: thing for name, thing in members.items() if not name.startswith("_")}
     properties = [f"- `{name}`: {_text(thing)}" for name, thing in own.items() if isinstance(thing, property)]
     methods = [_entry(f"context.{name}", thing) for name, thing in own.items() if inspect.isfunction(thing)]
     return "\n\n".join(["\n".join(properties), *methods])

@@ -12,6 +12,9 @@ graphs COUNT            enqueue COUNT graphs of five calls of noop (W15)
 changes FUNCTION COUNT  enqueue COUNT calls of a function of real.py (W19)
 fleet COUNT             run COUNT workers with default settings, until they are killed (W20)
 tenants KIND COUNT KEYS enqueue COUNT calls of `capped` or `ordered`, over so many keys (W21)
+durables FUNCTION COUNT enqueue COUNT calls of a function of durable.py (W22 to W24)
+race COUNT              enqueue COUNT tasks, and send each its message at once (W24)
+resume COUNT            send messages to COUNT waiting tasks, one after the other (W23)
 """
 
 from __future__ import annotations
@@ -57,6 +60,9 @@ _ELSEWHERE = {
     "members": "flows",
     "graphs": "flows",
     "changes": "real",
+    "durables": "durable",
+    "race": "durable",
+    "resume": "durable",
 }
 
 if harness.WORKLOAD in {"W13", "W14", "W21"}:

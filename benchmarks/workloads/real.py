@@ -16,13 +16,13 @@ from benchmarks.workloads.workload import CELERY, LIMIT, US, Metric, Outcome, Sc
 
 _ROWS = 16_000
 #: The table of `peers/shared/orders.py`.
-_ORDERS = f"""
+_ORDERS = """
     CREATE TABLE bench_order (
         id bigint PRIMARY KEY, customer varchar(100) NOT NULL, email varchar(254) NOT NULL,
         total numeric(10, 2) NOT NULL, is_paid boolean NOT NULL, created_at timestamptz NOT NULL,
         changes integer NOT NULL, changed_by integer);
     INSERT INTO bench_order SELECT i, 'Customer ' || i, i || '@example.com', i / 100.0, i % 2 = 0, now(), 0
-    FROM generate_series(0, {_ROWS - 1}) AS i
+    FROM generate_series(0, {last}) AS i
 """
 _CHANGED = "SELECT count(*) FROM bench_order WHERE changes > 0"
 _PROCESSES = "SELECT count(DISTINCT changed_by) FROM bench_order WHERE changes > 0"
@@ -128,10 +128,15 @@ class W19(Workload):
         return Outcome(figures)
 
 
+def orders_sql(rows: int) -> str:
+    """SQL that creates and fills the table of orders."""
+    return _ORDERS.format(last=rows - 1)
+
+
 def _template(lane: Lane, case: _Case) -> str:
     fill = [] if case.loops or case.contender == CELERY else [("changes", case.function, _ROWS)]
     name = f"{case.workload} {case.function.removeprefix('change_')}"
-    return lane.further_template(name, [_ORDERS, *fill, "VACUUM ANALYZE"], case.workload)
+    return lane.further_template(name, [orders_sql(_ROWS), *fill, "VACUUM ANALYZE"], case.workload)
 
 
 @contextmanager

@@ -16,6 +16,7 @@ from tests.chaos.mixed.capabilities import (
     bursts,
     celery,
     checkpoints,
+    durable,
     events,
     expiry,
     flows,
@@ -385,6 +386,25 @@ def a_checkpoint_outlives_a_rollback(s, wrong):
     s.add("a", checkpoints.copy_in_halves).run("a")
     for row in range(1 + wrong, checkpoints.ROWS + 1):
         s.note("row", id="a", row=row)
+
+
+@breaks(durable.atomic_steps_happen_once)
+def a_step_is_repeated(s, wrong):
+    s.add("a", durable.durable).run("a")
+    for name in durable.WORK[:wrong] + durable.WORK:
+        s.note("step", id="a", name=name)
+
+
+@breaks(durable.calls_are_enqueued_once)
+def a_replay_enqueues_a_call_again(s, wrong):
+    for number in range(2 + wrong):
+        s.add(f"c{number}", durable.called, caller="a", number=number % 2)
+
+
+@breaks(durable.sender_and_task_agree)
+def a_sent_message_times_out(s, wrong):
+    s.note("sent", id="a", value="m", answer="sent" if wrong else "late")
+    s.note("step", id="a", name="close", received=None)
 
 
 @breaks(wakeups.no_task_sleeps_after_run_now)

@@ -23,6 +23,8 @@ SHORT = WORKLOAD in {"W1", "W4", "W6", "W7", "W8", "W10", "W13", "W16", "W19"}
 LIMIT = int(os.environ.get("BENCH_LIMIT", "0"))
 #: The number of child processes that a worker uses instead of threads, or empty.
 PROCESSES = os.environ.get("BENCH_PROCESSES", "")
+#: The number of steps in each task of W22.
+STEPS = 100
 _WATCHED_SECONDS = 0.1
 _STARTED, _RAN = "INSERT INTO bench_started (i, at) VALUES (%s, %s)", "INSERT INTO bench_run VALUES (%s, %s)"
 _UNMEASURED = 50
@@ -205,7 +207,9 @@ def _parser():
     commands = parser.add_subparsers(dest="command", required=True)
     commands.add_parser("setup")
     fill = commands.add_parser("fill")
-    fill.add_argument("function", choices=["noop", "sleep", "blink", "stamp", "hold", "serial", "watched", "change"])
+    fill.add_argument(
+        "function", choices=["noop", "sleep", "blink", "stamp", "hold", "serial", "watched", "change", "steps"]
+    )
     fill.add_argument("count", type=int)
     commands.add_parser("single").add_argument("count", type=int)
     commands.add_parser("bulk").add_argument("count", type=int)

@@ -1,5 +1,6 @@
 """Bugs to plant in the mixed profile; see `app/plants.py`."""
 
+from contextlib import nullcontext
 from datetime import datetime
 from importlib import import_module
 
@@ -92,6 +93,16 @@ def _sessions_are_not_reset():
         return start_reset(session)
 
     spares._start_reset = sends_nothing
+
+
+@plant("steps are not atomic", "step")
+def _steps_are_not_atomic():
+    _module("steps.store").DatabaseSteps.atomic = lambda self: nullcontext()
+
+
+@plant("messages wake no task", "left")
+def _messages_wake_no_task():
+    _replace("steps.messages", "_SEND", "wakes = true", "wakes = false")
 
 
 @plant("attempts are never deleted", "left")

@@ -7,7 +7,7 @@ from functools import cache, wraps
 from inspect import iscoroutinefunction
 
 from django.core.management import CommandError
-from django.db import InterfaceError, OperationalError, connection
+from django.db import InterfaceError, InternalError, OperationalError, connection
 
 from tests.chaos.history import Ledger
 from tests.chaos.plan import Plan
@@ -71,7 +71,7 @@ def described(error):
 def _is_outage(error):
     if isinstance(error, CommandError):
         return _is_outage(error.__cause__)
-    if not isinstance(error, (OperationalError, InterfaceError)):
+    if not isinstance(error, (OperationalError, InterfaceError, InternalError)):
         return False
     code = getattr(error.__cause__, "sqlstate", None)
-    return code is None or code.startswith(("08", "57P"))
+    return code is None or code.startswith(("08", "57P", "25P03"))  # the last ends the session of a frozen step

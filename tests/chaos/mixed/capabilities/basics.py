@@ -17,7 +17,7 @@ ON_PURPOSE = {"Planned", "Retry", "Snooze", "Discard", "Cancel"}
 #: The exceptions raised when an operator cancels a run, or when a run has lost its task.
 STOPPED = {"TaskCanceled", "CancelledError", "QueryInterrupted", "LeaseLost"}
 #: The exceptions that a fault can cause. A commit or a child process can fail outside the function.
-HARMED = {"OperationalError", "InterfaceError", "ChildDied", "WorkerLost", "LeaseLost"}
+HARMED = {"OperationalError", "InterfaceError", "InternalError", "ChildDied", "WorkerLost", "LeaseLost"}
 #: The documented server errors, as (SQLSTATE, part of the statement). Workers cancel slow statements, the server
 #: cancels vacuums, and the scheduler does not wait for a lock held by a user's transaction.
 NAMED = (("57014", ""), ("55P03", "dhara:tick"))
@@ -150,7 +150,7 @@ def harmed_by_a_fault(e, version):
 def no_unexpected_exceptions(e):
     """Users, operators and functions see no errors except lost connections and those that their own code expects."""
     for event in e.of("unknown", "end"):
-        if "error" in event and not event["is_outage"] and event["error"] not in ON_PURPOSE | STOPPED:
+        if "error" in event and not event["is_outage"] and event["error"] not in {*ON_PURPOSE, *STOPPED, "Suspended"}:
             who = event.get("action") or f"task {event['id']}"
             yield f"{who} met {event['error']}: {event['message']}", *event.get("where", "").splitlines()[-12::2]
 
