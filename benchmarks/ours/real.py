@@ -1,7 +1,10 @@
 """The tasks of W19, and the same function in a loop without a queue."""
 
+import asyncio
+import os
 import signal
 
+from asgiref.sync import ThreadSensitiveContext
 from django.db import transaction
 
 from benchmarks.peers.shared import harness, orders
@@ -43,6 +46,20 @@ def changes(function: str, count: str) -> None:
 
 def loop(first: str, count: str, step: str) -> None:
     """Change a share of the rows without a queue. Then wait for SIGTERM, as a worker does."""
-    for i in range(int(first), int(count), int(step)):
+    rows = iter(range(int(first), int(count), int(step)))
+    if coroutines := int(os.environ.get("BENCH_COROUTINES", "0")):
+        asyncio.run(_change_concurrently(rows, coroutines))
+    for i in rows:
         orders.change(i)
     signal.pause()
+
+
+async def _change_concurrently(rows, coroutines):
+    """Each coroutine keeps one thread and one connection for all of its rows, and resets nothing in between."""
+
+    async def change_rows():
+        async with ThreadSensitiveContext():
+            for i in rows:
+                await achange.func(i)
+
+    await asyncio.gather(*[change_rows() for _ in range(coroutines)])

@@ -63,6 +63,7 @@ _CASES = {
     _THREADS: _Case(),
     _KEYED: _Case(workload="W19 limit"),
     _ASYNC: _Case(function="achange"),
+    "bare, 10 coroutines": _Case(LIMIT, loops=1, variables={"BENCH_COROUTINES": "10"}),
     _OWN: _Case(function="change_in_transaction"),
     _ATOMIC: _Case(function="change_atomically"),
 }

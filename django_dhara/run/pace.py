@@ -9,12 +9,17 @@ from __future__ import annotations
 
 from time import monotonic, process_time
 
+from django_dhara.run.sync_threads import take_waiting_fraction
+
 #: The lowest limit, and how often the limit is adjusted while it holds runs back.
 MIN_CALLS, INTERVAL_SECONDS = 3, 0.02
 #: The limit shrinks if the process uses between these numbers of cores. If it uses more, its calls release the GIL.
 BUSY_CORES = (0.8, 1.3)
 #: The limit grows if the process uses fewer cores than this.
 IDLE_CORES = 0.6
+#: On an overloaded machine, the process never gets a whole core. So the limit also shrinks if calls spend more than
+#: this fraction of their time waiting for their threads to wake up.
+MAX_WAITING_FRACTION = 0.08
 #: The limit counts as being in effect for this long after it last held a run back.
 IN_EFFECT_SECONDS = 0.25
 
@@ -41,10 +46,11 @@ class Pace:
     def _adjust(self) -> None:
         now, cpu_seconds = monotonic(), process_time()
         cores = (cpu_seconds - self._cpu_seconds) / (now - self._measured_at)
+        is_overloaded = take_waiting_fraction() > MAX_WAITING_FRACTION
         if not self.is_in_effect:
             pass  # the process has been doing something else since the last measurement
+        elif is_overloaded or (self._has_allowed_start and BUSY_CORES[0] < cores <= BUSY_CORES[1]):
+            self.limit = max(self.limit * 3 // 4, MIN_CALLS)
         elif cores < IDLE_CORES or cores > BUSY_CORES[1] or not self._has_allowed_start:
             self.limit = self.limit * 3 // 2
-        elif cores > BUSY_CORES[0]:
-            self.limit = max(self.limit * 3 // 4, MIN_CALLS)
         self._measured_at, self._cpu_seconds, self._has_allowed_start = now, cpu_seconds, False

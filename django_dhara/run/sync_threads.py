@@ -11,8 +11,10 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from queue import Empty, SimpleQueue
+from time import monotonic
 from typing import Any, ParamSpec, TypeVar
 
 P = ParamSpec("P")
@@ -26,6 +28,24 @@ _Calls = SimpleQueue[tuple[Future[Any], Callable[[], Any]]]
 _idle: deque[_Calls] = deque()
 #: The latest call of each thread that is lent to a function, until that call has returned.
 _pending: set[Future[Any]] = set()
+
+
+@dataclass(slots=True)
+class _Times:
+    """The seconds that recent calls have waited for their threads to wake up, and their total duration."""
+
+    waited: float = 0.0
+    total: float = 0.0
+
+
+_times = _Times()
+
+
+def take_waiting_fraction() -> float:
+    """Return the fraction of their time that calls have waited for the GIL or a core, since this was last called."""
+    fraction = _times.waited / _times.total if _times.total else 0.0
+    _times.waited = _times.total = 0.0
+    return fraction
 
 
 def count_busy() -> int:
@@ -48,11 +68,14 @@ class BorrowedThread(Executor):
         if self._calls is None:
             self._calls = _borrow()
         future: Future[T] = Future()
+        call = partial(function, *args, **kwargs)
+        if self._latest not in _pending:  # otherwise, the call also waits for the earlier ones
+            call = partial(_call_and_measure, call, monotonic())
         _pending.discard(self._latest)
         _pending.add(future)
         self._latest = future
         future.add_done_callback(_pending.discard)
-        self._calls.put((future, partial(function, *args, **kwargs)))
+        self._calls.put((future, call))
         return future
 
     def give_back(self, clean_up: Callable[[], None]) -> Future[None]:
@@ -73,6 +96,15 @@ class BorrowedThread(Executor):
         future.set_running_or_notify_cancel()
         calls.put((future, finish))
         return future
+
+
+def _call_and_measure(call: Callable[[], T], submitted_at: float) -> T:
+    started_at = monotonic()
+    try:
+        return call()
+    finally:
+        _times.waited += started_at - submitted_at
+        _times.total += monotonic() - submitted_at
 
 
 def _borrow() -> _Calls:

@@ -78,6 +78,7 @@ def clock(monkeypatch):
     clock = Clock()
     monkeypatch.setattr(pace, "monotonic", lambda: clock.now)
     monkeypatch.setattr(pace, "process_time", lambda: clock.cpu_seconds)
+    monkeypatch.setattr(sync_threads, "_times", sync_threads._Times())
     return clock
 
 
@@ -100,6 +101,15 @@ def test_the_limit_shrinks_only_while_one_core_is_busy(clock, limit, cores, expe
     clock.advance(cores=cores)
     assert subject.allows_start(limit) == (expected > limit)
     assert subject.limit == expected
+
+
+def test_the_limit_shrinks_if_threads_are_slow_to_wake_although_the_process_gets_little_time(clock, monkeypatch):
+    subject = pace_in_effect(8)
+    monkeypatch.setattr(sync_threads, "monotonic", iter([1.0, 1.002, 1.01]).__next__)
+    thread_of(BorrowedThread())
+    clock.advance(cores=0.3)
+    assert not subject.allows_start(8)
+    assert subject.limit == 6
 
 
 def test_the_limit_grows_if_no_function_could_start_although_the_core_is_busy(clock):
