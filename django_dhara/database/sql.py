@@ -18,7 +18,7 @@ from django.db import DatabaseError, OperationalError, connections, models, tran
 from django.db.models.expressions import Expression
 from psycopg import sql
 
-from django_dhara.database import prepared
+from django_dhara.database import direct, prepared
 
 #: Runs one statement with named parameters and returns its rows.
 Execute = Callable[[str, Mapping[str, Any]], Sequence[tuple[Any, ...]]]
@@ -115,6 +115,11 @@ def run(
 ) -> Sequence[tuple[Any, ...]]:
     """Run one statement on a Django connection, and return its rows."""
     try:
+        if (
+            type(statement) is direct.DirectStatement
+            and (texts := direct.run(connection, statement, parameters)) is not None
+        ):
+            return texts
         if prepare and (prepared_rows := prepared.run(connection, statement, parameters)) is not None:
             return prepared_rows
         with connection.cursor() as cursor:

@@ -11,6 +11,7 @@ from time import monotonic
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from django_dhara.database.direct import DirectStatement
 from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute, array
 from django_dhara.encoding import rare_options
@@ -296,7 +297,6 @@ SET state = 'COMPLETED', lease_until = NULL, result = %(result)s, finished_at = 
     started_at = CASE WHEN started_at IS DISTINCT FROM attempted_at THEN started_at
                       ELSE statement_timestamp() - %(duration)s::interval END
 WHERE task.id = %(id)s AND task.lease = %(lease)s AND task.worker_id = %(worker)s AND task.state || '' = 'RUNNING'
-RETURNING id, state
 """
 
 
@@ -322,7 +322,7 @@ def _has_plain_result(outcome: Outcome) -> bool:
 
 def _complete_one(execute: Execute, worker: UUID, ending: Ending) -> bool:
     assert isinstance(ending.outcome, Completed)
-    statement = f"WITH settled AS ({_COMPLETE_ONE}) {FOLLOWERS_PLACEHOLDER} SELECT id FROM settled"
+    statement = f"WITH settled AS ({_COMPLETE_ONE} RETURNING id, state) {FOLLOWERS_PLACEHOLDER} SELECT 1 FROM settled"
     statement, followers = with_followers(statement, "SELECT id, state FROM settled")
     parameters = {
         "id": ending.id,
@@ -331,7 +331,9 @@ def _complete_one(execute: Execute, worker: UUID, ending: Ending) -> bool:
         "result": ending.outcome.result,
         "duration": f"{ending.seconds or 0:f} s",
     }
-    return bool(execute(statement if followers else _COMPLETE_ONE, parameters | followers))
+    if followers:
+        return bool(execute(statement, parameters | followers))
+    return bool(execute(DirectStatement(f"{_COMPLETE_ONE} RETURNING state"), parameters))
 
 
 def _lock_and_settle(execute: Execute, worker: UUID, ending: Ending) -> bool:

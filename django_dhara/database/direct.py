@@ -1,0 +1,61 @@
+"""Runs a short statement on a Django connection without creating a cursor.
+
+For a statement that a run sends once for each task or step, the cursor takes most of the time in Python.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import psycopg
+from psycopg.errors import error_from_result
+from psycopg.pq import ExecStatus, TransactionStatus
+
+from django_dhara.database.prepared import number_parameters
+
+
+class DirectStatement(str):
+    """A statement that `sql.run` may send without a cursor. It must return only text columns that are not NULL."""
+
+    __slots__ = ()
+
+
+def run(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[tuple[str, ...]] | None:
+    """Run the statement with its parameters as text. Return None, without running it, if it needs a cursor."""
+    raw = connection.connection
+    if not isinstance(raw, psycopg.Connection) or _needs_cursor(connection, raw):
+        return None
+    (text, names), encoding = number_parameters(statement), raw.info.encoding
+    values = [None if (value := parameters[name]) is None else str(value).encode(encoding) for name in names]
+    with connection.wrap_database_errors, raw.lock:
+        result = raw.pgconn.exec_params(text.encode(), values)
+        if result.status != ExecStatus.TUPLES_OK:
+            if raw.closed:  # libpq reports a lost connection as a result without an error code
+                raise psycopg.OperationalError(result.error_message.decode(encoding, "replace"))
+            raise error_from_result(result, encoding)
+    columns = range(result.nfields)
+    return [
+        tuple((result.get_value(row, column) or b"").decode(encoding) for column in columns)
+        for row in range(result.ntuples)
+    ]
+
+
+def _needs_cursor(connection: Any, raw: psycopg.Connection[Any]) -> bool:
+    """Whether anything observes the connection's queries, or a cursor would do more than send the statement.
+
+    For example, psycopg begins a transaction only with its first query, and Django rejects queries in a broken one.
+    Backends such as that of django-tenants select the schema when they create a cursor.
+    """
+    expected_status = TransactionStatus.IDLE if connection.autocommit else TransactionStatus.INTRANS
+    return bool(
+        raw.pgconn.transaction_status != expected_status
+        or raw.pgconn.pipeline_status
+        or connection.needs_rollback
+        or connection.queries_logged
+        or not all(
+            getattr(wrapper, "__module__", "") == "django_dhara.run.isolation"
+            for wrapper in connection.execute_wrappers
+        )
+        or getattr(connection._cursor, "__qualname__", "") != "BaseDatabaseWrapper._cursor"  # noqa: SLF001
+    )
