@@ -12,11 +12,14 @@ class Migration(migrations.Migration):
     ]
 
     operations = [
-        migrations.AlterField(
-            model_name='link',
-            name='kind',
-            field=models.CharField(choices=[('AFTER', 'The owner task starts after the upstream task'), ('PART', 'Tasks that wait for the owner task also wait for the upstream task'), ('WATCH', "A process is waiting for the upstream task's result"), ('CALL', 'The owner task has called the upstream task in one of its steps')]),
-        ),
+        # Only the choices change, and the database does not know them.
+        migrations.SeparateDatabaseAndState(state_operations=[
+            migrations.AlterField(
+                model_name='link',
+                name='kind',
+                field=models.CharField(choices=[('AFTER', 'The owner task starts after the upstream task'), ('PART', 'Tasks that wait for the owner task also wait for the upstream task'), ('WATCH', "A process is waiting for the upstream task's result"), ('CALL', 'The owner task has called the upstream task in one of its steps')]),
+            ),
+        ]),
         migrations.CreateModel(
             name='Step',
             fields=[

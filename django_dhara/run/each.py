@@ -9,7 +9,9 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
 from inspect import iscoroutine
+from operator import contains
 from time import monotonic
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from django.db import Error, router
@@ -49,14 +51,16 @@ def _check_queryset(name: str, rows: object, atomic_database: str | None) -> Any
     queryset: Any = rows.all() if isinstance(rows, Manager) else rows
     if not isinstance(queryset, QuerySet) or not issubclass(queryset._iterable_class, ModelIterable):
         raise StepError(f"{name!r} needs a queryset of model instances. Use only() instead of values().")
-    query, key_names = queryset.query, {"pk", queryset.model._meta.pk.name}
-    if query.is_sliced or query.combinator or query.distinct_fields or not set(query.order_by) <= key_names:
+    query = queryset.query
+    if query.is_sliced or query.combinator or query.distinct_fields or not _allows_key_order(queryset):
         raise StepError(
             f"{name!r} goes through its rows in order of their primary key, so the queryset cannot be sliced, "
             "combined, ordered in another way or use distinct(*fields). Use filter(pk__in=...) instead."
         )
-    queryset = (queryset if query.standard_ordering else queryset.reverse()).order_by(*_key_names(queryset.model))
+    queryset = queryset.order_by(*_key_names(queryset.model))
     if atomic_database is None:
+        if query.select_for_update:
+            raise StepError(f"{name!r} needs atomic=True, because its queryset uses select_for_update().")
         return queryset
     database = queryset._db or router.db_for_write(queryset.model)
     if database != atomic_database:
@@ -67,13 +71,26 @@ def _check_queryset(name: str, rows: object, atomic_database: str | None) -> Any
     return queryset.using(database)  # never a replica, which could return rows that are out of date
 
 
+def _allows_key_order(queryset: Any) -> bool:
+    """Whether the queryset asks for no order, or for that of its primary key in any spelling."""
+    meta, order = queryset.model._meta, queryset.query.order_by
+    own_names = [{field.name, field.attname} for field in meta.pk_fields]
+    inherited_names = {field.name for field in meta.concrete_fields if field.primary_key}
+    is_key = len(order) == 1 and order[0] in {"pk", *inherited_names}
+    is_prefix = len(order) <= len(own_names) and all(map(contains, own_names, order))
+    return bool(queryset.query.standard_ordering) and (is_key or is_prefix)
+
+
 def _key_names(model: type[Model]) -> list[str]:
     """Return the attribute names of the key. Ordering by a relation's name would use the related model's ordering."""
     return [field.attname for field in model._meta.pk_fields]
 
 
-def _key_as_text(row: Model) -> list[str]:
-    return [field.value_to_string(row) for field in row._meta.pk_fields]
+def _key_as_text(model: type[Model], key: Any) -> list[str]:
+    """Convert a key without creating an instance, whose `__init__` or signals might need the other fields."""
+    names = _key_names(model)
+    row: Any = SimpleNamespace(**dict(zip(names, key if len(names) > 1 else [key], strict=True)))
+    return [field.value_to_string(row) for field in model._meta.pk_fields]
 
 
 def _key_from_text(model: type[Model], texts: list[str]) -> Any:
@@ -88,7 +105,7 @@ def _begin(steps: Steps, name: str, queryset: QuerySet[Any]) -> Record:
     plain.query.select_for_update = False
     last_row, count = plain.last(), plain.order_by()[: MAX_COUNTED + 1].count()
     position: dict[str, Any] = {"done": 0, "of": count if count <= MAX_COUNTED else None, "after": None}
-    position["last"] = last_row and _key_as_text(last_row)
+    position["last"] = None if last_row is None else _key_as_text(queryset.model, last_row.pk)
     record = Record(StepKind.EACH, name, StepState.OPEN, compact(position))
     steps.insert(record)
     steps.committed(record, may_interrupt=False)
@@ -112,6 +129,7 @@ class _Pager:
         size, run = batch_size, self._steps.run
         while self._record.state is StepState.OPEN:
             self._steps.stop_if_needed()
+            self._steps.check_unchanged(StepKind.EACH, self._record.name)
             with self._steps.store.atomic() if self._is_atomic else nullcontext():
                 record = self._process_page(size)
             self._record, self._position = record, json.loads(record.value or "{}")
@@ -159,7 +177,7 @@ class _Pager:
     def _store_position(self, *, is_done: bool) -> Record:
         position = self._position | {"done": self._position["done"] + self._count}
         if self._count:
-            position["after"] = _key_as_text(self._queryset.model(pk=self._last_key))
+            position["after"] = _key_as_text(self._queryset.model, self._last_key)
         if is_done:
             position["of"] = position["done"]
         record = replace(self._record, state=StepState.DONE if is_done else StepState.OPEN, value=compact(position))

@@ -7,8 +7,11 @@ Like `context.py`, this module must be importable before the models are loaded.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
 from datetime import datetime, timedelta
+from functools import partial
 from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
@@ -53,6 +56,15 @@ class StepMethods:
             run.steps = Steps(run, backend.step_store(*run.key, run.worker))
         return run.steps
 
+    async def _in_thread(self, name: str, method: Callable[[], T]) -> T:
+        """Call a synchronous method on the function's thread.
+
+        The call gets an asyncio task of its own. A soft timeout then reaches it as a real cancellation, which is the
+        only exception that asgiref passes on to the step's function.
+        """
+        with self._steps.awaited(name):
+            return await asyncio.ensure_future(sync_to_async(method)())
+
     def token(self, name: str) -> str:
         """Return a text that is the same in every run of this task, to pass to another system as an idempotency key."""
         return f"{self._run.claim.id}:{name}"
@@ -80,8 +92,9 @@ class StepMethods:
     async def astep(self, name: str, function: Callable[[], Awaitable[T]], *, returns: Any = None) -> T:
         """Asynchronous version of `step()`, for a function that returns an awaitable. It cannot be atomic."""
         _check_callable(name, function)
-        step = sync_to_async(self._steps.step)
-        value: T = await step(check_name(name), _as_sync(function), atomic=False, returns=returns, origin=function)
+        with _as_sync(function) as call:
+            step = partial(self._steps.step, check_name(name), call, atomic=False, returns=returns, origin=function)
+            value: T = await self._in_thread(name, step)
         return value
 
     @blocking("aeach")
@@ -119,7 +132,8 @@ class StepMethods:
     ) -> int:
         """Asynchronous version of `each()`, for a function that returns an awaitable. It cannot be atomic."""
         _check_callable(name, function)
-        return await sync_to_async(self.each)(name, queryset, _as_sync(function), batch_size=batch_size)
+        with _as_sync(function) as call:
+            return await self._in_thread(name, partial(self.each, name, queryset, call, batch_size=batch_size))
 
     @blocking("asleep")
     def sleep(self, name: str, until: When) -> None:
@@ -128,7 +142,7 @@ class StepMethods:
 
     async def asleep(self, name: str, until: When) -> None:
         """Asynchronous version of `sleep()`."""
-        await sync_to_async(self.sleep)(name, until)
+        await self._in_thread(name, partial(self.sleep, name, until))
 
     @overload
     def receive(self, name: str, *, timeout: When | None = None, returns: type[T]) -> T: ...
@@ -156,7 +170,7 @@ class StepMethods:
 
     async def areceive(self, name: str, *, timeout: When | None = None, returns: Any = None) -> Any:
         """Asynchronous version of `receive()`."""
-        return await sync_to_async(self.receive)(name, timeout=timeout, returns=returns)
+        return await self._in_thread(name, partial(self.receive, name, timeout=timeout, returns=returns))
 
     @overload
     def run(self, name: str, calls: Call[T], *, timeout: When | None = None) -> T: ...
@@ -190,7 +204,7 @@ class StepMethods:
     async def arun(self, name: str, calls: Call[Any] | Iterable[Call[Any]], *, timeout: When | None = None) -> Any:
         """Asynchronous version of `run()`."""
         run: Any = self.run
-        return await sync_to_async(run)(name, calls, timeout=timeout)
+        return await self._in_thread(name, partial(run, name, calls, timeout=timeout))
 
 
 def _check_callable(name: object, function: object) -> None:
@@ -203,17 +217,24 @@ def _check_callable(name: object, function: object) -> None:
         )
 
 
-def _as_sync(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a function so that the step's thread can call it on the event loop."""
+@contextmanager
+def _as_sync(function: Callable[..., Any]) -> Iterator[Callable[..., Any]]:
+    """Wrap a function so that the step's thread can call it on the event loop, until the block is left."""
+    is_awaited = True
 
     async def call(*args: Any) -> Any:
+        if not is_awaited:
+            raise asyncio.CancelledError  # a cancellation between two calls does not stop the thread
         value = function(*args)
         return await value if isawaitable(value) else value
 
     def call_and_wait(*args: Any) -> Any:
         return async_to_sync(call)(*args)  # it must be created on the step's thread, not on the event loop
 
-    return call_and_wait
+    try:
+        yield call_and_wait
+    finally:
+        is_awaited = False
 
 
 def _timeout_seconds(name: object, timeout: object) -> float | None:

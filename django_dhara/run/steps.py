@@ -50,6 +50,11 @@ class Steps:
         #: The names of the steps that have ended in this run, and the name of the one that is in progress.
         self._used_names: set[str] = set()
         self._active: str | None = None
+        #: The names of the steps that have raised an exception. They may have been stored nevertheless.
+        self._raised_names: set[str] = set()
+        #: The name of the step that an `async def` function is awaiting.
+        self._awaited: str | None = None
+        self._lease_error: LeaseLost | None = None
         #: The exception that is ending this run, once a step has raised it.
         self.suspension: Suspended | None = None
         self._has_progressed = False
@@ -67,6 +72,7 @@ class Steps:
                 with _explained(name, "cannot be restored"):
                     return values.decode(stored.value, stored.types, annotation)
             self.stop_if_needed()
+            self.check_unchanged(StepKind.STEP, name)
             started_at = monotonic()
             with self.store.atomic() if atomic else nullcontext():
                 record, value = self._encode(name, function(), annotation)
@@ -105,8 +111,7 @@ class Steps:
             if record.state is StepState.TIMED_OUT:
                 raise WaitTimeout(f"The message {name!r} did not arrive in time.")
             annotation = partial(values.annotation_for, name, returns, getattr(self.run.task, "func", None))
-            value = values.decode(record.value, record.types, annotation)
-            return value if record.types or returns is None else values.convert(value, annotation())
+            return values.decode_message(record.value, record.types, returns, annotation)
 
     def call(self, name: str, calls: Sequence[Call], timeout: float | None) -> list[Any]:
         """See `Context.run`."""
@@ -172,15 +177,13 @@ class Steps:
     def _begin(self, kind: StepKind, name: str) -> Record | None:
         if self.suspension is not None:
             raise self.suspension  # a `finally` block or a bare `except` must not run steps while the run is ending
-        if self._active is not None:
-            raise StepError(
-                f"{name!r} was started while {self._active!r} was in progress. Steps and waits cannot be nested or run "
-                "in parallel. Put them one after another, or use context.run() for parallel work."
-            )
+        if self._lease_error is not None:
+            raise self._lease_error  # an `except` block must not compensate for a step that another run will repeat
+        _check_not_overlapping(name, self._active)
         if name in self._used_names:
             raise StepError(f"The name {name!r} is used twice. In a loop, add an index or an id to the name.")
         self._check_no_transaction(name)
-        if self._records is None:
+        if self._records is None or name in self._raised_names:
             self._records = {(record.kind, record.name): record for record in self.store.load()}
             self._size, self._loaded_at = sum(record.size for record in self._records.values()), monotonic()
         if self._store_failure is not None:
@@ -201,9 +204,31 @@ class Steps:
         try:
             yield record
             self._used_names.add(name)
+        except BaseException as error:
+            self._raised_names.add(name)
+            self._lease_error = error if isinstance(error, LeaseLost) else None
+            raise
         finally:
             self._active = None
         soft_timeout.raise_if_due()
+
+    @contextmanager
+    def awaited(self, name: str) -> Iterator[None]:
+        """Refuse parallel steps on the event loop. Their calls would queue up for the function's only thread."""
+        _check_not_overlapping(name, self._awaited)
+        self._awaited = name
+        try:
+            yield
+        finally:
+            self._awaited = None
+
+    def check_unchanged(self, kind: StepKind, name: str) -> None:
+        """Before new work, check that no other run has done it. That is only possible if the lease may have expired."""
+        assert self._records is not None
+        if monotonic() > self.run.lease_ends:
+            current_record = self.store.read(kind, name)
+            if current_record is not None and current_record != self._records.get((kind, name)):
+                raise self._conflict(current_record)
 
     def _check_no_transaction(self, name: str, *, own_blocks: int = 0) -> None:
         for connection in connections.all(initialized_only=True):
@@ -317,6 +342,14 @@ class Steps:
         """End the run. The next one starts after this many seconds, unless the task is woken earlier."""
         self.suspension = Suspended(seconds, name)
         raise self.suspension
+
+
+def _check_not_overlapping(name: str, other_name: str | None) -> None:
+    if other_name is not None:
+        raise StepError(
+            f"{name!r} was started while {other_name!r} was in progress. Steps and waits cannot be nested or run in "
+            "parallel. Put them one after another, or use context.run() for parallel work."
+        )
 
 
 @contextmanager

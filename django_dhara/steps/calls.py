@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING
 from uuid import UUID
 
 from django_dhara.database import sql
-from django_dhara.database.link_sql import ANY_STATUS, COMPLETED, OPEN
+from django_dhara.database.link_sql import ANY_STATUS, CANCELED, COMPLETED, DEAD, OPEN
 from django_dhara.errors import StepError
+from django_dhara.flows.follow_up import follow_up
 from django_dhara.flows.link_tasks import check_upstreams_on_commit, waits_for_task
 from django_dhara.flows.links import mark
 from django_dhara.lifecycle.pins import pin
@@ -36,6 +37,16 @@ RETURNING upstream_id::text"""
 _OF_STEP = f"{ANY_STATUS} AND owner_id = %(task)s AND kind = 'CALL' AND argument = {_STEP_ID}"
 _STATUSES = f"/* dhara:step_links */ SELECT upstream_id::text, status FROM dhara_link WHERE {_OF_STEP}"
 _RELEASE = f"/* dhara:step_unlink */ UPDATE dhara_link SET argument = NULL WHERE {_OF_STEP}"
+#: Selects the called tasks whose links say that they have failed, and their subtasks whose links say the same.
+_FAILED = f"""/* dhara:step_failed */
+WITH RECURSIVE failed(id) AS (
+    SELECT upstream_id FROM dhara_link WHERE {_OF_STEP} AND status IN ({DEAD}, {CANCELED})
+    UNION
+    SELECT part.* FROM failed CROSS JOIN LATERAL (
+        SELECT upstream_id FROM dhara_link
+        WHERE status IN ({DEAD}, {CANCELED}) AND owner_id = failed.id AND kind = 'PART' OFFSET 0) AS part
+)
+SELECT id FROM failed"""
 
 
 def start(backend: DharaBackend, task: UUID, name: str, calls: Sequence[Call]) -> list[str]:
@@ -59,7 +70,7 @@ def start(backend: DharaBackend, task: UUID, name: str, calls: Sequence[Call]) -
 
 def read(database: str, task: UUID, name: str, ids: Sequence[str]) -> list[TaskResult | str] | None:
     """See `StepStore.read_calls`."""
-    statuses: dict[str, int] = dict(sql.on(database)(_STATUSES, {"task": task, "name": name}))
+    statuses = _read_statuses(database, task, name)
     if OPEN in statuses.values():
         return None
     results = {result.id: result for _, result in read_results(Task.objects.using(database).filter(id__in=ids))}
@@ -68,6 +79,16 @@ def read(database: str, task: UUID, name: str, ids: Sequence[str]) -> list[TaskR
         mark(sql.on(database), unfinished_ids)
         return None
     return [result_or_failure(id_, results.get(id_), statuses.get(id_, COMPLETED)) for id_ in ids]
+
+
+def _read_statuses(database: str, task: UUID, name: str) -> dict[str, int]:
+    """Return the status of each link. Failures are checked again, since reviving a subtask only opens its own link."""
+    execute, parameters = sql.on(database), {"task": task, "name": name}
+    statuses: dict[str, int] = dict(execute(_STATUSES, parameters))
+    if OPEN in statuses.values() or all(status == COMPLETED for status in statuses.values()):
+        return statuses
+    follow_up(database, [id_ for (id_,) in execute(_FAILED, parameters)])
+    return dict(execute(_STATUSES, parameters))
 
 
 def result_or_failure(id_: str, result: TaskResult | None, status: int) -> TaskResult | str:

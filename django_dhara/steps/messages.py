@@ -13,6 +13,7 @@ from django_dhara.compat import DjangoTask, TaskResultDoesNotExist, task_backend
 from django_dhara.database import sql
 from django_dhara.database.blocking import blocking
 from django_dhara.encoding.annotations import ANY_CLASS
+from django_dhara.encoding.payload import check_text
 from django_dhara.errors import PayloadTooLarge, StepError
 from django_dhara.steps import values
 from django_dhara.steps.records import MAX_STEPS, check_name
@@ -89,10 +90,18 @@ def _find_task(task: Any, key: str | None, alias: str) -> tuple[Any, UUID]:
         return backend, to_task_id(task)
     backend = backend_of(task)
     key = str(key)
-    task_id = backend.find_by_key(registry.names_of(task), key) if key.isprintable() else None
+    task_id = backend.find_by_key(registry.names_of(task), key) if _is_storable(key) else None
     if task_id is None:
         raise TaskResultDoesNotExist(f"No task of {task.module_path} has the idempotency key {key!r}.")
     return backend, task_id
+
+
+def _is_storable(key: str) -> bool:
+    try:
+        check_text(key, "key", max_length=len(key))
+    except ValueError:
+        return False
+    return True
 
 
 #: The task's row is not locked, because the sender's transaction may be long, and would delay the renewal of a lease.
@@ -100,19 +109,23 @@ def _find_task(task: Any, key: str | None, alias: str) -> tuple[Any, UUID]:
 _SEND = f"""/* dhara:send */
 WITH task AS MATERIALIZED (SELECT id, state FROM dhara_task WHERE id = %(task)s),
 receiver AS MATERIALIZED (SELECT id FROM task WHERE state NOT IN ('COMPLETED', 'CANCELED')),
-known AS MATERIALIZED (SELECT state FROM dhara_step WHERE task_id = %(task)s AND kind = 'MESSAGE' AND name = %(name)s),
+known AS MATERIALIZED (
+    SELECT state FROM dhara_step WHERE task_id = %(task)s AND kind = 'MESSAGE' AND name = %(name)s::text
+),
 is_full AS MATERIALIZED (
     SELECT FROM dhara_step WHERE task_id = %(task)s AND NOT EXISTS (SELECT FROM known) OFFSET {MAX_STEPS - 1} LIMIT 1
 ),
 answered AS (
     UPDATE dhara_step
-    SET state = 'SENT', value = %(value)s, types = %(types)s, ended_at = statement_timestamp(), wakes = true
-    FROM receiver WHERE task_id = %(task)s AND kind = 'MESSAGE' AND name = %(name)s AND state || '' = 'OPEN'
+    SET state = 'SENT', value = %(value)s::text, types = %(types)s::text, ended_at = statement_timestamp(),
+        wakes = true
+    FROM receiver WHERE task_id = %(task)s AND kind = 'MESSAGE' AND name = %(name)s::text AND state || '' = 'OPEN'
     RETURNING 1
 ),
 early AS (
     INSERT INTO dhara_step (task_id, kind, name, state, value, types, started_at, ended_at)
-    SELECT id, 'MESSAGE', %(name)s, 'SENT', %(value)s, %(types)s, statement_timestamp(), statement_timestamp()
+    SELECT id, 'MESSAGE', %(name)s::text, 'SENT', %(value)s::text, %(types)s::text,
+           statement_timestamp(), statement_timestamp()
     FROM receiver WHERE NOT EXISTS (SELECT FROM known) AND NOT EXISTS (SELECT FROM is_full)
     ON CONFLICT DO NOTHING RETURNING 1
 )

@@ -41,7 +41,7 @@ _RESULT = "SELECT EXISTS (SELECT FROM owned), EXISTS (SELECT FROM changed)"
 _INSERT = f"""/* dhara:step_insert */
 WITH {_OWNED}, changed AS (
     INSERT INTO dhara_step (task_id, lease, kind, name, state, value, types, tasks, deadline, started_at, ended_at)
-    SELECT id, lease, %(kind)s, %(name)s, %(state)s, %(value)s, %(types)s, %(tasks)s,
+    SELECT id, lease, %(kind)s, %(name)s, %(state)s::text, %(value)s, %(types)s, %(tasks)s,
            statement_timestamp() + %(seconds_left)s::interval, statement_timestamp() - %(seconds)s::interval,
            CASE WHEN %(state)s::text <> 'OPEN' THEN statement_timestamp() END
     FROM owned ON CONFLICT DO NOTHING RETURNING 1
@@ -52,19 +52,17 @@ WITH {_OWNED}, changed AS (
 _UPDATE = f"""/* dhara:step_update */
 WITH {_OWNED}, changed AS (
     UPDATE dhara_step
-    SET state = %(state)s, value = %(value)s, types = %(types)s, lease = owned.lease, wakes = false,
+    SET state = %(state)s::text, value = %(value)s, types = %(types)s, lease = owned.lease, wakes = false,
         ended_at = CASE WHEN %(state)s::text <> 'OPEN' THEN coalesce(ended_at, statement_timestamp()) END
     FROM owned WHERE task_id = %(task)s AND kind = %(kind)s AND name = %(name)s
                      AND state || '' = %(old_state)s AND value IS NOT DISTINCT FROM %(old_value)s
     RETURNING 1
 )
 {_RESULT}"""
-#: If another transaction has the row locked, the counts stay as they are until the next step.
+#: This waits if the row is locked. Skipping it could make a task DEAD only because its lease was being renewed.
 _RESET_BUDGETS = """/* dhara:step_budgets */
-UPDATE dhara_task SET failures = 0, lost = 0, interrupted = 0 WHERE id = (
-    SELECT id FROM dhara_task WHERE id = %(task)s AND lease = %(lease)s AND state || '' = 'RUNNING'
-    FOR NO KEY UPDATE SKIP LOCKED)
-RETURNING 1"""
+UPDATE dhara_task SET failures = 0, lost = 0, interrupted = 0
+WHERE id = %(task)s AND lease = %(lease)s AND state || '' = 'RUNNING' RETURNING 1"""
 
 
 class DatabaseSteps:

@@ -43,6 +43,21 @@ def decode(text: str | None, types: str | None, annotation: GetAnnotation) -> An
     return restore(plain, json.loads(types), annotation(), load=True) if types else plain
 
 
+def decode_message(text: str | None, types: str | None, returns: object, annotation: GetAnnotation) -> Any:
+    """Like `decode`, but convert a value that is not of the type `returns` yet."""
+    value = decode(text, types, annotation)
+    if returns is None or (types and not _has_other_class(value, returns)):
+        return value
+    return convert(json.loads(text or "null"), annotation())
+
+
+def _has_other_class(value: object, returns: object) -> bool:
+    try:
+        return isinstance(returns, type) and not isinstance(value, returns)
+    except TypeError:  # Any and TypedDict are classes, but do not support isinstance()
+        return False
+
+
 def convert(plain: Any, annotation: Annotation) -> Any:
     """Convert plain JSON, as the admin and the HTTP API send it, to the annotated type. Model instances are loaded."""
     converted = typed.convert(value := convert_value(plain, annotation, "value"), annotation, "value", Walk(2**31))

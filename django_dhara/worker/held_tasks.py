@@ -41,12 +41,14 @@ PAUSE_RATIO = 20.0
 #: How often a worker saves the limits defined in its code to the database. Saving them regularly keeps their rows from
 #: being pruned.
 DECLARE_SECONDS = 60.0
+#: How many tasks that wait in `context.run()` each worker checks in each sweep, apart from the shared sweep.
+OWN_CALLERS = 200
 
 #: In a project without limits and flows, this is the only statement that the sweep runs, once every SWEEP_SECONDS.
 _HAS_SWEEP_WORK = f"""/* dhara:has_held */
 SELECT EXISTS ({FIRST_LANE} OFFSET 0), EXISTS ({PENDING_LIMITED}), EXISTS ({OVERDUE} OFFSET 0), {sweep.HAS_WORK}
 """
-_HAS_SWEEP_WORK_WITH_STEPS = f"{_HAS_SWEEP_WORK} OR {waits.HAS_CALLERS}, {waits.HAS_MESSAGES}"
+_HAS_SWEEP_WORK_WITH_STEPS = f"{_HAS_SWEEP_WORK}, {waits.HAS_CALLERS}, {waits.HAS_MESSAGES}"
 
 
 class Releaser:
@@ -80,6 +82,7 @@ class Releaser:
         #: True until this worker has finished its first sweep.
         self._is_starting = True
         self._tables = KnownTables()
+        self._last_caller = UUID(int=0)
 
     @property
     def due_at(self) -> float:
@@ -157,25 +160,35 @@ class Releaser:
 
     def _sweep(self, execute: Execute) -> None:
         is_starting, self._is_starting = self._is_starting, False
-        has_limited, has_pending_limited, has_overdue, has_waiting, has_messages = self._tables.run(
+        has_limited, has_pending_limited, has_overdue, has_waiting, has_callers, has_messages = self._tables.run(
             self._find_sweep_work, execute
         )
         receivers = waits.tasks_with_messages(execute, limit=BATCH) if has_messages else []
-        self._advance.suspended.update(receivers)
+        self._advance.suspended.update(receivers, self._next_callers(execute) if has_callers else ())
         held_count = hold_again(execute, self._backend, limit=BATCH) if has_pending_limited else 0
         if held_count or (has_limited and not self._coordinator.limit_claimer.has_waiting_tasks):
             self._coordinator.expect_held_tasks()
         expired_tasks = expire(execute, self._backend, limit=BATCH) if has_overdue else []
         self._advance.ended.update(task.id for task in expired_tasks)
         self._announce_decisions(execute, expired_tasks)
-        has_more = has_waiting and self._sweep_links(execute)
+        has_more = (has_waiting or has_callers) and self._sweep_links(execute)
         if BATCH in (held_count, len(expired_tasks), len(receivers)):
             self._sweep_at, has_more = monotonic() + STEP_SECONDS, True
         self._is_starting = is_starting and has_more
 
     def _find_sweep_work(self, execute: Execute) -> tuple[bool, ...]:
-        statement = _HAS_SWEEP_WORK_WITH_STEPS if waits.has_table(execute) else f"{_HAS_SWEEP_WORK}, false"
+        statement = _HAS_SWEEP_WORK_WITH_STEPS if waits.has_table(execute) else f"{_HAS_SWEEP_WORK}, false, false"
         return execute(statement, {"backend": self._backend})[0]
+
+    def _next_callers(self, execute: Execute) -> list[UUID]:
+        """Return a few of the tasks that wait in `context.run()`, in rotation.
+
+        The shared sweep checks all of them, but a worker of the previous release may get all of that sweep's turns.
+        Such a worker wakes no callers, not even those of the tasks that it has run itself.
+        """
+        callers = waits.callers(execute, str(self._last_caller), limit=OWN_CALLERS)
+        self._last_caller = callers[-1] if len(callers) == OWN_CALLERS else UUID(int=0)
+        return callers
 
     def _sweep_links(self, execute: Execute) -> bool:
         """Sweep one batch of task dependencies, unless another worker has reserved it. Return whether more remain."""

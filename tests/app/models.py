@@ -34,3 +34,26 @@ class Seat(models.Model):
     pk = models.CompositePrimaryKey("day", "number")
     day = models.DateField()
     number = models.IntegerField()
+
+
+class Shelf(models.Model):
+    """A business row with text as its primary key, and an ordering of its own."""
+
+    code = models.CharField(primary_key=True, max_length=100)
+
+    class Meta:
+        ordering = ("-code",)
+
+
+class Book(models.Model):
+    """A business row with a relation."""
+
+    shelf = models.ForeignKey(Shelf, models.CASCADE, null=True, related_name="books")
+    reads = models.IntegerField(default=0)
+
+    class Meta:
+        ordering = ("-id",)
+
+
+class Novel(Book):
+    """A business row whose primary key is a one-to-one field."""
