@@ -34,7 +34,7 @@ def send(
     name: str,
     value: object = None,
     *,
-    key: str | None = None,
+    key: str | int | UUID | None = None,
     backend: str = "default",
 ) -> SendResult:
     """Send a message to a task, which gets the value from `context.receive(name)`.
@@ -72,14 +72,14 @@ async def asend(
     name: str,
     value: object = None,
     *,
-    key: str | None = None,
+    key: str | int | UUID | None = None,
     backend: str = "default",
 ) -> SendResult:
     """Asynchronous version of `send()`."""
     return await sync_to_async(send)(task, name, value, key=key, backend=backend)
 
 
-def _find_task(task: Any, key: str | None, alias: str) -> tuple[Any, UUID]:
+def _find_task(task: Any, key: object, alias: str) -> tuple[Any, UUID]:
     is_function = isinstance(task, DjangoTask)  # type: ignore[misc]  # a plain class at run time
     if is_function != (key is not None):
         raise TypeError("send() takes either a task's id or result, or a task function and an idempotency key=.")

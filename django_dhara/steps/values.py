@@ -9,6 +9,7 @@ from functools import partial
 from inspect import Signature, signature, unwrap
 from typing import Any
 
+from django_dhara.compat import TaskResult
 from django_dhara.encoding import payload, typed
 from django_dhara.encoding.annotations import Annotation
 from django_dhara.encoding.json_reader import convert_value
@@ -29,6 +30,8 @@ def encode(value: object, annotation: GetAnnotation, *, max_bytes: int) -> tuple
     try:
         return payload.encode_value(value, "value", max_bytes=max_bytes), None
     except PayloadError:
+        if any(isinstance(item, TaskResult) for item in (value if type(value) is list else [value])):
+            raise PayloadError("The result of enqueue() may be pruned at any time, so use its id instead.") from None
         converted = typed.convert(value, annotation(), "value", Walk(max_bytes))
         if converted is None:
             raise

@@ -4,12 +4,30 @@ mypy and pyright must both report each line that ends with "# wrong", and no oth
 those with "# wrong, with stubs" if they know the base classes from django-stubs.
 """
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from datetime import timedelta
 from typing import Any, NoReturn, assert_type
 
+from django.contrib.auth.models import User
+from django.db.models import QuerySet
+
 import django_dhara
-from django_dhara import Call, Context, Limit, Task, TaskResult, batch, chain, command, cron, enqueue_many, on, task
+from django_dhara import (
+    Call,
+    Context,
+    Limit,
+    Task,
+    TaskResult,
+    asend,
+    batch,
+    chain,
+    command,
+    cron,
+    enqueue_many,
+    on,
+    send,
+    task,
+)
 from django_dhara.contrib.celery import shared_task
 
 
@@ -210,3 +228,37 @@ def takes_text(job: Task[[str], object]) -> TaskResult[object]:
 assert_type(command("clearsessions", schedule="0 3 * * *", takes_arguments=False).enqueue().wait(), str)
 command("clearsessions", shedule="0 3 * * *")  # wrong
 command("clearsessions", takes_context=True)  # wrong
+
+
+def steps(context: Context, users: QuerySet[User], greet: Callable[[User], None]) -> None:
+    assert_type(context.step("label", lambda: label_text(7), atomic=True), str)
+    assert_type(context.token("label"), str)
+    assert_type(context.each("greet", users, greet, batch_size=10), int)
+    context.each("greet", User.objects, lambda user: user.save())
+    context.sleep("pause", timedelta(days=1))
+    assert_type(context.receive("paid", timeout=60), Any)
+    assert_type(context.receive("paid", returns=int), int)
+    assert_type(context.run("label", label.bind(7), timeout=60), str)
+    assert_type(context.run("labels", [label.bind(7), label.bind(8)]), list[str])
+    context.step("label", label_text(7))  # wrong
+    context.step("label", label_text)  # wrong
+    context.each("greet", users, label_text)  # wrong, with stubs
+    context.sleep("pause", "1 day")  # wrong
+    context.receive("paid", 60)  # wrong
+    context.run("label", label_text(7))  # wrong
+    send(crawl.enqueue(1), "paid", {"fee": 1})
+    send(crawl, "paid", key="order-7")
+    send(crawl, "paid", key=7)
+    send(crawl.enqueue(1))  # wrong
+
+
+async def async_steps(context: Context, users: QuerySet[User], read: Callable[[], Awaitable[bytes]]) -> None:
+    assert_type(await context.astep("read", read), bytes)
+    assert_type(await context.aeach("save", users, lambda user: user.asave()), int)
+    assert_type(await context.areceive("paid", returns=int), int)
+    assert_type(await context.arun("fetch", fetch.bind("/")), bytes)
+    assert_type(await context.arun("fetch", [fetch.bind("/")]), list[bytes])
+    await context.asleep("pause", 60)
+    await asend(crawl, "paid", key="order-7")
+    await context.astep("read", read, atomic=True)  # wrong
+    await context.astep("read", read())  # wrong

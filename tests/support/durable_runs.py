@@ -25,7 +25,7 @@ here = sql.on("default")
 _bodies = {}
 
 
-@task(takes_context=True)
+@task(takes_context=True, backoff=0)
 def scripted(context, key):
     return _bodies[key](context)
 

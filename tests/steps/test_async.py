@@ -1,0 +1,88 @@
+"""The async forms of steps and waits."""
+
+import asyncio
+from threading import Event
+
+import pytest
+from asgiref.sync import async_to_sync, sync_to_async
+
+from django_dhara import asend
+from django_dhara.errors import SoftTimeout
+from tests.app.models import Book, Note
+from tests.app.tasks import add
+from tests.support.durable_runs import ascripted, enqueue, finish, note, notes, outcome, pass_deadlines, steps, work
+
+pytestmark = pytest.mark.usefixtures("db")
+
+
+async def write(text="written"):
+    return (await Note.objects.acreate(text=str(text))).text
+
+
+def test_all_async_forms_replay():
+    async def body(context):
+        return [
+            await context.astep("step", write),
+            await context.aeach("each", Book.objects, lambda book: write("read")),
+            await context.arun("run", add.bind(1)),
+            await context.asleep("sleep", 3600),
+            await context.areceive("receive"),
+            await sync_to_async(context.step)("atomic", note("atomic"), atomic=True),
+        ]
+
+    Book.objects.create()
+    result = enqueue(body, ascripted)
+    work()
+    assert async_to_sync(asend)(result, "receive", "hello") == "sent"
+    pass_deadlines(), work()
+    assert (outcome(result), notes()) == (["written", 1, 3, None, "hello", "atomic"], ["written", "read", "atomic"])
+
+
+def test_a_synchronous_form_names_its_async_form():
+    async def body(context):
+        context.sleep("pause", 1)
+
+    assert "await asleep(...)" in finish(body, ascripted, max_attempts=1)
+
+
+def test_steps_cannot_run_in_parallel():
+    async def body(context):
+        values = await asyncio.gather(context.astep("a", write), context.astep("b", write), return_exceptions=True)
+        raise values[1]
+
+    assert "'b' was started while 'a' was in progress" in finish(body, ascripted)
+    assert notes() == ["written"]
+
+
+def test_a_wait_may_be_inside_a_task_group():
+    async def body(context):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(context.asleep("pause", 3600))
+
+    result = enqueue(body, ascripted)
+    assert [run.outcome.verb for run in work()] == ["snooze"]
+    assert steps(result) == {"pause": "OPEN"}
+
+
+@pytest.mark.parametrize("kind", ["astep", "aeach"])
+@pytest.mark.parametrize("error", [TimeoutError, SoftTimeout])
+def test_a_timeout_stops_the_function_of_a_step_and_the_task_can_go_on(error, kind):
+    async def hang(*row):
+        try:
+            await asyncio.wait_for(asyncio.Event().wait(), 10)
+        except asyncio.CancelledError:
+            stopped.set()
+            raise
+
+    async def body(context):
+        with pytest.raises(error):
+            async with asyncio.timeout(0.2 if error is TimeoutError else None):
+                await (context.astep("hang", hang) if kind == "astep" else context.aeach("hang", Book.objects, hang))
+        return stopped.is_set()
+
+    Book.objects.create()
+    stopped, options = Event(), {"soft_timeout": 0.3} if error is SoftTimeout else {}
+    result = enqueue(body, ascripted, max_attempts=1, **options)
+    work()
+    assert outcome(result) is True
+    assert steps(result).get("hang") != "DONE"

@@ -1,0 +1,189 @@
+"""`context.each()` visits each row once, whatever its key, and continues where an earlier run has stopped."""
+
+import json
+from datetime import date
+from uuid import uuid4
+
+import pytest
+from django.db import connection
+from django.db.models.signals import post_init
+from django.test.utils import CaptureQueriesContext
+
+from django_dhara import cancel, revive
+from django_dhara.models import Step
+from django_dhara.run import each as each_module
+from tests.app.models import Book, Novel, Parcel, Seat, Shelf
+from tests.support.durable_runs import call, claim, enqueue, finish, note, notes, outcome, row, settle, work
+
+pytestmark = pytest.mark.usefixtures("db")
+
+KEYS = {
+    Book: [-1, 0, 2, 9, 10, 11, 100],
+    Novel: [1, 2, 9, 10, 11, 100, 101],
+    Parcel: [uuid4() for _ in range(7)],
+    Shelf: ["", " ", "a", "A", "b'%s", "ü", "10"],
+    Seat: [(date(2026, 1, day), number) for day, number in [(1, 9), (1, 10), (2, 1), (2, 2), (2, 3), (3, 0), (10, 0)]],
+}
+
+
+def books(count=5):
+    return [book.pk for book in Book.objects.bulk_create(Book() for _ in range(count))]
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+@pytest.mark.parametrize("model", KEYS)
+def test_each_row_is_visited_once_in_the_order_of_its_key_despite_failures(model, atomic):
+    def visit(instance):
+        if len(notes()) in failures:
+            raise ValueError(failures.pop(0))
+        note(str(instance.pk))()
+
+    for key in reversed(KEYS[model]):
+        model(pk=key).save(force_insert=True)
+    failures = [1, 3, 6]
+    body = lambda context: context.each("all", model.objects, visit, atomic=atomic, batch_size=2)  # noqa: E731
+    assert (finish(body), failures) == (7, [])
+    order = [field.attname for field in model._meta.pk_fields]
+    assert notes() == [str(instance.pk) for instance in model.objects.order_by(*order)]
+
+
+@pytest.mark.parametrize("model", KEYS)
+def test_the_function_may_delete_its_row(model):
+    for key in KEYS[model]:
+        model(pk=key).save(force_insert=True)
+    assert finish(lambda context: context.each("all", model.objects, model.delete, batch_size=3)) == 7
+    assert not model.objects.exists()
+
+
+@pytest.mark.parametrize("batch_size", [1, 2, 4, 500])
+def test_a_row_that_a_join_repeats_is_visited_once(batch_size):
+    for code in "abc":
+        shelf = Shelf.objects.create(code=code)
+        Book.objects.bulk_create(Book(shelf=shelf) for _ in range(3))
+    shelves, seen = Shelf.objects.filter(books__reads=0), []
+    assert finish(lambda context: context.each("all", shelves, seen.append, batch_size=batch_size)) == 3
+    assert [shelf.pk for shelf in seen] == ["a", "b", "c"]
+
+
+def test_the_step_ends_at_the_key_that_was_the_largest_when_it_began():
+    books(3)
+    assert finish(lambda context: context.each("all", Book.objects, lambda book: books(1), batch_size=1)) == 3
+
+
+@pytest.mark.parametrize("count", [0, 3])
+def test_a_finished_step_is_one_row_and_returns_its_count_without_reading_the_table(count):
+    def body(context):
+        done = context.each("all", Book.objects, lambda book: note("read")(), batch_size=1)
+        if context.lease == 1:
+            books(1)
+            raise ValueError("try again")
+        return done
+
+    books(count)
+    assert (finish(body), len(notes()), Step.objects.count()) == (count, count, 1)
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+@pytest.mark.parametrize("reason", ["cancel", "shutdown", "timeout"])
+def test_the_step_stops_between_rows_and_continues_later(reason, atomic):
+    def visit(book):
+        note(str(book.pk))()
+        if len(notes()) == 2:
+            run.canceled = reason == "cancel" and cancel(result) == "requested"
+            run.stopping = reason == "shutdown"
+            run.started -= 76 * (reason == "timeout")
+
+    keys, batch_size = books(), 2 if reason == "timeout" else 500
+    body = lambda context: context.each("all", Book.objects, visit, atomic=atomic, batch_size=batch_size)  # noqa: E731
+    result = enqueue(body, timeout=100)
+    run = claim()
+    settle(call(run))
+    assert (len(notes()), outcome(result)) == (2, "CANCELED" if reason == "cancel" else "PENDING")
+    assert reason == "cancel" or (row(result).failures, row(result).snoozed) == (0, 1)
+    revive(result), work()
+    assert (outcome(result), notes()) == (5, [*map(str, keys)])
+
+
+def reports_of(body):
+    enqueue(body)
+    return [tuple(json.loads(text).values()) for text in work()[0].reporter.reports]
+
+
+def test_progress_is_reported_after_each_batch():
+    books()
+    assert reports_of(lambda context: context.each("all", Book.objects, id, batch_size=2)) == [(2, 5), (4, 5), (5, 5)]
+
+
+def test_a_slow_batch_is_cut_short_and_a_huge_table_has_no_total(monkeypatch):
+    monkeypatch.setattr(each_module, "PAGE_SECONDS", -1)
+    monkeypatch.setattr(each_module, "MAX_COUNTED", 2)
+    books(3)
+    assert reports_of(lambda context: context.each("all", Book.objects, id)) == [(1, None), (2, None), (3, 3)]
+
+
+def test_rows_can_be_locked_and_prefetched():
+    for code in "abcd":
+        Book.objects.create(shelf=Shelf.objects.create(code=code))
+    shelves, counts = Shelf.objects.select_for_update().prefetch_related("books"), []
+    with CaptureQueriesContext(connection) as queries:
+        finish(lambda c: c.each("all", shelves, lambda s: counts.append(len(s.books.all())), atomic=True, batch_size=3))
+    texts = [query["sql"] for query in queries]
+    assert counts == [1] * 4
+    assert sum('FROM "app_book"' in text for text in texts) == 2
+    assert sum('FROM "app_shelf"' in text and text.endswith("FOR UPDATE") for text in texts) == 2
+
+
+def test_the_step_creates_no_incomplete_instances_and_ignores_their_truth(monkeypatch):
+    def remember_shelf(instance, **kwargs):
+        assert instance.shelf_id == "a"
+
+    Book.objects.create(shelf=Shelf.objects.create(code="a"))
+    monkeypatch.setattr(Book, "__bool__", lambda self: False, raising=False)
+    post_init.connect(remember_shelf, Book)
+    try:
+        assert finish(lambda context: context.each("all", Book.objects, id), max_attempts=1) == 1
+    finally:
+        post_init.disconnect(remember_shelf, Book)
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        Book.objects.order_by("pk"),
+        Book.objects.only("reads").order_by("id"),
+        Novel.objects.order_by("id"),
+        Seat.objects.order_by("day", "number"),
+        Book.objects.distinct(),
+        Book.objects.none(),
+    ],
+    ids=["pk", "id", "inherited", "composite", "distinct", "none"],
+)
+def test_querysets_that_are_accepted(rows):
+    assert finish(lambda context: context.each("all", rows, id)) == 0
+
+
+async def coroutine(book):
+    pass
+
+
+MISTAKES = {
+    "values": ({"queryset": Book.objects.values("id")}, "needs a queryset of model instances"),
+    "list": ({"queryset": [1]}, "needs a queryset of model instances"),
+    "slice": ({"queryset": Book.objects.all()[:3]}, "cannot be sliced"),
+    "order": ({"queryset": Book.objects.order_by("-pk")}, "ordered in another way"),
+    "reverse": ({"queryset": Book.objects.order_by("pk").reverse()}, "ordered in another way"),
+    "union": ({"queryset": Book.objects.union(Book.objects.all())}, "combined"),
+    "lock": ({"queryset": Book.objects.select_for_update()}, "needs atomic=True"),
+    "database": ({"queryset": Book.objects.using("other"), "atomic": True}, "in the database 'other'"),
+    "batch_size": ({"batch_size": 0}, "not 0"),
+    "async": ({"function": coroutine}, "await context.aeach"),
+}
+
+
+@pytest.mark.parametrize("name", MISTAKES)
+def test_a_mistake_is_explained(name):
+    arguments, message = MISTAKES[name]
+    books(1)
+    error = finish(lambda context: context.each("all", **{"queryset": Book.objects, "function": id, **arguments}))
+    assert "StepError" in error
+    assert message in error
