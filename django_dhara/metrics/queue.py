@@ -40,6 +40,8 @@ CACHE_SECONDS = 5.0
 STATEMENT_SECONDS = 2.0
 #: How long to wait for a database to respond to a new connection.
 PROBE_TIMEOUT_SECONDS = 2.0
+#: How many waiting tasks of each kind are counted. Each of them costs a lookup in the task table.
+MAX_WAITING = 1000
 
 _STATUSES = ("ready", "scheduled", "retries", "awaiting", "in_line")
 
@@ -157,7 +159,7 @@ class Scrape:
 
     def _collect_waits(self, backend: DharaBackend) -> None:
         with sql.time_limit(backend.settings.database, STATEMENT_SECONDS, jit="off"):
-            counts = waiting.count_by_kind(sql.on(backend.settings.database), backend.alias, most=stats.DEPTH_LIMIT)
+            counts = waiting.count_by_kind(sql.on(backend.settings.database), backend.alias, most=MAX_WAITING)
         for kind, number in counts.items():
             self._values["dhara_tasks_waiting"][backend.alias, kind.lower()] = number
 
@@ -201,7 +203,7 @@ _GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
         ("backend", "status"),
     ),
     "dhara_tasks_waiting": (
-        f"Durable tasks by what they wait for (a message, a sleep or a call), capped at {stats.DEPTH_LIMIT} per kind.",
+        f"Durable tasks by what they wait for (a message, a sleep or a call), capped at {MAX_WAITING} per kind.",
         ("backend", "kind"),
     ),
     "dhara_queue_tasks": (
