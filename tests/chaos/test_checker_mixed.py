@@ -403,7 +403,7 @@ def a_replay_enqueues_a_call_again(s, wrong):
 
 @breaks(durable.sender_and_task_agree)
 def a_sent_message_times_out(s, wrong):
-    s.note("sent", id="a", value="m", answer="sent" if wrong else "late")
+    s.note("message", id="a", value="m", answer="sent" if wrong else "late")
     s.note("step", id="a", name="close", received=None)
 
 

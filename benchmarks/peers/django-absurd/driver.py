@@ -8,7 +8,7 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "shared"))
 import django_project
 import harness
 
-django_project.configure("django_absurd", "django_absurd.backends.AbsurdBackend")
+django_project.configure("django_absurd", "django_absurd.backends.AbsurdBackend", queues=["default"])
 
 import jobs
 

@@ -90,7 +90,7 @@ def start_and_send(user):
 def _send(user, id_):
     value = user.name()
     with suppress(TaskResultDoesNotExist), transaction.atomic():
-        note("sent", id=id_, value=value, answer=send(id_, "go", value))
+        note("message", id=id_, value=value, answer=send(id_, "go", value))
 
 
 @action("user", 1)
@@ -127,7 +127,7 @@ def calls_are_enqueued_once(e):
 @rule("message")
 def sender_and_task_agree(e):
     """A task that was DEAD may also receive a message to which the answer was "finished"."""
-    messages = grouped(e.noted("sent"), lambda each: each["id"])
+    messages = grouped(e.noted("message"), lambda each: each["id"])
     for close in (each for each in e.noted("step") if each["name"] == "close"):
         answers = grouped(messages.get(close["id"], ()), lambda each: each["answer"])
         sent, kept = ([each["value"] for each in answers.get(name, ())] for name in ("sent", "finished"))
