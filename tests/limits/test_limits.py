@@ -1,6 +1,5 @@
 """Limits, rates and pauses, one SQL statement at a time. `tests/processes/test_limits.py` uses real workers."""
 
-import json
 import pickle
 from datetime import timedelta
 from uuid import uuid4
@@ -24,22 +23,13 @@ from django_dhara.testing import run_all, run_one
 from django_dhara.worker.maintenance import prune_limits
 from tests.app.limited import API, PDF, be_refused, book, call, mail, preview, refund, reindex, render, sync
 from tests.app.tasks import add
-from tests.support.limits import TERMS, here, taken
-from tests.support.rows import WORKER, a_task, ago, ahead, an_ending
+from tests.support.limits import TERMS, arguments, end, here, taken
+from tests.support.rows import a_task, ago, ahead
 from tests.support.sessions import at_once
 
 pytestmark = [pytest.mark.fast, pytest.mark.django_db]
 
 RENDER = keys.Lane("default", render.module_path, 0)
-
-
-def arguments(claims):
-    return [json.loads(claim.payload)["args"] for claim in claims]
-
-
-def end(claims, verb="complete"):
-    answers = lifecycle.settle(here, WORKER, [an_ending(claim, verb) for claim in claims], max_interrupted=9)
-    return [answer.state for answer in answers]
 
 
 def pass_seconds(seconds):

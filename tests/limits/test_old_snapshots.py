@@ -18,9 +18,8 @@ from django_dhara.models import LimitKey, Task
 from django_dhara.tasks.rows import new_task
 from tests.app.limited import book, mail, refund, render, sync
 from tests.app.tasks import add
-from tests.limits.test_limits import arguments, end
 from tests.support import flows
-from tests.support.limits import TERMS, here, taken
+from tests.support.limits import TERMS, arguments, end, here, taken
 from tests.support.rows import ago
 from tests.support.sessions import GATE, planted
 

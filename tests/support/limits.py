@@ -1,14 +1,25 @@
 """Claims tasks that have limits, as a worker would."""
 
+import json
+
 from django_dhara import lifecycle
 from django_dhara.database import sql
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.lifecycle.claim_one import ClaimSettings
 from django_dhara.limits.claim_planner import LimitClaimer
-from tests.support.rows import WORKER
+from tests.support.rows import WORKER, an_ending
 
 here = sql.on("default")
 TERMS = ClaimSettings(WORKER, 60)
+
+
+def arguments(claims):
+    return [json.loads(claim.payload)["args"] for claim in claims]
+
+
+def end(claims, verb="complete"):
+    answers = lifecycle.settle(here, WORKER, [an_ending(claim, verb) for claim in claims], max_interrupted=9)
+    return [answer.state for answer in answers]
 
 
 def taken(most=100, *, execute=here, left_out=(), taker=None, terms=TERMS):
