@@ -25,11 +25,12 @@ IS_ASLEEP = "dhara_task.state || '' IN ('PENDING', 'HELD') AND dhara_task.run_at
 _SLEEPS_AT_STEP = f"""{IS_ASLEEP} AND (step.deadline IS NULL OR step.deadline > statement_timestamp())
     AND dhara_task.run_at >= least(step.deadline, {DISTANT_FUTURE}) - interval '1 minute'"""
 IS_WAIT = f"step.kind IN ({', '.join(repr(kind.value) for kind in WAIT_KINDS)})"
-#: The FROM clause that selects the current wait of a row of `dhara_task`. A message that has not woken its task yet
-#: still counts.
-CURRENT_WAIT = f"""FROM dhara_step AS step
-WHERE step.task_id = dhara_task.id AND {IS_WAIT} AND (step.state = 'OPEN' OR step.wakes) AND {_SLEEPS_AT_STEP}
-ORDER BY step.started_at DESC LIMIT 1"""
+#: A message that has not woken its task yet still counts as a wait.
+_CANDIDATES = f"""FROM dhara_step AS step
+WHERE step.task_id = dhara_task.id AND {IS_WAIT} AND (step.state = 'OPEN' OR step.wakes) AND {_SLEEPS_AT_STEP}"""
+#: The FROM clause that selects the current wait of a row of `dhara_task`. It has no ORDER BY, because searches turn
+#: `enable_sort` off, and the cost of a disabled sort would distort the rest of their plan.
+CURRENT_WAIT = f"{_CANDIDATES} AND step.started_at = (SELECT max(step.started_at) {_CANDIDATES}) LIMIT 1"
 
 _WAITS = f"""/* dhara:current_waits */
 SELECT id, wait.* FROM dhara_task CROSS JOIN LATERAL (
