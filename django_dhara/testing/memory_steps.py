@@ -14,7 +14,7 @@ from django.utils import timezone
 
 from django_dhara.database.link_sql import COMPLETED, DEAD
 from django_dhara.errors import LeaseLost, PayloadTooLarge, StepError
-from django_dhara.states import State, StepKind, StepState
+from django_dhara.states import FINAL, State, StepKind, StepState
 from django_dhara.steps.calls import result_or_failure
 from django_dhara.steps.explain import WAIT_KINDS
 from django_dhara.steps.records import MAX_STEPS, Record
@@ -37,7 +37,7 @@ class StoredStep:
     wakes: bool = False
 
     def read(self) -> Record:
-        seconds_left = self.deadline and (self.deadline - timezone.now()).total_seconds()
+        seconds_left = (self.deadline - timezone.now()).total_seconds() if self.deadline else None
         return replace(self.record, seconds_left=seconds_left)
 
     def changed(self, state: StepState, value: str | None = None, types: str | None = None) -> StoredStep:
@@ -92,7 +92,7 @@ class MemorySteps:
 
     def read(self, kind: StepKind, name: str) -> Record | None:
         step = self._steps.get((kind, name))
-        return step and step.read()
+        return step.read() if step else None
 
     def insert(self, record: Record, *, seconds: float = 0.0) -> bool:
         if (record.kind, record.name) in self._steps:
@@ -152,6 +152,8 @@ class EntrySteps(MemorySteps):
         called = [entries[id_] for id_ in ids]
         if graph.would_form_cycle(called, self._entry):
             raise StepError(f"{name!r} calls this task itself, or a task that waits for it, so neither could ever end.")
+        if other := next((part for part in self._entry.parts if part in called and part.state not in FINAL), None):
+            raise StepError(f"{name!r} calls task {other.id}, which is already a subtask or an upstream of this task.")
         self._entry.called[name] = called
         return ids
 

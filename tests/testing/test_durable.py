@@ -320,6 +320,15 @@ def test_a_task_cannot_call_a_task_that_waits_for_it(backend):
     assert "neither could ever end" in result.errors[-1].traceback
 
 
+@not_inline
+def test_a_task_cannot_call_its_own_subtask(backend):
+    call = double.using(idempotency_key="same").bind(1)
+    result = start(lambda context: (context.add(call), context.run("again", call)))
+    run_all()
+    assert state(result) == "DEAD"
+    assert "already a subtask" in result.errors[-1].traceback
+
+
 def test_a_called_task_is_erased_only_after_its_result_is_stored(backend):
     child = bind(lambda context: context.step("secret", lambda: 7), erased)
     result = start(lambda context: context.run("child", child))
@@ -494,8 +503,7 @@ def test_a_stopped_task_continues_as_under_a_worker(backend, db, event, first_st
 
     assert visited(lambda context, visit: [context.step(x, lambda x=x: visit(x)) for x in "abc"]) == in_steps
     assert visited(lambda context, visit: context.each("rows", Note.objects, lambda row: visit(row.text))) == in_rows
-    if event is not simulate_cancel:
-        assert visited(asteps, ascripted) == in_steps
+    assert visited(asteps, ascripted) == in_steps
 
 
 # -------------------------------------------------------------------------------------------------------- direct calls
