@@ -223,8 +223,8 @@ class MemoryBackend(QueueBackend):
 
     def waits_for(self, task: UUID) -> str | None:
         entry = self.memory.find(task)
-        if entry.state in QUEUED and (waits := entry.steps.open_waits()):
-            return describe_wait((entry.wait or waits[-1]).read())
+        if (wait := entry.wait) and entry.run_at > timezone.now():
+            return describe_wait(wait.read())
         if entry.state is not State.HELD:
             return None
         if entry.awaits:

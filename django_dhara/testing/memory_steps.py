@@ -37,8 +37,9 @@ class StoredStep:
     wakes: bool = False
 
     def read(self) -> Record:
-        seconds_left = (self.deadline - timezone.now()).total_seconds() if self.deadline else None
-        return replace(self.record, seconds_left=seconds_left)
+        if self.deadline is None:
+            return self.record
+        return replace(self.record, seconds_left=(self.deadline - timezone.now()).total_seconds())
 
     def changed(self, state: StepState, value: str | None = None, types: str | None = None) -> StoredStep:
         return StoredStep(replace(self.record, state=state, value=value, types=types), self.deadline)

@@ -205,8 +205,8 @@ def test_the_page_takes_wholesale_orders_and_plays_the_provider(tea, client):
 def test_the_demo_has_orders_that_wait(tea):
     open_shop.exhibit_wholesale()
     run_all()
-    assert [list(steps_of(result))[-1] for result in enqueued(tasks.fulfill)] == ["charge", "charge", "ship"]
-    assert sorted(Step.objects.filter(state="OPEN").values_list("name", flat=True)) == ["approved", "paid"]
+    waits = [result.waits_for() for result in enqueued(tasks.fulfill)]
+    assert waits == ["the message “paid”, for up to 1 d", "the message “approved”", None]
     stage._clear()
     assert not Step.objects.exists()
 

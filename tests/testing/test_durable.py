@@ -128,7 +128,6 @@ def test_a_task_waits_until_the_test_sends_its_message(backend):
     assert send(result, "other") == "finished"
 
 
-@only("Manual", "Inline")
 def test_a_result_says_what_its_task_waits_for(backend):
     result = start(lambda context: context.receive("paid"))
     run_all()
@@ -239,8 +238,7 @@ def test_a_restored_deadline_agrees_with_the_due_time(backend):
     run_all(at=DAY + HOUR)
     double.using(run_after=DAY + HOUR).enqueue(1)
     assert result.id not in [ran.id for ran in run_all(at=DAY + 2 * HOUR)]
-    if backend == "Manual":
-        assert result.waits_for() == "the message “paid”, for up to 2 d"
+    assert result.waits_for() == "the message “paid”, for up to 2 d"
 
 
 def test_time_does_not_pass_for_a_wait_without_a_timeout(backend):
@@ -271,6 +269,15 @@ def test_a_moved_clock_ends_a_sleep(backend):
         assert list(steps_of(result)) == ["go", "nap"]
         run_all(at=DAY)
     assert state(result) == "COMPLETED"
+
+
+@only("Manual")
+def test_a_replayed_wait_times_out_under_a_frozen_clock(backend):
+    endless = bind(lambda context: context.receive("never"))
+    with time_machine.travel(datetime(2030, 1, 1, tzinfo=UTC), tick=False):
+        result = start(lambda context: context.run("slow", endless, timeout=DAY))
+        run_all(at=DAY, replay=True, max_runs=5)
+    assert steps_of(result) == {"slow": WaitTimeout}
 
 
 # --------------------------------------------------------------------------------------------------------------- calls
@@ -566,7 +573,7 @@ Order, bank, book = Note, SimpleNamespace(charge=lambda total, key: "ch_1", refu
 exec(examples("steps.md", "Steps and waits")[0])  # this defines `fulfill`
 
 
-@only("Manual")
+@not_inline
 def test_the_examples_of_the_manual_run(backend, db, monkeypatch):
     monkeypatch.setattr(Note, "total", 5, raising=False)
     for example in examples("testing.md", "Durable tasks"):
