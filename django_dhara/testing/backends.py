@@ -38,7 +38,7 @@ from django_dhara.humanize import format_duration
 from django_dhara.lifecycle import Claim
 from django_dhara.lifecycle.followers import follower_row
 from django_dhara.signals import send_signal, task_canceled, task_committed
-from django_dhara.states import FINAL, NOT_NEEDED, QUEUED, State, StepKind
+from django_dhara.states import FINAL, NOT_NEEDED, State, StepKind
 from django_dhara.steps.explain import describe_wait
 from django_dhara.tasks import Call, registry
 from django_dhara.tasks.backends import backend_of
