@@ -45,7 +45,6 @@ from django_dhara.tasks.backends import backend_of
 from django_dhara.testing import graph, memory_steps
 from django_dhara.testing.erasing import erase_unneeded
 from django_dhara.testing.memory import Entry, Memory, mark_running
-from django_dhara.testing.store import Plan
 from django_dhara.unique.deduplicate import copy_as_duplicate
 
 if TYPE_CHECKING:
@@ -397,7 +396,7 @@ def _copy_call_values(existing: Entry, source: Entry) -> None:
 def _run_until_finished(entry: Entry, backend: InlineBackend) -> None:
     from django_dhara.testing.drain import MAX_RUNS, Drain  # avoid a circular import
 
-    drain = Drain(backend, backend.memory, Plan())
+    drain = Drain(backend, backend.memory, horizon=timedelta(0))
     for _run in range(MAX_RUNS):
         drain.run(mark_running(entry, drain.worker))
         wait = entry.wait

@@ -25,12 +25,12 @@ import asyncio
 import contextvars
 import logging
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from datetime import datetime, timedelta
 from functools import partial
 from time import monotonic
-from typing import Any
+from typing import Any, Protocol
 from uuid import UUID, uuid4
 
 from asgiref.sync import async_to_sync, sync_to_async
@@ -46,20 +46,66 @@ from django_dhara.limits import rate_tokens
 from django_dhara.results import TaskResult
 from django_dhara.run import announcements, checkpoints, execution
 from django_dhara.run.state import Run
-from django_dhara.states import Completed, Discarded, Failed, HandedBack, Outcome, Snoozed, State, TimedOut
+from django_dhara.states import Completed, Discarded, Failed, HandedBack, Outcome, Snoozed, State, StepKind, TimedOut
 from django_dhara.testing import causes
 from django_dhara.testing.backends import InlineBackend, MemoryBackend
 from django_dhara.testing.limits import keeping_throttles
+from django_dhara.testing.plan import Plan
 from django_dhara.testing.rows import DatabaseStore
 from django_dhara.testing.shield import Shield
 from django_dhara.testing.simulate import SimulatedRun, running
 from django_dhara.testing.steps import Answers, SimulatedSteps
-from django_dhara.testing.store import Plan, Store
 
 logger = logging.getLogger("django_dhara.testing")
 
 #: After this many runs, `run_all` gives up and assumes that a task is endlessly re-enqueuing itself or snoozing.
 MAX_RUNS = 1000
+
+
+class Store(Protocol):
+    """The interface to the task storage, which is either the database or a list in memory."""
+
+    def claim(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
+        """Claim one ready task (pending -> running), or return None."""
+
+    def settle(self, run: Run, outcome: Outcome) -> State | None:
+        """Record the outcome of a run, and return the new state. Returns None if the run no longer owns the task."""
+
+    def request_cancel(self, run: Run) -> None:
+        """Record a cancellation request for the running task, as `cancel()` does."""
+
+    def set_aside(self, id_: UUID) -> None:
+        """Temporarily hide a waiting task, so that it is not claimed and `next_due` ignores it."""
+
+    def put_back(self) -> None:
+        """Undo `set_aside` for all tasks."""
+
+    def follow(self, run: Run) -> None:
+        """Enqueue or release the tasks that depend on a finished task, unless `settle` has already done so."""
+
+    def execute(self, run: Run) -> Outcome:
+        """Run a synchronous function to completion."""
+
+    def report(self, run: Run, progress: str | None, checkpoint: str | None) -> None: ...
+
+    def now(self) -> datetime: ...
+
+    def next_due(self, after: datetime, unknown: Collection[str]) -> timedelta | None:
+        """Return the time until the next task is due, or None. Due times up to `after` and parked tasks are ignored."""
+
+    def shift(self, back: timedelta) -> None:
+        """Simulate the passing of time: move back the due times of tasks, and the deadlines of their waits."""
+
+    def unshift(self, forth: timedelta) -> None:
+        """Undo `shift` for tasks that are still waiting."""
+
+    def open_waits(self, kind: StepKind) -> list[tuple[UUID, str, bool]]:
+        """Return the task and name of each open wait, and whether it has a deadline. The next to end comes first."""
+
+    def end_wait(self, task: UUID, kind: StepKind, name: str) -> None:
+        """Move the deadline of a wait to the present, and make its task due."""
+
+    def result(self, id_: UUID) -> TaskResult: ...
 
 
 def run_all(
@@ -98,7 +144,7 @@ def run_all(
         TransactionGone: a function ended the test's transaction.
     """
     horizon = _horizon(at, include_scheduled=include_scheduled)
-    drain = _make_drain(backend, queues, Plan(horizon, leave_waiting, messages, skip_sleeps, replay))
+    drain = _make_drain(backend, queues, horizon, Plan(leave_waiting, messages, skip_sleeps, replay))
     try:
         while drain.run_next():
             if drain.counts.total() >= max_runs and drain.has_more():
@@ -121,7 +167,7 @@ def run_one(
 ) -> TaskResult | None:
     """Run the next task once and return its result, or None if there is none. See `run_all` for the arguments."""
     horizon = _horizon(at, include_scheduled=include_scheduled)
-    drain = _make_drain(backend, queues, Plan(horizon, leave_waiting, messages, skip_sleeps, replay))
+    drain = _make_drain(backend, queues, horizon, Plan(leave_waiting, messages, skip_sleeps, replay))
     try:
         drain.run_next()
     finally:
@@ -134,7 +180,7 @@ async def arun_all(**options: Any) -> list[TaskResult]:
     return await sync_to_async(run_all, thread_sensitive=True)(**options)
 
 
-def _make_drain(alias: str, queues: Iterable[str] | None, plan: Plan) -> Drain:
+def _make_drain(alias: str, queues: Iterable[str] | None, horizon: timedelta, plan: Plan) -> Drain:
     backend, queue_names = task_backends[alias], None if queues is None else tuple(queues)
     if isinstance(queues, str):
         raise TypeError(f"queues must be a list of names, not the string {queues!r}.")
@@ -144,9 +190,10 @@ def _make_drain(alias: str, queues: Iterable[str] | None, plan: Plan) -> Drain:
         plan = plan._replace(skip_sleeps=True)
     if isinstance(backend, MemoryBackend):
         memory = backend.memory.on_queues(queue_names, backend.throttled_until if plan.leave_waiting else None)
-        return Drain(backend, memory, plan)
+        return Drain(backend, memory, horizon=horizon, plan=plan)
     if isinstance(backend, DharaBackend):
-        return Drain(backend, DatabaseStore(backend, queue_names, leave_waiting=plan.leave_waiting), plan)
+        store = DatabaseStore(backend, queue_names, leave_waiting=plan.leave_waiting)
+        return Drain(backend, store, horizon=horizon, plan=plan)
     raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a django_dhara backend.")
 
 
@@ -167,14 +214,15 @@ def _too_many_runs_message(drain: Drain, max_runs: int) -> str:
 
 
 class Drain:
-    """Runs the tasks in a `Store` one at a time."""
+    """Runs the tasks in a `Store` one at a time. `horizon` is how far into the future to simulate time."""
 
-    def __init__(self, backend: QueueBackend, store: Store, plan: Plan) -> None:
+    def __init__(self, backend: QueueBackend, store: Store, *, horizon: timedelta, plan: Plan | None = None) -> None:
+        plan = plan or Plan()
         self._backend, self._store, self._leave_waiting, self._replay = backend, store, plan.leave_waiting, plan.replay
         self._answers = Answers(store, backend.alias, plan.messages, skip_sleeps=plan.skip_sleeps)
         #: Set to True by `simulate_shutdown()`. After that, no more tasks are claimed.
         self.has_stopped = False
-        self._horizon, self._elapsed = plan.horizon, timedelta(0)
+        self._horizon, self._elapsed = horizon, timedelta(0)
         self.worker = uuid4()
         self._unknown: set[str] = set()
         #: The ids of the tasks that ran, in the order of their first runs, with the step at which the last run ended.

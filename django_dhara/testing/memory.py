@@ -35,7 +35,7 @@ from django_dhara.states import (
 )
 from django_dhara.tasks.options import MAX_DELAY
 from django_dhara.testing.memory_steps import StepTable, StoredStep
-from django_dhara.testing.store import NEVER
+from django_dhara.testing.plan import NEVER
 
 if TYPE_CHECKING:
     from django_dhara.lifecycle import Claim
@@ -268,7 +268,7 @@ class Memory:
                 entry.expires_at += forth
 
     def _is_timed(self, entry: Entry) -> bool:
-        """Return whether the task is queued and not parked; see `store.NEVER`."""
+        """Return whether the task is queued and not parked; see `plan.NEVER`."""
         waits = entry.steps.open_waits()
         is_endless = any(step.deadline is None for step in waits) and entry.run_at > timezone.now() + NEVER
         return entry.state in QUEUED and not is_endless and not (waits and self._leave_waiting)

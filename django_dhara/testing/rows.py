@@ -31,7 +31,7 @@ from django_dhara.run import execution
 from django_dhara.run.state import Run
 from django_dhara.states import QUEUED, Outcome, State, StepKind, StepState
 from django_dhara.steps.explain import WAIT_KINDS
-from django_dhara.testing.store import NEVER
+from django_dhara.testing.plan import NEVER
 
 #: Tasks claimed in a test get a long lease, because nothing renews it.
 LEASE_SECONDS = 86_400.0
@@ -199,7 +199,7 @@ class DatabaseStore:
         return Step.objects.using(self._database).filter(_IS_OPEN_WAIT, task_id__in=tasks.values("id"))
 
     def _timed_tasks(self) -> TaskQuerySet:
-        """Return the queued tasks that are not parked; see `store.NEVER`."""
+        """Return the queued tasks that are not parked; see `plan.NEVER`."""
         if not self._has_steps:
             return self._queued_tasks()
         own_waits = Step.objects.filter(_IS_OPEN_WAIT, task_id=OuterRef("id"))

@@ -21,7 +21,7 @@ from django_dhara.testing.backends import MemoryBackend
 if TYPE_CHECKING:
     from django_dhara.run.state import Run
     from django_dhara.steps.records import StepStore
-    from django_dhara.testing.store import Store
+    from django_dhara.testing.drain import Store
 
 
 def steps_of(result: TaskResult, /) -> dict[str, Any]:

@@ -305,6 +305,7 @@ NO_ORIGINS = (
     "tasks/__init__",
     "lifecycle/__init__",
     "testing/limits",
+    "testing/memory_steps",
 )
 
 

@@ -1,0 +1,22 @@
+"""The options of one call of `run_all()`, and the tasks for which it lets no time pass."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+from django_dhara.run.steps import FOREVER
+
+#: A task is *parked* if it is in a wait without a timeout, and so is not due within this time. With `leave_waiting`, a
+#: task in any wait is parked. Simulated time does not pass for a parked task.
+NEVER = timedelta(seconds=FOREVER / 2)
+
+
+class Plan(NamedTuple):
+    """The options of one call of `run_all()`."""
+
+    leave_waiting: bool = False
+    messages: Mapping[str, Any] | None = None
+    skip_sleeps: bool = False
+    replay: bool = False
