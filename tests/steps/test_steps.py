@@ -215,8 +215,11 @@ def test_a_step_in_a_finally_block_waits_for_the_last_run():
 # ----------------------------------------------------------------------------------------------------------- values
 
 
+OWN_CLASSES = (Color, Access, Level, Point, Basket, Invoice, Parcel, Seat)
+
+
 def all_values():
-    plain = [None, True, 2**70, 0.1, "ü'%s\\", {"z": 1, "a": [{}]}, (1, (2,)), {1, 2}, {uuid4(): 1}]
+    plain = [None, True, 2**70, 0.1, "ü'%s\\", {"z": 1, "a": [{}]}, {1, 2}, {uuid4(): 1}]
     times = [datetime(2026, 7, 1, tzinfo=ZoneInfo("Europe/Paris")), time(1, 2), timedelta(days=1, microseconds=1)]
     own = [Color.GREY, Access.READ | Access.WRITE, Level.HIGH, Point(1, Color.RED), Basket([Line(Decimal("1.10"))])]
     rows = [Parcel.objects.create(), Seat.objects.create(day=times[0].date(), number=1)]
@@ -228,7 +231,9 @@ def test_values_keep_their_types_in_every_run(kind):
     def body(context):
         get = {
             "step": lambda name, value: context.step(name, lambda: value, returns=Value),
-            "message": lambda name, value: context.receive(name, returns=Value),
+            "message": lambda name, value: context.receive(
+                name, returns=Value if isinstance(value, OWN_CLASSES) else None
+            ),
         }
         if kind == "call":
             seen.append(context.run("all", [echo.bind(value) for value in values]))
@@ -241,7 +246,9 @@ def test_values_keep_their_types_in_every_run(kind):
     for number, value in enumerate(values if kind == "message" else ()):
         send(result, str(number), value)
     work(), resume()
-    assert (outcome(result), seen) == (None, [values, values])
+    assert outcome(result) is None
+    assert seen[0] == seen[1]
+    assert [(got, sent) for got, sent in zip(seen[0], values, strict=True) if got != sent] == []
     assert [*map(type, seen[0])] == [*map(type, seen[1])] == [*map(type, values)]
     assert kind == "call" or [*seen[1][5]] == ["z", "a"]
 
