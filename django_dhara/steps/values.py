@@ -30,7 +30,8 @@ def encode(value: object, annotation: GetAnnotation, *, max_bytes: int) -> tuple
     try:
         return payload.encode_value(value, "value", max_bytes=max_bytes), None
     except PayloadError:
-        if any(isinstance(item, TaskResult) for item in (value if type(value) is list else [value])):
+        items = value if type(value) is list else [value]
+        if any(isinstance(item, TaskResult) for item in items):  # type: ignore[misc]  # a plain class at run time
             raise PayloadError("The result of enqueue() may be pruned at any time, so use its id instead.") from None
         converted = typed.convert(value, annotation(), "value", Walk(max_bytes))
         if converted is None:
