@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from datetime import timedelta
 from typing import Any, NoReturn, assert_type
 
-from django.contrib.auth.models import User
-from django.db.models import QuerySet
+from django.contrib.auth.models import User  # pyright: ignore[reportMissingImports]
+from django.db.models import QuerySet  # pyright: ignore[reportMissingImports]
 
 import django_dhara
 from django_dhara import (
