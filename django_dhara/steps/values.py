@@ -9,6 +9,8 @@ from functools import partial
 from inspect import Signature, signature, unwrap
 from typing import Any
 
+from django.db.models import Model
+
 from django_dhara.compat import TaskResult
 from django_dhara.encoding import payload, typed
 from django_dhara.encoding.annotations import Annotation
@@ -69,14 +71,18 @@ def convert(plain: Any, annotation: Annotation) -> Any:
 
 
 def annotation_for(name: str, returns: object, function: Any) -> Annotation:
-    """Return the annotation for the value of a step: `returns` if it is given, or else the function's."""
+    """Return the annotation for the value of a step: `returns` if it is given, or else the function's.
+
+    Without either, any model is allowed. Django knows all installed models, so no class has to be imported.
+    """
     while isinstance(function, partial):
         function = function.func
     if returns is None:
         returns = function if isinstance(function, type) else _return_annotation(function)
     module = sys.modules.get(getattr(function, "__module__", None) or "")
     namespace = getattr(unwrap(function), "__globals__", None) or getattr(module, "__dict__", {})
-    return Annotation(f"the value of {name!r} (pass its type as `returns=`)", returns, namespace)
+    label = f"the value of {name!r} (pass its type as `returns=`)"
+    return Annotation(label, Model if returns is Any else returns, namespace)
 
 
 def _return_annotation(function: Any) -> object:

@@ -277,7 +277,7 @@ def test_each_run_gets_a_copy_and_loads_instances_again():
 
 def test_a_deleted_instance_in_a_stored_value_is_explained():
     result = enqueue(
-        lambda context: [context.step("load", Parcel.objects.create, returns=Parcel), context.sleep("pause", HOUR)]
+        lambda context: [context.step("load", lambda: Parcel.objects.create()), context.sleep("pause", HOUR)]
     )
     work(), Parcel.objects.all().delete(), resume()
     assert "StepError: The value of 'load' cannot be restored" in outcome(result)
