@@ -162,13 +162,25 @@ def dies():
     raise Discard("to be followed")
 
 
-def by_part(subject, given):
+@task(takes_context=True, queue_name="own")
+def calls_a_task(context):
+    try:
+        context.run("call", RUN["call"])
+    except Exception as error:
+        RUN["error"] = error
+
+
+def by_part(subject, given, caller=adds_a_part):
     RUN.clear()
     RUN["call"] = subject.bind()
-    adds_a_part.using(backend=subject.backend).enqueue()
+    caller.using(backend=subject.backend).enqueue()
     run_one(queues=["own"], backend=subject.backend)
     if "error" in RUN:
         raise RUN["error"]
+
+
+def by_step(subject, given):
+    by_part(subject, given, calls_a_task)
 
 
 def a_schedule(subject):
@@ -273,6 +285,7 @@ ORIGINS = {
         lambda subject, given: chain(subject.bind(), add.using(backend=subject.backend).bind(1)), ("flows/operations",)
     ),
     "part": Origin(by_part, ("run/context",)),
+    "step": Origin(by_step, ("steps/calls",)),
     "slot": Origin(by_slot, ("schedules/tick",)),
     "run_now": Origin(by_run_now, ("schedules/change",)),
     "admin": Origin(by_admin),
