@@ -381,6 +381,13 @@ def comparison_table() -> str:
     return "\n".join([*rows, "", f"Measured on {_circumstances(runs['W1'])}."])
 
 
+def real_tasks_table() -> str:
+    """The rates of the tasks that use the ORM."""
+    run = _benchmarks()["W19"]
+    rows = [f"| {name} | {row['medians']['rate']:,.0f} |" for name, row in run["rows"].items()]
+    return "\n".join(["| | tasks/s |", "|---|--:|", *rows, "", f"Measured on {_circumstances(run)}."])
+
+
 def _benchmarks() -> dict[str, Any]:
     results: dict[str, Any] = json.loads((DOCS.parent / "benchmarks/results.json").read_text(encoding="utf-8"))
     return results
@@ -412,6 +419,7 @@ PARTS = (
     ("reference/doctor.md", "limits", limits_table),
     ("reference/events.md", "events", events_table),
     ("guarantees.md", "arrows", arrows_table),
+    ("benchmarks.md", "real", real_tasks_table),
     ("benchmarks.md", "comparison", comparison_table),
 )
 
