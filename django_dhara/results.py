@@ -246,10 +246,16 @@ def has_typed_value(result: object) -> bool:
 
 def describe_failure(result: TaskResult) -> str:
     """Describe a DEAD or CANCELED task: its id, its function, and the cause."""
-    last = result.errors[-1] if result.errors else None
-    error = last and (last.traceback.strip().rpartition("\n")[2] or last.exception_class_path)
+    error = _error_line(result.errors[-1]) if result.errors else None
     cause = (result.is_canceled and result.reason) or error
     return f"{result.id} of {result.task.module_path} is {result.state}: {cause}"
+
+
+def _error_line(error: TaskError) -> str:
+    """Return the line of the traceback that names the exception. Notes or more of its message may follow that line."""
+    lines, path = error.traceback.strip().splitlines(), error.exception_class_path
+    prefix = f"{path.removeprefix('builtins.')}:"
+    return next((line for line in reversed(lines) if line.startswith(prefix)), lines[-1] if lines else path)
 
 
 def _timeout_to_seconds(timeout: object) -> float:

@@ -338,7 +338,9 @@ def _find_class(kind: str, cls: type, annotation: Annotation) -> str | None:
 
 
 def _not_annotated(cls: type, annotation: Annotation, alternative: str) -> Refused:
-    if expected := " or ".join(class_name(other) for other in annotation.classes if kind_of(other)):
+    if expected := " or ".join(
+        class_name(other) for other in annotation.classes if kind_of(other) and other is not Model
+    ):
         remedy = f"pass the expected type, or add {cls.__qualname__} to the annotation"
         return Refused(f"expected {expected} for {annotation.label}, not {class_name(cls)}; {remedy}", PayloadTypeError)
     reason = f"{class_name(cls)} is not a JSON type; annotate {annotation.label} with it, or use {alternative} instead"

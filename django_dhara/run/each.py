@@ -50,7 +50,10 @@ def _check_queryset(name: str, rows: object, atomic_database: str | None) -> Any
     """Return the queryset in order of its primary key. For atomic pages, it must write to `atomic_database`."""
     queryset: Any = rows.all() if isinstance(rows, Manager) else rows
     if not isinstance(queryset, QuerySet) or not issubclass(queryset._iterable_class, ModelIterable):
-        raise StepError(f"{name!r} needs a queryset of model instances. Use only() instead of values().")
+        raise StepError(
+            f"{name!r} needs a queryset of model instances, such as Order.objects.filter(pk__in=ids). Use only() "
+            "instead of values()."
+        )
     query = queryset.query
     if query.is_sliced or query.combinator or query.distinct_fields or not _allows_key_order(queryset):
         raise StepError(
@@ -168,7 +171,14 @@ class _Pager:
                 continue  # a filter across a relation can return a row more than once
             if self._count and (monotonic() > end_at or steps.should_stop):
                 return False
-            if (value := function(row)) is not None and iscoroutine(value):
+            try:
+                value = function(row)
+            except StepError:
+                raise
+            except Exception as error:
+                error.add_note(f"{self._record.name!r} was processing the row with the primary key {key!r}.")
+                raise
+            if value is not None and iscoroutine(value):
                 value.close()
                 raise StepError(f"The function of {self._record.name!r} is async. Use `await context.aeach(...)`.")
             self._last_key, self._count = key, self._count + 1

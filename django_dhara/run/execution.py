@@ -73,6 +73,10 @@ Ended = TypeVar("Ended")
 UNKNOWN_DELAY_SECONDS = 15.0
 
 _COMPLETED_WITH_NONE = Completed("null")
+_REPLACED = (
+    "This exception has replaced the one that makes the task wait at {!r}. If a bare `except:` raised it, catch "
+    "Exception instead."
+)
 _SWALLOWED = (
     "The function returned although it had to wait at {!r}. Let the exception Suspended pass: catch Exception instead "
     "of BaseException, and do not return from a `finally` block."
@@ -330,6 +334,8 @@ def outcome_for_exception(run: Run, error: BaseException) -> Outcome:
     run.exception = error
     if suspension := run.steps and _find_suspension(error):
         return Snoozed(suspension.delay, suspension.step)
+    if run.steps is not None and run.steps.suspension is not None and error.__context__ is run.steps.suspension:
+        error.add_note(_REPLACED.format(run.steps.suspension.step))
     if isinstance(error, Snooze):
         checkpoints.warn_if_all_rolled_back(run)
         return Snoozed(backoff.get_requested_delay(error))

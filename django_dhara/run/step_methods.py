@@ -189,7 +189,7 @@ class StepMethods:
             TaskFailed: all the tasks have ended, and one of them is DEAD or CANCELED.
             WaitTimeout: the tasks have not ended in time. They are not canceled.
         """
-        call_list = validate_calls([calls] if isinstance(calls, Call) else calls, "context.run")
+        call_list = _as_calls(calls)
         _check_calls(self._run, name, call_list)
         values = self._steps.call(check_name(name), call_list, _timeout_seconds(name, timeout))
         if isinstance(calls, Call) and len(values) != 1:
@@ -253,6 +253,14 @@ def _seconds_until(name: object, when: object) -> float:
             "30 years away."
         )
     return max(seconds, 0.0)
+
+
+def _as_calls(calls: Any) -> list[Call[Any]]:
+    items = list(calls) if isinstance(calls, Iterable) else [calls]
+    try:
+        return validate_calls(items, "context.run")
+    except TypeError as error:  # a retry would repeat any `enqueue()` that was used instead of `bind()`
+        raise StepError(str(error)) from None
 
 
 def _check_calls(run: Run, name: object, calls: list[Call[Any]]) -> None:

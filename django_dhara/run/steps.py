@@ -111,7 +111,10 @@ class Steps:
             if record.state is StepState.TIMED_OUT:
                 raise WaitTimeout(f"The message {name!r} did not arrive in time.")
             annotation = partial(values.annotation_for, name, returns, getattr(self.run.task, "func", None))
-            return values.decode_message(record.value, record.types, returns, annotation)
+            try:
+                return values.decode_message(record.value, record.types, returns, annotation)
+            except PayloadError as error:
+                raise type(error)(f"The message {name!r} does not fit its `returns=`. {error}") from error
 
     def call(self, name: str, calls: Sequence[Call], timeout: float | None) -> list[Any]:
         """See `Context.run`."""

@@ -87,7 +87,12 @@ def _find_task(task: Any, key: object, alias: str) -> tuple[Any, UUID]:
         backend = task_backends[getattr(task, "backend", alias)]
         if not hasattr(backend, "send_message"):
             raise TypeError(f"TASKS[{backend.alias!r}] is {type(backend).__name__}, not a django_dhara backend.")
-        return backend, to_task_id(task)
+        try:
+            return backend, to_task_id(task)
+        except TaskResultDoesNotExist:
+            raise TaskResultDoesNotExist(
+                f"{task!r} is not a task's id. For an idempotency key, use send(function, name, value, key=...)."
+            ) from None
     backend = backend_of(task)
     key = str(key)
     task_id = backend.find_by_key(registry.names_of(task), key) if _is_storable(key) else None

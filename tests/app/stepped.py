@@ -10,7 +10,6 @@ from django.db import connection
 from django.db.models import F
 
 from django_dhara import Limit, send, task
-from django_dhara.contrib.celery import shared_task
 from tests.app.models import Book
 from tests.app.tasks import add, amark, mark
 
@@ -33,11 +32,6 @@ async def aorder(context):
     paid = await context.areceive("paid")
     await context.astep("book", lambda: amark("book"))
     return [total, paid]
-
-
-@shared_task(bind=True, autoretry_for=(Exception,))
-def from_celery(self):
-    return order.func(self.request.dhara)
 
 
 @task(takes_context=True)

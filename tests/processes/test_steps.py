@@ -26,12 +26,15 @@ def test_each_kind_of_wait_is_woken_at_once(crew, database, flags):
     orders = [
         *enqueue_many([stepped.order.bind()] * 20),
         stepped.aorder.enqueue(),
-        stepped.from_celery.native.enqueue(),
     ]
+    from_celery = database.add("", function="tests.app.stepped_celery.from_celery")
     worker = crew.start(*flags, **NO_FALLBACKS)
     wait_until_asleep(*orders)
+    until(lambda: database.rows("SELECT 1 FROM dhara_step WHERE task_id = %s AND name = 'paid'", from_celery))
+    assert send(from_celery, "paid", "yes") == "sent"
+    until(lambda: database.task(from_celery)["result"] == [3, "yes"])
     assert {send(result, "paid", "yes") for result in orders} == {"sent"}
-    assert [result.wait(15) for result in orders] == [[3, "yes"]] * 22
+    assert [result.wait(15) for result in orders] == [[3, "yes"]] * 21
     assert stepped.answers_itself.enqueue().wait(15) == "yes"
     assert (database.effects("charge"), database.effects("book"), worker.stop()) == (22, 22, 0)
     assert database.value("SELECT count(*) FROM dhara_attempt") == 0

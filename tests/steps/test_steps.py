@@ -14,8 +14,9 @@ from django.utils import timezone
 
 from django_dhara import cancel, revive, send, task
 from django_dhara.compat import TaskResultDoesNotExist
-from django_dhara.errors import PayloadError, PayloadTooLarge, WaitTimeout
+from django_dhara.errors import Discard, PayloadError, PayloadTooLarge, WaitTimeout
 from django_dhara.models import Step, Task
+from django_dhara.results import describe_failure
 from django_dhara.run import steps as steps_module
 from django_dhara.steps.records import MAX_STEPS
 from tests.app.models import Note, Parcel, Seat
@@ -459,6 +460,7 @@ MISTAKES = {
     "use its id instead": lambda context: context.step("d", lambda: add.enqueue(1), atomic=True),
     "needs a function, not a value of type int": lambda context: context.step("a", 1),
     "was given a task": lambda context: context.step("a", add),
+    "created with task.bind": lambda context: context.run("a", add),
     "is async": lambda context: context.step("a", coroutine),
     "cannot wait for '1h'": lambda context: context.sleep("a", "1h"),
     "cannot wait for 1800000000": lambda context: context.receive("a", timeout=1_800_000_000),
@@ -514,3 +516,31 @@ def test_a_step_does_not_leave_a_timeout_in_the_transaction_of_a_test():
     finish(lambda context: context.step("a", int, atomic=True))
     assert here("SHOW idle_in_transaction_session_timeout", {}) == [("0",)]
     assert Step.objects.count() == 1
+
+
+def test_an_exception_that_replaces_a_wait_says_so():
+    def body(context):
+        try:
+            context.receive("paid")
+        except BaseException:
+            raise Discard("payment failed")  # noqa: B904
+
+    result = enqueue(body)
+    work(), result.refresh()
+    assert "makes the task wait at 'paid'" in result.errors[0].traceback
+
+
+def test_an_exception_in_each_names_its_row():
+    def refuse(parcel):
+        raise Discard("no")
+
+    parcel = Parcel.objects.create()
+    result = enqueue(lambda context: context.each("rows", Parcel.objects, refuse))
+    work(), result.refresh()
+    assert f"the row with the primary key {parcel.pk!r}" in result.errors[0].traceback
+    assert describe_failure(result).endswith("Discard: no")
+
+
+def test_a_key_in_place_of_an_id_points_to_the_argument_for_keys():
+    with pytest.raises(TaskResultDoesNotExist, match="key="):
+        send("order-1", "paid")
