@@ -2,6 +2,8 @@ from datetime import datetime, timezone
 
 from django.db import migrations, models
 
+from django_dhara.migrations._operations import RunDeferredSQL
+
 READABLE = datetime(2, 1, 1, tzinfo=timezone.utc), datetime(9999, 1, 1, tzinfo=timezone.utc)
 
 
@@ -45,4 +47,5 @@ class Migration(migrations.Migration):
                 'constraints': [models.CheckConstraint(condition=models.Q(('deadline__range', READABLE), ('ended_at__range', READABLE), ('started_at__range', READABLE)), name='dhara_step_times')],
             },
         ),
+        RunDeferredSQL(),
     ]

@@ -81,8 +81,10 @@ class BorrowedThread(Executor):
     def give_back(self, clean_up: Callable[[], None]) -> Future[None]:
         """Run `clean_up` after the calls that are still pending, and then let other functions borrow the thread.
 
-        The returned future cannot be canceled, so the cleanup always takes place.
+        If no call is pending, the thread can be borrowed at once, and the next function's calls follow the cleanup. The
+        returned future cannot be canceled, so the cleanup always takes place.
         """
+        is_free = self._latest is not None and self._latest.done() and not self._latest.cancelled()
         calls, self._calls, self._latest = self._calls, None, None
         assert calls is not None
 
@@ -90,11 +92,14 @@ class BorrowedThread(Executor):
             try:
                 clean_up()
             finally:
-                _idle.append(calls)
+                if not is_free:
+                    _idle.append(calls)
 
         future: Future[None] = Future()
         future.set_running_or_notify_cancel()
         calls.put((future, finish))
+        if is_free:
+            _idle.append(calls)
         return future
 
 

@@ -21,6 +21,16 @@ def thread_of(borrowed):
     return borrowed.submit(threading.current_thread).result(5)
 
 
+def test_the_next_function_gets_the_same_thread_after_its_cleanup():
+    first, may_finish, order = BorrowedThread(), threading.Event(), []
+    thread = thread_of(first)
+    first.give_back(lambda: may_finish.wait(5) and order.append("cleanup"))
+    call = BorrowedThread().submit(lambda: order.append(threading.current_thread()))
+    may_finish.set()
+    call.result(5)
+    assert order == ["cleanup", thread]
+
+
 def test_a_thread_is_reused_only_after_it_was_given_back():
     first, second = BorrowedThread(), BorrowedThread()
     thread = thread_of(first)
