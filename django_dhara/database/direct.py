@@ -1,6 +1,6 @@
 """Runs a short statement on a Django connection without creating a cursor.
 
-For a statement that a run sends once for each task or step, the cursor takes most of the time in Python.
+For a statement such as the one that completes an atomic task, the cursor would take most of the time in Python.
 """
 
 from __future__ import annotations
