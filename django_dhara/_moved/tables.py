@@ -3,7 +3,7 @@
 #: The modules that have moved: the paths of commit 36add36, and those of commit dc27481.
 MOVED_FROM_36ADD36 = {
     "admin.actions": "admin.task_list.actions",
-    "admin.arrows": "admin.task_page.transitions",
+    "admin.arrows": "_moved.transitions",
     "admin.backlog": "admin.queue_pages.queue_data",
     "admin.breakdown": "admin.overview_page.tables",
     "admin.bulkchanges": "admin.task_list.bulk_changes",
@@ -72,6 +72,7 @@ MOVED_FROM_36ADD36 = {
     "worker.voice": "worker.log_queue",
 }
 MOVED_FROM_DC27481 = {
+    "admin.task_page.transitions": "_moved.transitions",
     "access.waiting": "access.reasons",
     "api.calls": "api.enqueue",
     "api.changes": "api.bulk",

@@ -15,6 +15,7 @@ worker_pages/    the worker list and detail page, draining a worker and showing 
 drawing/         charts as SVG
 tokens.py        tokens of the HTTP API
 entries.py       links to the overview and dead letters on the admin's index page
+navigation.py    the tabs and breadcrumbs of every page
 readonly.py      the base class of all pages
 lists.py         the base classes of all lists
 migrated.py      the notice that is shown until `migrate` has run

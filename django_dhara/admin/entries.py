@@ -1,11 +1,14 @@
-"""Adds the overview and dead letters to the admin's index page and sidebar.
+"""Adds the overview and dead letters to the admin's index page and sidebar, and puts all entries in order.
 
-Django lists only models there, so each entry is a placeholder model without a table. The placeholders are in a separate
-app registry, so Django creates no migrations, permissions or content types for them.
+Django lists only models there, so each added entry is a placeholder model without a table. The placeholders are in a
+separate app registry, so Django creates no migrations, permissions or content types for them.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from functools import wraps
+from operator import itemgetter
 from typing import Any
 
 from django.apps.registry import Apps
@@ -16,6 +19,8 @@ from django.urls import path, reverse
 from django.utils.translation import gettext_lazy as _
 
 from django_dhara.models import Task
+
+_ORDER = ("Overview", "Task", "DeadLetter", "Queue", "Worker", "Schedule", "Event", "Limit", "BulkChange", "Token")
 
 _registry = Apps()
 
@@ -69,3 +74,26 @@ def register_entries(site: admin.AdminSite) -> None:
     for entry, admin_class in _ADMINS.items():
         if not site.is_registered(entry):
             site.register(entry, admin_class)
+    _keep_in_order(site)
+
+
+def _keep_in_order(site: admin.AdminSite) -> None:
+    """Make a site list the pages in their usual order. An app has no hook for this, so wrap the site's method."""
+    get_app_list = site.get_app_list
+
+    @wraps(get_app_list)
+    def wrapper(*args: Any, **kwargs: Any) -> list[Any]:
+        apps = get_app_list(*args, **kwargs)
+        for app in apps:
+            # Django sorts by name. Any other order is the choice of the project's own site.
+            if app["app_label"] == "dhara" and app["models"] == sorted(app["models"], key=itemgetter("name")):
+                app["models"] = in_order(app["models"])
+        return apps
+
+    site.get_app_list = wrapper  # type: ignore[method-assign]
+
+
+def in_order(entries: Iterable[Any]) -> list[Any]:
+    """Sort the entries of an app list in a fixed, language-independent order."""
+    positions = {name: index for index, name in enumerate(_ORDER)}
+    return sorted(entries, key=lambda entry: positions.get(entry["object_name"], len(positions)))

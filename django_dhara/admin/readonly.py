@@ -7,11 +7,11 @@ from functools import wraps
 from typing import Any, ClassVar
 from urllib.parse import urlencode
 
-import django
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core.exceptions import BadRequest, PermissionDenied, ValidationError
 from django.db.models import Model, QuerySet
+from django.forms.widgets import Script
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, reverse
@@ -45,7 +45,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         self.opts.verbose_name, self.opts.verbose_name_plural = self.names
 
     class Media:
-        css: ClassVar = {"all": ("dhara/admin.css",)}
+        js = (Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True))
 
     @property
     def urls(self) -> list[Any]:
@@ -73,7 +73,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             raise PermissionDenied
         context = {
             "title": capfirst(self.opts.verbose_name_plural),
-            "trail": {**self.breadcrumbs(), "links": []},
+            "trail": {"links": []},
             "unsupported": databases.unsupported(request),
         }
         return self.render_page(request, "admin/dhara/no_tables.html", context)
@@ -124,7 +124,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         """
         list_url = f"{self.changelist_url}?{urlencode(query)}" if query else self.changelist_url
         links = [(capfirst(str(self.opts.verbose_name_plural)), list_url), *more]
-        return {"is_list": django.VERSION >= (6, 1), "links": links}
+        return {"links": links}
 
     @property
     def changelist_url(self) -> str:

@@ -60,6 +60,12 @@ def relative_time_html(when: datetime | None, now: datetime) -> SafeString | str
     return _time_element(when, relative_time(when, now), "future" if when > now else "past") if when else "–"
 
 
+def exact_time_html(when: datetime, now: datetime) -> SafeString:
+    """Return a `<time>` element that shows a time in the current time zone, followed by a hint such as "5 min ago"."""
+    markup = '<time class="dhara-time" datetime="{}">{}</time> <span class="dhara-hint">{}</span>'
+    return format_html(markup, when.isoformat(), exact_time(when), relative_time(when, now))
+
+
 def age_html(when: datetime, now: datetime) -> SafeString:
     """Return a `<time>` element that shows the time elapsed since `when`, such as "5 min"."""
     return _time_element(when, format_duration(max(round((now - when).total_seconds()), 0)), "past")
@@ -106,6 +112,11 @@ def format_name(text: object, length: int | None = None) -> SafeString:
     if display_name == full_name:
         return format_html('<bdi class="dhara-name">{}</bdi>', parts)
     return format_html('<bdi class="dhara-name" title="{}">{}</bdi>', full_name, parts)
+
+
+def error_name(path: str) -> str:
+    """Return the name of an exception class as a traceback shows it: "KeyError" instead of "builtins.KeyError"."""
+    return path.removeprefix("builtins.")
 
 
 def worker_name(worker: Any, address: str = "") -> SafeString:

@@ -48,9 +48,8 @@ def client(db):
 
 def about(sentence):
     """What a page says, where a slow machine may need some seconds more."""
-    return re.compile(
-        re.sub(r"\bnow\b", r"(now|\\d+ s ago)", re.sub(r"\b\d+( |\\ )s\b", r"\\d+ s", re.escape(sentence)))
-    )
+    pattern = re.sub(r"\bnow\b", r"(now|\\d+ s ago)", re.sub(r"\b\d+( |\\ )s\b", r"\\d+ s", re.escape(sentence)))
+    return re.compile(pattern.replace("TIME", r"[\d-]{10} [\d:]{8} UTC"))
 
 
 # The page of one task
@@ -74,10 +73,10 @@ def test_the_page_shows_payload_result_attempts_and_timeline(client):
     for part in ('"args": [17]', '"name": "x"', '{"sum": 19}', "no route to host", "Traceback: line 7", "2/5"):
         assert part in seen
     steps = [
-        "Enqueued 1 min ago",
+        "Enqueued TIME 1 min ago",
         "Attempt 1: failed after 10 s",
-        "Attempt 2 started 5 s ago w1 box7:4711",
-        "Completed now",
+        "Attempt 2 started TIME 5 s ago w1 box7:4711",
+        "Completed TIME now",
     ]
     places = [about(step).search(seen, seen.index("Timeline")).start() for step in steps]
     assert places == sorted(places)
@@ -314,7 +313,7 @@ def test_each_changed_task_gets_a_log_entry_with_who_and_what(client):
     act(client, "retry", [dead, done])
     entry = LogEntry.objects.get()
     assert (entry.user, entry.object_id, entry.change_message) == (client.user, str(dead.pk), "Retried.")
-    assert about(f"Retried. now by {client.user.username}").search(shown(client.get(page_of(dead))))
+    assert about(f"Retried. TIME now by {client.user.username}").search(shown(client.get(page_of(dead))))
     assert "Retried." in shown(client.get(reverse("admin:dhara_task_history", args=[dead.pk])))
 
 
@@ -530,7 +529,7 @@ def test_a_busy_worker_lists_five_tasks_and_links_to_the_rest(client):
     with queries() as made:
         body = client.get("/admin/dhara/worker/").content.decode()
     content = body[body.index('id="content"') :]
-    assert content.count("/admin/dhara/task/") == 6
+    assert content.partition("<tbody>")[2].count("/admin/dhara/task/") == 6
     address = f"/admin/dhara/task/?state=RUNNING&worker={WORKER}"
     assert address in unescape(body)
     assert len(client.get(address).context["cl"].result_list) == 8
@@ -688,7 +687,7 @@ def test_long_intervals_are_shown_in_days():
 def trail(response):
     """The element of the breadcrumbs, and their words."""
     [(element, inside)] = re.findall(
-        r'<(\w+) class="breadcrumbs">(.*?)</\1>', response.content.decode(), flags=re.DOTALL
+        r'<(\w+) class="breadcrumbs[^"]*">(.*?)</\1>', response.content.decode(), flags=re.DOTALL
     )
     return element, [unescape(word).strip() for word in re.split(r"<[^>]*>|&rsaquo;", inside) if word.strip()]
 

@@ -57,8 +57,7 @@ def test_problems_come_first_and_link_to_where_they_can_be_fixed(client, afterno
     )
     assert f"▲ Warning {CHARGE} is failing" in seen
     body = response.content.decode()
-    # Also on Django 5.2, whose block of object tools is within the content.
-    assert body.index("<h1>Overview") < body.index('class="dhara-lists"') < body.index('class="dhara-attention"')
+    assert body.index('class="dhara-nav"') < body.index(">Overview</h1>") < body.index('class="dhara-attention"')
     for address in (
         "/admin/dhara/task/?is=ready&amp;queue=email",
         f"/admin/dhara/task/?function={CHARGE}&amp;errors=yes",
@@ -201,8 +200,10 @@ def test_each_database_has_its_overview(second_database):
     body = there.content.decode()
     assert 'href="?range=1h&amp;database=queue"' in body
     assert "state=RUNNING&amp;database=queue" in body
-    lists = re.findall(r'href="([^"]+)"', body.partition('class="dhara-lists"')[2].partition("</nav>")[0])
-    assert lists == [f"{OVERVIEW}{name}/?database=queue" for name in ("task", "task/dead", "worker", "bulkchange")]
+    lists = re.findall(r'href="([^"]+)"', body.partition('class="dhara-nav"')[2].partition("</nav>")[0])
+    assert lists == [
+        f"{OVERVIEW}{name}?database=queue" for name in ("", "task/", "task/dead/", "worker/", "bulkchange/")
+    ]
 
 
 # A project's own admin site, and one that does not show queues.
@@ -351,7 +352,7 @@ def test_links_to_lists_have_the_same_order_in_all_languages(client, settings):
     places = []
     for settings.LANGUAGE_CODE in ("en", "de"):
         body = client.get(OVERVIEW).content.decode()
-        nav = body[body.index('class="dhara-lists"') :]
+        nav = body[body.index('class="dhara-nav"') :]
         places.append(re.findall(r'href="/admin/dhara/(\w+/(?:dead/)?)"', nav[: nav.index("</nav>")]))
     assert places == [["task/", "task/dead/", "worker/", "bulkchange/"]] * 2
 

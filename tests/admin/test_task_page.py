@@ -2,6 +2,7 @@
 
 import json
 import re
+from datetime import UTC, datetime
 from html import unescape
 
 import pytest
@@ -9,9 +10,9 @@ from django.contrib.admin.models import LogEntry
 from django.db.models.functions import Now
 from django.urls import reverse
 
-from django_dhara.admin.task_page import json_tree, live, task_data, tracebacks, transitions
+from django_dhara.admin.task_page import json_tree, live, task_data, tracebacks
 from django_dhara.models import Command, Task
-from django_dhara.states import TRANSITIONS, State
+from django_dhara.states import State
 from tests.support.admin import TRACE, a_client, is_not_pressed, page_of, queries, shown
 from tests.support.rows import WORKER, a_task, ago, an_attempt
 
@@ -232,48 +233,26 @@ def test_the_redact_hook_never_receives_truncated_arguments(client, settings, mo
     assert b"hidden" in client.get(address("document", task, "payload")).content
 
 
-# Arrows
+# Layout
 
 
 @pytest.mark.fast
-def test_every_transition_has_a_description():
-    assert set(transitions.CAUSES) == {(arrow.verb, arrow.target) for arrow in TRANSITIONS}
+def test_the_page_shows_the_status_then_the_arguments_then_the_error(client):
+    task = a_task(State.DEAD, payload={"args": [26], "kwargs": {}}, error_class="builtins.KeyError")
+    an_attempt(task, error_class="builtins.KeyError", traceback="KeyError: 26")
+    body = client.get(page_of(task)).content.decode()
+    marks = ['aria-label="Status"', 'id="dhara-arguments"', "Failed attempts", "Timeline"]
+    assert sorted(marks, key=body.index) == marks
+    assert "builtins." not in body.replace("<wbr>", "")
 
 
 @pytest.mark.fast
-@pytest.mark.parametrize(
-    ("state", "columns", "targets"),
-    [
-        (State.PENDING, {}, ["Running", "Canceled", "Held"]),
-        (State.HELD, {"line": "pdf\n"}, ["Running", "Canceled"]),
-        (State.HELD, {"awaits": "succeeded"}, ["Pending", "Canceled"]),
-        (State.RUNNING, {"line": "pdf\n"}, ["Completed", "Held", "Dead", "Canceled"]),
-        (State.CANCELED, {"awaits": "succeeded"}, ["Held"]),
-        (State.RUNNING, {}, ["Completed", "Pending", "Dead", "Canceled"]),
-        (State.RUNNING, {"cancel_requested_at": Now()}, ["Completed", "Canceled"]),
-        (State.COMPLETED, {}, []),
-        (State.DEAD, {}, ["Pending"]),
-        (State.CANCELED, {}, ["Pending"]),
-    ],
-)
-def test_the_page_lists_the_possible_next_states(client, state, columns, targets):
-    response = client.get(page_of(a_task(state, **columns)))
-    assert [re.sub(r"<[^>]+>", " ", badge).split()[-1] for badge, _ in response.context["next_states"]] == targets
-    assert ("None. This state is final." in shown(response)) is (not targets)
-
-
-@pytest.mark.fast
-def test_a_last_attempt_cannot_be_retried():
-    assert "an error, and no attempts are left" in str(_ways(a_task_like(failures=4)))
-    assert "an error, and no attempts are left" not in str(_ways(a_task_like(failures=3)))
-
-
-def a_task_like(**columns):
-    return Task(state=State.RUNNING, max_attempts=5, **{"failures": 0, "lost": 0, **columns})
-
-
-def _ways(task):
-    return [(str(badge), [str(reason) for reason in reasons]) for badge, reasons in transitions.next_states(task)]
+def test_times_are_shown_in_the_current_time_zone(client, settings):
+    settings.TIME_ZONE = "Asia/Tokyo"
+    when = datetime(2025, 3, 1, 12, tzinfo=UTC)
+    text = shown(client.get(page_of(a_task(enqueued_at=when, run_at=when))))
+    assert re.search(r"Enqueued\s+2025-03-01 21:00:00 JST\s+[^:]+ ago", text)
+    assert "Run at" not in text
 
 
 # Progress

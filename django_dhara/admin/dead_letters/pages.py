@@ -24,6 +24,7 @@ from django_dhara.admin.task_list.operations import DELETE, RETRY, RequestedChan
 from django_dhara.admin.text import (
     NAME_LENGTH,
     attempts_allowed,
+    error_name,
     first_line,
     format_name,
     format_number,
@@ -124,7 +125,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             "url": self._build_url("dead_group", {**group.parameters, **_database_param(request)}),
             "function_url": self._build_url("dead", function_params),
             "function": format_name(group.function),
-            "error": format_name(group.error_class or _("no error")),
+            "error": format_name(error_name(group.error_class or _("no error"))),
             "message": group.message,
             "frame": visible(group.frame),
             "count": format_number(group.count),
@@ -148,7 +149,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
         parameters = {**_group_params(request.GET), **_database_param(request)}
         context = {
             "title": visible(key[1]),
-            "error": format_name(key[2] or _("no error")),
+            "error": format_name(error_name(key[2] or _("no error"))),
             "function": format_name(key[1]),
             "number": _format_count(count),
             "count": count,

@@ -12,7 +12,6 @@ from django.contrib import admin, messages
 from django.contrib.admin.utils import quote, unquote
 from django.core.exceptions import PermissionDenied
 from django.db import connections, transaction
-from django.forms.widgets import Script
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import path
 from django.utils.html import format_html
@@ -73,8 +72,7 @@ class EventAdmin(ReadOnlyAdmin):
     list_filter = ()
 
     class Media:
-        css: ClassVar = {"all": ("dhara/admin.css", "dhara/overview.css", "dhara/fleet.css", "dhara/schedules.css")}
-        js = (Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True))
+        css: ClassVar = {"all": ("dhara/overview.css", "dhara/fleet.css", "dhara/schedules.css")}
 
     def get_urls(self) -> list[Any]:
         view: Any = self.admin_site.admin_view(self.replay_view)
@@ -151,9 +149,7 @@ class EventAdmin(ReadOnlyAdmin):
         site = self.admin_site.name if request.user.has_perm("dhara.view_task") else None
         return {
             "title": visible(topic),
-            "original": visible(topic),
-            "change": True,
-            "has_view_permission": True,
+            "database": alias,
             "now": now,
             "problem": visible(subscriptions.problem),
             "subscribers": [self._subscriber_row(path, site) for path in subscribers],

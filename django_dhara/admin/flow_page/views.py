@@ -21,7 +21,7 @@ from django_dhara.admin.flow_page import boxes, steps
 from django_dhara.admin.queue_pages.queue_data import database_for_backend
 from django_dhara.admin.task_list.actions import TaskActionsAdmin, parse_requested_change
 from django_dhara.admin.task_list.operations import CANCEL, DELETE, RETRY, RequestedChange, TaskAction, format_summary
-from django_dhara.admin.text import format_name, missing_task_message, visible
+from django_dhara.admin.text import error_name, format_name, missing_task_message, visible
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.flows import Flow
 from django_dhara.models import Task
@@ -122,6 +122,7 @@ class FlowAdmin(TaskActionsAdmin):
             **boxes.diagram_context(graph, str(task.pk), site),
             "title": _("Flow"),
             "media": _MEDIA,
+            "database": task.database,
             "trail": self.breadcrumbs((task.function, self.object_url(task.pk))),
             "now": databases.now(task.database),
             "refresh": SLOW_REFRESH_SECONDS if has_ended or counts.total() >= flow.MAX_READ else REFRESH_SECONDS,
@@ -189,4 +190,4 @@ def _dead_task_rows(alias: str, graph: flow.Graph) -> Iterator[tuple[UUID, str, 
     """Return the id, function and error class of up to `MAX_DEAD_LISTED` dead tasks in the flow."""
     ids = sorted(member.id for member in graph.members.values() if member.state == State.DEAD)[:MAX_DEAD_LISTED]
     rows = Task.objects.using(alias).filter(id__in=ids).order_by("id").values_list("id", "function", "error_class")
-    return ((id_, format_name(function), format_name(error or "")) for id_, function, error in rows)
+    return ((id_, format_name(function), format_name(error_name(error or ""))) for id_, function, error in rows)

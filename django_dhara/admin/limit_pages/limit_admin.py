@@ -12,7 +12,6 @@ from django.contrib import admin, messages
 from django.contrib.admin.utils import quote, unquote
 from django.core.exceptions import PermissionDenied
 from django.core.paginator import Paginator
-from django.forms.widgets import Script
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import path
 from django.utils.translation import gettext as _
@@ -51,8 +50,7 @@ class LimitAdmin(ReadOnlyAdmin):
     list_filter = ()
 
     class Media:
-        css: ClassVar = {"all": ("dhara/admin.css", "dhara/overview.css", "dhara/fleet.css", "dhara/limits.css")}
-        js = (Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True))
+        css: ClassVar = {"all": ("dhara/overview.css", "dhara/fleet.css", "dhara/limits.css")}
 
     def get_urls(self) -> list[Any]:
         limit_view = self.admin_site.admin_view(self.change_limit_view)
@@ -151,9 +149,7 @@ class LimitAdmin(ReadOnlyAdmin):
         limit, now = detail.limit, databases.now(alias)
         return {
             "title": visible(limit.name),
-            "original": visible(limit.name),
-            "change": True,
-            "has_view_permission": True,
+            "database": limit.database,
             "now": now,
             "limit": limit_text.limit_context(limit, now),
             "functions": [self._function_link(request, alias, function) for function in limit.functions],

@@ -21,7 +21,7 @@ from django_dhara.admin.drawing import charts
 from django_dhara.admin.links import Links
 from django_dhara.admin.overview_page import graphs, tables
 from django_dhara.admin.queue_pages.queue_data import make_key
-from django_dhara.admin.text import colored_label, exact_time, format_name
+from django_dhara.admin.text import colored_label, format_name
 from django_dhara.humanize import (
     NAME_BEGINS,
     NAME_ENDS,
@@ -83,7 +83,6 @@ def _content_context(overview: Overview, links: Links, *, may_see_workers: bool)
     chart_list = graphs.build_charts(history) if history else []
     return {
         "now": overview.now,
-        "exactly": exact_time(overview.now),
         "in_words": stats.describe_range(overview.range),
         "items": [*_attention_items(overview, links)],
         "is_slow": bool(overview.slow),

@@ -12,7 +12,6 @@ from django.contrib import admin, messages
 from django.contrib.admin.utils import quote, unquote
 from django.core.exceptions import PermissionDenied
 from django.db import transaction
-from django.forms.widgets import Script
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import path
 from django.utils.functional import cached_property
@@ -50,7 +49,6 @@ class QueueAdmin(ReadOnlyAdmin):
 
     class Media:
         css: ClassVar = {"all": ("dhara/overview.css", "dhara/fleet.css")}
-        js = (Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True))
 
     def get_urls(self) -> list[Any]:
         view = self.admin_site.admin_view(self.button_view)
@@ -101,9 +99,7 @@ class QueueAdmin(ReadOnlyAdmin):
         formatted_queue = self._format_queue(request, queues, row)
         context = {
             "title": visible(row.queue),
-            "original": visible(row.queue),
-            "change": True,
-            "has_view_permission": True,
+            "database": queues.database,
             "queue": formatted_queue,
             "charts": history.last_hour_charts(row.points, queues.now),
             "hatch": HATCH,

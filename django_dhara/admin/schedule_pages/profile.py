@@ -47,9 +47,7 @@ def page_context(row: Any, slots: Page[Slot], site: str | None) -> dict[str, Any
     recurrence, arguments = schedule_text.stored_recurrence(row), schedule_data.arguments(row)
     return {
         "title": visible(row.name),
-        "original": visible(row.name),
-        "change": True,
-        "has_view_permission": True,
+        "database": row.database,
         "now": row.now,
         "badges": schedule_text.badges(row),
         "is_in_trouble": any(schedule_text.problems(row)),

@@ -11,7 +11,6 @@ from django.contrib.admin.utils import quote, unquote
 from django.core.exceptions import PermissionDenied
 from django.db.models import Q, QuerySet
 from django.db.models.functions import Now
-from django.forms.widgets import Script
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import path
 from django.utils import timezone
@@ -93,8 +92,7 @@ class ScheduleAdmin(EditingAdmin):
     actions = ("run_now", "pause", "resume", "remove")
 
     class Media:
-        css: ClassVar = {"all": ("dhara/admin.css", "dhara/overview.css", "dhara/fleet.css", "dhara/schedules.css")}
-        js = (Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True))
+        css: ClassVar = {"all": ("dhara/overview.css", "dhara/fleet.css", "dhara/schedules.css")}
 
     # The list page
 

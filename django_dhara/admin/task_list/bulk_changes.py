@@ -189,9 +189,7 @@ class BulkChangeAdmin(ReadOnlyAdmin):
             raise Http404
         context = {
             "title": action_label(change),
-            "original": visible(action_label(change)),
-            "change": True,
-            "has_view_permission": True,
+            "database": change.database,
             **self._progress_context(request, change),
             **(extra_context or {}),
         }

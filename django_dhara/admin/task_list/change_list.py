@@ -31,6 +31,7 @@ from django_dhara.admin.text import (
     age_html,
     attempts_allowed,
     attempts_used,
+    error_name,
     exact_time,
     first_line,
     format_name,
@@ -253,7 +254,7 @@ def _last_error_messages(alias: str, tasks: Sequence[Any]) -> dict[UUID, str]:
 def _build_row(task: Any, message: str, wait: Wait | None, site: str) -> Row:
     url = reverse("admin:dhara_task_change", args=[task.pk], current_app=site)
     link = format_html('<a href="{}" title="{}">{}</a>', url, task.pk, format_name(task.function))
-    error = visible(task.error_class or "")
+    error = visible(error_name(task.error_class or ""))
     short_error = error.rpartition(".")[2]
     return Row(
         id=task.pk,

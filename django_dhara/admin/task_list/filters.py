@@ -13,7 +13,7 @@ from django.db import connections
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from django_dhara.admin.text import format_name, visible
+from django_dhara.admin.text import error_name, format_name, visible
 from django_dhara.models import WAITING
 from django_dhara.search import Search, Term, Value
 from django_dhara.states import State
@@ -124,7 +124,8 @@ def build_filters(asked: Search, names: FilterNames, address: Address) -> Iterat
     yield _build_filter(
         asked, address, _("Function"), "function", _exact_name_options(names.function), example="send_receipt"
     )
-    errors = [(_("any"), Value("any")), (_("none"), Value("none")), *_exact_name_options(names.error)]
+    errors = [(_("any"), Value("any")), (_("none"), Value("none"))]
+    errors += [(error_name(label), value) for label, value in _exact_name_options(names.error)]
     yield _build_filter(asked, address, _("Error"), "error", errors, example="Timeout")
     yield _build_filter(asked, address, _("Enqueued"), "after", _time_options(), example="2026-11-30")
     yield _build_filter(asked, address, _("Priority"), "priority", _number_options((">0", "0", "<0")), example=">=10")

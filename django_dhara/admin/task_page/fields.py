@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from datetime import datetime
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
@@ -14,7 +15,7 @@ from django.utils.translation import gettext as _
 from django_dhara.access import reasons
 from django_dhara.admin import databases, links
 from django_dhara.admin.queue_pages import queue_data
-from django_dhara.admin.task_page import live, timeline, tracebacks, transitions
+from django_dhara.admin.task_page import live, timeline, tracebacks
 from django_dhara.admin.task_page.task_data import (
     MAX_ATTEMPTS_SHOWN,
     MAX_CHILDREN,
@@ -25,11 +26,12 @@ from django_dhara.admin.task_page.task_data import (
 from django_dhara.admin.text import (
     attempts_allowed,
     attempts_used,
+    error_name,
+    exact_time_html,
     first_line,
     format_duration,
     format_name,
     format_number,
-    relative_time_html,
     state_badge,
     visible,
     visible_lines,
@@ -83,9 +85,9 @@ def page_context(scene: TaskData) -> dict[str, Any]:
         "heading": format_name(scene.task.function),
         **status_context(scene),
         "timeline": timeline.build_timeline(scene),
-        "next_states": transitions.next_states(scene.task),
         "details": [*_detail_rows(scene)],
-        "documents": scene.documents,
+        "arguments": next((document for document in scene.documents if document.name == "payload"), None),
+        "documents": [document for document in scene.documents if document.name != "payload"],
         "shown": format_number(MAX_TEXT_LENGTH),
         "attempts": [_format_attempt(scene, attempt) for attempt in reversed(scene.attempts)],
         "is_erased": own_retention(scene.task).erased,
@@ -104,10 +106,10 @@ def _format_attempt(data: TaskData, attempt: Any) -> FormattedAttempt:
         number=attempt.number,
         is_anew=attempt.pk in timeline.restarted_attempt_ids(data),
         ended=timeline.outcome_label(attempt),
-        error_class=format_name(attempt.error_class),
+        error_class=format_name(error_name(attempt.error_class)),
         message=message,
         rest=visible_lines(attempt.message_text) if message != attempt.message_text.strip() else "",
-        when=relative_time_html(attempt.ended_at, data.now),
+        when=exact_time_html(attempt.ended_at, data.now),
         seconds=format_duration(max((attempt.ended_at - attempt.started_at).total_seconds(), 0)),
         worker=timeline.worker_link(data, attempt.worker_id),
         traceback=traceback_text,
@@ -122,7 +124,7 @@ def _task_link(data: TaskData, id_: Any, path: str) -> SafeString:
 
 def _detail_rows(data: TaskData) -> Iterator[tuple[str, Any]]:
     """Yield the (label, value) pairs for a task's detail page, omitting empty values."""
-    task, now = data.task, data.now
+    task = data.task
     yield _("Id"), format_html("<code>{}</code>", task.id)
     yield _("Queue"), _filter_link(data, queue=task.queue)
     yield _("Function"), _filter_link(data, function=task.function)
@@ -135,20 +137,25 @@ def _detail_rows(data: TaskData) -> Iterator[tuple[str, Any]]:
     ):
         if number:
             yield label, number
-    if not timeline.is_run_at_unset(data):
-        yield _("Run at"), relative_time_html(task.run_at, now)
-    for label, when in (
-        (_("Enqueued"), task.enqueued_at),
-        (_("Start by"), task.expires_at),
-        (_("First started"), task.started_at),
-        (_("Last started"), task.attempted_at),
-        (_("Finished"), task.finished_at),
-    ):
-        if when:
-            yield label, relative_time_html(when, now)
+    yield from ((label, exact_time_html(when, data.now)) for label, when in _times(data) if when)
     for limit, key in reasons.limit_keys(task):
         yield _("Limit"), _limit_link(data, limit, key)
     yield from _extra_detail_rows(data)
+
+
+def _times(data: TaskData) -> Iterator[tuple[str, datetime | None]]:
+    """Yield the times of a task in their usual order, without those that only repeat another one."""
+    task = data.task
+    yield _("Enqueued"), task.enqueued_at
+    if not timeline.is_run_at_unset(data) and abs((task.run_at - task.enqueued_at).total_seconds()) >= 1:
+        yield _("Run at"), task.run_at
+    yield _("Start by"), task.expires_at
+    if task.started_at == task.attempted_at:
+        yield _("Started"), task.started_at
+    else:
+        yield _("First started"), task.started_at
+        yield _("Last started"), task.attempted_at
+    yield _("Finished"), task.finished_at
 
 
 def _limit_link(data: TaskData, limit: str, key: str) -> SafeString | str:
@@ -167,7 +174,7 @@ def _extra_detail_rows(data: TaskData) -> Iterator[tuple[str, Any]]:
     if task.idempotency_key is not None:
         yield _("Idempotency key"), format_html("<code>{}</code>", visible(task.idempotency_key))
     if task.error_class:
-        yield _("Last error"), format_html("<code>{}</code>", format_name(task.error_class))
+        yield _("Last error"), format_html("<code>{}</code>", format_name(error_name(task.error_class)))
     yield _("Backend"), format_name(task.backend)
     if data.origin:
         yield data.origin.label, links.link_or_text(data.origin.address, data.origin.shown)

@@ -40,7 +40,7 @@ class TaskAdmin(TaskPageAdmin, SendAdmin, FlowAdmin, DeadLettersAdmin, TaskListA
 
     class Media:
         css: ClassVar = {"all": ("dhara/task.css",)}
-        js = ("dhara/morph.js", "dhara/task.js")
+        js = ("dhara/task.js",)
 
     def __init__(self, model: Any, admin_site: Any) -> None:
         super().__init__(model, admin_site)
@@ -71,8 +71,7 @@ class TaskAdmin(TaskPageAdmin, SendAdmin, FlowAdmin, DeadLettersAdmin, TaskListA
         context = {
             "title": visible(full_task.function),
             "original": task,
-            "change": True,
-            "has_view_permission": True,
+            "database": task.database,
             "buttons": [*self._buttons(request, data)],
             "send": self._reverse("send", task.pk) if may_send else "",
             "awaits_message": data.wait and data.wait.record.kind == StepKind.MESSAGE,

@@ -25,7 +25,9 @@ from django_dhara.admin.task_page.task_data import TaskData, own_retention
 from django_dhara.admin.text import (
     age_html,
     attempts_allowed,
+    error_name,
     exact_time,
+    exact_time_html,
     first_line,
     format_duration,
     format_name,
@@ -207,7 +209,7 @@ def _describe_dead(data: TaskData) -> Iterator[SafeString]:
             _("Dead for {}: {} of {} attempts were used."), elapsed_html, attempts_used, attempts_allowed(task)
         )
     if task.error_class:
-        yield format_html(_("Its last error was {}."), format_name(task.error_class))
+        yield format_html(_("Its last error was {}."), format_name(error_name(task.error_class)))
 
 
 def _describe_ended(data: TaskData) -> SafeString:
@@ -244,7 +246,7 @@ def build_timeline(scene: TaskData) -> list[Event]:
 
 
 def _make_event(data: TaskData, when: datetime, kind: str, title: Any, detail: Any = "") -> Event:
-    return Event(when, relative_time_html(when, data.now), kind, title, detail)
+    return Event(when, exact_time_html(when, data.now), kind, title, detail)
 
 
 def _enqueue_events(data: TaskData) -> Iterator[Event]:
@@ -272,7 +274,8 @@ def _attempt_events(data: TaskData) -> Iterator[Event]:
         if is_restarted:
             text = _("Attempt {}, numbered from 1 again after a manual retry: {} after {}")
         title = format_html(text, attempt.number, outcome_label(attempt).lower(), format_duration(max(seconds, 0)))
-        error = format_html("<code>{}</code> {}", format_name(attempt.error_class), first_line(_error_message(attempt)))
+        error_class = format_name(error_name(attempt.error_class))
+        error = format_html("<code>{}</code> {}", error_class, first_line(_error_message(attempt)))
         detail = format_html(_("{} on {}"), error, worker_link(data, attempt.worker_id))
         yield _make_event(data, attempt.ended_at, "dead", title, detail)
 

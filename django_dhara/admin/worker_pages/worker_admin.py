@@ -13,7 +13,6 @@ from django.contrib.admin.options import IncorrectLookupParameters
 from django.core.exceptions import PermissionDenied
 from django.db.models import F, Q, QuerySet
 from django.db.models.functions import Now
-from django.forms.widgets import Script
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import path
 from django.utils import timezone
@@ -123,7 +122,6 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     class Media:
         css: ClassVar = {"all": ("dhara/overview.css", "dhara/fleet.css")}
-        js = (Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True))
 
     # The list page
 
@@ -313,9 +311,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         }
         return {
             "title": worker.name,
-            "original": worker.name,
-            "change": True,
-            "has_view_permission": True,
+            "database": worker.database,
             "badge": badge(worker.status),
             "is_in_trouble": worker.status in (Status.LATE, Status.LOST),
             "status_sentences": describe_status(worker),

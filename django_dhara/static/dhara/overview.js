@@ -1,14 +1,15 @@
-/* Refreshes the element that has data-refresh (in seconds): fetches the page's URL and applies the differences with
+/* Refreshes a page that includes live.html: fetches the page's URL and applies the differences with
    morph.js. Refreshing is suspended while rows of a list are selected. */
 "use strict";
 
 (() => {
-    const root = document.querySelector("[data-refresh]");
-    if (!root) {
+    const bar = document.querySelector("[data-refresh]");
+    if (!bar) {
         return;
     }
-    const interval = Number(root.dataset.refresh) * 1000;
-    const words = { ...root.dataset };
+    const root = bar.closest(".dhara");
+    const interval = Number(bar.dataset.refresh) * 1000;
+    const words = { ...bar.dataset };
     const button = root.querySelector(".dhara-pause");
     const TIMEOUT = 10_000;
     let timer = 0;
@@ -44,7 +45,7 @@
             });
             if (response.ok) {
                 const page = new DOMParser().parseFromString(await response.text(), "text/html");
-                take(page.querySelector("[data-refresh]"));
+                take(page.querySelector("[data-refresh]")?.closest(".dhara"));
             } else {
                 trouble = words.failed.replace("%s", response.status);
             }

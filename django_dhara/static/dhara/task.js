@@ -34,8 +34,8 @@
     // When the task changes state, its buttons and timeline change too, so update the whole page.
     const renew = async () => {
         const page = await fetched(location.href);
-        for (const part of page ? ['.dhara-title', '#content-main'] : []) {
-            dharaMorph(document.querySelector(part), page.querySelector(part));
+        if (page) {
+            dharaMorph(document.querySelector('.dhara'), page.querySelector('.dhara'));
         }
         prepare();
         return page;

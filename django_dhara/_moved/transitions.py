@@ -1,55 +1,54 @@
-"""Lists the possible next states of a task, based on `TRANSITIONS` in `states.py`."""
+"""Lists the possible next states of a task, which the admin no longer shows."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from django.utils.safestring import SafeString
-from django.utils.translation import gettext_lazy as _
 
 from django_dhara.admin.text import state_badge
 from django_dhara.states import QUEUED, TRANSITIONS, State, Transition
 
-_RAISES_ERROR, _TIMES_OUT = _("the function raises an error"), _("it times out")
-_WORKER_STOPS, _WORKER_LOST = _("its worker shuts down before the task has finished"), _("its worker is lost")
+_RAISES_ERROR, _TIMES_OUT = "the function raises an error", "it times out"
+_WORKER_STOPS, _WORKER_LOST = "its worker shuts down before the task has finished", "its worker is lost"
 
 #: A description of what causes each transition, keyed by the transition's name and target state.
 CAUSES = {
-    ("claim", State.RUNNING): _("a worker claims it"),
-    ("cancel", State.CANCELED): _("someone cancels it"),
-    ("complete", State.COMPLETED): _("the function returns"),
+    ("claim", State.RUNNING): "a worker claims it",
+    ("cancel", State.CANCELED): "someone cancels it",
+    ("complete", State.COMPLETED): "the function returns",
     ("fail", State.PENDING): _RAISES_ERROR,
-    ("fail", State.DEAD): _("the function raises an error, and no attempts are left"),
+    ("fail", State.DEAD): "the function raises an error, and no attempts are left",
     ("fail", State.CANCELED): _RAISES_ERROR,
     ("time out", State.PENDING): _TIMES_OUT,
-    ("time out", State.DEAD): _("it times out and has no attempts left"),
+    ("time out", State.DEAD): "it times out and has no attempts left",
     ("time out", State.CANCELED): _TIMES_OUT,
-    ("discard", State.DEAD): _("the function raises Discard"),
-    ("discard", State.CANCELED): _("the function raises Discard"),
-    ("snooze", State.PENDING): _("the function raises Snooze"),
-    ("snooze", State.CANCELED): _("the function raises Snooze"),
+    ("discard", State.DEAD): "the function raises Discard",
+    ("discard", State.CANCELED): "the function raises Discard",
+    ("snooze", State.PENDING): "the function raises Snooze",
+    ("snooze", State.CANCELED): "the function raises Snooze",
     ("interrupt", State.PENDING): _WORKER_STOPS,
-    ("interrupt", State.DEAD): _("it has been interrupted by worker shutdowns too many times"),
+    ("interrupt", State.DEAD): "it has been interrupted by worker shutdowns too many times",
     ("interrupt", State.CANCELED): _WORKER_STOPS,
-    ("hand back", State.PENDING): _("its worker returns it to the queue without starting it"),
-    ("hand back", State.CANCELED): _("its worker returns it to the queue without starting it"),
+    ("hand back", State.PENDING): "its worker returns it to the queue without starting it",
+    ("hand back", State.CANCELED): "its worker returns it to the queue without starting it",
     ("rescue", State.PENDING): _WORKER_LOST,
-    ("rescue", State.DEAD): _("its worker has been lost too many times"),
+    ("rescue", State.DEAD): "its worker has been lost too many times",
     ("rescue", State.CANCELED): _WORKER_LOST,
-    ("revive", State.PENDING): _("someone retries it"),
-    ("expire", State.CANCELED): _("it expires before it starts"),
-    ("hold", State.HELD): _("its function is paused, or a limit is added to it"),
-    ("take", State.RUNNING): _("its limits allow it to start, and a worker claims it"),
-    ("release", State.PENDING): _("it no longer has to wait for other tasks"),
-    ("release", State.CANCELED): _("the outcome it is waiting for can no longer happen"),
-    ("call off", State.CANCELED): _("the function raises Cancel"),
+    ("revive", State.PENDING): "someone retries it",
+    ("expire", State.CANCELED): "it expires before it starts",
+    ("hold", State.HELD): "its function is paused, or a limit is added to it",
+    ("take", State.RUNNING): "its limits allow it to start, and a worker claims it",
+    ("release", State.PENDING): "it no longer has to wait for other tasks",
+    ("release", State.CANCELED): "the outcome it is waiting for can no longer happen",
+    ("call off", State.CANCELED): "the function raises Cancel",
 }
 # A task that is subject to a limit moves to HELD in the cases where other tasks move to PENDING. Those transitions have
 # the same causes, so reuse the PENDING descriptions.
 CAUSES |= {
     (verb, target): CAUSES[verb, State.PENDING] for _source, verb, target in TRANSITIONS if (verb, target) not in CAUSES
 }
-_CANCELED_WHILE_RUNNING = _("someone cancels it, and the current run does not succeed")
+_CANCELED_WHILE_RUNNING = "someone cancels it, and the current run does not succeed"
 #: The transitions that lead to the DEAD state if the task has no attempts left.
 _FAILURE_TRANSITIONS = ("fail", "time out", "rescue")
 
