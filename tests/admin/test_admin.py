@@ -701,7 +701,7 @@ def test_every_page_has_breadcrumbs_like_djangos_own(db):
     selected = {"_selected_action": str(task.pk), "action": "retry"}
     pages = {
         ("Tasks",): client.get(LIST),
-        ("Tasks", f"shop.pay {task.pk}"): client.get(page_of(task)),
+        ("Tasks", "shop.pay"): client.get(page_of(task)),
         ("Tasks", "Retry 1 task?"): client.post(LIST, selected),
         ("Tasks", "Dead letters"): client.get(LIST + "dead/"),
         ("Tasks", "Dead letters", "shop.pay"): client.get(LIST + "dead/group/?backend=default&function=shop.pay"),

@@ -149,7 +149,7 @@ class LimitAdmin(ReadOnlyAdmin):
         limit, now = detail.limit, databases.now(alias)
         return {
             "title": visible(limit.name),
-            "database": limit.database,
+            "database": alias,
             "now": now,
             "limit": limit_text.limit_context(limit, now),
             "functions": [self._function_link(request, alias, function) for function in limit.functions],
