@@ -17,6 +17,7 @@ serializers.py       turns rows into responses
 filters.py           turns the filters of a request into a search
 bulk.py              cancel or retry all tasks that match
 flows.py             the flow of a task: count, cancel, retry, delete
+warnings.py          the warnings in the response to a retry
 limits.py            limits: list, show, override, pause
 schedules.py         schedules: list, show, set, pause, run now, remove
 events.py            topics and events: list, publish

@@ -5,7 +5,6 @@ As in the admin, the first request creates a `BulkChange`. Each later request pr
 
 from __future__ import annotations
 
-from functools import partial
 from itertools import chain
 from typing import Any
 from uuid import UUID
@@ -16,6 +15,7 @@ from django_dhara.api import decision, filters, schemas, scope
 from django_dhara.api.access import CANCEL, CHANGE, RETRY, VIEW_TASKS, Caller, get_caller
 from django_dhara.api.problems import Problem, unavailable_error
 from django_dhara.api.service import endpoint
+from django_dhara.api.warnings import retry_warnings
 from django_dhara.lifecycle import Tally
 from django_dhara.models import BulkChange
 from django_dhara.operate import bulk, tasks
@@ -58,13 +58,18 @@ def _start_change(request: HttpRequest, verb: tasks.Verb, selection: Any, status
 
 
 def _run_step(alias: str, change: BulkChange, caller: Caller) -> schemas.Change:
-    def check_queues(change: BulkChange, tally: Tally) -> None:
-        error = unavailable_error("A task was moved to another queue during this request. Try again.")
-        decision.require_tasks(caller, alias, chain.from_iterable(tally.changed.values()), error)
+    retried_ids: list[UUID] = []
 
-    step = bulk.step if decision.allows(caller, decision.AllQueues()) else partial(bulk.step, on_changed=check_queues)
+    def on_changed(change: BulkChange, tally: Tally) -> None:
+        retried_ids.extend(tally.changed.get("revived", ()))
+        if not decision.allows(caller, decision.AllQueues()):
+            error = unavailable_error("A task was moved to another queue during this request. Try again.")
+            decision.require_tasks(caller, alias, chain.from_iterable(tally.changed.values()), error)
+
     with scope.time_limited_transaction(alias):
-        return _serialize_change(step(alias, change.pk))
+        answer = _serialize_change(bulk.step(alias, change.pk, on_changed=on_changed))
+        answer.warnings = retry_warnings(alias, retried_ids, caller)
+    return answer
 
 
 @endpoint("GET", "/changes/{uuid:change_id}", tag=_TAG, needs=VIEW_TASKS, answers={200: schemas.Change})

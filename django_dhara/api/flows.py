@@ -12,8 +12,10 @@ from django_dhara.api import decision, schemas, scope, tasks
 from django_dhara.api.access import CANCEL, DELETE, RETRY, VIEW_TASKS, Caller, get_caller
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
+from django_dhara.api.warnings import retry_warnings
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.flows import Flow
+from django_dhara.flows.operations import revivable_in_flow
 from django_dhara.telemetry import log_lines
 
 _TAG, _PATH = "flows", "/tasks/{uuid:task_id}/flow"
@@ -25,7 +27,7 @@ def get_flow(request: HttpRequest, task_id: UUID) -> schemas.Flow:
 
     A flow is a group of tasks that are connected by dependencies. A token must be valid for all their queues.
     """
-    with _open_flow(task_id, get_caller(request)) as flow:
+    with _open_flow(task_id, get_caller(request)) as (flow, _):
         counts = flow.counts()
     return schemas.Flow(id=task_id, total=sum(counts.values()), counts=counts)
 
@@ -53,19 +55,21 @@ def delete_flow(request: HttpRequest, task_id: UUID) -> schemas.FlowChanged:
 
 def _change_flow(request: HttpRequest, task_id: UUID, operation: Callable[[Flow], int]) -> schemas.FlowChanged:
     caller = get_caller(request)
-    with _open_flow(task_id, caller) as flow:
+    with _open_flow(task_id, caller) as (flow, alias):
+        retried_ids = revivable_in_flow(alias, task_id) if operation is Flow.revive else []
         count = operation(flow)
+        warnings = retry_warnings(alias, retried_ids, caller)
     if count:
         target, outcome = f"the flow of {task_id}", f"{count} changed"
         log_lines.API_CHANGED.log(
             caller=caller.name, verb=operation.__name__, what=target, answer=outcome, task_id=str(task_id), count=count
         )
-    return schemas.FlowChanged(id=task_id, changed=count)
+    return schemas.FlowChanged(id=task_id, changed=count, warnings=warnings)
 
 
 @contextmanager
-def _open_flow(task_id: UUID, caller: Caller) -> Iterator[Flow]:
-    """Yield a flow inside a transaction.
+def _open_flow(task_id: UUID, caller: Caller) -> Iterator[tuple[Flow, str]]:
+    """Yield a flow and the alias of its database, inside a transaction.
 
     The transaction is rolled back if the flow has tasks in a queue that the caller may not use.
     """
@@ -77,7 +81,7 @@ def _open_flow(task_id: UUID, caller: Caller) -> Iterator[Flow]:
     with scope.time_limited_transaction(alias, jit="off"):
         _check_queues(alias, task_id, caller)
         try:
-            yield Flow(task_id, backend=backend)
+            yield Flow(task_id, backend=backend), alias
         except TaskResultDoesNotExist:
             raise tasks.task_not_found(task_id) from None
         _check_queues(alias, task_id, caller)

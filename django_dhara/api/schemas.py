@@ -20,6 +20,7 @@ from pydantic import (
 
 from django_dhara.api import body
 from django_dhara.api.problems import MAX_ERRORS
+from django_dhara.api.warnings import WithWarnings
 from django_dhara.encoding.payload import check_text
 from django_dhara.models import MAX_PRIORITY, MIN_PRIORITY
 from django_dhara.states import State
@@ -297,7 +298,7 @@ class Canceled(BaseModel):
     )
 
 
-class Retried(BaseModel):
+class Retried(WithWarnings):
     id: UUID
     answer: Literal["retried"]
 
@@ -308,12 +309,12 @@ class Flow(BaseModel):
     counts: dict[str, int] = Field(description="The number of tasks in the flow, by status.")
 
 
-class FlowChanged(BaseModel):
+class FlowChanged(WithWarnings):
     id: UUID
     changed: int = Field(description="The number of tasks that were canceled, asked to stop, retried or deleted.")
 
 
-class Change(BaseModel):
+class Change(WithWarnings):
     """The progress of a bulk change, which applies an operation to all tasks that match a search."""
 
     id: UUID

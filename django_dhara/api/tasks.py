@@ -16,6 +16,7 @@ from django_dhara.api import decision, enqueue, filters, schemas, scope, seriali
 from django_dhara.api.access import CANCEL, ENQUEUE, RETRY, VIEW_TASKS, Caller, get_caller
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
+from django_dhara.api.warnings import retry_warnings
 from django_dhara.lifecycle import Tally
 from django_dhara.operate import tasks
 from django_dhara.results import TaskResult
@@ -162,7 +163,7 @@ def task_not_found(task_id: UUID) -> Problem:
 @endpoint("DELETE", "/tasks/{uuid:task_id}", tag=_TAG, needs=CANCEL, answers={200: schemas.Canceled})
 def cancel_task(request: HttpRequest, task_id: UUID) -> schemas.Canceled:
     """Cancel a pending, held or running task. Tasks that wait for its success are canceled, too."""
-    tally = _change_task("cancel", task_id, get_caller(request))
+    tally, _ = _change_task("cancel", task_id, get_caller(request))
     outcome: Any = next(iter(tally.changed), "finished")
     return schemas.Canceled(id=task_id, answer=outcome)
 
@@ -170,13 +171,15 @@ def cancel_task(request: HttpRequest, task_id: UUID) -> schemas.Canceled:
 @endpoint("POST", "/tasks/{uuid:task_id}/retry", tag=_TAG, needs=RETRY, answers={200: schemas.Retried}, problems=(409,))
 def retry_task(request: HttpRequest, task_id: UUID) -> schemas.Retried:
     """Retry a task that is DEAD or CANCELED. It becomes PENDING or HELD, and its attempt count is reset."""
-    tally = _change_task("revive", task_id, get_caller(request))
+    caller = get_caller(request)
+    tally, alias = _change_task("revive", task_id, caller)
     if not tally.changed:
         raise Problem("wrong-status", "Only DEAD or CANCELED tasks can be retried.")
-    return schemas.Retried(id=task_id, answer="retried")
+    return schemas.Retried(id=task_id, answer="retried", warnings=retry_warnings(alias, [task_id], caller))
 
 
-def _change_task(operation: tasks.Verb, task_id: UUID, caller: Caller) -> Tally:
+def _change_task(operation: tasks.Verb, task_id: UUID, caller: Caller) -> tuple[Tally, str]:
+    """Apply an operation to a task. Return the result, and the alias of the task's database."""
     alias = find_task_database(task_id, caller)
     with scope.time_limited_transaction(alias):
         tally = tasks.change(operation, [task_id], database=alias, wait=True)
@@ -184,7 +187,7 @@ def _change_task(operation: tasks.Verb, task_id: UUID, caller: Caller) -> Tally:
     if tally.missing:
         raise task_not_found(task_id)
     _log_changes(operation, caller, tally)
-    return tally
+    return tally, alias
 
 
 def _log_changes(verb: str, caller: Caller, tally: Tally) -> None:

@@ -130,6 +130,7 @@ SELECT {{}} FROM node CROSS JOIN LATERAL (SELECT state, awaits FROM dhara_task W
 """
 _COUNTS = _MEMBERS.format("state, count(*)", "GROUP BY state")
 _STATES = _MEMBERS.format("id, state", "ORDER BY awaits IS NULL, id DESC")
+_REVIVABLE = _MEMBERS.format("id", "WHERE state IN ('DEAD', 'CANCELED') ORDER BY state DESC")
 #: Selects the id and state of every node in the flow, including task sets, whose state is NULL.
 _NODES = f"{_CONNECTED} SELECT id, (SELECT state FROM dhara_task WHERE id = node.id) FROM node"
 #: Deletes the links of the given nodes. If a task started waiting for one of the sets after the flow was loaded, that
@@ -263,6 +264,11 @@ class Flow:
 def count_by_state(database: str, member: UUID) -> dict[str, int]:
     """Count a flow's tasks by state. States without tasks are omitted."""
     return dict(_query_flow(database, _COUNTS, member))
+
+
+def revivable_in_flow(database: str, member: UUID) -> list[UUID]:
+    """Return the ids of a flow's dead and canceled tasks."""
+    return [id_ for (id_,) in sql.on(database)(_REVIVABLE, {"id": member})]
 
 
 def _query_flow(database: str, statement: str, member: UUID) -> Sequence[Any]:

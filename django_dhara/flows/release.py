@@ -46,10 +46,11 @@ _IS_UNFINISHED = _first_match_sql(
     f"task.state IN ('PENDING', 'HELD', 'RUNNING') OR {has_link('node.id', 'PART', OPEN)}", _FAILED
 )
 
-#: Releasing a task clears its `awaits` column, which would lose a failure handler's `when="dead"` option. The option is
-#: therefore saved in the task's metadata; see `wait_again`.
+#: Releasing a task clears its `awaits` column, which would lose `when="dead"` or `when="ended"`. The option is
+#: therefore saved in the task's metadata; see `wait_again` and `operate/handlers.py`.
 _METADATA_WITH_WHEN = f"""coalesce(metadata, jsonb_build_object()) || jsonb_build_object(
-            '{OPTIONS_KEY}', coalesce(metadata -> '{OPTIONS_KEY}', jsonb_build_object()) || '{{"when": "dead"}}')"""
+            '{OPTIONS_KEY}',
+            coalesce(metadata -> '{OPTIONS_KEY}', jsonb_build_object()) || jsonb_build_object('when', task.awaits))"""
 
 #: The statement below consists of these CTEs:
 #: - `failed`: the upstreams whose links are marked DEAD or CANCELED. These tasks may have been revived in the meantime,
@@ -96,7 +97,7 @@ decided AS (
     UPDATE dhara_task AS task
     SET state = CASE WHEN NOT starts THEN 'CANCELED' WHEN line IS NULL THEN 'PENDING' ELSE 'HELD' END,
         awaits = CASE WHEN NOT starts THEN awaits END,
-        metadata = CASE WHEN starts AND task.awaits = 'dead' THEN {_METADATA_WITH_WHEN} ELSE metadata END,
+        metadata = CASE WHEN starts AND task.awaits <> 'succeeded' THEN {_METADATA_WITH_WHEN} ELSE metadata END,
         run_at = CASE WHEN starts THEN greatest(run_at, statement_timestamp()) ELSE run_at END,
         finished_at = CASE WHEN NOT starts THEN statement_timestamp() END,
         reason = locked.reason

@@ -132,7 +132,7 @@ WHERE id = ANY (%(id)s::uuid[]) AND {applies} ORDER BY id FOR UPDATE {skip_locke
 
 #: The idempotency key of a copy. It ensures that a task is copied only once, even by concurrent requests, unless the
 #: task has run again since.
-_COPY_KEY = "'copy of ' || {task}.id || ' after run ' || {task}.lease"
+COPY_KEY = "'copy of ' || {task}.id || ' after run ' || {task}.lease"
 
 #: A copy has no attempts, errors or checkpoint. The original keeps its state and its idempotency key.
 _COPY = f"""/* dhara:copy */
@@ -143,7 +143,7 @@ WITH held AS MATERIALIZED (
 copied AS (
 INSERT INTO dhara_task (id, backend, function, queue, priority, payload, payload_hash, idempotency_key, max_attempts,
                         timeout, metadata, parent_id, enqueued_at, run_at, state{{waits_for}})
-SELECT pair.copy, backend, function, queue, priority, payload, payload_hash, {_COPY_KEY.format(task="held")},
+SELECT pair.copy, backend, function, queue, priority, payload, payload_hash, {COPY_KEY.format(task="held")},
        max_attempts, timeout, metadata, held.id, statement_timestamp(), statement_timestamp(){{stall_mark}},
        {{waiting_state}}{{waits_for}}
 FROM held JOIN unnest(%(id)s::uuid[], %(copy)s::uuid[]) AS pair (id, copy) ON pair.id = held.id
@@ -154,7 +154,7 @@ SELECT parent_id, 'copied', backend, queue FROM copied
 """
 HAS_NO_COPY = f"""state IN ('DEAD', 'CANCELED') AND NOT EXISTS (
     SELECT FROM dhara_task AS copy
-    WHERE copy.function = dhara_task.function AND copy.idempotency_key = {_COPY_KEY.format(task="dhara_task")})"""
+    WHERE copy.function = dhara_task.function AND copy.idempotency_key = {COPY_KEY.format(task="dhara_task")})"""
 
 #: The SQL fragments for schemas that support held tasks. `_WITHOUT_HELD` has the equivalents for older schemas.
 _WITH_HELD = {

@@ -10,7 +10,9 @@ from django_dhara.database.link_sql import COMPLETED
 from django_dhara.database.sql import Execute, array
 from django_dhara.encoding.payload import OPTIONS_KEY
 
-IS_HANDLER = f"""coalesce(metadata -> '{OPTIONS_KEY}' ->> 'when' = 'dead', false)"""
+#: The `when` of a task that has been released. It is NULL for "succeeded", and if the previous version released it.
+RELEASED_WHEN = f"metadata -> '{OPTIONS_KEY}' ->> 'when'"
+IS_HANDLER = f"coalesce({RELEASED_WHEN} = 'dead', false)"
 
 #: A task can be released before all its dependencies have completed only if it has `when="ended"` or `when="dead"`. A
 #: failure handler (`when="dead"`) is normally released while other dependencies are still running, so an unfinished

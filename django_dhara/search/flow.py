@@ -16,6 +16,7 @@ from uuid import UUID
 from django_dhara.database import sql
 from django_dhara.database.link_sql import ANY_STATUS, CANCELED, COMPLETED, DEAD, OPEN
 from django_dhara.database.schema import supports_held_tasks
+from django_dhara.lifecycle.wait_again import RELEASED_WHEN
 
 #: At most `MAX_READ` tasks are loaded. For a hub (a task or set with many links), at most `SAMPLE` links per status are
 #: followed, and at most `MAX_COUNTED` neighbors are counted.
@@ -72,7 +73,10 @@ _TRAVERSAL_CTE = (
 )
 #: A task that a step has called is drawn like a subtask: below the task that has added it to the flow.
 _IS_PART = "kind IN ('PART', 'CALL')"
-_TASK_SUBQUERY = "LATERAL (SELECT function, state, awaits, queue FROM dhara_task WHERE id = node.id OFFSET 0) AS task"
+#: A task keeps its condition after it has been released.
+_TASK_SUBQUERY = f"""LATERAL (
+    SELECT function, state, coalesce(awaits, {RELEASED_WHEN}) AS awaits, queue
+    FROM dhara_task WHERE id = node.id OFFSET 0) AS task"""
 
 _NEAREST_TASKS = f"""/* dhara:flow_nearest */ {_TRAVERSAL_CTE}
 SELECT id::text, coalesce(function, ''), coalesce(state, ''), awaits

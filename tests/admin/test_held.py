@@ -117,7 +117,7 @@ def test_parallel_tasks_share_one_box_whichever_task_is_viewed(client, small_bou
             ("charge", "Pending", []),
             ("echo", f"2 of {size} done", [1]),
             ("total", f"0 of {size} done", [2]),
-            ("echo", "Held · on any outcome", [3]),
+            ("echo", "Held", [3]),
         ]
 
 

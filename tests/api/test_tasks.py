@@ -252,7 +252,7 @@ def test_retry_takes_a_task_that_is_dead_or_canceled(api, state):
     task = a_task(state, failures=1)
     response = api.post(f"/tasks/{task.id}/retry")
     if state in (State.DEAD, State.CANCELED):
-        assert response.json() == {"id": str(task.id), "answer": "retried"}
+        assert response.json() == {"id": str(task.id), "answer": "retried", "warnings": []}
         assert (fresh(task).state, fresh(task).failures) == (State.PENDING, 0)
     else:
         problem(response, 409)
@@ -298,7 +298,7 @@ def test_the_tasks_of_a_filter_are_retried(api):
 def test_a_change_goes_on_call_by_call_and_can_be_stopped(api, monkeypatch):
     monkeypatch.setattr(filters.search.results, "WINDOWS", (3,))
     step = bulk.step
-    monkeypatch.setattr(bulk, "step", lambda alias, pk: step(alias, pk, seconds=0, batch=3))
+    monkeypatch.setattr(bulk, "step", lambda alias, pk, **more: step(alias, pk, seconds=0, batch=3, **more))
     rows = [a_row(number, State.DEAD) for number in range(1, 10)]
     first = api.post("/tasks/retry", {"status": "DEAD"}).json()
     assert (first["counts"], first["more"]) == ({"retried": 3}, True)

@@ -15,7 +15,7 @@ from django_dhara.admin.flow_page import layout, steps
 from django_dhara.admin.flow_page.steps import Step
 from django_dhara.admin.text import STATE_SYMBOLS, format_name, format_number, state_badge, visible
 from django_dhara.humanize import truncate_name
-from django_dhara.search.flow import Graph, Member
+from django_dhara.search.flow import Graph
 from django_dhara.states import State
 
 #: Task states, from most to least urgent. If a box represents several tasks, the task with the most urgent state
@@ -43,7 +43,7 @@ def diagram_context(graph: Graph, task: str, site: str) -> dict[str, Any]:
     return {
         "layout": diagram,
         "boxes": boxes,
-        "has_parts": any(is_part for _path, is_part in diagram.arrows),
+        "has_parts": any(kind == "added" for _path, kind in diagram.arrows),
         "is_cut": graph.is_partial or sum(len(step.members) for step in numbers) < len(graph.members),
     }
 
@@ -68,12 +68,14 @@ def _box_context(step: Step, task: str, site: str, graph: Graph) -> dict[str, An
         total = format_number(counts.total()) + "+" * graph.is_partial
         status_text = _("%(done)s of %(total)s done") % {"done": format_number(counts[State.COMPLETED]), "total": total}
     elif linked_member:
-        status_text = _single_task_status(linked_member)
+        status_text = str(State(linked_member.state).label)
     return {
         "title": visible(title),
         "name": format_name(title),
         "short": truncate_name(title.rpartition(".")[2], MAX_NAME_LENGTH),
         "status_text": status_text,
+        "condition": step.condition,
+        "condition_label": _condition_label(step),
         "kind": state.lower() if state else "unknown",
         "sign": STATE_SYMBOLS[state] if state else "–",
         "url": links.admin_url(site, "task_change", linked_member.id) if linked_member else "",
@@ -91,10 +93,10 @@ def _step_title(step: Step) -> str:
     return functions.pop() or _("Deleted")
 
 
-def _single_task_status(member: Member) -> str:
-    condition = {"dead": _("on failure"), "ended": _("on any outcome")}.get(member.awaits or "")
-    label = str(State(member.state).label)
-    return f"{label} · {condition}" if condition else label
+def _condition_label(step: Step) -> str:
+    """Return the label of the arrows that lead to a step, or "" if the step waits for success."""
+    labels = {"dead": _("on failure"), "ended": _("on any outcome")}
+    return "" if all(step.after.values()) else labels.get(step.condition, "")
 
 
 def _bar_segments(counts: Counter[str]) -> Iterator[tuple[str, int, int]]:

@@ -23,8 +23,8 @@ class Layout(NamedTuple):
     height: int
     #: The top left corner of each step, in reading order.
     corners: dict[Step, tuple[int, int]]
-    #: One pair per arrow: the SVG path, and whether the arrow's target was added to the flow by a running task.
-    arrows: list[tuple[str, bool]]
+    #: One pair per arrow: the SVG path, and its kind: "added" by a running task, "on-failure", or "" for any other.
+    arrows: list[tuple[str, str]]
 
 
 @dataclass(eq=False, slots=True)
@@ -58,7 +58,7 @@ def lay_out(steps: list[Step]) -> Layout:
         _position_row(rows[row], width)
     sorted_steps = sorted(steps, key=lambda step: (step.row, cells[step, step.row].x))
     corners = {step: (cells[step, step.row].x - WIDTH // 2, _row_top(step.row)) for step in sorted_steps}
-    arrows = [(_arrow_path(earlier, step, cells), step.after[earlier]) for earlier, step in edges]
+    arrows = [(_arrow_path(earlier, step, cells), _arrow_kind(earlier, step)) for earlier, step in edges]
     return Layout(width + 2 * MARGIN, _row_top(len(rows)) - ROW_GAP + MARGIN, corners, arrows)
 
 
@@ -83,6 +83,12 @@ def _position_row(row: list[_Cell], width: int) -> None:
         )
         cell.x = left + cell.width // 2
         left += cell.width + COLUMN_GAP
+
+
+def _arrow_kind(earlier: Step, later: Step) -> str:
+    if later.after[earlier]:
+        return "added"
+    return "on-failure" if later.condition == "dead" else ""
 
 
 def _arrow_path(earlier: Step, later: Step, cells: _Cells) -> str:

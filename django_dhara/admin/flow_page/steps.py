@@ -22,6 +22,12 @@ class Step:
     #: The steps that precede this one. The value is True if the preceding step added this step to the flow at run time.
     after: dict[Step, bool] = field(default_factory=dict, repr=False)
 
+    @property
+    def condition(self) -> str:
+        """The `when` of the step's tasks, or "" if it is unknown or differs between them."""
+        conditions = {member.awaits for member in self.members if member.awaits}
+        return conditions.pop() if len(conditions) == 1 else ""
+
 
 def count_by_state(members: Iterable[Member]) -> Counter[str]:
     """Return the number of tasks in each state."""

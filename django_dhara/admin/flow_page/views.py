@@ -24,7 +24,9 @@ from django_dhara.admin.task_list.operations import CANCEL, DELETE, RETRY, Reque
 from django_dhara.admin.text import error_name, format_name, missing_task_message, visible
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.flows import Flow
+from django_dhara.flows.operations import revivable_in_flow
 from django_dhara.models import Task
+from django_dhara.operate.handlers import failure_handlers
 from django_dhara.search import flow
 from django_dhara.states import FINAL, REVIVABLE, State
 
@@ -120,7 +122,7 @@ class FlowAdmin(TaskActionsAdmin):
         dead_rows = [*_dead_task_rows(task.database, graph)]
         context = {
             **boxes.diagram_context(graph, str(task.pk), site),
-            "title": _("Flow"),
+            "title": _flow_title(graph),
             "media": _MEDIA,
             "database": task.database,
             "trail": self.breadcrumbs((task.function, self.object_url(task.pk))),
@@ -152,9 +154,11 @@ class FlowAdmin(TaskActionsAdmin):
         if requested_change is None:
             with databases.time_limit(task.database, TIMEOUT_SECONDS, jit="off"):
                 states = boxes.state_badges(Counter(Flow(task.pk, backend=task.backend).counts()))
+                retried_ids = revivable_in_flow(task.database, task.pk) if action.verb.is_retry else []
             context = {
                 "title": action.question,
                 "states": states,
+                "handlers": failure_handlers(task.database, retried_ids),
                 "back": page,
                 "trail": self.breadcrumbs((_("Flow"), page)),
             }
@@ -167,6 +171,12 @@ class FlowAdmin(TaskActionsAdmin):
             request, format_summary(action.verb, {next(iter(action.verb.answers)): count}), messages.SUCCESS
         )
         return HttpResponseRedirect(self.changelist_url if action.verb.change == "delete" else page)
+
+
+def _flow_title(graph: flow.Graph) -> str:
+    """Name a flow after its oldest task, so that the title is the same from each of its tasks."""
+    first = min((member for member in graph.members.values() if member.function), default=None)
+    return _("Flow of %s") % visible(first.function) if first else _("Flow")
 
 
 def _not_deleted_message(task: Any) -> str:

@@ -28,8 +28,8 @@ from django_dhara.admin.task_list import bulk_changes, filters, operations
 from django_dhara.admin.task_list.operations import VERBS, Outcome, RequestedChange, TaskAction
 from django_dhara.admin.text import missing_task_message, state_badge, visible
 from django_dhara.models import Task
-from django_dhara.operate import fleet, tasks
-from django_dhara.states import FINAL, State
+from django_dhara.operate import fleet, handlers, tasks
+from django_dhara.states import FINAL, REVIVABLE, State
 
 #: The maximum length of the reason that a user can enter for an action.
 MAX_REASON_LENGTH = 300
@@ -82,6 +82,8 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         }
         requested_change, errors = parse_requested_change(request, verb)
         if requested_change is None:
+            retried_ids = [id_ for id_, state in states.items() if verb.is_retry and state in REVIVABLE]
+            context["handlers"] = handlers.failure_handlers(alias, retried_ids)
             return self._render_confirmation(request, verb, context, errors)
         self._perform(request, requested_change, alias, sorted(states), missing=len(selected_ids) - len(states))
         return HttpResponseRedirect(request.get_full_path())
@@ -104,6 +106,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         }
         requested_change, errors = parse_requested_change(request, verb)
         if requested_change is None:
+            context["handlers"] = handlers.handlers_of_matches(alias, query) if verb.is_retry else None
             return self._render_confirmation(request, verb, context, errors)
         change = bulk_changes.start_bulk_change(request, alias, requested_change, query)
         self._warn_if_no_workers(request, requested_change, alias)
@@ -127,7 +130,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
     # Buttons on a task's detail page
 
     def button_view(self, request: HttpRequest, task_id: UUID, verb: str) -> HttpResponse:
-        """Handle a POST from a button on a task's page. If the action needs an argument, show a form for it first."""
+        """Handle a POST from a button on a task's page. Show a form first if it needs an argument or a warning."""
         if request.method != "POST":
             return self.handle_non_post(request, self.object_url(task_id))
         action = VERBS[verb]
@@ -136,15 +139,18 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         task = self.get_object(request, str(task_id))
         if task is None:
             return self.redirect_with_warning(request, missing_task_message(task_id))
-        requested_change, errors = parse_requested_change(
-            request, action, confirmed=not action.argument and action is not operations.DELETE
+        found = handlers.failure_handlers(
+            task.database, [task.pk] if action.is_retry and task.state in REVIVABLE else []
         )
+        needs_confirmation = action.argument or action is operations.DELETE or found.needs_warning
+        requested_change, errors = parse_requested_change(request, action, confirmed=not needs_confirmation)
         page = self.object_url(task.pk)
         if requested_change is None:
             context = {
                 "title": operations.confirmation_question(action, 1),
                 "states": [(state_badge(task.state), task.function)],
-                "back": page,
+                "handlers": found,
+                "back": _safe_return_url(request) or page,
                 "trail": self.breadcrumbs((task.function, page)),
             }
             return self._render_confirmation(request, action, context, errors)

@@ -58,6 +58,11 @@ class TaskAction(NamedTuple):
         """The button label for a single task."""
         return self.label_of_one or self.label
 
+    @property
+    def is_retry(self) -> bool:
+        """Whether the action runs a dead or canceled task again."""
+        return self.change in ("revive", "copy")
+
 
 CANCEL = TaskAction(
     name="cancel",

@@ -1,0 +1,33 @@
+"""The warnings in the response to a retry."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from uuid import UUID
+
+from pydantic import BaseModel, Field
+
+from django_dhara.api import decision
+from django_dhara.api.access import VIEW_TASKS, Caller
+from django_dhara.operate.handlers import Handler, failure_handlers
+
+
+class WithWarnings(BaseModel):
+    warnings: list[str] = Field([], description="For a retry: the tasks that have already reacted to the failure.")
+
+
+def retry_warnings(database: str, ids: Sequence[UUID], caller: Caller) -> list[str]:
+    """Return a warning for each task that has reacted to the failure of one of these tasks."""
+    handlers = failure_handlers(database, ids)
+    warnings = list(dict.fromkeys(_describe(handler, caller) for handler in handlers.tasks))
+    if handlers.has_more:
+        warnings.append("More failure handlers are not listed.")
+    if not handlers.is_complete:
+        warnings.append("There were too many tasks to check all of them for failure handlers.")
+    return warnings
+
+
+def _describe(handler: Handler, caller: Caller) -> str:
+    is_visible = caller.has_access(VIEW_TASKS) and decision.allows(caller, handler.queue)
+    subject = f"The failure handler {handler.function} {handler.id}" if is_visible else "A failure handler"
+    return f"{subject} {'has already started' if handler.has_started else 'is about to run'}. A retry does not undo it."
