@@ -76,14 +76,14 @@ def _apply_redaction(function: str, text: str) -> Any:
     if function in celery_hints.BUILT_IN_TASKS:
         return {"args": ["…"], "kwargs": {}}
     arguments = json.loads(text)
-    for name in _function_names(function):
+    for name in function_names(function):
         arguments = _load_hook()(name, arguments)
         if not isinstance(arguments, dict):
             raise TypeError(f"redact() must return a dict, not {type(arguments).__name__}")
     return arguments
 
 
-def _function_names(function: str) -> list[str]:
+def function_names(function: str) -> list[str]:
     """Return the current and former names of a task function.
 
     If the function was renamed, the name stored on a task may differ from the name that `REDACT` checks for.

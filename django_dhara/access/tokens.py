@@ -26,7 +26,8 @@ from django_dhara.tasks.options import check_queue
 
 #: The "read" scope allows viewing tasks, queues, workers and counts. The "enqueue" scope allows adding tasks. The
 #: "operate" scope allows canceling, retrying, pausing and resuming. The "send" scope allows sending messages to tasks.
-SCOPES = ("read", "enqueue", "operate", "send")
+#: The "logs" scope allows reading the logs of runs.
+SCOPES = ("read", "enqueue", "operate", "send", "logs")
 #: A fixed prefix allows secret scanners to recognize a leaked token.
 PREFIX = "dht_"
 _TOKEN_PATTERN = re.compile(r"dht_[A-Za-z0-9_-]{43}")

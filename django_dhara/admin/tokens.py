@@ -44,6 +44,7 @@ _SCOPE_PERMISSIONS = {
         "delete_schedule",
     ),
     "send": ("view_task", "send_message"),
+    "logs": ("view_task", "view_log"),
 }
 
 

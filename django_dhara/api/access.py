@@ -68,6 +68,7 @@ class Requirement:
 
 # As in the admin, every action also requires the `view` permission. The `change` permission implies `view`.
 VIEW_TASKS = Requirement("read", ("dhara.view_task",))
+VIEW_LOGS = Requirement("logs", ("dhara.view_task", "dhara.view_log"))
 VIEW_WORKERS = Requirement("read", ("dhara.view_worker",))
 VIEW_QUEUES = Requirement("read", ("dhara.view_queue",))
 ENQUEUE = Requirement("enqueue", ("dhara.add_task",))

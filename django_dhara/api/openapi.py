@@ -34,6 +34,7 @@ _QUERY_MODELS = (
     "StatsQuery",
     "ScheduleListQuery",
     "EventListQuery",
+    "LogQuery",
     "LimitQuery",
     "LimitDetailQuery",
 )

@@ -18,6 +18,7 @@ from django_dhara.api import (
     fleet,
     flows,
     limits,
+    logs,
     openapi,
     problems,
     schedules,
@@ -31,7 +32,7 @@ __all__ = ["urlpatterns"]
 
 View = Callable[..., HttpResponse]
 #: The modules that declare endpoints. Importing them registers the endpoints with the API.
-_ENDPOINT_MODULES = (tasks, bulk, steps, flows, limits, schedules, events, fleet)
+_ENDPOINT_MODULES = (tasks, logs, bulk, steps, flows, limits, schedules, events, fleet)
 
 
 def guard_view(view: View, *, is_open: Callable[[], bool] = lambda: False) -> View:

@@ -107,6 +107,8 @@ def _run(declaration: Declaration, args: tuple[Any, ...], options: dict[str, Any
         if text := output.text().rstrip():
             error.add_note(f"The output of {declaration.name} ended with:\n{text[-MAX_ERROR_OUTPUT:]}")
         raise
+    finally:
+        output.flush()
     return output.text()
 
 

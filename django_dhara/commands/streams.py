@@ -17,17 +17,20 @@ from pathlib import Path
 from threading import Lock
 from typing import Any, TextIO
 
+from django_dhara.logs.capture import OutputCapture
+
 _redirected: ContextVar[dict[str, TextIO] | None] = ContextVar("dhara_command_streams", default=None)
 _installation = Lock()
 
 
 class Output(io.RawIOBase):
-    """Keeps the last `max_bytes` of the text that is written to `stream`."""
+    """Keeps the last `max_bytes` of the text that is written to `stream`, and adds it to the run's log."""
 
     name = "<output of a command>"
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes, self._end, self._size = max_bytes, bytearray(), 0
+        self._log = OutputCapture()
         self.stream = io.TextIOWrapper(self, encoding="utf-8", errors="backslashreplace", write_through=True)
 
     def writable(self) -> bool:
@@ -37,7 +40,11 @@ class Output(io.RawIOBase):
         self._size += len(data)
         self._end += data
         del self._end[: -self._max_bytes]
+        self._log.write(bytes(data))
         return len(data)
+
+    def flush(self) -> None:
+        self._log.flush()
 
     def fileno(self) -> int:
         """Return the file descriptor of the process's stdout, so that this stream can be passed to a subprocess."""

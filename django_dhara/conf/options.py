@@ -99,6 +99,13 @@ class Options:
     #: not strings.
     strict_json: bool = False
 
+    #: Which runs keep their [log](../logs.md): "auto" for failed and long runs, "always" or "never".
+    keep_logs: str = field(default="auto", metadata={"choices": ("auto", "always", "never")})
+    #: A run that lasts this long counts as long. From then on, its log is stored while it runs.
+    long_run_seconds: float = number_field(2.0, at_least=0, at_most=31 * _DAY)
+    #: Maximum size of the log of one run. A longer log keeps its start and its end.
+    max_log_bytes: int = number_field(64_000, at_least=2000, at_most=1_000_000)
+
     #: How long COMPLETED tasks are kept.
     retain_completed_seconds: float = number_field(7 * _DAY, at_least=0, at_most=36_500 * _DAY)
     #: How long CANCELED tasks are kept. Until then they can be revived.
@@ -284,6 +291,8 @@ def parse_field_value(option: Field[Any], raw: Any) -> Any:
         return _parse_bool(raw)
     if isinstance(default, tuple):
         return _parse_dotted_paths(raw)
+    if "choices" in option.metadata:
+        return _parse_choice(option.metadata["choices"], raw)
     if isinstance(default, str):
         return _parse_string(raw)
     return _check_bounds(option, _parse_int(raw) if isinstance(default, int) else _parse_seconds(raw))
@@ -305,6 +314,12 @@ def _parse_bool(raw: Any) -> bool:
     if isinstance(raw, str) and raw.lower() in words:
         return words[raw.lower()]
     raise ValueError("must be true or false")
+
+
+def _parse_choice(choices: tuple[str, ...], raw: Any) -> str:
+    if isinstance(raw, str) and raw.strip().lower() in choices:
+        return raw.strip().lower()
+    raise ValueError(f"must be {', '.join(map(repr, choices[:-1]))} or {choices[-1]!r}")
 
 
 def _parse_string(raw: Any) -> str:

@@ -69,6 +69,9 @@ class ProjectSettings:
     #: Dotted path of `redact(function: str, payload: dict) -> dict`. The admin and the API call it before they show
     #: arguments. If this is empty, arguments are shown unchanged.
     redact: str = ""
+    #: Dotted path of `redact_logs(function: str, message: str) -> str`. The admin and the API call it for each line of
+    #: a run's [log](../logs.md#privacy). If this is empty and `REDACT` is set, logs are hidden.
+    redact_logs: str = ""
 
     #: The largest request body that the API reads. The limit for each payload is `MAX_PAYLOAD_BYTES`.
     api_max_body_bytes: int = number_field(2_500_000, at_least=1000, at_most=100_000_000)

@@ -16,7 +16,7 @@ Only this package, `limits/claim.py` (held -> running) and `flows/release.py` (t
     wait_again.py  makes a released task wait again when a task that it depends on is revived
     waits.py       wakes the tasks whose message has arrived, or whose called tasks have ended
     remove.py      deletes finished tasks
-    step_cleanup.py  deletes the steps of deleted and erased tasks
+    cleanup.py     deletes the steps and logs of deleted and erased tasks
     retention.py   erases and deletes the tasks that have `erase` or `keep`
     prune_cursor.py  lets the pruner skip the tasks that have a long `keep`
     pins.py        protects the dependencies of a new task from deletion until the new task is committed

@@ -19,8 +19,8 @@ from uuid import UUID
 
 from django_dhara.database.link_sql import IS_NEEDED, OWN_LINKS, UNLINK
 from django_dhara.database.sql import Execute, array
+from django_dhara.lifecycle.cleanup import delete_steps_and_logs
 from django_dhara.lifecycle.pins import IS_PINNED
-from django_dhara.lifecycle.step_cleanup import delete_steps
 from django_dhara.states import DISCARDED
 
 #: SQL condition: this finished task can be deleted or discarded. A DEAD task that is still needed is discarded instead
@@ -80,7 +80,7 @@ _REMOVE_WITHOUT_LINKS = f"{_LOCK_IF_UNCHANGED}, {_DELETE.format('SELECT id FROM 
 def remove(
     execute: Execute, verb: str, locked: str, parameters: Mapping[str, Any], *, has_links: bool
 ) -> RemovalResult:
-    """Delete finished tasks with their attempts, links and steps, unless other tasks need them.
+    """Delete finished tasks with their attempts, links, steps and logs, unless other tasks need them.
 
     Args:
         verb: the name of the statement in the server's log.
@@ -95,7 +95,7 @@ def remove(
         [id_ for id_, is_deleted in rows if is_deleted],
         [id_ for id_, is_deleted in rows if not is_deleted],
     )
-    delete_steps(execute, deleted_ids)
+    delete_steps_and_logs(execute, deleted_ids)
     return RemovalResult(deleted_ids, discarded_ids, len(finish_times), max(finish_times))
 
 

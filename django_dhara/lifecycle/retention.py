@@ -16,9 +16,9 @@ from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute
 from django_dhara.encoding import rare_options
 from django_dhara.encoding.payload import OPTIONS_KEY
+from django_dhara.lifecycle.cleanup import delete_steps_and_logs
 from django_dhara.lifecycle.pins import IS_PINNED
 from django_dhara.lifecycle.remove import IS_REMOVABLE, LOCK_IF_UNCHANGED, RemovalResult, lock, remove
-from django_dhara.lifecycle.step_cleanup import delete_steps
 from django_dhara.models.retention import HAS_OWN_RETENTION, KEEP_SECONDS, KEPT_UNTIL, SECTION
 from django_dhara.states import ERASED, State
 
@@ -168,7 +168,7 @@ def erase_batch(execute: Execute, section: Section, *, limit: int, since: float 
     if not expiry_times:
         return 0, None
     erased_ids = [id_ for (id_,) in execute(_ERASE, lock_parameters)]
-    delete_steps(execute, erased_ids)
+    delete_steps_and_logs(execute, erased_ids)
     count = len(erased_ids)
     return count, max(expiry_times) if len(expiry_times) >= limit and (count or max(expiry_times) > since) else None
 

@@ -12,6 +12,7 @@ from uuid import UUID
 
 from django_dhara.database.link_sql import OPEN
 from django_dhara.database.sql import Execute, array
+from django_dhara.lifecycle.cleanup import STEPS
 from django_dhara.lifecycle.expire import DecidedTask
 
 
@@ -22,7 +23,7 @@ def step_id_sql(name: str) -> str:
 
 def has_table(execute: Execute) -> bool:
     """Return whether the migration that adds steps has been applied."""
-    return bool(execute("/* dhara:has_steps */ SELECT to_regclass('dhara_step') IS NOT NULL", {})[0][0])
+    return STEPS.exists(execute)
 
 
 _IS_OPEN_CALL = "kind = 'CALL' AND state = 'OPEN'"

@@ -14,6 +14,7 @@ from django_dhara.models.bounds import MAX_COUNT, MAX_LEASE, MAX_PRIORITY, MIN_P
 from django_dhara.models.events import Event
 from django_dhara.models.flows import Link, Sweep
 from django_dhara.models.limits import PAUSED, Limit, LimitKey, Override
+from django_dhara.models.logs import RunLog
 from django_dhara.models.records import AppliedMigration, BulkChange, Token
 from django_dhara.models.retention import PruneCursor
 from django_dhara.models.schedules import Schedule, Slot
@@ -63,6 +64,7 @@ __all__ = [
     "Quarter",
     "Queue",
     "ReaperContact",
+    "RunLog",
     "Schedule",
     "Slot",
     "Step",

@@ -50,7 +50,9 @@ class Token(models.Model):
     name = models.CharField(help_text="The person or service that uses the token.")
     hint = models.CharField(help_text="The first few characters of the token, shown to help identify it.")
     digest = models.BinaryField(unique=True, help_text="The SHA-256 hash of the token.")
-    scopes = models.JSONField(default=list, help_text="The granted scopes: any of read, enqueue, operate and send.")
+    scopes = models.JSONField(
+        default=list, help_text="The granted scopes: any of read, enqueue, operate, send and logs."
+    )
     queues = models.JSONField(
         default=list, help_text="The queues that the token may access. An empty list allows all queues."
     )

@@ -2,8 +2,8 @@
 
 The child is a fresh interpreter with the project's settings and tasks. `child_process.py` starts it with one end of a
 socket pair, over which both sides send tuples. The parent sends batches of runs (see `child_gate.py`) and changes to
-the current run's state; the child sends progress, checkpoints and outcomes. A listener thread passes cancellations on
-to the function, and exits the process when the parent has exited.
+the current run's state; the child sends progress, log lines, checkpoints and outcomes. A listener thread passes
+cancellations on to the function, and exits the process when the parent has exited.
 """
 
 from __future__ import annotations
@@ -30,6 +30,8 @@ from django_dhara import __version__, signals
 from django_dhara.compat import task_backends
 from django_dhara.conf import Options
 from django_dhara.lifecycle import Claim
+from django_dhara.logs import capture
+from django_dhara.logs.lines import Line
 from django_dhara.run import announcements, child_gate, execution, isolation, query_interrupt, spare_connections, stacks
 from django_dhara.run.async_executor import call_coroutine
 from django_dhara.run.checkpoints import lease_lost_error
@@ -71,6 +73,7 @@ def main(socket: int, gate: int | None = None) -> None:
         signal.signal(signum, lambda *_: None)
     registry.discover()
     isolation.watch_connections()
+    capture.install()
     signals.send_signal(signals.child_started, None)
     isolation.close_all()  # tasks must not reuse connections that apps opened during setup
     for descriptor in {socket, gate or socket}:
@@ -102,6 +105,8 @@ class Child:
         self._options: Options | None = None
         self._pid = os.getpid()
         self._send_lock = threading.Lock()
+        #: The thread that holds `_send_lock`.
+        self._sender: int | None = None
         self._commands: SimpleQueue[tuple[Any, ...] | None] = SimpleQueue()
         self._checkpoint_replies: SimpleQueue[tuple[int, bool]] = SimpleQueue()
         self._checkpoint_number = 0
@@ -235,6 +240,14 @@ class Child:
         """Send the progress to the parent, which stores it."""
         self._send("progress", text)
 
+    def log(self, run: Run, line: Line) -> None:
+        """Send the line to the parent right away, so that it survives if this process is killed.
+
+        A line is dropped if a finalizer or a signal handler logs it while its thread is in the middle of a message.
+        """
+        if self._sender != threading.get_ident():
+            self._send("log", run.claim.id.int, run.claim.lease, *line, is_urgent=False)
+
     def checkpoint(self, run: Run, text: str) -> None:
         """Send the checkpoint to the parent, and wait for the parent to report whether it was stored."""
         with self._checkpoint_lock:
@@ -260,7 +273,11 @@ class Child:
             self._is_sending = True
         try:
             with self._send_lock:
-                self._write(pickle.dumps(message), is_urgent)
+                self._sender = threading.get_ident()
+                try:
+                    self._write(pickle.dumps(message), is_urgent)
+                finally:
+                    self._sender = None
         except OSError:
             os._exit(1)
         if is_main:

@@ -36,6 +36,7 @@ from django_dhara import __version__
 from django_dhara.conf import Options
 from django_dhara.errors import ChildDied, LeaseLost, UnknownFunction
 from django_dhara.lifecycle import Claim
+from django_dhara.logs.lines import Line
 from django_dhara.run import execution, stacks
 from django_dhara.run.child_gate import PROTOCOL, Gate
 from django_dhara.run.state import Run
@@ -302,18 +303,23 @@ class ChildProcess:
     def _on_message(self, run: Run, kind: str, *values: Any) -> None:
         if kind == "progress":
             run.reporter.progress(run, *values)
+        elif kind == "log":
+            if values[:2] == (run.claim.id.int, run.claim.lease):  # a thread of an earlier run may still be logging
+                run.reporter.log(run, Line(*values[2:]))
         elif kind == "stack":
             number, text = values
             if callback := self._sent_requests.pop(number, None):
                 callback({"where": f"child process {self._process.pid}", "stack": text})
         elif kind == "checkpoint":
-            number, text = values
-            try:
-                run.reporter.checkpoint(run, text)
-            except LeaseLost:
-                self._connection.send(("answer", number, False))
-            else:
-                self._connection.send(("answer", number, True))
+            self._store_checkpoint(run, *values)
+
+    def _store_checkpoint(self, run: Run, number: int, text: str) -> None:
+        try:
+            run.reporter.checkpoint(run, text)
+        except LeaseLost:
+            self._connection.send(("answer", number, False))
+        else:
+            self._connection.send(("answer", number, True))
 
     def request_stack(self, run: Run, tell: stacks.AnswerCallback) -> bool:
         """Request the child's stack if it is executing `run`, and return whether it is.

@@ -37,6 +37,7 @@ _UNINTERRUPTIBLE = (
     "psycopg2",
     "django.db.backends",
     "django.db.transaction",
+    "django_dhara.logs",
     "django_dhara.run.context",
     "importlib",
     "logging",

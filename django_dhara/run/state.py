@@ -12,6 +12,7 @@ from django_dhara.compat import DjangoTask, TaskResult
 from django_dhara.conf import Options
 from django_dhara.encoding import payload, rare_options
 from django_dhara.lifecycle import Claim
+from django_dhara.logs.lines import Line, LogBuffer
 from django_dhara.states import (
     Outcome,
     State,
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Reporter(Protocol):
-    """Receives the start, progress and checkpoints of a run.
+    """Receives the start, progress, log and checkpoints of a run.
 
     In a worker, the control loop is the reporter. In tests, the reporter writes directly to the database.
     """
@@ -32,6 +33,9 @@ class Reporter(Protocol):
         """Record that the function is about to be called. Returns False if the run has lost its lease."""
 
     def progress(self, run: Run, text: str) -> None: ...
+
+    def log(self, run: Run, line: Line) -> None:
+        """Add a line to the run's log. This must not wait for the database."""
 
     def checkpoint(self, run: Run, text: str) -> None:
         """Store a checkpoint, and block until it is stored.
@@ -119,6 +123,8 @@ class Run:
     last_progress: str | None = None
     #: The run's steps, once the function has asked for one.
     steps: Steps | None = None
+    #: The run's log, once the function has logged something.
+    log: LogBuffer | None = None
 
     @property
     def key(self) -> tuple[UUID, int]:

@@ -12,5 +12,5 @@ still open, and snoozes again.
 - `messages.py` has `send()`, and `calls.py` links a task to the tasks that it calls.
 - `waiting.py` finds the wait at which a task is asleep, and `explain.py` describes it.
 - `run/steps.py` and `run/each.py` implement the methods of the context.
-- `lifecycle/waits.py` wakes tasks, and `lifecycle/step_cleanup.py` deletes the steps of deleted tasks.
+- `lifecycle/waits.py` wakes tasks, and `lifecycle/cleanup.py` deletes the steps of deleted tasks.
 """

@@ -277,6 +277,7 @@ OUTCOME_MINIMAL = _worker_event(
 REPORT_REFUSED = _worker_event(
     "report.refused", ERROR, "Could not store the progress or checkpoint of task %(task_id)s"
 )
+LOGS_DROPPED = _worker_event("logs.dropped", WARNING, "Could not store the logs of some runs: %(reason)s")
 TOKEN_LOST = _worker_event("rate.token_lost", WARNING, "Could not return a token to rate limit '%(rate)s': %(reason)s")
 TASK_UNREADABLE = _worker_event(
     "task.unreadable", ERROR, "Task %(task_id)s (%(function)s) cannot be read from the database: %(reason)s"
@@ -429,6 +430,9 @@ API_LIMIT_CHANGED = Event("api.limit_changed", INFO, "%(caller)s: %(verb)s %(wha
 API_UNAVAILABLE = Event("api.unavailable", WARNING, "The API is responding with 503: %(reason)s", _api)
 API_TOKENS_UNCOUNTED = Event(
     "api.tokens_uncounted", WARNING, "Invalid tokens are not being counted: the cache raised %(error_class)s", _api
+)
+LOG_HIDDEN = Event(
+    "logs.hidden", ERROR, 'The logs of %(function)s are hidden: DHARA["REDACT_LOGS"] raised %(error_class)s', _redaction
 )
 ARGUMENTS_HIDDEN = Event(
     "arguments.hidden",

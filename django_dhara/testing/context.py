@@ -243,6 +243,9 @@ class _Records:
     def progress(self, run: Run, text: str) -> None:
         self.progress_texts.append(text)
 
+    def log(self, run: Run, line: object) -> None:
+        """Do nothing. Tests read log records with `caplog` or `assertLogs()`."""
+
     def checkpoint(self, run: Run, text: str) -> None:
         if run.lost:
             raise lease_lost_error(run)

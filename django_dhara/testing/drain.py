@@ -395,6 +395,9 @@ class _BufferedReporter:
         if not run.lost:
             self.progress_text = text
 
+    def log(self, run: Run, line: object) -> None:
+        """Do nothing. Tests read log records with `caplog` or `assertLogs()`."""
+
     def checkpoint(self, run: Run, text: str) -> None:
         if run.lost:
             raise checkpoints.lease_lost_error(run)

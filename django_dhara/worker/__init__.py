@@ -16,6 +16,7 @@
     batch_size.py            how many outcomes one statement writes
     endings.py               the outcomes that are waiting to be written
     reports.py               progress and checkpoints of running functions
+    log_writer.py            the logs of runs
     commands.py              commands to this worker, such as cancel and drain
     reconnect.py             connects and reconnects
     listening.py             the listening session for wake-ups

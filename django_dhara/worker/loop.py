@@ -21,6 +21,7 @@ from django_dhara import signals, stats
 from django_dhara.conf import Options
 from django_dhara.database.session import BUSY_SECONDS, Busy, Disconnected, Session
 from django_dhara.lifecycle import QueueSelection, RescuedTask, SettleResult
+from django_dhara.logs import capture
 from django_dhara.run import announcements, isolation, spare_connections
 from django_dhara.states import State
 from django_dhara.telemetry import counters, log_lines
@@ -121,6 +122,7 @@ class Worker:
     def run(self) -> int:
         """Run tasks until the worker is asked to stop; return the exit code, which is 0 after a clean shutdown."""
         isolation.watch_connections()
+        capture.install()
         self._send_signal(signals.worker_started)
         signals.summaries_enabled.set()
         try:
@@ -192,6 +194,7 @@ class Worker:
     def _iterate(self) -> None:
         self.pulse.beat()
         self._claimed.collect_ended_runs()
+        self._reports.logs.collect()
         self._check_runs()
         if self._drain.is_due:
             self._announce_stopping()
@@ -225,6 +228,7 @@ class Worker:
             self._requeue_unconfirmed_claims,
             self._release_held_tasks,
             self._claim,
+            self._write_logs,
             self._tick_services,
             self._write_stats,
             self._write_draining,
@@ -247,7 +251,7 @@ class Worker:
             )
 
     def _next_due_at(self) -> float:
-        due_times = [self.pulse.due_at, *([self._check_at] if self._claimed.is_busy else [])]
+        due_times = [self.pulse.due_at, self._reports.logs.due_at, *([self._check_at] if self._claimed.is_busy else [])]
         if not self._session.is_open:
             return min([self._connector.due_at, *due_times])
         due_times.append(self._leases.due_at)
@@ -284,6 +288,9 @@ class Worker:
         if self._reports and (self._reports.is_urgent or monotonic() >= self._report_at):
             self._report_at = monotonic() + 0.5
             self._reports.write(self._session.execute)
+
+    def _write_logs(self) -> None:
+        self._reports.logs.write(self._session.execute, self.id)
 
     def _write_command_responses(self) -> None:
         self._commands.write_responses(self._session.execute)
@@ -428,6 +435,7 @@ class Worker:
         self._releaser.follow_up(self._session.execute)
         self._recorder.flush(self._session.execute)
         self.registration.mark_stopped(self._session.execute)
+        self._reports.logs.finish(self._session.execute, self.id)
         if self._drain.signals < 2:
             for service in self.services:
                 service.finish(self._session.execute)

@@ -20,7 +20,7 @@ from django_dhara.database.schema import KnownTables
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import ReaperCheckIn, RescuedTask
-from django_dhara.lifecycle.step_cleanup import OrphanedSteps
+from django_dhara.lifecycle.cleanup import LOGS, STEPS, Orphans
 from django_dhara.states import State
 from django_dhara.telemetry import log_lines
 from django_dhara.unique import keys as unique_keys
@@ -298,8 +298,8 @@ def get_retention_periods(options: Options) -> Iterable[tuple[State, float]]:
 def get_record_pruning_jobs(options: Options, *, is_thorough: bool = False) -> list[Callable[[Execute], int]]:
     """Return the jobs that prune everything except tasks. Each job deletes one batch per call and returns the count."""
     bulk_changes = partial(prune_bulk_changes, options=options)
-    steps = OrphanedSteps(Pruner.BATCH, is_thorough=is_thorough)
-    return [stats.roll_up, prune_records, bulk_changes, prune_events, prune_keys, prune_limits, steps]
+    orphans = [Orphans(table, Pruner.BATCH, is_thorough=is_thorough) for table in (STEPS, LOGS)]
+    return [stats.roll_up, prune_records, bulk_changes, prune_events, prune_keys, prune_limits, *orphans]
 
 
 def prune(execute: Execute, *, alias: str, backend: str, options: Options, state: State, seconds: float) -> int:

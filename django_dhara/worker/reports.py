@@ -1,4 +1,4 @@
-"""Passes the progress and checkpoints of running functions from their threads to the database."""
+"""Passes the progress, logs and checkpoints of running functions from their threads to the database."""
 
 from __future__ import annotations
 
@@ -10,9 +10,11 @@ from uuid import UUID
 from django_dhara import lifecycle
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import Report
+from django_dhara.logs.lines import Line
 from django_dhara.run.checkpoints import lease_lost_error
 from django_dhara.run.state import Run
 from django_dhara.telemetry import log_lines
+from django_dhara.worker.log_writer import LogWriter
 from django_dhara.worker.settling import UNSTORABLE_ERRORS
 
 
@@ -46,6 +48,8 @@ class Reports:
         self.skipped_runs: set[Run] = set()
         self._checkpoints: deque[_PendingReport] = deque()
         self._starts: deque[_PendingReport] = deque()
+        #: The logs are written separately from the other reports, because no outcome may wait for them.
+        self.logs = LogWriter()
 
     def start(self, run: Run) -> bool:
         report = _PendingReport(run)
@@ -56,6 +60,9 @@ class Reports:
 
     def progress(self, run: Run, text: str) -> None:
         self._progress[run] = text
+
+    def log(self, run: Run, line: Line) -> None:
+        self.logs.add(run, line)
 
     def checkpoint(self, run: Run, text: str) -> None:
         report = _PendingReport(run, text)

@@ -34,7 +34,7 @@ EMPTY = "empty"
 #: success.
 DECISIONS = {
     **dict.fromkeys(("enqueue_task", "enqueue_tasks", "set_schedule", "publish_event"), (None, 403)),
-    **dict.fromkeys(("get_task", "cancel_task", "retry_task"), (None, 404)),
+    **dict.fromkeys(("get_task", "list_logs", "cancel_task", "retry_task"), (None, 404)),
     **dict.fromkeys(("list_steps", "send_message", "send_keyed_message"), (None, 404)),
     **dict.fromkeys(("get_flow", "cancel_flow", "retry_flow", "delete_flow"), (None, 404)),
     **dict.fromkeys(("get_schedule", "remove_schedule", "run_schedule"), (None, 404)),

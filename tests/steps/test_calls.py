@@ -23,7 +23,7 @@ from django_dhara import (
 )
 from django_dhara.errors import TaskFailed, WaitTimeout
 from django_dhara.flows import sweep
-from django_dhara.lifecycle import retention, step_cleanup
+from django_dhara.lifecycle import cleanup, retention
 from django_dhara.lifecycle.expire import expire
 from django_dhara.models import Link, Step, Task
 from django_dhara.tasks import registry
@@ -239,7 +239,7 @@ def test_steps_are_pruned_with_their_task_and_not_before():
     waiting = enqueue(lambda context: context.sleep("pause", 3600))
     send(waiting, "early")
     finish(lambda context: [context.step("a", int), context.run("add", add.bind(1))])
-    assert (prune(), step_cleanup.OrphanedSteps(10)(here), Link.objects.count()) == (2, 0, 0)
+    assert (prune(), cleanup.Orphans(cleanup.STEPS, 10)(here), Link.objects.count()) == (2, 0, 0)
     assert sorted(Step.objects.values_list("name", flat=True)) == ["early", "pause"]
 
 
@@ -247,10 +247,10 @@ def test_steps_beyond_one_batch_are_deleted_later():
     result = enqueue(lambda context: None)
     fill = """INSERT INTO dhara_step (task_id, kind, name, state, started_at)
               SELECT %(id)s, 'STEP', generate_series(0, %(count)s), 'DONE', now()"""
-    here(fill, {"id": runs.id_of(result), "count": step_cleanup.BATCH})
+    here(fill, {"id": runs.id_of(result), "count": cleanup.BATCH})
     work()
     assert (prune(), Step.objects.count()) == (1, 1)
-    step_cleanup.OrphanedSteps(10)(here)
+    cleanup.Orphans(cleanup.STEPS, 10)(here)
     assert Step.objects.count() == 0
 
 

@@ -7,7 +7,7 @@ from django.db import connection, transaction
 
 from django_dhara import send
 from django_dhara.lifecycle import waits
-from django_dhara.lifecycle.step_cleanup import OrphanedSteps, delete_steps
+from django_dhara.lifecycle.cleanup import STEPS, Orphans
 from django_dhara.models import Task
 from tests.app.tasks import add
 from tests.support import plans
@@ -54,6 +54,6 @@ def test_no_statement_reads_a_whole_table(db, has_statistics):
         here(f"/* dhara:has_waits */ SELECT {waits.HAS_MESSAGES}, {waits.HAS_CALLERS}", {})
         waits.wake_answered(here, waits.tasks_with_messages(here, limit=10))
         work(), waits.callers(here, str(UUID(int=0)), limit=10)
-        OrphanedSteps(10)(here), delete_steps(here, [id_of(result)])
+        Orphans(STEPS, 10)(here), STEPS.delete(here, [id_of(result)])
     assert set(rows_read) == NAMES
     assert {name: count for name, count in rows_read.items() if count > 50} == {}

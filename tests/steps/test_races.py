@@ -12,7 +12,7 @@ from django_dhara.database import sql
 from django_dhara.errors import LeaseLost, Suspended, WaitTimeout
 from django_dhara.flows.sweep import sweep_all
 from django_dhara.lifecycle import waits
-from django_dhara.lifecycle.step_cleanup import OrphanedSteps
+from django_dhara.lifecycle.cleanup import STEPS, Orphans
 from django_dhara.models import Step
 from django_dhara.run.steps import Steps
 from tests.app.models import Book
@@ -370,7 +370,7 @@ def test_a_message_that_outlives_its_task_is_deleted(guard, sender):
     sender.end()
     assert Step.objects.count() == 1
     with guard.in_sql(("WHERE id = owner.id), true)", "WHERE id = owner.id), false)")):
-        OrphanedSteps(10)(here)
+        Orphans(STEPS, 10)(here)
         assert Step.objects.count() == 0
 
 

@@ -30,6 +30,7 @@ CALLS = {
     "get_change": ("GET", "/changes/{change}", None, "read", ["view_task"]),
     "continue_change": ("POST", "/changes/{change}/continue", None, "operate", ["view_task", "cancel_task"]),
     "stop_change": ("DELETE", "/changes/{change}", None, "operate", ["view_task", "cancel_task"]),
+    "list_logs": ("GET", "/tasks/{pending}/logs", None, "logs", ["view_task", "view_log"]),
     "list_steps": ("GET", "/tasks/{pending}/steps", None, "read", ["view_task"]),
     "send_message": ("POST", "/tasks/{pending}/messages", {"name": "paid"}, "send", ["view_task", "send_message"]),
     "send_keyed_message": ("POST", "/messages", MESSAGE, "send", ["view_task", "send_message"]),

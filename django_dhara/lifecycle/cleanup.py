@@ -1,0 +1,88 @@
+"""Deletes the steps and the logs of tasks that have been deleted or erased."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+from uuid import UUID
+
+from django_dhara.database.sql import Execute, array
+
+#: The maximum number of rows that one statement deletes.
+BATCH = 5000
+
+_DELETE = f"""/* dhara:delete_{{noun}}s */
+WITH gone AS (
+    DELETE FROM dhara_{{noun}} WHERE ctid = ANY (ARRAY(
+        SELECT own.* FROM unnest(%(id)s::uuid[]) AS given(id) CROSS JOIN LATERAL (
+            SELECT ctid FROM dhara_{{noun}} WHERE task_id = given.id FOR UPDATE SKIP LOCKED) AS own
+        LIMIT {BATCH}))
+    RETURNING 1
+)
+SELECT count(*) FROM gone
+"""
+
+#: Lists the next tasks that have rows, with one index lookup for each, and whether their rows are to be deleted.
+_OWNERS = """/* dhara:{noun}_owners */
+WITH RECURSIVE owner(id) AS (
+    (SELECT task_id FROM dhara_{noun} WHERE task_id > %(after)s::uuid ORDER BY task_id LIMIT 1)
+    UNION ALL
+    SELECT (SELECT task_id FROM dhara_{noun} WHERE task_id > owner.id ORDER BY task_id LIMIT 1)
+    FROM owner WHERE id IS NOT NULL
+)
+SELECT id, coalesce((SELECT coalesce(metadata #> '{{dhara.options,erased}}' = 'true', false)
+                     FROM dhara_task WHERE id = owner.id), true)
+FROM owner WHERE id IS NOT NULL LIMIT %(limit)s
+"""
+
+
+class TaskTable(NamedTuple):
+    """The table `dhara_<noun>`, whose rows belong to tasks. The schema of the previous release does not have it."""
+
+    noun: str
+
+    def exists(self, execute: Execute) -> bool:
+        statement = f"/* dhara:has_{self.noun}s */ SELECT to_regclass('dhara_{self.noun}') IS NOT NULL"
+        return bool(execute(statement, {})[0][0])
+
+    def delete(self, execute: Execute, ids: Sequence[UUID]) -> bool:
+        """Delete one batch of these tasks' rows, and return whether more may remain."""
+        if not (ids and self.exists(execute)):
+            return False
+        return bool(execute(_DELETE.format(noun=self.noun), {"id": array(ids)})[0][0] >= BATCH)
+
+
+STEPS, LOGS = TaskTable("step"), TaskTable("log")
+
+
+def delete_steps_and_logs(execute: Execute, ids: Sequence[UUID]) -> None:
+    """Delete the logs of these tasks, and one batch of their steps. `Orphans` deletes the remaining steps."""
+    STEPS.delete(execute, ids)
+    while LOGS.delete(execute, ids):
+        pass
+
+
+class Orphans:
+    """A pruning job for steps or logs that have outlived their task.
+
+    They remain if a task had very many steps, if a message or a log arrived just as its task was deleted, or if an
+    earlier release deleted the task. Each round of pruning checks one batch of tasks, and goes on only while it finds
+    orphans.
+
+    Args:
+        batch: the number of tasks to check at once. It is returned if the job should be called again.
+        is_thorough: check all tasks in each round.
+    """
+
+    def __init__(self, table: TaskTable, batch: int, *, is_thorough: bool = False) -> None:
+        self._table, self._batch, self._is_thorough, self._after = table, batch, is_thorough, UUID(int=0)
+
+    def __call__(self, execute: Execute) -> int:
+        statement, parameters = _OWNERS.format(noun=self._table.noun), {"after": self._after, "limit": self._batch}
+        rows = execute(statement, parameters) if self._table.exists(execute) else []
+        orphans = [id_ for id_, is_orphan in rows if is_orphan]
+        if self._table.delete(execute, orphans):
+            return self._batch
+        has_more = len(rows) == self._batch
+        self._after = rows[-1][0] if has_more else UUID(int=0)
+        return self._batch if has_more and (orphans or self._is_thorough) else 0

@@ -1,0 +1,131 @@
+"""Passes log records and the output of commands to the run in whose context they were written.
+
+Records are captured by wrapping `Logger.callHandlers()`, rather than with a handler. A handler on the root logger would
+miss loggers that do not propagate, turn off `logging.lastResort` and `logging.basicConfig()`, and be removed by the
+next `dictConfig()`.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from contextvars import ContextVar
+from functools import wraps
+from time import time
+from typing import TYPE_CHECKING
+
+from django_dhara.encoding.tracebacks import clean_text
+from django_dhara.logs.lines import Line
+from django_dhara.signals import current_run
+from django_dhara.tasks import registry
+
+if TYPE_CHECKING:
+    from django_dhara.run.state import Run
+
+#: The loggers that report on the queue itself, each followed by a dot. Their records are not captured.
+_QUEUE_LOGGERS = ("django_dhara.", "django.tasks.", "django_tasks.")
+#: The maximum size of the name of a logger or a level.
+_MAX_NAME_BYTES = 100
+#: Output without a line break is split into lines of about this many bytes.
+_MAX_PENDING_BYTES = 8000
+
+#: True while a record is being handled. Anything that a handler logs or prints is not captured a second time.
+_is_handling: ContextVar[bool] = ContextVar("dhara_is_handling_record", default=False)
+#: The process in which `install()` was called. A process that a function forks cannot reach the worker's buffers.
+_process: int | None = None
+_formatter = logging.Formatter()
+
+
+def install() -> None:
+    """Start capturing in this process. Repeated calls have no effect."""
+    global _process
+    if _process is None:
+        _wrap_call_handlers()
+    _process = os.getpid()
+
+
+def _wrap_call_handlers() -> None:
+    call_handlers = logging.Logger.callHandlers
+
+    @wraps(call_handlers)
+    def call_handlers_and_capture(self: logging.Logger, record: logging.LogRecord) -> None:
+        run = current_run.get()
+        if run is None or not _is_captured(run):
+            call_handlers(self, record)
+            return
+        token = _is_handling.set(True)
+        try:
+            call_handlers(self, record)  # first, because a handler's filter may remove secrets from the record
+            if not _is_about_queue(record):
+                _add(run, record.levelname, record.name, _format(record))
+        finally:
+            _is_handling.reset(token)
+
+    logging.Logger.callHandlers = call_handlers_and_capture  # type: ignore[method-assign]
+
+
+def _is_captured(run: Run) -> bool:
+    """Return whether to capture a line now. The mail tasks are left out, since an email backend may log the message."""
+    return (
+        run.outcome is None
+        and run.options.keep_logs != "never"
+        and run.claim.function not in registry.internal
+        and not _is_handling.get()
+        and _process == os.getpid()
+    )
+
+
+def _is_about_queue(record: logging.LogRecord) -> bool:
+    """Return whether the queue has logged the record, or Django has logged one of the queue's statements.
+
+    Such a statement may contain the arguments of another task, or the body of an email.
+    """
+    if record.name == "django.db.backends":
+        return "dhara_" in str(getattr(record, "sql", ""))
+    return f"{record.name}.".startswith(_QUEUE_LOGGERS)
+
+
+def _format(record: logging.LogRecord) -> str:
+    """Return the record's message with its traceback and stack. The record is not changed."""
+    parts = []
+    try:
+        parts.append(record.getMessage())
+        if record.exc_info and record.exc_info[0] is not None:
+            parts.append(record.exc_text or _formatter.formatException(record.exc_info))
+        if record.stack_info:
+            parts.append(_formatter.formatStack(record.stack_info))
+    except Exception as error:  # noqa: BLE001 - an argument's `__str__` can raise any exception
+        template = [record.msg] if isinstance(record.msg, str) else []
+        parts = [*(parts or template), f"(Formatting this record raised {type(error).__name__}.)"]
+    return "\n".join(parts)
+
+
+def _add(run: Run, level: object, logger: object, message: str) -> None:
+    line = Line(
+        round(time(), 3),
+        clean_text(str(level), max_bytes=_MAX_NAME_BYTES),
+        clean_text(str(logger), max_bytes=_MAX_NAME_BYTES),
+        clean_text(message, max_bytes=run.options.max_log_bytes // 4),
+    )
+    run.reporter.log(run, line)
+
+
+class OutputCapture:
+    """Splits a stream of UTF-8 into lines, and adds them to the log of the run that was current at its creation."""
+
+    def __init__(self) -> None:
+        self._run, self._pending = current_run.get(), b""
+
+    def write(self, data: bytes) -> None:
+        if self._run is None or not _is_captured(self._run):
+            return
+        *lines, self._pending = (self._pending + data).split(b"\n")
+        for line in lines:
+            _add(self._run, "", "", line.decode(errors="replace").removesuffix("\r"))
+        if len(self._pending) > _MAX_PENDING_BYTES:
+            self.flush()
+
+    def flush(self) -> None:
+        """Add an unfinished line to the log. A command may hang after it has printed "Connecting...", for example."""
+        if self._pending:
+            self.write(b"\n")
