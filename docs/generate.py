@@ -50,7 +50,7 @@ def options_table() -> str:
     rows = ["| option | default | limits | why |", "|---|---|---|---|"]
     for name, reason in reasons(conf.Options).items():
         option = conf.OPTIONS[name]
-        limits = " to ".join(_number(option.metadata[end]) for end in ("at_least", "at_most") if option.metadata)
+        limits = " to ".join(_number(option.metadata[end]) for end in ("at_least", "at_most") if end in option.metadata)
         default = _number(option.default) if limits else f"`{option.default!r}`"
         rows.append(f"| `{name.upper()}` | {default} | {limits} | {reason} |")
     return "\n".join(rows)

@@ -22,6 +22,7 @@ from tests.chaos.mixed.capabilities import (
     flows,
     followers,
     limits,
+    logs,
     operations,
     pauses,
     retention,
@@ -461,6 +462,24 @@ def a_whole_batch_fails_with_its_child(s, wrong):
     s.add("a").add("b").start("a").start("b").event("batch", runs=[["a", 1], ["b", 1]])
     for uid in "ab" if wrong else "a":
         s.change(uid, "PENDING", failures=1, error_class="django_dhara.errors.ChildDied")
+
+
+@breaks(logs.a_log_holds_only_the_lines_of_its_run)
+def a_line_of_another_run_is_stored(s, wrong):
+    lines = [[1, 0, "INFO", logs.logger.name, "a 2 1"], [2, 0, "INFO", logs.logger.name, "a 1 2" if wrong else "a 2 2"]]
+    s.note("log", task_id="a", lease=2, lines=lines)
+
+
+@breaks(logs.no_log_outlives_its_task)
+def a_log_is_left(s, wrong):
+    s.add("a").run("a").note("log", task_id="a", lease=1).delete("a")
+    s.note("log deleted", task_id="b" if wrong else "a", lease=1)
+
+
+@breaks(logs.no_log_outlives_its_task)
+def a_log_is_written_after_its_task_was_erased(s, wrong):
+    s.add("a").add("b").run("a").run("b").change("a" if wrong else "b", verb="erase")
+    s.note("log", task_id="a", lease=1).note("log deleted", task_id="a", lease=1)
 
 
 @breaks(tidiness.tables_empty)

@@ -11,11 +11,11 @@ from django_dhara import conf
 
 pytestmark = pytest.mark.fast
 
-NUMBERS = [name for name, option in conf.OPTIONS.items() if option.metadata]
+NUMBERS = [name for name, option in conf.OPTIONS.items() if "at_least" in option.metadata]
 WHOLE = [name for name in NUMBERS if isinstance(conf.OPTIONS[name].default, int)]
 REAL = [name for name in NUMBERS if isinstance(conf.OPTIONS[name].default, float)]
 BOOLEAN = [name for name, option in conf.OPTIONS.items() if isinstance(option.default, bool)]
-TEXT = [name for name, option in conf.OPTIONS.items() if isinstance(option.default, str)]
+TEXT = [name for name, option in conf.OPTIONS.items() if isinstance(option.default, str) and not option.metadata]
 
 NO_NUMBERS = [True, False, None, "", "ten", "0x10", "1 2", "nan", math.nan, math.inf, -math.inf, [], {}, b"10", 1j]
 OUT_OF_BOUNDS = [-1, 10**12, 10**400, 10**5000, "-1", "1" * 5000]

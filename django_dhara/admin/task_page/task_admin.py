@@ -26,20 +26,20 @@ from django_dhara.admin.task_list.operations import (
     TaskAction,
 )
 from django_dhara.admin.task_page import fields, step_list, task_data
+from django_dhara.admin.task_page.run_logs import RunLogAdmin
 from django_dhara.admin.task_page.sending import SendAdmin
-from django_dhara.admin.task_page.views import TaskPageAdmin
 from django_dhara.admin.text import missing_task_message, visible
 from django_dhara.models import Task
 from django_dhara.states import FINAL, QUEUED, REVIVABLE, State, StepKind
 
 
 @admin.register(Task)
-class TaskAdmin(TaskPageAdmin, SendAdmin, FlowAdmin, DeadLettersAdmin, TaskListAdmin):
+class TaskAdmin(RunLogAdmin, SendAdmin, FlowAdmin, DeadLettersAdmin, TaskListAdmin):
     change_form_template = "admin/dhara/task/page.html"
     escaped_fields = ("function", "queue", "backend")
 
     class Media:
-        css: ClassVar = {"all": ("dhara/task.css",)}
+        css: ClassVar = {"all": ("dhara/task.css", "dhara/log.css")}
         js = ("dhara/task.js",)
 
     def __init__(self, model: Any, admin_site: Any) -> None:
@@ -80,6 +80,7 @@ class TaskAdmin(TaskPageAdmin, SendAdmin, FlowAdmin, DeadLettersAdmin, TaskListA
             **fields.page_context(data),
             **step_list.steps_context(data, request.GET.get(step_list.PARAMETER, "")),
             **self.live_context(request, full_task),
+            **self.log_context(request, full_task),
             **(extra_context or {}),
         }
         return self.render_page(request, self.change_form_template, context)

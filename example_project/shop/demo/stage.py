@@ -14,7 +14,7 @@ from django.db import OperationalError, connection
 from django.db.models.functions import Now
 
 from django_dhara import schedules
-from django_dhara.models import Attempt, Event, Link, Step, Task, Worker
+from django_dhara.models import Attempt, Event, Link, RunLog, Step, Task, Worker
 from example_project.shop import tasks
 from example_project.shop.demo.screen import first_line
 from example_project.shop.models import Order, Product, Receipt
@@ -85,6 +85,7 @@ def _clear() -> None:
     Attempt.objects.filter(task_id__in=mine.values("id")).delete()
     Link.objects.filter(owner_id__in=mine.values("id")).delete()
     Step.objects.filter(task_id__in=mine.values("id")).delete()
+    RunLog.objects.filter(task_id__in=mine.values("id")).delete()
     mine.delete()
     Event.objects.filter(tasks__has_key=FUNCTIONS[0]).delete()
     schedules.remove(REPORT)

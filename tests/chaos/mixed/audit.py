@@ -1,4 +1,4 @@
-"""Triggers that exist only here: they copy every version of every task, and the slots of schedules.
+"""Triggers that exist only here: they copy every version of every task, the slots of schedules, and the logs of runs.
 
 Each copy says when its transaction committed, and which transactions its statement could see. So a rule can ask what a
 worker knew when it decided, and needs no allowance for a busy machine. All times are those of the server, in seconds.
@@ -42,11 +42,15 @@ CREATE TRIGGER chaos_version AFTER INSERT OR UPDATE OR DELETE ON dhara_task FOR 
 
 CREATE FUNCTION chaos_note() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
-    INSERT INTO chaos_note (kind, fields) VALUES (TG_ARGV[0], to_jsonb(NEW));
+    INSERT INTO chaos_note (kind, fields) VALUES (TG_ARGV[0], coalesce(to_jsonb(NEW), to_jsonb(OLD)));
     RETURN NULL;
 END $$;
 CREATE TRIGGER chaos_note AFTER INSERT ON dhara_slot FOR EACH ROW WHEN ({_WITH_SNAPSHOT})
     EXECUTE FUNCTION chaos_note('slot');
+CREATE TRIGGER chaos_note AFTER INSERT OR UPDATE ON dhara_log FOR EACH ROW WHEN ({_WITH_SNAPSHOT})
+    EXECUTE FUNCTION chaos_note('log');
+CREATE TRIGGER chaos_deleted AFTER DELETE ON dhara_log FOR EACH ROW WHEN ({_WITH_SNAPSHOT})
+    EXECUTE FUNCTION chaos_note('log deleted');
 """
 
 

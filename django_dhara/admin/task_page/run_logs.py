@@ -1,0 +1,138 @@
+"""The "Log" section of a task's page. It shows the log of one run, and links to the logs of the others."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from datetime import timedelta
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.core.exceptions import PermissionDenied
+from django.db.models.functions import Now
+from django.http import Http404, HttpRequest, HttpResponse
+from django.urls import path
+from django.utils import timezone
+from django.utils.html import format_html
+from django.utils.safestring import SafeString
+from django.utils.translation import gettext as _
+
+from django_dhara.access import logs
+from django_dhara.admin.task_page import live, timeline
+from django_dhara.admin.task_page.views import TaskPageAdmin
+from django_dhara.admin.text import STATE_SYMBOLS, colored_label, relative_time_html, state_badge
+from django_dhara.models import Attempt, RunLog, Task
+from django_dhara.states import State
+
+#: The name of the query parameter that selects a run, by its lease number.
+PARAMETER = "log"
+#: The section keeps refreshing for this long after the task has ended, because a log is written after the outcome.
+FINAL_WRITE_TIME = timedelta(seconds=5)
+
+#: The HTML of a line. The spaces and the line break are there for the "Copy log" button. A template would be several
+#: times as slow, and a log can have over a thousand lines.
+_RECORD = (
+    '<pre id="dhara-line-{number}" class="{look}"><time>{time} </time><b>{level} </b><small>{logger} </small>'
+    "<samp>{message}\n</samp></pre>"
+)
+_OUTPUT = '<pre id="dhara-line-{number}" class="dhara-output"><time>{time} </time><samp>{message}\n</samp></pre>'
+
+
+class RunLogAdmin(TaskPageAdmin):
+    """Provides the context and the refresh view of the section."""
+
+    def get_urls(self) -> list[Any]:
+        view = self.admin_site.admin_view(self.log_view)
+        return [path("<uuid:task_id>/log/", view, name="dhara_task_log"), *super().get_urls()]
+
+    def may_see_logs(self, request: HttpRequest) -> bool:
+        return request.user.has_perm("dhara.view_log") and self.has_view_permission(request)
+
+    def log_context(self, request: HttpRequest, task: Any) -> dict[str, Any]:
+        if not self.may_see_logs(request):
+            return {}
+        return {"run_log": _build_section(task, request.GET.get(PARAMETER, ""))}
+
+    def log_view(self, request: HttpRequest, task_id: UUID) -> HttpResponse:
+        """Render only the section. The page polls this view until the task has finished."""
+        if not self.may_see_logs(request):
+            raise PermissionDenied
+        alias = self._get_viewable_task(request, task_id).database
+        tasks = Task.objects.using(alias).filter(pk=task_id).only("function", "state", "lease", "run_at", "finished_at")
+        task: Any = tasks.annotate(now=Now()).first()
+        if task is None:
+            raise Http404
+        task.database = alias
+        return self._render_fragment(request, "log", task, self.log_context(request, task))
+
+
+class RunLink(NamedTuple):
+    lease: int
+    attempt: int
+    time: str
+    #: How the run has ended.
+    badge: SafeString
+    is_shown: bool
+
+
+class Row(NamedTuple):
+    html: SafeString
+    #: The number of lines that were left out just before this one.
+    left_out: int
+
+
+def _build_section(task: Any, requested: str) -> dict[str, Any]:
+    stored = logs.list_logs(task.database, task.pk)
+    selected = next((log for log in stored if str(log.lease) == requested), None)
+    section = {"seconds": _refresh_interval(task), "query": f"?{PARAMETER}={selected.lease}" if selected else ""}
+    lease = (selected or stored[-1]).lease if stored else None
+    log = RunLog.objects.using(task.database).filter(task_id=task.pk, lease=lease).first() if stored else None
+    if log is None:
+        return section
+    lines, hidden = logs.display_lines(task.function, log)
+    is_live = task.state == State.RUNNING and task.lease == log.lease
+    is_cut_off = not (log.is_complete or is_live or _has_just_ended(task))
+    return section | {
+        "runs": [*_link_runs(task, stored, log.lease)],
+        "rows": [*_to_rows(lines)],
+        "hidden": hidden,
+        "is_cut_off": is_cut_off,
+    }
+
+
+def _refresh_interval(task: Any) -> float | None:
+    return live.PROGRESS_SECONDS if _has_just_ended(task) else live.refresh_interval(task)
+
+
+def _has_just_ended(task: Any) -> bool:
+    return task.finished_at is not None and task.now - task.finished_at < FINAL_WRITE_TIME
+
+
+def _link_runs(task: Any, stored: list[RunLog], shown: int) -> Iterator[RunLink]:
+    attempts = Attempt.objects.using(task.database).filter(task_id=task.pk, lease__in=[log.lease for log in stored])
+    failures = {attempt.lease: attempt for attempt in attempts.only("lease", "ended")}
+    for log in reversed(stored):
+        badge = _outcome_badge(task, log, failures.get(log.lease))
+        yield RunLink(log.lease, log.attempt, relative_time_html(log.claimed_at, task.now), badge, log.lease == shown)
+
+
+def _outcome_badge(task: Any, log: RunLog, failure: Attempt | None) -> SafeString:
+    if failure is not None:
+        return colored_label("dead", STATE_SYMBOLS[State.DEAD], timeline.outcome_label(failure))
+    is_latest = log.lease == task.lease
+    if is_latest and task.state in (State.RUNNING, State.COMPLETED):
+        return state_badge(task.state)
+    if log.is_complete and not log.has_failed:
+        return colored_label("pending", STATE_SYMBOLS[State.PENDING], _("Snoozed"))
+    return colored_label("canceled", STATE_SYMBOLS[State.CANCELED], _("Stopped"))
+
+
+def _to_rows(lines: list[logs.DisplayedLine]) -> Iterator[Row]:
+    levels, zone, previous = logging.getLevelNamesMapping(), timezone.get_current_timezone(), 0
+    for line in lines:
+        level = levels.get(line.level, logging.INFO)
+        look = "dhara-dead" if level >= logging.ERROR else "dhara-pending" if level >= logging.WARNING else ""
+        time = line.time.astimezone(zone).time().isoformat("milliseconds")
+        fields = {**line._asdict(), "time": time, "look": look}
+        yield Row(format_html(_RECORD if line.level else _OUTPUT, **fields), line.number - previous - 1)
+        previous = line.number

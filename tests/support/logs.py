@@ -1,0 +1,25 @@
+"""Stored logs, for the tests of the workers, the pages and the API."""
+
+from django.db import connection
+from django.db.models.functions import Now
+
+from django_dhara.models import RunLog
+
+
+def a_log(task, *messages, lease=1, level="INFO", **columns):
+    """A complete log with one line for each message."""
+    lines = [[number, 1e9 + number, level, "shop.tasks", text] for number, text in enumerate(messages, 1)]
+    values = {"attempt": lease, "claimed_at": Now(), "is_complete": True, "has_failed": False, "lines": lines}
+    values |= {"total": len(columns.get("lines", lines)), **columns}
+    RunLog.objects.bulk_create([RunLog(task_id=task.id, lease=lease, **values)])
+
+
+def logged(task):
+    """The messages of each stored log of a task, by lease."""
+    return {log.lease: [line[4] for line in log.lines] for log in RunLog.objects.filter(task_id=task.id)}
+
+
+def without_logs():
+    """Revert to the schema without logs, until the test's transaction is rolled back."""
+    with connection.cursor() as cursor:
+        cursor.execute("DROP TABLE dhara_log")
