@@ -7,7 +7,7 @@ logs are shown only through the function in `DHARA["REDACT_LOGS"]`.
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 from uuid import UUID
 
 from django.utils.module_loading import import_string
@@ -69,7 +69,7 @@ def display_lines(function: str, log: RunLog, *, after: int = 0) -> DisplayedLin
         # The exception's message is left out, because it may quote the text that should have been redacted.
         log_lines.LOG_HIDDEN.log_throttled(function, function=function, error_class=type(error).__name__)
         return DisplayedLines([], "redactor_failed")
-    return DisplayedLines([_to_line(*row[:4], message) for row, message in zip(rows, messages, strict=True)])
+    return DisplayedLines([_to_line(row, message) for row, message in zip(rows, messages, strict=True)])
 
 
 def _redact(path: str, function: str, messages: list[str]) -> list[str]:
@@ -81,7 +81,8 @@ def _redact(path: str, function: str, messages: list[str]) -> list[str]:
     return [storable(message) for message in messages]
 
 
-def _to_line(number: int, time: float, level: str, logger: str, message: str) -> DisplayedLine:
+def _to_line(row: list[Any], message: str) -> DisplayedLine:
+    number, time, level, logger, _ = row
     level, logger = humanize.escape_invisible(level), humanize.escape_invisible(logger)
     text = humanize.escape_invisible_multiline(message)
     return DisplayedLine(number, datetime.fromtimestamp(time, UTC), level, logger, text)

@@ -16,6 +16,7 @@ WHOLE = [name for name in NUMBERS if isinstance(conf.OPTIONS[name].default, int)
 REAL = [name for name in NUMBERS if isinstance(conf.OPTIONS[name].default, float)]
 BOOLEAN = [name for name, option in conf.OPTIONS.items() if isinstance(option.default, bool)]
 TEXT = [name for name, option in conf.OPTIONS.items() if isinstance(option.default, str) and not option.metadata]
+CHOICES = [name for name, option in conf.OPTIONS.items() if "choices" in option.metadata]
 
 NO_NUMBERS = [True, False, None, "", "ten", "0x10", "1 2", "nan", math.nan, math.inf, -math.inf, [], {}, b"10", 1j]
 OUT_OF_BOUNDS = [-1, 10**12, 10**400, 10**5000, "-1", "1" * 5000]
@@ -75,7 +76,7 @@ def test_text_options_accept_only_strings(name):
 
 
 def test_each_kind_of_option_is_in_the_tables_above():
-    assert sorted([*WHOLE, *REAL, *BOOLEAN, *TEXT, "hooks", "routes"]) == sorted(conf.OPTIONS)
+    assert sorted([*WHOLE, *REAL, *BOOLEAN, *TEXT, *CHOICES, "hooks", "routes"]) == sorted(conf.OPTIONS)
 
 
 def test_flags_win_over_the_environment_over_options_over_defaults():

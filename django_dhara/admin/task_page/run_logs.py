@@ -85,8 +85,7 @@ def _build_section(task: Any, requested: str) -> dict[str, Any]:
     stored = logs.list_logs(task.database, task.pk)
     selected = next((log for log in stored if str(log.lease) == requested), None)
     section = {"seconds": _refresh_interval(task), "query": f"?{PARAMETER}={selected.lease}" if selected else ""}
-    lease = (selected or stored[-1]).lease if stored else None
-    log = RunLog.objects.using(task.database).filter(task_id=task.pk, lease=lease).first() if stored else None
+    log = RunLog.objects.using(task.database).filter(pk=(selected or stored[-1]).pk).first() if stored else None
     if log is None:
         return section
     lines, hidden = logs.display_lines(task.function, log)
