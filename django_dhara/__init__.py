@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from django_dhara.flows import Flow, batch, chain
     from django_dhara.limits import Limit, Rate
     from django_dhara.operate.tasks import cancel, pause, resume, revive, run_now
+    from django_dhara.progress import progress_url
     from django_dhara.results import TaskResult
     from django_dhara.run.context import Context
     from django_dhara.schedules.options import cron, every
@@ -46,6 +47,7 @@ __all__ = [
     "limits",
     "on",
     "pause",
+    "progress_url",
     "publish",
     "resume",
     "revive",
@@ -73,6 +75,7 @@ _MODULES = {
     "Unique": "unique",
     "command": "commands",
     "enqueue_many": "tasks.calls",
+    "progress_url": "progress",
 }
 
 

@@ -24,6 +24,7 @@ from django_dhara.database import sql
 from django_dhara.database.blocking import blocking, explain
 from django_dhara.flows import Flow, inputs
 from django_dhara.flows.operations import count_by_state
+from django_dhara.flows.tally import Tally, read_tally
 from django_dhara.flows.wait import Watch
 from django_dhara.results import read_results
 from django_dhara.tasks import Call, Task, registry
@@ -181,6 +182,10 @@ class QueueBackend(BaseTaskBackend):
         """Count the tasks of a flow by state. States without tasks are left out."""
         raise NotImplementedError
 
+    def tally(self, task: str, transaction: str | None) -> Tally:
+        """Return the state of a task and of the tasks that it waits for; see `read_tally`."""
+        raise NotImplementedError
+
     def waits_for(self, task: UUID) -> str | None:
         """Return a description of what a task is waiting for; see `TaskResult.waits_for`."""
         raise NotImplementedError
@@ -285,6 +290,9 @@ class DharaBackend(QueueBackend):
 
     def count_flow(self, member: UUID) -> dict[str, int]:
         return count_by_state(self.settings.database, member)
+
+    def tally(self, task: str, transaction: str | None) -> Tally:
+        return read_tally(self.settings.database, _as_uuid(task), transaction)
 
     def waits_for(self, task: UUID) -> str | None:
         from django_dhara.flows.explain import waits_for

@@ -12,6 +12,7 @@ schedule_pages/  the schedule list, detail page, form and actions
 event_pages/     the topic list, a topic's events, and replaying events
 limit_pages/     the limit list and detail page, and the forms that change or pause limits
 worker_pages/    the worker list and detail page, draining a worker and showing its stacks
+model_actions/   `task_action()` for a project's own admin, and the page with its progress
 drawing/         charts as SVG
 tokens.py        tokens of the HTTP API
 entries.py       links to the overview and dead letters on the admin's index page
@@ -27,6 +28,7 @@ text.py          formatting of times, states, JSON and names
 
 from django_dhara.admin.event_pages.event_admin import EventAdmin
 from django_dhara.admin.limit_pages.limit_admin import LimitAdmin
+from django_dhara.admin.model_actions.action import task_action
 from django_dhara.admin.queue_pages.queue_admin import QueueAdmin
 from django_dhara.admin.schedule_pages.schedule_admin import ScheduleAdmin
 from django_dhara.admin.task_list.bulk_changes import BulkChangeAdmin
@@ -43,4 +45,5 @@ __all__ = [
     "TaskAdmin",
     "TokenAdmin",
     "WorkerAdmin",
+    "task_action",
 ]

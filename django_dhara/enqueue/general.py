@@ -86,6 +86,16 @@ class Enqueued(Sequence[TaskResult]):
         """These tasks as a value for `after`. It is cached, so that all dependent tasks share one `TaskSet`."""
         return after_from_ids(row.result.id if row.result else row.id for row in self._rows)
 
+    def forget(self) -> None:
+        """Free the memory of the calls, which is otherwise held until the commit. The results are invalid afterward."""
+        if not task_committed.receivers and isinstance(self._rows, list):
+            # Without receivers, `_after_commit` only counts the rows, so one row can stand for all that are like it.
+            first_rows: dict[tuple[Any, bool], Row] = {}
+            self._rows[:] = [
+                first_rows.setdefault((_QUEUE_AND_FUNCTION(row), row.enqueued_at is None), row) for row in self._rows
+            ]
+            vars(self).pop("upstreams", None)
+
     def _get_result(self, row: Row) -> TaskResult:
         if row.result is None:
             row.result = _build_result(self._backend, row)

@@ -11,6 +11,7 @@
     cycles.py      finds subtasks that wait for the task that added them
     wait.py        `result.wait()`
     explain.py     describes what a task waits for
+    tally.py       counts the tasks that a task waits for, for a progress bar
 
 A waiting task is HELD and has a *link* to each of its dependencies, which are called *upstreams*. The waiting task is
 the link's *owner*. A large group of upstreams is stored as a set, and its members are called *parts*. This way, n tasks

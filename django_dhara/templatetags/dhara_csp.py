@@ -5,13 +5,17 @@ from __future__ import annotations
 from typing import Any
 
 from django import template
+from django.utils.html import format_html
 
 try:
     from django.utils.csp import nonce_attr
 except ImportError:  # nonce_attr() was added in Django 6.1
 
     def nonce_attr(context: Any, media: Any = None) -> Any:  # type: ignore[misc]
-        return media.render() if media else ""
+        if media:
+            return media.render()
+        nonce = context.get("csp_nonce")  # Django 6.0 has nonces, but no function that renders them
+        return "" if nonce is None else format_html('nonce="{}"', nonce)
 
 
 register = template.Library()

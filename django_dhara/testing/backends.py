@@ -48,6 +48,7 @@ from django_dhara.testing.memory import Entry, Memory, mark_running
 from django_dhara.unique.deduplicate import copy_as_duplicate
 
 if TYPE_CHECKING:
+    from django_dhara.flows.tally import Tally
     from django_dhara.results import TaskResult
     from django_dhara.steps.messages import SendResult
     from django_dhara.steps.records import StepStore
@@ -219,6 +220,9 @@ class MemoryBackend(QueueBackend):
 
     def count_flow(self, member: UUID) -> dict[str, int]:
         return graph.count_flow(_combined_memory().find(member), _combined_memory().entries)
+
+    def tally(self, task: str, transaction: str | None) -> Tally:
+        return graph.tally(_combined_memory().find(task))
 
     def waits_for(self, task: UUID) -> str | None:
         entry = self.memory.find(task)

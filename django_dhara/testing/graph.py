@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from django.utils import timezone
 
+from django_dhara.flows.tally import Members, Tally
 from django_dhara.states import EXPIRED, FINAL, NOT_NEEDED, QUEUED, State
 
 if TYPE_CHECKING:
@@ -87,6 +88,23 @@ def count_flow(member: Entry, entries: list[Entry]) -> dict[str, int]:
             owners[upstream].append(entry)
     members = _find_reachable([member], lambda node: [*_linked(node), *owners[node]])
     return Counter(node.state.value for node in members)
+
+
+def tally(entry: Entry) -> Tally:
+    """Return the state of a task and count its members, like `flows.tally.read_tally`."""
+    members = _find_reachable([entry], lambda node: [*node.after, *node.parts])[1:]
+    unfinished = [member for member in members if member.state not in FINAL]
+    completed = sum(member.state is State.COMPLETED or member.reason == NOT_NEEDED for member in members)
+    is_stuck = all(member.awaits for member in unfinished) and any(
+        upstream.state is State.DEAD
+        for held in (entry, *unfinished)
+        if held.awaits == "succeeded"
+        for upstream in upstreams(held)
+    )
+    has_started = any(member.claim.lease for member in members)
+    counts = Members(completed, len(members) - completed - len(unfinished), len(unfinished), has_started, is_stuck)
+    state = State.COMPLETED if entry.reason == NOT_NEEDED else entry.state
+    return Tally(state, bool(entry.claim.lease), entry.progress, counts)
 
 
 def _linked(entry: Entry) -> list[Entry]:

@@ -1,9 +1,10 @@
 from django.contrib import admin, messages
 
+from django_dhara.admin import task_action
 from django_dhara.compat import TaskResultDoesNotExist
 from example_project.shop import wholesale
 from example_project.shop.models import Order, Product, Receipt
-from example_project.shop.tasks import APPROVAL_LIMIT
+from example_project.shop.tasks import APPROVAL_LIMIT, reorder
 
 
 class ToLookAt(admin.ModelAdmin):
@@ -24,6 +25,10 @@ class ToLookAt(admin.ModelAdmin):
 @admin.register(Product)
 class ProductAdmin(ToLookAt):
     list_display = ("name", "price", "reordered")
+    actions = (task_action(reorder, kwargs={"pieces": 10}, permissions=["reorder"]),)
+
+    def has_reorder_permission(self, request):
+        return request.user.has_perm("shop.change_product")
 
 
 @admin.register(Order)

@@ -5,10 +5,11 @@ import time
 from datetime import timedelta
 from functools import partial
 
+from django.core.exceptions import ValidationError
 from django.db import transaction
 from django.db.models import F, Sum
 
-from django_dhara import Context, Rate, Snooze, cron, on, task
+from django_dhara import Context, Discard, Rate, Snooze, cron, on, task
 from django_dhara.errors import TaskCanceled, TaskFailed, WaitTimeout
 from django_dhara.retry import constant, exponential
 from example_project.shop import bank
@@ -155,6 +156,31 @@ def send_newsletter(context: Context, readers: int) -> None:
         time.sleep(1)
         context.save_checkpoint(number + 1)
         context.progress({"done": number + 1, "of": readers})
+
+
+@task(queue_name=QUEUE)
+def import_product(name: str, price: str) -> None:
+    """Create or update the product in one row of a CSV file."""
+    product = Product(name=name.strip(), price=price.strip())
+    try:
+        product.clean_fields(exclude=["reordered"])
+    except ValidationError as error:
+        raise Discard(f"This row is not valid: {error}") from error
+    time.sleep(random.uniform(0.1, 0.4))  # a real shop would fetch the product's pictures here
+    Product.objects.update_or_create(name=product.name, defaults={"price": product.price})
+
+
+@task(queue_name=QUEUE)
+def close_import() -> int:
+    """Count the products after all rows of an import have ended."""
+    return Product.objects.count()
+
+
+@task(queue_name=QUEUE, atomic=True)
+def reorder(product: Product, pieces: int) -> None:
+    """Order more from the supplier."""
+    time.sleep(random.uniform(0.1, 0.4))
+    Product.objects.filter(pk=product.pk).update(reordered=F("reordered") + pieces)
 
 
 def _talk_to_mail_server() -> None:

@@ -1,4 +1,4 @@
-"""The shop's one page, on which you order something and watch what happens, and the payment provider's webhook."""
+"""The shop's pages, on which you order or import products and watch what happens, and the payment webhook."""
 
 import random
 
@@ -11,7 +11,7 @@ from django.views.decorators.http import require_http_methods, require_POST
 
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.models import Task
-from example_project.shop import bank, orders, wholesale
+from example_project.shop import bank, catalog, orders, wholesale
 from example_project.shop.models import Order, Product
 from example_project.shop.tasks import fulfill, send_receipt
 
@@ -58,6 +58,21 @@ def _order(request):
         messages.error(request, "Payment declined: neither the order nor its tasks exist.")
     else:
         messages.success(request, f"Thank you: {order}. A worker sends the receipt.")
+
+
+@require_http_methods(["GET", "POST"])
+def import_products(request):
+    """The progress of the visitor's last import; a POST starts one."""
+    form = catalog.ImportForm(request.POST, request.FILES) if request.method == "POST" else catalog.ImportForm()
+    if form.is_valid():
+        request.session["import_id"] = form.start_import().id
+        return redirect("import_products")
+    return render(request, "shop/import.html", {"form": form, "import_id": request.session.get("import_id")})
+
+
+def example_catalog(request):
+    headers = {"Content-Disposition": 'attachment; filename="products.csv"'}
+    return HttpResponse(catalog.EXAMPLE, content_type="text/csv", headers=headers)
 
 
 @csrf_exempt

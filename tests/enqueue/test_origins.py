@@ -17,12 +17,15 @@ from types import FunctionType, SimpleNamespace
 from uuid import UUID, uuid4
 
 import pytest
+from django.contrib import admin
 from django.contrib.auth.models import User
+from django.core.exceptions import ImproperlyConfigured
 from django.test import Client
 from django.urls import reverse
 
 import django_dhara
 from django_dhara import Limit, Topic, Unique, cancel, chain, enqueue_many, every, on, publish, schedules, task
+from django_dhara.admin import task_action
 from django_dhara.checks import declarations
 from django_dhara.conf.routes import Route
 from django_dhara.database import sql
@@ -204,6 +207,16 @@ def by_admin(subject, given):
     assert client.post(reverse("admin:dhara_schedule_changelist"), data).status_code == 302
 
 
+def by_action(subject, given):
+    for name in ("first", "second"):
+        User.objects.get_or_create(username=name)
+    request = SimpleNamespace(user=User.objects.first())
+    model_admin = SimpleNamespace(admin_site=admin.site, opts=User._meta, message_user=lambda *args: None)
+    task_action(subject)(model_admin, request, User.objects.all())
+    # The options expect one task for each call of an origin.
+    Row.objects.filter(function=subject.module_path, payload__args__0=request.user.pk).delete()
+
+
 def by_event(subject, given):
     on("origins")(subject)
     publish("origins")
@@ -289,6 +302,7 @@ ORIGINS = {
     "slot": Origin(by_slot, ("schedules/tick",)),
     "run_now": Origin(by_run_now, ("schedules/change",)),
     "admin": Origin(by_admin),
+    "action": Origin(by_action, ("admin/model_actions/selection",)),
     "event": Origin(by_event, ("events/topics",)),
     "replay": Origin(by_replay),
     "follower": Origin(by_follower, ("lifecycle/followers",)),
@@ -385,6 +399,7 @@ EXCEPTIONS = {
         "HOOKS metadata": no_caller,
         **dict.fromkeys(("using after", "using when"), None),  # no importer sets these options
     },
+    "action": {"using idempotency_key": refused(ImproperlyConfigured)},
     "API": {f"using {name}": refused(Refused) for name in NOT_IN_THE_API},
 }
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -17,6 +16,7 @@ from django_dhara.admin.text import first_line, format_number, visible
 from django_dhara.database import sql
 from django_dhara.lifecycle.waits import has_table
 from django_dhara.models import Command, Task
+from django_dhara.progress.values import MAX_PROGRESS_LENGTH, parse_value
 from django_dhara.states import QUEUED, State
 from django_dhara.tasks.backends import wake_at_commit
 
@@ -30,8 +30,6 @@ SCHEDULED_SECONDS = 30.0
 HELD_SECONDS = 5.0
 #: How long to wait for a stack trace before the page reports that the worker has not responded.
 STACK_TIMEOUT_SECONDS = 3.0
-#: The maximum number of characters to load from a task's progress value for the progress bar.
-MAX_PROGRESS_LENGTH = 2000
 
 
 class Gauge(NamedTuple):
@@ -45,49 +43,11 @@ class Gauge(NamedTuple):
 
 def parse_progress(text: str | None) -> Gauge | None:
     """Parse the JSON saved by `context.progress()`. Return None if it cannot be shown as a bar or a message."""
-    if text is None or len(text) > MAX_PROGRESS_LENGTH:
-        return None
-    try:
-        value = json.loads(text)
-    except (ValueError, RecursionError):
-        return None
-    if isinstance(value, str):
-        return Gauge(None, first_line(value))
-    if isinstance(value, dict):
-        return _parse_progress_dict(value)
-    percent = _to_percent(value)
-    return None if percent is None else Gauge(percent, "")
-
-
-def _parse_progress_dict(value: dict[str, Any]) -> Gauge | None:
-    message = next((first_line(value[key]) for key in ("message", "step") if isinstance(value.get(key), str)), "")
-    for done_key, total_key in (("done", "of"), ("done", "total"), ("current", "total")):
-        ratio_percent = _ratio_as_percent(value.get(done_key), value.get(total_key))
-        if ratio_percent is not None:
-            count_text = _("%(done)s of %(of)s") % {
-                "done": format_number(value[done_key]),
-                "of": format_number(value[total_key]),
-            }
-            return Gauge(ratio_percent, f"{count_text}, {message}" if message else count_text)
-    percent = _to_percent(value.get("percent"))
-    return Gauge(percent, message) if message or percent is not None else None
-
-
-def _ratio_as_percent(done: Any, total: Any) -> float | None:
-    if not (_is_number(done) and _is_number(total)) or total <= 0:
-        return None
-    return float(min(max(done / total, 0.0), 1.0)) * 100
-
-
-def _to_percent(value: Any) -> float | None:
-    """Interpret a number up to 1 as a fraction, and a larger number up to 100 as a percentage."""
-    if not _is_number(value) or not 0 <= value <= 100:
-        return None
-    return float(value * 100 if value <= 1 else value)
-
-
-def _is_number(value: Any) -> bool:
-    return isinstance(value, int | float) and not isinstance(value, bool) and abs(value) < 1e15
+    percent, done, total, message = parse_value(text)
+    parts = [first_line(message)] if message else []
+    if done is not None and total is not None:
+        parts.insert(0, _("%(done)s of %(of)s") % {"done": format_number(done), "of": format_number(total)})
+    return Gauge(percent, ", ".join(parts)) if parts or percent is not None else None
 
 
 def refresh_interval(task: Any) -> float | None:

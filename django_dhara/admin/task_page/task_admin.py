@@ -13,6 +13,7 @@ from django.urls import reverse
 from django_dhara.admin import entries
 from django_dhara.admin.dead_letters.pages import DeadLettersAdmin
 from django_dhara.admin.flow_page.views import FlowAdmin
+from django_dhara.admin.model_actions.page import ProgressAdmin
 from django_dhara.admin.task_list.change_list import TaskListAdmin
 from django_dhara.admin.task_list.operations import (
     CANCEL,
@@ -34,7 +35,7 @@ from django_dhara.states import FINAL, QUEUED, REVIVABLE, State, StepKind
 
 
 @admin.register(Task)
-class TaskAdmin(RunLogAdmin, SendAdmin, FlowAdmin, DeadLettersAdmin, TaskListAdmin):
+class TaskAdmin(RunLogAdmin, SendAdmin, FlowAdmin, ProgressAdmin, DeadLettersAdmin, TaskListAdmin):
     change_form_template = "admin/dhara/task/page.html"
     escaped_fields = ("function", "queue", "backend")
 

@@ -1,0 +1,79 @@
+"""The page that shows the progress of an action. Any member of the staff who has its signed URL may see it."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from typing import Any
+from urllib.parse import urlencode
+from uuid import UUID
+
+from django.apps import apps
+from django.contrib.admin.exceptions import NotRegistered
+from django.core.exceptions import ImproperlyConfigured
+from django.core.signing import BadSignature
+from django.forms.widgets import Media
+from django.http import HttpRequest, HttpResponse
+from django.urls import path, reverse
+from django.utils.translation import gettext as _
+
+from django_dhara.admin import links
+from django_dhara.admin.readonly import ReadOnlyAdmin
+from django_dhara.compat import TaskResult
+from django_dhara.progress.links import make_grant, public_url, read_grant
+from django_dhara.progress.views import serve
+
+EXPIRY = timedelta(days=7)
+
+
+def progress_page_url(model_admin: Any, action: str, result: TaskResult) -> str:
+    """Return the URL of a task's progress on an admin site, or else the public one, or "" if there is neither."""
+    grant, _report = make_grant(result, expires=EXPIRY)
+    if url := links.admin_url(model_admin.admin_site.name, "task_progress", grant.sign()):
+        return f"{url}?{urlencode({'model': model_admin.opts.label_lower, 'action': action})}"
+    with suppress(ImproperlyConfigured):
+        return public_url(grant)
+    return ""
+
+
+class ProgressAdmin(ReadOnlyAdmin):
+    """Adds the progress page to the task pages."""
+
+    def get_urls(self) -> list[Any]:
+        view = self.admin_site.admin_view(self.progress_view)
+        return [path("progress/<str:token>/", view, name="dhara_task_progress"), *super().get_urls()]
+
+    def progress_view(self, request: HttpRequest, token: str) -> HttpResponse:
+        return serve(request, token, partial(self._render_progress, token))
+
+    def _render_progress(self, token: str, request: HttpRequest, context: dict[str, Any]) -> HttpResponse:
+        own_context = {
+            "title": _("Progress"),
+            "media": Media(css={"all": ("dhara/progress.css",)}),
+            "tasks_url": self._tasks_url(token) if self.has_view_permission(request) else "",
+            **self._action_context(request),
+        }
+        return self.render_page(request, "admin/dhara/task/progress.html", context | own_context)
+
+    def _action_context(self, request: HttpRequest) -> dict[str, Any]:
+        """Return the action's label and a link to its list, if the query string names an action that the user has."""
+        try:
+            model_admin = self.admin_site.get_model_admin(apps.get_model(request.GET.get("model", "")))
+        except (LookupError, NotRegistered, ValueError):
+            return {}
+        label = dict(model_admin.get_action_choices(request, [])).get(request.GET.get("action", ""))
+        if label is None or not model_admin.has_view_or_change_permission(request):
+            return {}
+        opts = model_admin.opts
+        url = reverse(f"admin:{opts.app_label}_{opts.model_name}_changelist", current_app=self.admin_site.name)
+        return {"title": label, "opts": opts, "back": {"url": url, "name": opts.verbose_name_plural}}
+
+    def _tasks_url(self, token: str) -> str:
+        """Return the URL of the batch's flow or of the only task, or "" if the token is not valid."""
+        try:
+            grant = read_grant(token)
+            id_ = UUID(grant.id)
+        except (BadSignature, ValueError):
+            return ""
+        return links.admin_url(self.admin_site.name, "task_flow" if grant.total else "task_change", id_)

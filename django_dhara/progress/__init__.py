@@ -1,0 +1,15 @@
+"""Shows the progress of a task or a batch to a site's users, at a signed URL.
+
+    links.py    `progress_url()`, and the signed token in that URL
+    reports.py  decides what a user is told about a task
+    values.py   interprets the values of `context.progress()`
+    views.py    serves a report as JSON, as an HTML fragment or as a page
+    urls.py     the URL pattern
+    tasks.py    a task that closes a batch and does nothing else
+
+The template tag is in `templatetags/dhara_progress.py`.
+"""
+
+from django_dhara.progress.links import progress_url
+
+__all__ = ["progress_url"]

@@ -1,0 +1,312 @@
+"""The progress that a site's users see."""
+
+import json
+import re
+from datetime import timedelta
+from functools import partial
+from html import unescape
+from time import time
+from uuid import uuid4
+
+import pytest
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connection, transaction
+from django.template import Context, RequestContext, Template
+from django.test import Client
+from django.utils import translation
+
+from django_dhara import batch, cancel, chain, progress_url, revive, task
+from django_dhara.database import sql
+from django_dhara.database.sql import TooSlow
+from django_dhara.encoding.ids import new_id
+from django_dhara.flows import tally
+from django_dhara.models import Task
+from django_dhara.progress import links, reports, urls
+from django_dhara.testing import run_all, run_one
+from tests.app.models import Note
+from tests.app.steps import charge, echo, grow
+from tests.support.flows import prune
+from tests.support.rows import a_task
+
+HTMX = {"HX-Request": "true"}
+BACKENDS = {"real": "django_dhara.backend.DharaBackend", "memory": "django_dhara.testing.ManualBackend"}
+
+
+@task(takes_context=True, backoff=3600)
+def fails_halfway(context, secret):
+    context.progress({"done": 1, "of": 2, "message": "<b>resizing</b>\nsecret", "card": secret})
+    raise ValueError(secret)
+
+
+@task(takes_context=True)
+def waits_for_payment(context):
+    context.receive("paid")
+
+
+@pytest.fixture(params=["real", "memory", "large groups"])
+def any_backend(request, db, settings, monkeypatch):
+    if request.param == "memory":
+        settings.TASKS = {"default": {"BACKEND": BACKENDS["memory"]}}
+    if request.param == "large groups":
+        monkeypatch.setattr(tally, "LARGE", 5)
+
+
+def seen(url):
+    answer = Client().get(url).json()
+    return answer["status"], answer["done"], answer["total"], answer["failed"]
+
+
+def tag(result, options="", context=None):
+    context = context or Context()
+    context["result"] = result
+    return Template("{% load dhara_progress %}{% task_progress result " + options + " %}").render(context)
+
+
+def poll_url(html):
+    return unescape(re.search(r'(?:hx-get|data-poll-url)="([^"]+)"', html)[1])
+
+
+def test_a_task_that_waits_for_a_retry_is_running_and_reveals_nothing(any_backend, client):
+    result = fails_halfway.enqueue("secret")
+    url = progress_url(result)
+    assert seen(url) == ("waiting", None, None, 0)
+    run_one()
+    assert client.get(url).json() == {
+        "status": "running",
+        "finished": False,
+        "label": "In progress",
+        "percent": 50,
+        "done": 1,
+        "total": 2,
+        "failed": 0,
+        "message": "",
+    }
+    Task.objects.update(state="DEAD", finished_at="2026-01-01T00:00Z")
+    for format_ in ("json", "fragment", "page"):
+        assert not re.search("secret|resizing|fails_halfway|ValueError", client.get(url, {"format": format_}).text)
+
+
+def test_the_message_is_shown_on_request_and_as_text(db):
+    result = fails_halfway.enqueue("secret")
+    run_one()
+    html = tag(result, "show_message=True")
+    assert "&lt;b&gt;resizing" in html
+    assert not re.search("<b>|secret", html)
+
+
+def test_a_durable_task_that_waits_is_running(any_backend):
+    url = progress_url(waits_for_payment.enqueue())
+    run_one()
+    assert seen(url)[0] == "running"
+
+
+def test_a_batch_counts_its_members(any_backend):
+    url = progress_url(batch([echo.bind()] * 12, then=echo.bind()))
+    assert seen(url) == ("waiting", 0, 12, 0)
+    run_one()
+    assert seen(url) == ("running", 1, 12, 0)
+    run_all()
+    assert seen(url) == ("succeeded", 12, 12, 0)
+
+
+@pytest.mark.parametrize(("when", "status"), [("succeeded", "failed"), ("ended", "partial")])
+def test_a_batch_with_a_dead_member_ends_after_the_other_members(any_backend, when, status):
+    url = progress_url(batch([charge.bind(), *[echo.bind()] * 11], then=echo.bind(), when=when))
+    run_one()
+    assert seen(url) == ("running", 1, 12, 1)
+    run_all()
+    assert seen(url) == (status, 12, 12, 1)
+
+
+def test_a_batch_whose_handler_is_not_needed_has_succeeded(any_backend):
+    url = progress_url(batch([echo.bind()] * 2, then=echo.bind(), when="dead"))
+    run_all()
+    assert seen(url) == ("succeeded", 2, 2, 0)
+
+
+def test_a_chain_fails_with_its_first_step(any_backend):
+    url = progress_url(chain(charge.bind(), [echo.bind()] * 12, echo.bind()))
+    run_all()
+    assert seen(url) == ("failed", 1, 13, 1)
+
+
+def test_a_task_is_running_until_its_subtasks_have_ended(any_backend):
+    url = progress_url(grow.enqueue(1))
+    run_one()
+    assert seen(url) == ("running", 0, 1, 0)
+    run_all()
+    assert seen(url) == ("succeeded", 2, 2, 0)
+
+
+def test_the_status_follows_an_operator(db):
+    charged = charge.enqueue()
+    closing_task = echo.using(after=charged).enqueue()
+    run_all()
+    assert (seen(progress_url(charged))[0], seen(progress_url(closing_task))[0]) == ("failed", "failed")
+    Note.objects.create()
+    revive(charged)
+    assert seen(progress_url(closing_task))[0] == "running"
+    cancel(closing_task)
+    assert seen(progress_url(closing_task))[0] == "canceled"
+
+
+def test_pruned_members_count_as_done(db):
+    url = progress_url(batch([echo.bind()] * 12, then=echo.bind()))
+    run_one()
+    assert prune() == 1
+    assert seen(url)[1:] == (1, 12, 0)
+
+
+def test_a_task_waits_exactly_as_long_as_its_transaction_is_open(transactional_db, other_session):
+    with transaction.atomic():
+        result = echo.enqueue()
+        url = progress_url(result)
+        token = links.read_grant(url.split("/")[-2])
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(sql, "on", lambda alias: partial(sql.run, other_session))
+            assert token.read_report().status == "waiting"
+        transaction.set_rollback(True)
+    assert seen(url)[0] == "unknown"
+
+
+def test_a_missing_task_waits_only_while_its_id_is_new(transactional_db, monkeypatch):
+    url = progress_url(new_id())
+    assert [seen(each)[0] for each in (url, progress_url(uuid4()), progress_url("no id"))] == [
+        "waiting",
+        "unknown",
+        "unknown",
+    ]
+    monkeypatch.setattr(links, "time", lambda: time() + links.COMMIT_SECONDS + 1)
+    assert seen(url)[0] == "unknown"
+
+
+def test_a_flow_that_is_too_large_to_read_shows_no_numbers(db, monkeypatch):
+    monkeypatch.setattr(tally, "MAX_READ", 4)
+    url = progress_url(batch([echo.bind()] * 12, then=echo.bind()))
+    run_one()
+    assert seen(url)[1:] == (None, None, 0)
+    run_all()
+    assert seen(url)[0] == "succeeded"
+
+
+def test_a_large_batch_is_not_counted_for_each_poll(transactional_db, monkeypatch, django_assert_num_queries):
+    monkeypatch.setattr(reports, "LARGE", 5)
+    monkeypatch.setattr(reports, "REUSE_FACTOR", 10**6)
+    url = progress_url(batch([echo.bind()] * 6, then=echo.bind()))
+    with django_assert_num_queries(0):
+        assert seen(url) == ("waiting", 0, 6, 0)
+
+
+def test_a_slow_count_asks_the_client_to_try_again(db, client, monkeypatch):
+    url = progress_url(echo.enqueue())
+    monkeypatch.setattr(reports, "_read", lambda *args: (_ for _ in ()).throw(TooSlow))
+    assert client.get(url).status_code == 503
+
+
+def test_a_bad_signature_is_refused_without_a_query(db, client, settings, monkeypatch, django_assert_num_queries):
+    url = progress_url(echo.enqueue(), expires=timedelta(minutes=1))
+    settings.SECRET_KEY, old_key = "new", settings.SECRET_KEY
+    with django_assert_num_queries(0):
+        assert client.get(url).status_code == 404
+    settings.SECRET_KEY_FALLBACKS = [old_key]
+    assert client.get(url).status_code == 200
+    assert {client.get(bad).status_code for bad in (url.replace("/W", "/X"), "/progress/ä:%00/", "/progress/x/")} == {
+        404
+    }
+    monkeypatch.setattr(links, "time", lambda: time() + 62)
+    assert (client.get(url).status_code, seen(url)[0]) == (410, "expired")
+    assert client.get(url, headers=HTMX).status_code == 286
+
+
+def test_an_anonymous_poll_needs_no_login_or_transaction_and_is_not_cached(transactional_db, settings, monkeypatch):
+    settings.MIDDLEWARE = [*settings.MIDDLEWARE, "django.contrib.auth.middleware.LoginRequiredMiddleware"]
+    monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
+    url, read = progress_url(echo.enqueue()), reports._read
+    in_transaction = []
+    monkeypatch.setattr(
+        reports, "_read", lambda *args: in_transaction.append(connection.in_atomic_block) or read(*args)
+    )
+    response = Client().get(url)
+    assert (response.status_code, in_transaction, dict(response.cookies)) == (200, [False], {})
+    assert "no-store" in response["Cache-Control"]
+    assert Client().post(url).status_code == 405
+
+
+def test_htmx_polls_until_the_end_and_updates_the_status_only_when_it_changes(db, client):
+    html = tag(echo.enqueue(), "htmx=True success_url='/done/'")
+    assert "<script" not in html
+    assert "hx-swap-oob" not in client.get(poll_url(html), headers=HTMX).text
+    run_all()
+    response = client.get(poll_url(html), headers=HTMX)
+    assert (response.status_code, response["HX-Redirect"]) == (286, "/done/")
+    assert json.loads(response["HX-Trigger"])["dhara:finished"]["status"] == "succeeded"
+    assert "hx-get" not in response.text
+    assert re.search(r'id="([^"]+)" hx-swap-oob', response.text)[1] == re.search(r'id="([^"]+)" role', html)[1]
+
+
+def test_without_javascript_a_page_reloads_until_it_redirects(db, client):
+    html = tag(echo.enqueue(), "success_url='/done/'")
+    url = re.search(r'<noscript>.*href="([^"]+)"', html)[1]
+    assert 'http-equiv="refresh"' in client.get(url, headers={"Accept": "text/html,*/*;q=0.8"}).text
+    run_all()
+    assert client.get(url, {"format": "page"})["Location"] == "/done/"
+
+
+def test_a_page_that_is_its_own_success_url_does_not_reload_forever(db, rf):
+    result = a_task("COMPLETED").id
+    assert 'data-success-url="/here/"' in tag(result, "success_url='/here/'", RequestContext(rf.get("/")))
+    assert 'data-success-url=""' in tag(result, "success_url='/here/'", RequestContext(rf.get("/here/")))
+
+
+def test_polls_use_the_language_of_the_page(db, client):
+    with translation.override("de"):
+        html = tag(a_task("RUNNING", progress={"done": 1000, "of": 2000}).id)
+    assert "1.000 von 2.000" in client.get(poll_url(html)).text
+    assert "1,000 of 2,000" in client.get(poll_url(html).replace("=de", "=../x")).text
+
+
+@pytest.mark.parametrize(
+    ("backend", "status"),
+    [
+        ("django_dhara.testing.InlineBackend", "succeeded"),
+        (f"{links.task_backends.__module__}.backends.immediate.ImmediateBackend", "succeeded"),
+        (f"{links.task_backends.__module__}.backends.dummy.DummyBackend", "waiting"),
+    ],
+)
+def test_other_backends_need_no_database(settings, backend, status):
+    settings.TASKS = {**settings.TASKS, "other": {"BACKEND": backend}}
+    assert seen(progress_url(echo.using(backend="other").enqueue()))[0] == status
+
+
+@pytest.mark.parametrize(
+    ("result", "options", "words"),
+    [
+        ([], {}, "pass the result of batch"),
+        ("", {}, "not an empty string"),
+        (uuid4(), {"expires": 0}, "expires must be"),
+        (uuid4(), {"expires": "soon"}, "expires must be"),
+        (uuid4(), {"success_url": " JavaScript:alert(1)"}, "success_url must be"),
+    ],
+)
+def test_bad_arguments_are_explained(result, options, words):
+    with pytest.raises((TypeError, ValueError), match=words):
+        progress_url(result, **options)
+
+
+def test_a_task_is_read_from_the_database_of_its_backend(
+    transactional_db, database, settings, django_assert_num_queries
+):
+    database("queue")
+    settings.TASKS = {**settings.TASKS, "other": {"BACKEND": BACKENDS["real"], "OPTIONS": {"DATABASE": "queue"}}}
+    result = echo.using(backend="other").enqueue()
+    with django_assert_num_queries(0):
+        url = progress_url(result.id, backend="other")
+        assert seen(url)[0] == "waiting"
+    settings.TASKS = {"default": settings.TASKS["default"]}
+    assert seen(url)[0] == "unknown"
+
+
+def test_a_missing_url_pattern_is_explained(db, settings):
+    settings.ROOT_URLCONF = urls.__name__
+    with pytest.raises(ImproperlyConfigured, match=r"django_dhara\.progress\.urls"):
+        progress_url(uuid4())
