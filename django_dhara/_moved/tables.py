@@ -171,6 +171,7 @@ REPLACED = {
 }
 #: For the fingerprints of errors: the functions and classes of a module that came from other modules.
 ARRIVED = {
+    "admin.lists": {"admin.sidebar": "Choice Group"},
     "api.event_schemas": {"api.planned": "Event EventListQuery Events NewEvent Published SubscriberTask Topic Topics"},
     "contrib.celery.canvas._flows": {"contrib.celery.canvas": "chain chord enqueue_whole group"},
     "contrib.celery.canvas._signature": {"contrib.celery.canvas": "Signature maybe_signature signature"},

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from typing import Any, ClassVar
 from urllib.parse import urlencode
@@ -17,7 +17,6 @@ from django.template.response import TemplateResponse
 from django.urls import URLPattern, reverse
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy
 
 from django_dhara.admin import databases
 from django_dhara.admin.lists import BoundedChangeList, CappedPaginator
@@ -34,6 +33,8 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     show_full_result_count = False
     show_facets = admin.ShowFacets.NEVER
     sortable_by = ()
+    change_list_template = "admin/dhara/list/base.html"
+    object_history_template = "admin/dhara/history.html"
     #: The model's singular and plural verbose names. They are set here because changing them in the model's `Meta`
     #: would require a migration.
     names: ClassVar[tuple[Any, Any]]
@@ -45,7 +46,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         self.opts.verbose_name, self.opts.verbose_name_plural = self.names
 
     class Media:
-        js = (Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True))
+        js = tuple(Script(f"dhara/{name}.js", defer=True) for name in ("morph", "overview", "lists"))
 
     @property
     def urls(self) -> list[Any]:
@@ -115,6 +116,13 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         base_context = {"opts": self.opts, "media": self.media, "app_label": self.opts.app_label}
         return TemplateResponse(request, template, {**self.admin_site.each_context(request), **base_context, **context})
 
+    def confirm(self, request: HttpRequest, title: str, rows: Sequence[Any] = (), **context: Any) -> TemplateResponse:
+        """Ask the user to confirm an action on the selected rows. See `form.html` for the context."""
+        hidden = {"action": request.POST.get("action", ""), "confirmed": "yes", **context.pop("hidden", {})}
+        defaults = {"ids": [row.pk for row in rows], "back": request.get_full_path(), "trail": self.breadcrumbs()}
+        full_context = {"title": title, "hidden": hidden, **defaults, **context}
+        return self.render_page(request, "admin/dhara/form.html", full_context)
+
     def breadcrumbs(self, *more: tuple[str, str], **query: str) -> dict[str, Any]:
         """Return the context for `breadcrumbs.html`: a link to the list page, followed by any intermediate pages.
 
@@ -163,10 +171,6 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         for field in self.escaped_fields:
             setattr(row, field, visible(getattr(row, field)))
         return row
-
-    @admin.display(description=gettext_lazy("select"))
-    def action_checkbox(self, obj: Any) -> Any:
-        return super().action_checkbox(self.escape_object(obj))
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         if request.method == "POST":

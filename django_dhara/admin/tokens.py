@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+from typing import Any
 
 from django import forms
 from django.contrib import admin, messages
 from django.contrib.admin.models import CHANGE, LogEntry
-from django.contrib.admin.widgets import AdminSplitDateTime
 from django.core.exceptions import PermissionDenied, ValidationError
 from django.db.models import QuerySet
 from django.db.models.functions import Now
 from django.http import HttpRequest, HttpResponse
-from django.urls import reverse
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
@@ -64,7 +62,14 @@ class TokenForm(forms.Form):
             "The queues that this token may use, separated by commas. Leave empty to allow all queues."
         ),
     )
-    expires_at = forms.SplitDateTimeField(label=gettext_lazy("Expires at"), required=False, widget=AdminSplitDateTime)
+    expires_at = forms.SplitDateTimeField(
+        label=gettext_lazy("Expires at"),
+        required=False,
+        widget=forms.SplitDateTimeWidget(
+            date_attrs={"type": "date", "aria-label": gettext_lazy("Date")},
+            time_attrs={"type": "time", "aria-label": gettext_lazy("Time")},
+        ),
+    )
 
     def __init__(self, scopes: list[str], *args: Any) -> None:
         super().__init__(*args)
@@ -90,12 +95,11 @@ class TokenAdmin(ReadOnlyAdmin):
     names = (gettext_lazy("token"), gettext_lazy("tokens"))
     list_display = ("name_", "standing_", "scopes_", "queues_", "created_", "expires_", "used_")
     list_display_links = None
+    search_fields = ("name",)
+    search_help_text = gettext_lazy("Search by name.")
     ordering = ("-pk",)
     actions = ("revoke",)
     add_form_template = "admin/dhara/token/add.html"
-
-    class Media:
-        css: ClassVar = {"all": ("dhara/admin.css", "dhara/tokens.css")}
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         rows: QuerySet[Any] = admin.ModelAdmin.get_queryset(self, request).using(tokens.alias()).annotate(now=Now())
@@ -129,19 +133,16 @@ class TokenAdmin(ReadOnlyAdmin):
         return format_html_join(", ", "{}", ((format_name(queue),) for queue in token.queues)) or _("all")
 
     @admin.display(description=gettext_lazy("created"))
-    def created_(self, token: Any) -> SafeString:
-        return _with_caption(_("created"), relative_time_html(token.created_at, token.now))
+    def created_(self, token: Any) -> SafeString | str:
+        return relative_time_html(token.created_at, token.now)
 
     @admin.display(description=gettext_lazy("expires"))
-    def expires_(self, token: Any) -> SafeString:
-        when = relative_time_html(token.expires_at, token.now) if token.expires_at else _("never")
-        return _with_caption(_("expires"), when)
+    def expires_(self, token: Any) -> SafeString | str:
+        return relative_time_html(token.expires_at, token.now) if token.expires_at else _("never")
 
     @admin.display(description=gettext_lazy("last used"))
-    def used_(self, token: Any) -> SafeString:
-        return _with_caption(
-            _("last used"), relative_time_html(token.used_at, token.now) if token.used_at else _("never")
-        )
+    def used_(self, token: Any) -> SafeString | str:
+        return relative_time_html(token.used_at, token.now) if token.used_at else _("never")
 
     @admin.action(description=gettext_lazy("Revoke"), permissions=["revoke"])
     def revoke(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
@@ -158,8 +159,20 @@ class TokenAdmin(ReadOnlyAdmin):
 
     def _confirm_revocation(self, request: HttpRequest, rows: list[Any]) -> HttpResponse:
         title = ngettext("Revoke %s token?", "Revoke %s tokens?", len(rows)) % len(rows)
-        token_cells = [(self.standing_(row), self.name_(row), self.used_(row)) for row in rows]
-        return self._render_token_page(request, "confirm", title, tokens=token_cells, ids=[row.pk for row in rows])
+        return self.confirm(
+            request,
+            title,
+            rows,
+            description=_(
+                "Requests with these tokens will be refused. This cannot be undone, but you can create new tokens."
+            ),
+            subjects=[
+                (self.standing_(row), self.name_(row), format_html("{} {}", _("last used"), self.used_(row)))
+                for row in rows
+            ],
+            button=_("Yes, revoke"),
+            is_dangerous=True,
+        )
 
     def add_view(self, request: HttpRequest, form_url: str = "", extra_context: Any = None) -> HttpResponse:
         """Show the form, or the new token's secret after the form is submitted. The secret is never shown again."""
@@ -169,28 +182,20 @@ class TokenAdmin(ReadOnlyAdmin):
         form = TokenForm(scopes, request.POST) if request.method == "POST" else TokenForm(scopes)
         token_and_secret = form.save(request.user.get_username()) if form.is_bound and form.is_valid() else None
         if token_and_secret is None:
-            return self._render_token_page(request, "add", _("Add a token"), form=form, scopes=scopes)
+            return self._render_token_page(
+                request, "admin/dhara/token/add.html", _("Add a token"), form=form, scopes=scopes
+            )
         token, secret = token_and_secret
         self.log_addition(request, token, "Added.")
-        return self._render_token_page(request, "made", _("New token"), token=token, secret=secret)
+        return self._render_token_page(
+            request, "admin/dhara/token/made.html", _("New token"), token=token, secret=secret
+        )
 
     def _render_token_page(self, request: HttpRequest, template: str, title: str, **extra_context: Any) -> HttpResponse:
-        context = {
-            "title": title,
-            "media": self.media + (extra_context["form"].media if "form" in extra_context else forms.Media()),
-            "trail": self.breadcrumbs(),
-            "back": self.changelist_url,
-            "jsi18n": reverse("admin:jsi18n", current_app=self.admin_site.name),
-            **extra_context,
-        }
-        response = self.render_page(request, f"admin/dhara/token/{template}.html", context)
+        context = {"title": title, "trail": self.breadcrumbs(), "back": self.changelist_url, **extra_context}
+        response = self.render_page(request, template, context)
         response["Cache-Control"] = "no-store"
         return response
-
-
-def _with_caption(caption: str, value: SafeString | str) -> SafeString:
-    """Prefix a value with its column title. The prefix appears only on narrow screens, which hide the table header."""
-    return format_html('<span class="dhara-caption">{}</span> {}', caption, value)
 
 
 def _grantable_scopes(request: HttpRequest) -> list[str]:

@@ -60,7 +60,7 @@ def test_an_operator_drains_one_worker_and_looks_at_its_threads(browse, fleet, p
 def test_the_keyboard_alone_drains_selected_workers(browse, fleet, picture, accessible):
     with browse() as page:
         page.goto(WORKERS)
-        page.focus("#action-toggle")
+        page.focus("#dhara-toggle")
         page.keyboard.press("Space")
         page.focus("select[name=action]")
         page.keyboard.press("ArrowDown")

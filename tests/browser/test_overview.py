@@ -68,7 +68,7 @@ def test_a_quiet_queue_and_an_empty_one_look_right_too(browse, transactional_db,
 def test_the_keyboard_reaches_ranges_attention_items_and_the_value_table(browse, afternoon):
     with browse() as page:
         page.goto(OVERVIEW)
-        page.focus(".dhara-ranges a >> text=24 h")
+        page.focus(".dhara-segments a >> text=24 h")
         page.keyboard.press("Enter")
         page.wait_for_url("**/?range=24h")
         page.focus(".dhara-values summary")

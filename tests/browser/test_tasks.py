@@ -101,7 +101,7 @@ def test_in_a_narrow_window_a_queue_has_the_width_that_its_name_needs(browse, sh
 def test_the_action_bar_stays_visible_in_a_long_list(browse, dead):
     with browse() as page:
         page.goto(LIST)
-        box = page.locator(".dhara-bar").bounding_box()
+        box = page.locator(".dhara-action-bar").bounding_box()
         assert box["y"] + box["height"] <= WIDE["height"]
 
 
@@ -118,7 +118,7 @@ def test_the_keyboard_alone_searches_selects_and_snoozes(browse, shop, picture, 
         page.keyboard.press("Enter")
         assert page.evaluate("document.activeElement.name") == "action"
         page.keyboard.type("Snooze")
-        page.focus(".dhara-bar button")
+        page.focus(".dhara-action-bar button")
         page.keyboard.press("Enter")
         page.wait_for_selector("h1 >> text=Snooze 1 task?")
         picture(page, "tasks-snooze")
@@ -142,7 +142,7 @@ def test_each_action_is_confirmed_and_applied(browse, shop, picture, accessible,
         page.goto(f"{LIST}?q={asked}")
         page.check("input.dhara-select >> nth=0")
         page.select_option("select[name=action]", verb)
-        page.click(".dhara-bar button")
+        page.click(".dhara-action-bar button")
         page.wait_for_selector("#id_reason")
         if page.locator("#id_argument").count():
             page.fill("#id_argument", {"change_queue": "mail", "change_priority": "42"}[verb])
@@ -162,7 +162,7 @@ def test_all_that_match_are_retried_while_the_page_is_open(browse, dead, picture
         page.goto(LIST + "?q=state:dead")
         page.check("input[name=select_across]")
         page.select_option("select[name=action]", "retry")
-        page.click(".dhara-bar button")
+        page.click(".dhara-action-bar button")
         page.wait_for_selector("h1 >> text=Retry 150 tasks?")
         accessible(page)
         picture(page, f"tasks-all-{where}")
@@ -188,7 +188,7 @@ def test_a_bulk_change_is_stopped_by_its_button(browse, dead, steps_of):
         page.goto(LIST + "?q=state:dead")
         page.check("input[name=select_across]")
         page.select_option("select[name=action]", "retry")
-        page.click(".dhara-bar button")
+        page.click(".dhara-action-bar button")
         page.click(".dhara-confirmation button")
         page.wait_for_selector("text=/[1-9]\\d* tasks? retried/")
         page.click("text=Stop")
@@ -234,7 +234,7 @@ def test_a_bulk_change_works_without_javascript(browse, dead):
         page.goto(LIST + "?q=state:dead")
         page.check("input[name=select_across]")
         page.select_option("select[name=action]", "retry")
-        page.click(".dhara-bar button")
+        page.click(".dhara-action-bar button")
         page.click(".dhara-confirmation button")
         page.click("text=Continue")
         page.wait_for_selector("text=150 tasks retried.")

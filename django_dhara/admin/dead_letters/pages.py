@@ -12,12 +12,14 @@ from django.contrib import messages
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import path, reverse
+from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_dhara import search
 from django_dhara.admin import databases
 from django_dhara.admin.dead_letters import grouping
+from django_dhara.admin.lists import Choice, Group, MemoryList
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.task_list import bulk_changes
 from django_dhara.admin.task_list.operations import DELETE, RETRY, RequestedChange, TaskAction
@@ -104,17 +106,24 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             raise BadRequest("Invalid sort order.")
         alias = databases.selected_alias(request)
         result = grouping.load_groups(alias, function=function, order=order)
+        listed = MemoryList(
+            request,
+            self.opts,
+            result.groups,
+            text_of=lambda group: f"{group.function} {group.error_class or ''} {group.message}",
+            placeholder=_("Search by function, error or message."),
+        )
+        listed.groups = [Group(_("Order"), [*_sort_links(listed, order)])]
         context = {
             "title": _("Dead letters"),
+            "cl": listed,
             "letters": result,
-            "groups": [self._group_row(request, group, result.now) for group in result.groups],
+            "groups": [self._group_row(request, group, result.now) for group in listed.result_list],
             "summary": _format_summary(result),
             "more": result.number - len(result.groups),
             "max_counted": format_number(grouping.MAX_COUNTED),
             "max_groups": grouping.MAX_GROUPS,
             "function": visible(function) if function else "",
-            "orders": [*_sort_links(request, order)],
-            "databases": [*self._database_links(request, alias)],
             "chart": {"width": grouping.CHART_HOURS * (BAR_WIDTH + BAR_GAP), "height": HEIGHT, "bar": BAR_WIDTH},
         }
         return self._render(request, "dead", context)
@@ -213,12 +222,6 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             "died": relative_time_html(task.finished_at, task.now),
         }
 
-    def _database_links(self, request: HttpRequest, selected: str) -> Iterator[tuple[str, str, bool]]:
-        """Yield `(alias, URL, is_selected)` for each database, or nothing if there is only one database."""
-        aliases = databases.database_aliases()
-        for alias in aliases if len(aliases) > 1 else ():
-            yield alias, self._build_url("dead", {databases.PARAMETER: alias}), alias == selected
-
     def _build_url(self, view: str, parameters: Mapping[str, str]) -> str:
         url = reverse(f"admin:dhara_task_{view}", current_app=self.admin_site.name)
         return f"{url}?{urlencode(parameters)}" if parameters else url
@@ -245,11 +248,9 @@ def _format_count(number: int) -> str:
     )
 
 
-def _sort_links(request: HttpRequest, selected: str) -> Iterator[tuple[str, str, bool]]:
+def _sort_links(listed: MemoryList, selected: str) -> Iterator[Choice]:
     labels = {"last": _("newest first"), "count": _("most frequent first"), "first": _("new errors first")}
-    for order, label in labels.items():
-        parameters = {**{key: value for key, value in request.GET.items() if "\x00" not in value}, "o": order}
-        yield label, f"?{urlencode(parameters)}", order == selected
+    return (Choice(capfirst(label), listed.url_with("o", order), order == selected) for order, label in labels.items())
 
 
 def _error_message_context(sample: grouping.Sample | None) -> dict[str, str]:

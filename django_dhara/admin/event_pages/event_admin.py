@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
-from typing import Any, ClassVar
+from typing import Any
 from urllib.parse import urlencode
 
 from django import forms
@@ -22,7 +22,7 @@ from django.utils.translation import gettext_lazy, ngettext
 from django_dhara.admin import audit, databases, links
 from django_dhara.admin.event_pages import event_data
 from django_dhara.admin.event_pages.event_data import MAX_COUNTED, MAX_TASKS_SHOWN, TopicRow
-from django_dhara.admin.lists import CappedPaginator
+from django_dhara.admin.lists import CappedPaginator, MemoryList
 from django_dhara.admin.migrated import needs_tables
 from django_dhara.admin.queue_pages import history
 from django_dhara.admin.readonly import TIMEOUT_SECONDS, ReadOnlyAdmin
@@ -71,9 +71,6 @@ class EventAdmin(ReadOnlyAdmin):
     names = (gettext_lazy("event"), gettext_lazy("events"))
     list_filter = ()
 
-    class Media:
-        css: ClassVar = {"all": ("dhara/overview.css", "dhara/fleet.css", "dhara/schedules.css")}
-
     def get_urls(self) -> list[Any]:
         view: Any = self.admin_site.admin_view(self.replay_view)
         # A replay waits for other transactions to end, so it must not run in a transaction itself.
@@ -89,7 +86,7 @@ class EventAdmin(ReadOnlyAdmin):
         """Show the list of topics. POST requests are not allowed."""
         if request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
-        alias, aliases = databases.selected_alias(request), databases.database_aliases()
+        alias = databases.selected_alias(request)
         subscriptions = event_data.load_subscriptions()
         now = databases.now(alias)
         try:
@@ -97,17 +94,21 @@ class EventAdmin(ReadOnlyAdmin):
                 rows, timed_out = event_data.topic_rows(alias, subscriptions), False
         except databases.TooSlow:
             rows, timed_out = [], True
+        topics = MemoryList(
+            request,
+            self.opts,
+            rows,
+            text_of=lambda row: " ".join([row.name, *row.subscribers]),
+            placeholder=_("Search by topic or subscriber."),
+            statuses={"unheard": (_("No subscribers"), lambda row: not row.subscribers)},
+        )
         context = {
             "title": _("Events"),
-            "cl": {"opts": self.opts},
-            "actions_on_top": True,
+            "cl": topics,
             "now": now,
             "problem": visible(subscriptions.problem),
-            "rows": [self._topic_row(row, now) for row in rows],
+            "rows": [self._topic_row(row, now) for row in topics.result_list],
             "is_slow": timed_out,
-            "databases": [
-                (name, f"?{urlencode({databases.PARAMETER: name})}", name == alias) for name in aliases[1:] and aliases
-            ],
             "has_backends": len({row.backend for row in rows}) > 1,
         }
         return self.render_page(request, "admin/dhara/event/list.html", {**context, **(extra_context or {})})
@@ -208,14 +209,18 @@ class EventAdmin(ReadOnlyAdmin):
     def _confirmation(
         self, request: HttpRequest, form: ReplayForm, count: int, page_url: str, topic: str
     ) -> HttpResponse:
-        context = {
-            "title": ngettext("Send %s event?", "Send %s events?", count) % format_number(count),
-            "subscriber": format_name(form.cleaned_data["subscriber"]),
-            "form_data": form.cleaned_data,
-            "back": page_url,
-            "trail": self.breadcrumbs((visible(topic), page_url)),
-        }
-        return self.render_page(request, "admin/dhara/event/confirm.html", context)
+        text = _(
+            "Each event enqueues a task for {}. Do this only after all processes have been restarted with the code "
+            "that contains the subscription."
+        )
+        return self.confirm(
+            request,
+            ngettext("Send %s event?", "Send %s events?", count) % format_number(count),
+            description=format_html(text, format_name(form.cleaned_data["subscriber"])),
+            hidden=form.cleaned_data,
+            back=page_url,
+            trail=self.breadcrumbs((visible(topic), page_url)),
+        )
 
     def _replay(
         self, request: HttpRequest, key: str, location: tuple[str, str, str], path: str, period: timedelta

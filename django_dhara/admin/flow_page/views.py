@@ -38,7 +38,7 @@ TIMEOUT_SECONDS = 10.0
 REFRESH_SECONDS, SLOW_REFRESH_SECONDS = 5, 30
 
 _MEDIA = Media(
-    css={"all": ("dhara/admin.css", "dhara/overview.css", "dhara/flow.css")},
+    css={"all": ("dhara/flow.css",)},
     js=(Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True)),  # type: ignore[arg-type]
 )
 _TOO_LARGE = gettext_lazy(

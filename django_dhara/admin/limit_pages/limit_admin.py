@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import datetime
-from typing import Any, ClassVar
+from typing import Any
 from urllib.parse import urlencode
 
 from django.conf import settings
@@ -21,6 +21,7 @@ from django_dhara.access import redaction
 from django_dhara.admin import databases, links
 from django_dhara.admin.limit_pages import changes, limit_text
 from django_dhara.admin.limit_pages.changes import FORMS, FUNCTIONS_LOG_ID, ChangeForm
+from django_dhara.admin.lists import MemoryList
 from django_dhara.admin.queue_pages import queue_data
 from django_dhara.admin.readonly import TIMEOUT_SECONDS, ReadOnlyAdmin
 from django_dhara.admin.text import format_name, relative_time_html, visible
@@ -49,9 +50,6 @@ class LimitAdmin(ReadOnlyAdmin):
     names = (gettext_lazy("limit"), gettext_lazy("limits"))
     list_filter = ()
 
-    class Media:
-        css: ClassVar = {"all": ("dhara/overview.css", "dhara/fleet.css", "dhara/limits.css")}
-
     def get_urls(self) -> list[Any]:
         limit_view = self.admin_site.admin_view(self.change_limit_view)
         function_view = self.admin_site.admin_view(self.change_function_view)
@@ -68,7 +66,7 @@ class LimitAdmin(ReadOnlyAdmin):
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         """Show the list of limits and paused functions. POST requests are not allowed."""
         self._check_read_access(request)
-        alias, aliases = databases.selected_alias(request), databases.database_aliases()
+        alias = databases.selected_alias(request)
         if not supports_held_tasks(sql.on(alias)):
             return self.render_page(request, "admin/dhara/no_tables.html", {"title": _("Limits"), "alias": alias})
         try:
@@ -77,25 +75,25 @@ class LimitAdmin(ReadOnlyAdmin):
             timed_out = False
         except databases.TooSlow:
             summaries, timed_out = [], True
-        context = {
-            **self._list_context(request, alias, summaries),
-            "is_slow": timed_out,
-            "databases": [(name, _url_with_database("", name), name == alias) for name in aliases[1:] and aliases],
-        }
+        context = {**self._list_context(request, alias, summaries), "is_slow": timed_out}
         return self.render_page(request, "admin/dhara/limit/list.html", {**context, **(extra_context or {})})
 
     def _list_context(self, request: HttpRequest, alias: str, summaries: list[LimitsSummary]) -> dict[str, Any]:
         now, site = databases.now(alias), self.admin_site.name
         verbs = [verb for verb in ("pause", "resume") if self._has_form_permission(request, verb)]
+        statuses = {
+            "paused": (_("Paused"), lambda limit: limit.whole.change.pause or limit.paused_keys),
+            "changed": (_("Changed"), lambda limit: limit.whole.change.number or limit.changed_keys),
+        }
+        rows = [limit for summary in summaries for limit in summary.limits]
+        listed = MemoryList(request, self.opts, rows, text_of=lambda limit: limit.name, statuses=statuses)
         return {
             "title": _("Limits"),
-            "cl": {"opts": self.opts},
-            "actions_on_top": True,
+            "cl": listed,
             "now": now,
             "rows": [
                 {**limit_text.limit_context(limit, now), "url": self._limit_url(limit.backend, limit.name)}
-                for summary in summaries
-                for limit in summary.limits
+                for limit in listed.result_list
             ],
             "has_backends": len(summaries) > 1,
             "paused": [
@@ -220,7 +218,7 @@ class LimitAdmin(ReadOnlyAdmin):
         form.initial = {"key": request.GET.get("key", "")}
         back_url = self._limit_url(limit.backend, limit.name)
         context = {
-            "subtitle": visible(limit.name),
+            "title": f"{form.title}: {visible(limit.name)}",
             "description": _("In the code: %s") % limit_text.describe_rule(declared_limit.rule),
             "trail": self.breadcrumbs((visible(limit.name), back_url), **databases.query_params(limit.database)),
         }
@@ -247,7 +245,7 @@ class LimitAdmin(ReadOnlyAdmin):
             level, message = form.save(request.user)
         elif form.title:
             context = {"title": form.title, "form": form, "back": back_url, **context}
-            return self.render_page(request, "admin/dhara/limit/form.html", context)
+            return self.render_page(request, "admin/dhara/form.html", context)
         elif form.is_bound:
             level, message = (
                 messages.ERROR,

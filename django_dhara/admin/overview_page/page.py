@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
-from urllib.parse import urlencode
 
 from django.db import Error
 from django.http import HttpRequest
@@ -19,6 +18,7 @@ from django_dhara import stats
 from django_dhara.admin import audit, databases
 from django_dhara.admin.drawing import charts
 from django_dhara.admin.links import Links
+from django_dhara.admin.lists import database_choices
 from django_dhara.admin.overview_page import graphs, tables
 from django_dhara.admin.queue_pages.queue_data import make_key
 from django_dhara.admin.text import colored_label, format_name
@@ -62,10 +62,7 @@ def overview_context(request: HttpRequest) -> dict[str, Any]:
         "ranges": [(_LABELS[key], links.range(key), key == time_range.name) for key in stats.RANGES],
         "refresh": _REFRESH[time_range.name],
         "database": databases.selected_alias(request),
-        "databases": [
-            (alias, f"?{urlencode({'range': time_range.name, databases.PARAMETER: alias})}", alias)
-            for alias in (databases.database_aliases() if len(databases.database_aliases()) > 1 else ())
-        ],
+        "databases": database_choices(request, range=time_range.name),
     }
     try:
         overview = stats.overview(databases.selected_alias(request), None, time_range)
@@ -87,7 +84,9 @@ def _content_context(overview: Overview, links: Links, *, may_see_workers: bool)
         "items": [*_attention_items(overview, links)],
         "is_slow": bool(overview.slow),
         "hides_sessions": overview.hides_sessions,
-        "cards": [*_build_cards(overview, links, may_see_workers=may_see_workers)],
+        "main_cards": [*_main_cards(overview, overview.standing, links)] if overview.standing else [],
+        "minor_cards": [*_minor_cards(overview, links, may_see_workers=may_see_workers)],
+        "history_cards": [*_history_cards(history, links)] if history else [],
         "charts": chart_list,
         "hatch": charts.HATCH,
         "values": graphs.value_rows(history, chart_list) if history else [],
@@ -162,37 +161,30 @@ class Card(NamedTuple):
     kind: str = ""
 
 
-def _build_cards(overview: Overview, links: Links, *, may_see_workers: bool) -> Iterator[Card]:
-    counts, history = overview.standing, overview.past
-    if counts:
-        yield _ready_card(overview, format_capped_count(counts.ready, COUNT_LIMIT), links)
-        busy_slots, total_slots = overview.slots
-        detail = _("%(busy)s of %(slots)s slots") % {
-            "busy": format_number(busy_slots),
-            "slots": format_number(total_slots),
-        }
-        running_text = format_capped_count(counts.running, COUNT_LIMIT)
-        yield Card(_("Running"), running_text, detail if overview.workers else "", links.tasks(state=State.RUNNING))
+def _main_cards(overview: Overview, counts: stats.StatusCounts, links: Links) -> Iterator[Card]:
+    """Yield the figures that say whether work is piling up, being done, or failing."""
+    yield _ready_card(overview, format_capped_count(counts.ready, COUNT_LIMIT), links)
+    busy_slots, total_slots = map(format_number, overview.slots)
+    detail = _("%(busy)s of %(slots)s slots") % {"busy": busy_slots, "slots": total_slots}
+    running_text = format_capped_count(counts.running, COUNT_LIMIT)
+    yield Card(_("Running"), running_text, detail if overview.workers else "", links.tasks(state=State.RUNNING))
+    died_count = overview.past.total.counts["dead"] if overview.past else 0
+    text = ngettext("%(number)s task died in %(range)s", "%(number)s tasks died in %(range)s", died_count)
+    detail = text % {"number": format_number(died_count), "range": stats.describe_range(overview.range)}
+    dead_text = format_capped_count(counts.dead, COUNT_LIMIT)
+    yield Card(_("Dead tasks"), dead_text, detail if overview.past else "", links.dead(), "harm" if died_count else "")
+
+
+def _minor_cards(overview: Overview, links: Links, *, may_see_workers: bool) -> Iterator[Card]:
     if overview.workers is not None:
         url = links.workers() if may_see_workers else ""
         yield Card(_("Workers"), format_number(len(overview.alive)), _worker_status_summary(overview.workers), url)
-    if counts:
+    if counts := overview.standing:
         retries = sum(queue.retries for queue in overview.waiting or ())
         text = ngettext("%s is a retry", "%s are retries", retries) % format_number(retries) if retries else ""
-        yield Card(
-            _("Scheduled"),
-            format_capped_count(counts.scheduled, COUNT_LIMIT),
-            text,
-            links.tasks(**{"is": "scheduled"}),
-        )
+        number = format_capped_count(counts.scheduled, COUNT_LIMIT)
+        yield Card(_("Scheduled"), number, text, links.tasks(**{"is": "scheduled"}))
         yield from _held_card(counts, links)
-        died_count = history.total.counts["dead"] if history else 0
-        text = ngettext("%(number)s task died in %(range)s", "%(number)s tasks died in %(range)s", died_count)
-        detail = text % {"number": format_number(died_count), "range": stats.describe_range(overview.range)}
-        dead_text = format_capped_count(counts.dead, COUNT_LIMIT)
-        yield Card(_("Dead tasks"), dead_text, detail if history else "", links.dead(), "harm" if died_count else "")
-    if history:
-        yield from _history_cards(history, links)
 
 
 def _ready_card(overview: Overview, number: str, links: Links) -> Card:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import datetime
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import quote as url_quote
 from urllib.parse import urlencode
 
@@ -23,6 +23,7 @@ from django.utils.translation import gettext_lazy, ngettext
 from django_dhara import stats
 from django_dhara.admin import audit, databases, links
 from django_dhara.admin.drawing.charts import HATCH
+from django_dhara.admin.lists import MemoryList
 from django_dhara.admin.queue_pages import history, queue_data
 from django_dhara.admin.queue_pages.queue_data import RECENT_POINTS, QueueData, QueueRow
 from django_dhara.admin.readonly import ReadOnlyAdmin
@@ -47,9 +48,6 @@ class QueueAdmin(ReadOnlyAdmin):
     names = (gettext_lazy("queue"), gettext_lazy("queues"))
     list_filter = ()
 
-    class Media:
-        css: ClassVar = {"all": ("dhara/overview.css", "dhara/fleet.css")}
-
     def get_urls(self) -> list[Any]:
         view = self.admin_site.admin_view(self.button_view)
         return [
@@ -66,21 +64,21 @@ class QueueAdmin(ReadOnlyAdmin):
         """Show the list of queues. POST requests are not allowed."""
         if request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
-        alias, aliases = databases.selected_alias(request), databases.database_aliases()
+        alias = databases.selected_alias(request)
         queues = queue_data.load_queues(alias)
+        statuses = {
+            "trouble": (_("Needs attention"), lambda row: row.is_unserved or row.is_behind(queues.now)),
+            "paused": (_("Paused"), lambda row: row.paused_at),
+        }
+        listed = MemoryList(request, self.opts, queues.rows, text_of=lambda row: row.queue, statuses=statuses)
         context = {
             "title": _("Queues"),
-            # The template extends Django's change list template only to reuse the layout. Django's template adds an
-            # inline style unless `actions_on_top` is set.
-            "cl": {"opts": self.opts},
-            "actions_on_top": True,
+            "cl": listed,
+            "now": queues.now,
             "backlog": queues,
-            "rows": [self._format_queue(request, queues, row) for row in queues.rows],
+            "rows": [self._format_queue(request, queues, row) for row in listed.result_list],
             "paused": [self._format_queue(request, queues, row) for row in queues.paused],
             "unserved": [self._format_queue(request, queues, row) for row in queues.unserved],
-            "databases": [
-                (name, f"?{urlencode({databases.PARAMETER: name})}", name == alias) for name in aliases[1:] and aliases
-            ],
             "has_backends": len({row.backend for row in queues.rows}) > 1,
             **(extra_context or {}),
         }

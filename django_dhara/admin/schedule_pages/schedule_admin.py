@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, ClassVar
+from typing import Any
 
 from django.contrib import admin
 from django.contrib.admin.options import IncorrectLookupParameters
@@ -79,6 +79,10 @@ class ScheduleChangeList(BoundedChangeList):
             row.may_view_tasks = may_view_tasks
 
 
+def _joined_badges(row: Any) -> SafeString:
+    return format_html_join(" ", "{}", ((badge,) for badge in badges(row)))
+
+
 @admin.register(Schedule)
 class ScheduleAdmin(EditingAdmin):
     names = (gettext_lazy("schedule"), gettext_lazy("schedules"))
@@ -90,9 +94,6 @@ class ScheduleAdmin(EditingAdmin):
     search_help_text = gettext_lazy("Search by name or function.")
     ordering = ("backend", "name")
     actions = ("run_now", "pause", "resume", "remove")
-
-    class Media:
-        css: ClassVar = {"all": ("dhara/overview.css", "dhara/fleet.css", "dhara/schedules.css")}
 
     # The list page
 
@@ -119,8 +120,7 @@ class ScheduleAdmin(EditingAdmin):
         """Show the schedule's name and status. The function is also shown if it differs from the name."""
         link = links.link_or_text(self.schedule_url(row.key), format_name(row.name, NAME_LENGTH))
         function = format_name(row.function) if row.function != row.name else ""
-        status = format_html_join(" ", "{}", ((badge,) for badge in badges(row)))
-        return format_html('{} <span class="dhara-quiet">{}</span> {}', link, function, status)
+        return format_html('{} <span class="dhara-quiet">{}</span> {}', link, function, _joined_badges(row))
 
     @admin.display(description=gettext_lazy("times"))
     def times_(self, row: Any) -> SafeString:
@@ -178,24 +178,22 @@ class ScheduleAdmin(EditingAdmin):
         rows = list(queryset[:MAX_ROWS])
         schedule_data.attach_details(databases.selected_alias(request), rows)
         if action.question and "confirmed" not in request.POST:
-            return self._render_confirmation(request, action, rows, action=request.POST["action"])
+            return self._render_confirmation(request, action, rows)
         self._apply_and_report(request, action, rows)
         return None
 
     def _render_confirmation(
         self, request: HttpRequest, action: ScheduleAction, rows: list[Any], /, **context: Any
     ) -> HttpResponse:
-        full_context = {
-            "title": action.question_for(len(rows)),
-            "verb": action,
-            "schedules": [(badges(row), format_name(row.name), format_times(row)) for row in rows],
-            "ids": [row.pk for row in rows],
-            "form_url": request.get_full_path(),
-            "back": request.get_full_path(),
-            "trail": self.breadcrumbs(),
+        return self.confirm(
+            request,
+            action.question_for(len(rows)),
+            rows,
+            description=action.warning,
+            subjects=[(_joined_badges(row), format_name(row.name), format_times(row)) for row in rows],
+            is_dangerous=action.permission == "delete_schedule",
             **context,
-        }
-        return self.render_schedule_page(request, "confirm", **full_context)
+        )
 
     def _apply_and_report(self, request: HttpRequest, action: ScheduleAction, rows: Iterable[Any]) -> None:
         for level, message in apply_action(request.user, action, rows):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import Any, ClassVar
+from typing import Any
 from urllib.parse import urlencode
 from uuid import UUID
 
@@ -118,14 +118,15 @@ class BulkChangeAdmin(ReadOnlyAdmin):
     """The admin for bulk changes. Any user who may view tasks may also view bulk changes."""
 
     names = (gettext_lazy("bulk change"), gettext_lazy("bulk changes"))
-    list_display = ("status_", "verb_", "search_", "summary_", "reason_", "who_", "began_")
+    list_display = ("verb_", "status_", "search_", "summary_", "reason_", "who_", "began_")
     list_display_links = None
     list_filter = (DatabaseFilter,)
     ordering = ("-created_at", "pk")
+    search_fields = ("search", "reason", "user_name")
+    search_help_text = gettext_lazy("Search by search text, reason or user.")
     list_per_page = 50
 
     class Media:
-        css: ClassVar = {"all": ("dhara/tasks.css",)}
         js = ("dhara/bulk.js",)
 
     def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import urlencode
 from uuid import UUID
 
@@ -23,7 +23,7 @@ from django.utils.translation import gettext_lazy
 from django_dhara import search
 from django_dhara.access import reasons, redaction
 from django_dhara.admin import databases
-from django_dhara.admin.lists import BoundedChangeList
+from django_dhara.admin.lists import BoundedChangeList, Choice, database_choices
 from django_dhara.admin.task_list import bulk_changes, filters, hints
 from django_dhara.admin.task_list.actions import TaskActionsAdmin
 from django_dhara.admin.task_page import task_data
@@ -85,7 +85,6 @@ class TaskChangeList(BoundedChangeList):
         for parameter in request.GET:
             if parameter not in {*_PARAMETERS, *filters.PARAMETERS, databases.PARAMETER}:
                 raise DisallowedModelAdminLookup(f"Filtering by {parameter} not allowed")
-        self.alias = databases.selected_alias(request)
         self.text = filters.search_text_from_query(request.GET)
         self.asked, self.problem = search.Search(), None
         try:
@@ -108,7 +107,7 @@ class TaskChangeList(BoundedChangeList):
         tasks_by_id = {task.pk: task for task in reasons.fetch_tasks(rows, *task_data.LARGE_COLUMNS)}
         self.result_list = [tasks_by_id[id_] for id_ in self.page.ids if id_ in tasks_by_id]
         self.result_count = len(self.result_list)
-        self.full_result_count, self.show_full_result_count, self.show_admin_actions = None, False, False
+        self.show_full_result_count = self.show_admin_actions = False
         self.can_show_all = self.multi_page = False
         self.paginator = None
 
@@ -136,11 +135,6 @@ class TaskChangeList(BoundedChangeList):
     @property
     def newest(self) -> str:
         return self.address(self.asked) if "cursor" in self.request.GET else ""
-
-    @property
-    def all(self) -> str:
-        """The URL of the unfiltered task list."""
-        return self.address(search.Search())
 
     # Properties used by the templates
 
@@ -177,10 +171,22 @@ class TaskChangeList(BoundedChangeList):
         """The queue, function, error and worker names that the filters offer as choices."""
         return filters.load_filter_names(self.alias)
 
+    @cached_property
+    def actions(self) -> Sequence[tuple[str, Any]]:  # type: ignore[override]
+        task_admin: Any = self.model_admin
+        return [(action.name, action.label) for action in task_admin.allowed_actions(self.request)]
+
+    @property
+    def kept(self) -> list[tuple[str, str]]:
+        """Only the database, because the search text contains all filters."""
+        return [*databases.query_params(self.alias).items()]
+
     @property
     def has_bulk_changes(self) -> bool:
         """Whether bulk changes are available. A custom admin site might not include the bulk change pages."""
         return bulk_changes.is_available(self.model_admin.admin_site.name)
+
+    can_select_all = has_bulk_changes
 
     @property
     def fields(self) -> Iterator[tuple[str, str, Any]]:
@@ -191,11 +197,8 @@ class TaskChangeList(BoundedChangeList):
             yield field.example, self.address_of(field.example) if "…" not in field.example else "", field.help
 
     @property
-    def databases(self) -> list[tuple[str, str, bool]]:
-        """An `(alias, URL, is_selected)` tuple for each database. The list is empty if there is only one database."""
-        aliases = databases.database_aliases()
-        query = [(alias, urlencode({"q": self.text, databases.PARAMETER: alias})) for alias in aliases]
-        return [(alias, f"?{text}", alias == self.alias) for alias, text in query] if len(aliases) > 1 else []
+    def databases(self) -> list[Choice]:
+        return database_choices(self.request, q=self.text)
 
     @property
     def found(self) -> search.MatchCount:
@@ -213,6 +216,10 @@ class TaskChangeList(BoundedChangeList):
     def total(self) -> str:
         """The number of tasks that match, as text."""
         return bulk_changes.format_match_count(self.found)
+
+    @property
+    def summary(self) -> str:
+        return self._summarize(0 if self.found.more else self.found.number, self.total)
 
     @property
     def window(self) -> str:
@@ -312,11 +319,8 @@ class TaskListAdmin(TaskActionsAdmin):
     list_filter = ()
     ordering = ("-id",)
     actions = None
+    search_help_text = "state:dead function:send_receipt after:2h"
     change_list_template = "admin/dhara/task/list.html"
-
-    class Media:
-        css: ClassVar = {"all": ("dhara/tasks.css",)}
-        js = ("dhara/tasks.js",)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         tasks: QuerySet[Any] = super().get_queryset(request).defer(*task_data.LARGE_COLUMNS).annotate(now=Now())
@@ -328,7 +332,7 @@ class TaskListAdmin(TaskActionsAdmin):
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> Any:
         if request.method == "POST":
             return self.handle_list_action(request)
-        return super().changelist_view(request, {"verbs": self.allowed_actions(request), **(extra_context or {})})
+        return super().changelist_view(request, extra_context)
 
 
 __all__ = ["TASKS_PER_PAGE", "TaskChangeList", "TaskListAdmin"]

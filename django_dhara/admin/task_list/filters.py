@@ -1,4 +1,4 @@
-"""The sidebar filters of the task list.
+"""The filters of the task list.
 
 Each choice is a link that modifies the search text, so the filters and the search box always stay in sync.
 """
@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from django.db import connections
-from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from django_dhara.admin.text import error_name, format_name, visible
+from django_dhara.admin.lists import Choice, Group
+from django_dhara.admin.text import error_name, visible
 from django_dhara.models import WAITING
 from django_dhara.search import Search, Term, Value
 from django_dhara.states import State
@@ -80,38 +80,8 @@ def load_filter_names(alias: str) -> FilterNames:
     return names
 
 
-class Choice(NamedTuple):
-    """One choice in a sidebar filter. `address` is the URL that it links to."""
-
-    label: str
-    address: str
-    selected: bool
-
-    @property
-    def shown(self) -> SafeString:
-        return format_name(self.label)
-
-
-class Group(NamedTuple):
-    """A sidebar filter and its choices."""
-
-    title: str
-    choices: list[Choice]
-    #: The search field that is set by the filter's text input, and an example value for it. Both are empty if the
-    #: filter has no text input.
-    entry: str = ""
-    example: str = ""
-    #: The current search text, with all terms for this field removed. Submitting the filter's form adds a new term to
-    #: this text.
-    rest: str = ""
-
-    @property
-    def is_active(self) -> bool:
-        return not self.choices[0].selected
-
-
 def build_filters(asked: Search, names: FilterNames, address: Address) -> Iterator[Group]:
-    """Yield the sidebar filters.
+    """Yield the filters.
 
     Args:
         asked: the current search.

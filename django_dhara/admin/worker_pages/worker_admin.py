@@ -104,8 +104,8 @@ class WorkerAdmin(ReadOnlyAdmin):
     names = (gettext_lazy("worker"), gettext_lazy("workers"))
     escaped_fields = ("name",)
     list_display = (
-        "status_",
         "worker_",
+        "status_",
         "queues_",
         "slots_",
         "runs_",
@@ -119,9 +119,6 @@ class WorkerAdmin(ReadOnlyAdmin):
     ordering = (F("stopped_at").desc(nulls_first=True), "-heartbeat_at", "pk")
     actions = ("drain",)
     change_form_template = "admin/dhara/worker/page.html"
-
-    class Media:
-        css: ClassVar = {"all": ("dhara/overview.css", "dhara/fleet.css")}
 
     # The list page
 
@@ -230,16 +227,19 @@ class WorkerAdmin(ReadOnlyAdmin):
                 and its breadcrumbs (`trail`).
         """
         count = len(workers)
-        context = {
-            "title": ngettext("Drain %s worker?", "Drain %s workers?", count) % grouped(count),
-            "workers": [(badge(worker.status), worker_name(worker), format_queues(worker)) for worker in workers],
-            "ids": [worker.pk for worker in workers],
-            "action": request.get_full_path(),
-            "back": request.get_full_path(),
-            "trail": self.breadcrumbs(),
+        return self.confirm(
+            request,
+            ngettext("Drain %s worker?", "Drain %s workers?", count) % grouped(count),
+            workers,
+            description=_(
+                "These workers will claim no more tasks, let running tasks finish within the drain timeout, and exit. "
+                "A supervisor such as systemd or Kubernetes then starts new ones. Without a supervisor, they are not "
+                "replaced."
+            ),
+            subjects=[(badge(worker.status), worker_name(worker), format_queues(worker)) for worker in workers],
+            button=_("Yes, drain"),
             **extra_context,
-        }
-        return self.render_page(request, "admin/dhara/worker/confirm.html", context)
+        )
 
     def _send_command(self, request: HttpRequest, alias: str, verb: Command.Verb, ids: list[UUID]) -> None:
         recipients = fleet.send_command(alias, verb, ids)

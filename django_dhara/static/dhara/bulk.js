@@ -47,5 +47,8 @@ document.addEventListener("DOMContentLoaded", () => {
         }
     }
 
-    go().catch((error) => { failed.textContent = error.told || shown.dataset.failed; });
+    go().catch((error) => {
+        failed.className = "dhara-alert dhara-dead";
+        failed.textContent = error.told || shown.dataset.failed;
+    });
 });

@@ -6,7 +6,7 @@
 const dharaMorph = (() => {
     /* Keep attributes that were set by scripts or by the user. */
     const KEPT = new Set(["open", "hidden"]);
-    const OURS = "[role=status].dhara-said, .dhara-pause, .dhara-readout";
+    const OURS = "[role=status].dhara-said, .dhara-pause, .dhara-readout, .dhara-counter, .dhara-menu[open]";
 
     function morph(old, fresh) {
         const focused = document.activeElement;

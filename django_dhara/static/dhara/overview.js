@@ -58,7 +58,7 @@
 
     /* Adding or removing rows could shift the list while the user is selecting rows or choosing an action. */
     function isSelecting() {
-        return root.querySelector(".action-select:checked, select:focus") !== null;
+        return root.querySelector(".dhara-select:checked, select:focus") !== null;
     }
 
     function take(fresh) {
@@ -72,6 +72,7 @@
         fresh.classList.add(...root.classList);
         if (!isSelecting()) {
             dharaMorph(root, fresh);
+            document.dispatchEvent(new Event("dhara:refreshed"));
         }
     }
 
