@@ -99,6 +99,7 @@ class TokenAdmin(ReadOnlyAdmin):
     search_help_text = gettext_lazy("Search by name.")
     ordering = ("-pk",)
     actions = ("revoke",)
+    change_form_template = "admin/dhara/token/page.html"
     add_form_template = "admin/dhara/token/add.html"
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
@@ -182,18 +183,14 @@ class TokenAdmin(ReadOnlyAdmin):
         form = TokenForm(scopes, request.POST) if request.method == "POST" else TokenForm(scopes)
         token_and_secret = form.save(request.user.get_username()) if form.is_bound and form.is_valid() else None
         if token_and_secret is None:
-            return self._render_token_page(
-                request, "admin/dhara/token/add.html", _("Add a token"), form=form, scopes=scopes
-            )
+            return self._render_token_page(request, "add", _("Add a token"), form=form, scopes=scopes)
         token, secret = token_and_secret
         self.log_addition(request, token, "Added.")
-        return self._render_token_page(
-            request, "admin/dhara/token/made.html", _("New token"), token=token, secret=secret
-        )
+        return self._render_token_page(request, "made", _("New token"), token=token, secret=secret)
 
     def _render_token_page(self, request: HttpRequest, template: str, title: str, **extra_context: Any) -> HttpResponse:
         context = {"title": title, "trail": self.breadcrumbs(), "back": self.changelist_url, **extra_context}
-        response = self.render_page(request, template, context)
+        response = self.render_page(request, f"admin/dhara/token/{template}.html", context)
         response["Cache-Control"] = "no-store"
         return response
 

@@ -501,7 +501,7 @@ def test_the_worker_list_shows_status_and_running_tasks(client):
     worker = a_worker(queues=["email", "default"], started_at=ago(7200), heartbeat_at=ago(4))
     task = a_task(State.RUNNING, attempted_at=ago(9), function="shop.tasks.send")
     response = client.get("/admin/dhara/worker/")
-    line = r"✓ Alive last seen \d+ s ago w1 box7:4711 0\.1\.0, up 2 h email, default 1/10 send \d+ s ago 0 runs –"
+    line = r"w1 box7:4711 0\.1\.0, up 2 h ✓ Alive last seen \d+ s ago email, default 1/10 send \d+ s ago 0 runs –"
     assert re.search(line, shown(response))
     assert page_of(task) in response.content.decode()
     assert "shop.tasks.send" in shown(client.get(f"/admin/dhara/worker/{worker.pk}/change/"))
@@ -519,7 +519,7 @@ def test_the_worker_list_shows_status_and_running_tasks(client):
 def test_a_worker_is_alive_late_draining_or_stopped(client, columns, expected):
     a_worker(**columns)
     body = shown(client.get("/admin/dhara/worker/?status=all"))
-    assert re.search(rf"{expected} [\w ]+ w1 box7:4711", body)
+    assert re.search(rf"w1 box7:4711 0\.1\.0, [\w ]+ \W {expected}", body)
 
 
 def test_a_busy_worker_lists_five_tasks_and_links_to_the_rest(client):
@@ -552,7 +552,7 @@ def test_each_database_that_holds_a_queue_has_a_list_and_its_tasks_their_pages(s
     assert [row.pk for row in client.get(LIST).context["cl"].result_list] == [near.pk]
     response = client.get(LIST, {"database": "queue", "state": "DEAD"})
     assert [row.pk for row in response.context["cl"].result_list] == [far.pk]
-    assert "Database default queue" in shown(response)
+    assert "default queue All" in shown(response)
     assert "far.away" in shown(client.get(page_of(far)))
     assert messages(act(client, "retry", [far], address=LIST + "?database=queue")) == ["1 task retried."]
     assert messages(client.post(button("cancel", far), follow=True)) == ["1 task canceled."]

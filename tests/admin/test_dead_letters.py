@@ -41,10 +41,10 @@ def test_dead_tasks_are_grouped_by_function_and_error_with_a_sample(client):
     seen = shown(client.get(DEAD))
     assert "4 dead tasks in 2 groups" in seen
     assert (
-        "3 smtplib.Refused orders.tasks.send_receipt 451 Try again shop/orders/tasks.py:41, send_receipt "
-        "Last 30 min ago First 2 h ago"
+        "3 smtplib.Refused 451 Try again orders.tasks.send_receipt shop/orders/tasks.py:41, send_receipt "
+        "30 min ago 2 h ago"
     ) in seen
-    assert seen.index("Last 30 min ago") < seen.index("Last 40 min ago")
+    assert seen.index("30 min ago") < seen.index("40 min ago")
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_the_retry_confirmation_links_back_to_the_group(db):
     hidden = r'<input type="hidden" name="(\w+)" value="([^"]*)"'
     fields = {name: unescape(value) for name, value in re.findall(hidden, form[2])}
     asked = client.post(unescape(form[1]), fields).content.decode()
-    assert unescape(re.search(r'dhara-back" href="([^"]+)"', asked)[1]) == address
+    assert unescape(re.search(r'href="([^"]+)">No, take me back', asked)[1]) == address
     # Asked once more, because something was wrong, it still knows the way.
     assert ("back", address) in [(name, unescape(value)) for name, value in re.findall(hidden, asked)]
 

@@ -136,7 +136,7 @@ def test_a_module_that_cannot_be_imported_is_named_and_the_events_are_shown(clie
         body = shown(client.get(address))
         assert "a module failed to import" in body
         assert "SyntaxError: odd" in body
-        assert "No subscribers" not in body
+        assert "! No subscribers" not in body
 
 
 # Replay

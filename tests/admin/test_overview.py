@@ -57,7 +57,7 @@ def test_problems_come_first_and_link_to_where_they_can_be_fixed(client, afterno
     )
     assert f"▲ Warning {CHARGE} is failing" in seen
     body = response.content.decode()
-    assert body.index('class="dhara-nav"') < body.index(">Overview</h1>") < body.index('class="dhara-attention"')
+    assert body.index('class="dhara-nav"') < body.index(">Overview</h1>") < body.index('class="dhara-attention ')
     for address in (
         "/admin/dhara/task/?is=ready&amp;queue=email",
         f"/admin/dhara/task/?function={CHARGE}&amp;errors=yes",

@@ -664,7 +664,7 @@ def test_bulk_changes_are_listed_and_read_only(client):
     change, url = begun(client, "change_priority", "?q=state:pending", argument="9", reason=reason)
     response = client.get("/admin/dhara/bulkchange/")
     seen = shown(response)
-    assert "In progress Change priority: 9 state:pending 0 tasks have the new priority." in seen
+    assert "Change priority: 9 ▸ In progress state:pending 0 tasks have the new priority." in seen
     assert client.user.username in seen
     assert "<script>alert" not in response.content.decode()
     assert "\x1b" not in response.content.decode()

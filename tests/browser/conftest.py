@@ -10,8 +10,9 @@ from django.conf import settings as django_settings
 from django.contrib.auth.models import User
 from django.test import override_settings
 
+from tests.browser.office import _warehouse, office  # noqa: F401
 from tests.browser.shop import shop  # noqa: F401
-from tests.support.browser import POLICY, WIDE
+from tests.support.browser import WIDE, current_policy
 
 #: The shell needs much less time than the whole browser.
 CHROMIUM = os.environ.get("CHROMIUM") or which("chromium-headless-shell") or "/usr/bin/chromium"
@@ -57,7 +58,7 @@ def browse(chromium, _strict_policy, live_server, operator, client):
         page.on("pageerror", lambda error: problems.append(str(error)))
         client.force_login(operator)
         context.add_cookies([{"name": "sessionid", "value": client.session.session_key, "url": live_server.url}])
-        assert page.goto("/admin/").headers["content-security-policy"] == POLICY
+        assert page.goto("/admin/").headers["content-security-policy"] == current_policy()
         yield page
         context.close()
 

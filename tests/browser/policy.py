@@ -2,7 +2,7 @@
 
 from django.http import HttpResponse
 
-from tests.support.browser import POLICY
+from tests.support.browser import current_policy
 
 
 class StrictPolicy:
@@ -13,5 +13,5 @@ class StrictPolicy:
         if request.path == "/favicon.ico":  # a route of Playwright would switch the browser's cache off
             return HttpResponse(status=204)
         response = self.get_response(request)
-        response["Content-Security-Policy"] = POLICY
+        response["Content-Security-Policy"] = current_policy()
         return response

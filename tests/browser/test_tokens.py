@@ -47,7 +47,7 @@ def test_every_page_of_tokens_fits_its_window(browse, known, picture, accessible
         accessible(page)
         page.click("button.default")
         page.fill("#id_name", "\u2067" + "x" * 20)
-        page.fill("#id_expires_at_0", "nonsense")
+        page.fill("#id_expires_at_0", "2030-01-01")
         page.click("button.default")
         page.wait_for_selector(".errorlist >> nth=0")
         picture(page, f"token-errors-{where}")

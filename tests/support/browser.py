@@ -1,6 +1,7 @@
 """The window sizes, color schemes and Content Security Policy with which pages are rendered."""
 
 import pytest
+from django.conf import settings
 
 WIDE, NARROW = {"width": 1280, "height": 900}, {"width": 390, "height": 844}
 SLOW = pytest.mark.slow
@@ -16,3 +17,8 @@ POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; form-action 'self'; "
     "connect-src 'self'"
 )
+
+
+def current_policy():
+    """The strict policy, unless a test has set another one."""
+    return getattr(settings, "BROWSER_POLICY", POLICY)

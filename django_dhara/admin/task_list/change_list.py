@@ -162,7 +162,7 @@ class TaskChangeList(BoundedChangeList):
     def chips(self) -> list[filters.Chip]:
         return filters.build_chips(self.asked, self.address)
 
-    @property
+    @cached_property
     def groups(self) -> list[filters.Group]:
         return [*filters.build_filters(self.asked, self.known, self.address)]
 

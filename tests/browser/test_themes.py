@@ -1,0 +1,183 @@
+"""Every page of the admin, under Django's own templates and under each supported theme.
+
+`SCREENSHOTS=/tmp/pages pytest -m browser tests/browser/test_themes.py` saves a picture of each page in each look.
+"""
+
+import re
+from itertools import product
+from types import ModuleType
+
+import pytest
+from django.contrib import admin
+from django.contrib.admin.utils import quote
+from django.urls import URLResolver, path, reverse
+
+from django_dhara.access import tokens
+from django_dhara.models import BulkChange, Command, Link, Queue, Task
+from django_dhara.operate import tasks
+from tests.browser.shop import a_dead_task
+from tests.support.browser import NARROW, SLOW, WIDE
+from tests.support.browser_fleet import BUSY, fleet  # noqa: F401
+from tests.support.rows import a_task, ago
+from tests.support.waits import a_waiting_task
+
+pytestmark = pytest.mark.browser
+
+THEMES = ("django", "unfold", "jazzmin")
+SIZES = {"narrow": NARROW, "wide": WIDE}
+#: One look for each theme. The others only run before a release.
+USUAL = {("django", "narrow", "dark"), ("unfold", "narrow", "dark"), ("jazzmin", "narrow", "light")}
+
+
+@pytest.fixture
+def theme(request, settings):
+    """Installs a theme, and serves an admin site that has the same pages as the default one."""
+    site_class = admin.AdminSite
+    if request.param != "django":
+        pytest.importorskip(request.param, reason="needs `uv pip install --group themes`")
+        # Unfold's usual configuration would replace the default site for all later tests.
+        app = {"unfold": "unfold.apps.BasicAppConfig"}.get(request.param, request.param)
+        settings.INSTALLED_APPS = [app, *settings.INSTALLED_APPS]
+        settings.JAZZMIN_SETTINGS = {"use_google_fonts_cdn": False}
+        settings.JAZZMIN_UI_TWEAKS = {"default_theme_mode": "auto"}
+        settings.BROWSER_POLICY = "default-src 'self' 'unsafe-inline' 'unsafe-eval' data:"  # for the theme's own code
+    if request.param == "unfold":
+        site_class = pytest.importorskip("unfold.sites").UnfoldAdminSite
+    site = site_class(name="admin")
+    for model, model_admin in admin.site._registry.items():
+        if not site.is_registered(model):
+            site.register(model, type(model_admin))
+    settings.ROOT_URLCONF = urls = ModuleType("urls")
+    urls.urlpatterns = [path("admin/", site.urls)]
+    return request.param, site
+
+
+@pytest.fixture
+def examples(_warehouse, fleet, office):
+    """The values for the parameters of URLs: an object for each model, and values for some single views."""
+    dead = a_dead_task()
+    follower = a_task("HELD", function="shop.orders.tasks.archive", awaits="succeeded")
+    Link.objects.create(owner_id=follower.id, upstream_id=dead.id, kind="AFTER")
+    Task.objects.filter(pk=dead.pk).update(error_fingerprint="a1")
+    change = BulkChange.objects.create(verb="revive", search="state:dead", user_name="operator", stopped_at=ago(5))
+    token, _secret = tokens.create("shop front", ["read", "enqueue"], queues=["email"])
+    stack = Command.objects.create(worker_id=BUSY, verb="STACKS", argument={"task": str(dead.pk)})
+    return {
+        "task": dead.pk,
+        "task_send": a_waiting_task("approval", function="shop.tasks.fulfill").pk,
+        "task_dead_group?": f"backend=default&function={dead.function}&error={dead.error_class}&place=a1",
+        "bulkchange": change.pk,
+        "event": quote("default:order.placed"),
+        "limit": quote("default:warehouse"),
+        "queue": quote("default:email"),
+        "schedule": office.pk,
+        "token": token.pk,
+        "worker": BUSY,
+        "command": stack.pk,
+        "document": "payload",
+    }
+
+
+def views(patterns):
+    """Yield the name and the parameters of each of our views."""
+    for pattern in patterns:
+        if isinstance(pattern, URLResolver):
+            yield from views(pattern.url_patterns)
+        elif (pattern.name or "").startswith("dhara_"):
+            yield pattern.name.removeprefix("dhara_"), [*pattern.pattern.converters]
+
+
+def pages(site, client, examples):
+    """Return the name of each URL that answers with a whole page. A new parameter needs a value in `examples`."""
+    found = {reverse("admin:app_list", args=["dhara"]): "overview"}
+    for name, parameters in views(site.get_urls()):
+        model = name.partition("_")[0]
+        values = [examples.get(name, examples[model]) if key.endswith("_id") else examples[key] for key in parameters]
+        url = f"{reverse(f'admin:dhara_{name}', args=values)}?{examples.get(f'{name}?', '')}"
+        response = client.get(url)
+        assert response.status_code in (200, 302, 403, 405), url  # all but the first are actions, or are turned off
+        if response.status_code == 200 and b"<html" in response.content:
+            found.setdefault(url, name)
+    return found
+
+
+@pytest.fixture
+def defects():
+    """Returns what is wrong with the page that is open."""
+    axe = pytest.importorskip("axe_playwright_python.sync_playwright", reason="needs axe-playwright-python").Axe()
+
+    def find(page):
+        if not page.locator(".dhara-nav [aria-current]").is_visible():
+            return ["no navigation"]
+        overflow = page.evaluate("document.documentElement.scrollWidth - window.innerWidth")
+        violations = axe.run(page, context=".dhara", options={"resultTypes": ["violations"]}).response["violations"]
+        found = [f"{each['id']}: {each['nodes'][0]['html'][:120]}" for each in violations]
+        return [*found, f"{overflow} pixels too wide"] if overflow > 0 else found
+
+    return find
+
+
+@pytest.mark.parametrize(
+    ("theme", "size", "scheme"),
+    [pytest.param(*look, marks=() if look in USUAL else SLOW) for look in product(THEMES, SIZES, ("light", "dark"))],
+    indirect=["theme"],
+)
+def test_every_page_is_usable(theme, browse, client, examples, picture, defects, size, scheme):
+    (theme_name, site), found = theme, {}
+    with browse(SIZES[size], scheme) as page:
+        urls = pages(site, client, examples)
+        for url, name in urls.items():
+            page.goto(url)
+            picture(page, f"{theme_name}-{size}-{scheme}-{name}")
+            found[name] = defects(page)
+        assert page.evaluate("getComputedStyle(document.querySelector('.dhara')).colorScheme").endswith("dark") or (
+            scheme == "light"
+        )
+    assert {"overview", "task_change", "task_flow", "limit_number", "token_add"} <= set(urls.values())
+    assert {name: each for name, each in found.items() if each} == {}
+
+
+@pytest.mark.parametrize("theme", THEMES[1:], indirect=True)
+def test_search_filters_actions_forms_and_refreshing_work(theme, browse, shop, picture, defects):
+    with browse() as page:
+        page.add_init_script("const set = window.setInterval; window.setInterval = (f) => set(f, 200);")
+        page.goto("/admin/dhara/task/")
+        page.fill("#searchbar", "function:send_receipt")
+        page.keyboard.press("Enter")
+        page.wait_for_selector(".dhara-chips")
+        page.click(".dhara-filters summary >> text=Error")
+        picture(page, f"{theme[0]}-menu")
+        page.click(".dhara-menu[open] >> text=SMTPRecipientsRefused")
+        page.wait_for_url(re.compile("error"))
+        page.check("#dhara-toggle")
+        assert page.inner_text(".dhara-counter") == "1 selected"
+        page.select_option("select[name=action]", "retry")
+        page.click("button[name=index]")
+        page.fill("#id_reason", "The mail server is back.")
+        picture(page, f"{theme[0]}-confirmation")
+        assert defects(page) == []
+        page.get_by_role("button", name="Yes").click()
+        page.wait_for_selector("text=1 task retried.")
+
+        page.click(".dhara-nav >> text=Workers")
+        page.check("#result_list tr:has-text('box7') input")
+        page.select_option("select[name=action]", "drain")
+        page.click("button[name=index]")
+        page.get_by_role("button", name="Yes, drain").click()
+        page.wait_for_selector("text=1 worker asked to drain.")
+
+        page.click(".dhara-nav >> text=Tokens")
+        page.click(".dhara-tools >> text=Add token")
+        page.fill("#id_name", "shop front")
+        page.check("input[name=scopes][value=read]")
+        page.get_by_role("button", name="Create token").click()
+        assert tokens.find(tokens.Secret(page.inner_text("#dhara-secret"))).name == "shop front"
+
+        page.click(".dhara-nav >> text=Queues")
+        page.fill("#searchbar", "half a wor")
+        tasks.pause("email")
+        page.wait_for_selector("text=Queue email has been paused")
+        assert page.input_value("#searchbar") == "half a wor"
+        page.get_by_role("button", name="Resume email").click()
+        page.wait_for_selector("text=Queue email was resumed.")
+    assert not Queue.objects.exclude(paused_at=None).exists()
