@@ -13,7 +13,9 @@ from django_dhara.operate.handlers import Handler, failure_handlers
 
 
 class WithWarnings(BaseModel):
-    warnings: list[str] = Field([], description="For a retry: the tasks that have already reacted to the failure.")
+    warnings: list[str] = Field(
+        default=[], description="For a retry: the tasks that have already reacted to the failure."
+    )
 
 
 def retry_warnings(database: str, ids: Sequence[UUID], caller: Caller) -> list[str]:

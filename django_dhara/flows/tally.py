@@ -30,7 +30,7 @@ class Members(NamedTuple):
     has_started: bool = False
     #: Whether a dead task holds up the flow, and no member can run until it is retried.
     is_stuck: bool = False
-    #: Whether there are more members than were counted.
+    #: Whether there are more members than were counted, or counting has timed out.
     is_partial: bool = False
 
 
@@ -126,9 +126,6 @@ def read_tally(database: str, task: UUID, transaction: str | None = None) -> Tal
 
     Args:
         transaction: the `own_transaction` of an earlier tally, which may have enqueued the task.
-
-    Raises:
-        TooSlow: counting takes longer than `TIMEOUT_SECONDS`.
     """
     execute = sql.on(database)
     [[state, has_started, progress, *transactions]] = execute(_TASK, {"id": task, "transaction": transaction})
@@ -140,8 +137,11 @@ def read_tally(database: str, task: UUID, transaction: str | None = None) -> Tal
 
 def _count_members(database: str, task: UUID) -> Members:
     parameters = {"id": task, "large": LARGE, "max_read": MAX_READ, "max_counted": MAX_COUNTED}
-    with sql.time_limit(database, TIMEOUT_SECONDS, jit="off"):
-        [[*values, has_open_link]] = sql.on(database)(_MEMBERS.format(is_stuck=_IS_STUCK), parameters)
+    try:
+        with sql.time_limit(database, TIMEOUT_SECONDS, jit="off"):
+            [[*values, has_open_link]] = sql.on(database)(_MEMBERS.format(is_stuck=_IS_STUCK), parameters)
+    except sql.TooSlow:
+        return Members(unfinished=1, has_started=True, is_partial=True)
     members = Members(*values)
     if members.is_partial and has_open_link:  # the unfinished members may be among those that were not read
         return members._replace(unfinished=max(members.unfinished, 1), is_stuck=False)

@@ -1,7 +1,8 @@
 """Finds the tasks that have reacted to a task's failure, so that an operator can be warned before a retry.
 
 Such a *failure handler* is a task with `when="dead"`, which includes the errbacks of the Celery layer, or a follower
-that only follows failures, such as `@on(task, "dead")`. It may have refunded the order that the retry would ship.
+that only follows failures, such as `@on(task, "dead")`, or a durable task that has continued after a failed
+`context.run()`. It may have refunded the order that the retry would ship.
 """
 
 from __future__ import annotations
@@ -56,8 +57,9 @@ class FailureHandlers(NamedTuple):
 #: The statement consists of these CTEs:
 #: - `same`: the given tasks, their originals and their copies. A handler stays linked to the task that triggered it.
 #: - `whole`: these tasks, and the sets and steps that they are parts of.
-#: - `candidate`: the tasks that wait for one of those, and the followers. Followers are enqueued when a task ends, so
-#:   they are among its newest children. Large payloads are not read, because a follower's payload is always small.
+#: - `candidate`: the tasks that wait for one of those, the callers that have gone on, and the followers. Followers
+#:   are enqueued when a task ends, so they are among its newest children. Large payloads are not read, because a
+#:   follower's payload is always small.
 #:
 #: A handler that still waits for a DEAD task is about to be released. The previous version did not record the
 #: `when` of the tasks that it released, so each task that it released after a failure counts as a handler.
@@ -79,10 +81,13 @@ whole(id, is_dead) AS (
     SELECT owner_id, is_dead FROM whole CROSS JOIN LATERAL (
         SELECT owner_id FROM dhara_link WHERE upstream_id = whole.id AND kind = 'PART' OFFSET 0) AS link
 ),
-candidate(id, is_follower, is_dead) AS (
-    SELECT owner_id, false, is_dead FROM whole CROSS JOIN LATERAL (
-        SELECT owner_id FROM dhara_link
-        WHERE upstream_id = whole.id AND kind = 'AFTER' AND status + 0 <> {COMPLETED} OFFSET 0) AS link
+candidate(id, is_handler, is_dead) AS (
+    SELECT owner_id, kind = 'CALL', is_dead FROM whole CROSS JOIN LATERAL (
+        SELECT owner_id, kind FROM dhara_link
+        WHERE upstream_id = whole.id AND status + 0 <> {COMPLETED}
+          AND (kind = 'AFTER' OR (kind = 'CALL' AND (
+              argument IS NULL OR (SELECT state = 'COMPLETED' FROM dhara_task WHERE id = owner_id))))
+        OFFSET 0) AS link
     UNION
     SELECT child.id, true, false FROM same
     CROSS JOIN LATERAL (SELECT function FROM dhara_task WHERE id = same.id OFFSET 0) AS task
@@ -93,7 +98,7 @@ candidate(id, is_follower, is_dead) AS (
 )
 SELECT DISTINCT task.id, function, queue, state, lease > 0 AS has_started
 FROM candidate CROSS JOIN LATERAL (SELECT * FROM dhara_task WHERE id = candidate.id OFFSET 0) AS task
-WHERE (is_follower OR coalesce(awaits, {RELEASED_WHEN}, 'dead') = 'dead')
+WHERE (is_handler OR coalesce(awaits, {RELEASED_WHEN}, 'dead') = 'dead')
   AND (lease > 0 OR (finished_at IS NULL AND (awaits IS NULL OR is_dead)))
 ORDER BY has_started DESC, task.id LIMIT %(limit)s
 """

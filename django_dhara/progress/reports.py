@@ -129,7 +129,7 @@ def read_cached(alias: str, id_: str, transaction: str | None = None) -> Tally:
     with _lock:
         for old_key in [other for other, (until, _tally) in _cache.items() if until < now - 60 or other == key]:
             del _cache[old_key]
-        if count(tally.members) > LARGE and not tally.own_transaction:
+        if (count(tally.members) > LARGE or tally.members.is_partial) and not tally.own_transaction:
             _cache[key] = (now + (now - started_at) * REUSE_FACTOR, tally)
     return tally
 

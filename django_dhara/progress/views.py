@@ -18,7 +18,6 @@ from django.template.loader import render_to_string
 from django.utils import translation
 from django.utils.cache import add_never_cache_headers, patch_vary_headers
 
-from django_dhara.database.sql import TooSlow
 from django_dhara.progress.links import read_grant
 from django_dhara.progress.reports import Report
 
@@ -38,11 +37,8 @@ def _render_page(request: HttpRequest, context: dict[str, Any]) -> HttpResponse:
 
 def serve(request: HttpRequest, token: str, render_page: PageRenderer = _render_page) -> HttpResponse:
     """Return the progress that a token grants access to, in the format that the request asks for."""
-    try:
-        with translation.override(_language(request)):
-            response = _respond(request, *_read(token), render_page)
-    except TooSlow:
-        response = HttpResponse(status=HTTPStatus.SERVICE_UNAVAILABLE, headers={"Retry-After": "10", "Refresh": "10"})
+    with translation.override(_language(request)):
+        response = _respond(request, *_read(token), render_page)
     add_never_cache_headers(response)
     patch_vary_headers(response, ("Accept", "HX-Request"))
     response["X-Robots-Tag"] = "noindex"

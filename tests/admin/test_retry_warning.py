@@ -1,10 +1,12 @@
 """Every way to retry a task warns if another task has already handled its failure."""
 
+from contextlib import suppress
 from uuid import UUID
 
 import pytest
 
-from django_dhara import batch, on, task
+from django_dhara import Discard, batch, on, task
+from django_dhara.errors import TaskFailed
 from django_dhara.models import Task
 from django_dhara.operate import handlers
 from django_dhara.operate.tasks import change
@@ -20,6 +22,17 @@ WARNING = "This failure has already been handled."
 @task(queue_name="refunds")
 def refund(result=None):
     return "refunded"
+
+
+@task(takes_context=True)
+def charge_or_refund(context, then):
+    with suppress(TaskFailed):
+        context.run("charge", charge.bind())
+    if then == "die":
+        raise Discard("to be retried after the charge")
+    if then == "step":
+        context.step("refund", lambda: 1)
+        context.receive("confirmed")
 
 
 @pytest.fixture
@@ -120,6 +133,16 @@ def test_a_follower_counts_unless_it_also_follows_success(db, monkeypatch, when,
     charged = charge.enqueue()
     assert len(run_all()) == 2
     assert len(found(charged)) == count
+
+
+@pytest.mark.parametrize("then", ["return", "step", "die"])
+def test_a_durable_task_counts_once_it_has_gone_on_after_a_failed_call(db, then):
+    caller = charge_or_refund.enqueue(then)
+    run_one()
+    charged = run_one()
+    assert (charged.state, found(charged)) == ("DEAD", [])
+    run_one()
+    assert found(charged) == ([] if then == "die" else [caller.id])
 
 
 def test_an_incomplete_check_is_reported(support, refunded, monkeypatch):

@@ -214,7 +214,7 @@ def by_action(subject, given):
     model_admin = SimpleNamespace(admin_site=admin.site, opts=User._meta, message_user=lambda *args: None)
     task_action(subject)(model_admin, request, User.objects.all())
     # The options expect one task for each call of an origin.
-    Row.objects.filter(function=subject.module_path, payload__args__0=request.user.pk).delete()
+    Row.objects.filter(function=subject.module_path, payload__args__0=User.objects.last().pk).delete()
 
 
 def by_event(subject, given):

@@ -1,6 +1,7 @@
 """Flows and `result.wait()` with real workers."""
 
 import asyncio
+import re
 from datetime import timedelta
 
 import pytest
@@ -10,13 +11,27 @@ from django_dhara import batch, chain
 from django_dhara.errors import TaskFailed, WaitTimeout
 from django_dhara.flows import wait
 from django_dhara.models import Link
+from example_project.shop.models import Product
 from tests.app.limited import sync
 from tests.app.steps import echo, find_nothing, give, grow, total
 from tests.app.tasks import hold
+from tests.support.admin import a_client
 from tests.support.processes import until
 
 #: Polls and sweeps are so rare that they cannot be what advances a flow.
 PROMPT = {"DHARA_POLL_SECONDS": 60, "DHARA_SWEEP_SECONDS": 60}
+
+
+def test_a_worker_finishes_the_batch_of_an_admin_action(crew):
+    Product.objects.bulk_create(Product(name=name, price=1) for name in "abc")
+    client = a_client(superuser=True)
+    data = {"action": "reorder", "_selected_action": list(Product.objects.values_list("pk", flat=True))}
+    page = client.post("/admin/shop/product/", data, follow=True)
+    url = re.search(r'href="([^"?]+)[^"]*">Show progress', page.text)[1]
+    crew.start("--processes", "1")
+    until(lambda: client.get(url).json()["finished"])
+    assert client.get(url).json()["status"] == "succeeded"
+    assert set(Product.objects.values_list("reordered", flat=True)) == {10}
 
 
 @pytest.mark.parametrize("flags", [(), ("--processes", "1")])

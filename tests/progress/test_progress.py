@@ -2,6 +2,8 @@
 
 import json
 import re
+import subprocess
+import sys
 from datetime import timedelta
 from functools import partial
 from html import unescape
@@ -17,7 +19,6 @@ from django.utils import translation
 
 from django_dhara import batch, cancel, chain, progress_url, revive, task
 from django_dhara.database import sql
-from django_dhara.database.sql import TooSlow
 from django_dhara.encoding.ids import new_id
 from django_dhara.flows import tally
 from django_dhara.models import Task
@@ -197,10 +198,42 @@ def test_a_large_batch_is_not_counted_for_each_poll(transactional_db, monkeypatc
         assert seen(url) == ("waiting", 0, 6, 0)
 
 
-def test_a_slow_count_asks_the_client_to_try_again(db, client, monkeypatch):
-    url = progress_url(echo.enqueue())
-    monkeypatch.setattr(reports, "_read", lambda *args: (_ for _ in ()).throw(TooSlow))
-    assert client.get(url).status_code == 503
+def test_a_count_that_times_out_shows_no_numbers(db, monkeypatch):
+    monkeypatch.setattr(tally, "TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(tally, "_MEMBERS", "SELECT pg_sleep(60)")
+    assert seen(progress_url(batch([echo.bind()], then=echo.bind()))) == ("running", None, None, 0)
+
+
+def test_a_project_can_override_the_bar(db, client, settings, tmp_path):
+    (tmp_path / "dhara").mkdir()
+    (tmp_path / "dhara/progress_bar.html").write_text("ours: {{ progress.status }}")
+    settings.TEMPLATES = [{**settings.TEMPLATES[0], "DIRS": [tmp_path]}]
+    result = echo.enqueue()
+    assert "ours: waiting" in tag(result)
+    assert client.get(progress_url(result), headers=HTMX).text == "ours: waiting"
+
+
+@pytest.mark.thorough
+def test_progress_needs_neither_the_admin_nor_auth_nor_a_default_queue():
+    code = f"""
+import django, sys
+from django.conf import settings
+settings.configure(
+    SECRET_KEY="x", ROOT_URLCONF="__main__", STATIC_URL="/static/", INSTALLED_APPS=["django_dhara"],
+    ALLOWED_HOSTS=["testserver"],
+    TEMPLATES=[{{"BACKEND": "django.template.backends.django.DjangoTemplates", "APP_DIRS": True}}],
+    TASKS={{"jobs": {{"BACKEND": "django_dhara.testing.InlineBackend", "QUEUES": ["mail"]}}}},
+)
+django.setup()
+from django.test import Client
+from django.urls import include, path
+from django_dhara import progress_url
+from django_dhara.progress.tasks import close_batch
+urlpatterns = [path("p/", include("{urls.__name__}"))]
+assert "Done" in Client().get(progress_url(close_batch.enqueue()), {{"format": "page"}}).text
+assert "django_dhara.admin" not in sys.modules
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)
 
 
 def test_a_bad_signature_is_refused_without_a_query(db, client, settings, monkeypatch, django_assert_num_queries):

@@ -17,6 +17,7 @@ from unittest.mock import Mock
 from urllib.parse import quote, urlencode
 
 import pytest
+from django.core.files.uploadedfile import SimpleUploadedFile
 from django.core.management import CommandError, call_command
 from django.db import connection
 from django.test import override_settings
@@ -53,6 +54,21 @@ def test_an_order_is_saved_with_the_tasks_of_its_subscribers(tea):
     assert_published("order.placed", order_id=order.pk, times=1)
     tasks = Task.objects.filter(function__in=stage.FUNCTIONS)
     assert sorted(tasks.values_list("function", flat=True)) == sorted(stage.FUNCTIONS)
+
+
+@pytest.mark.parametrize(
+    ("content", "words"),
+    [(b"\xff", "encoding UTF-8"), (b"a,b\n1,2", "must name the columns"), (b"x" * 1_000_001, "larger")],
+    ids=["encoding", "columns", "size"],
+)
+def test_an_import_of_a_bad_file_is_refused(db, client, content, words):
+    assert words in client.post("/import/", {"file": SimpleUploadedFile("a.csv", content)}).text
+    assert not Task.objects.exists()
+
+
+def test_the_example_file_starts_an_import_whose_progress_is_shown(db, client):
+    file = SimpleUploadedFile("a.csv", client.get("/import/example.csv").content)
+    assert "0 of 200" in client.post("/import/", {"file": file}, follow=True).text
 
 
 def test_only_a_large_order_is_reordered(tea):

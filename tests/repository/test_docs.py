@@ -76,6 +76,7 @@ def test_every_check_has_a_section():
     page = (ROOT / "docs/reference/checks.md").read_text(encoding="utf-8")
     source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "django_dhara/checks").glob("*.py"))
     source += (ROOT / "django_dhara/mail/checks.py").read_text(encoding="utf-8")
+    source += (ROOT / "django_dhara/admin/model_actions/action.py").read_text(encoding="utf-8")
     assert re.findall(r"^### (.*)$", page, flags=re.MULTILINE) == sorted(set(re.findall(r"dhara\.[EW]\d{3}", source)))
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from inspect import getdoc
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.contrib import admin, messages
 from django.contrib.admin.models import CHANGE, LogEntry
@@ -14,7 +14,6 @@ from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.db.models import QuerySet
 from django.http import HttpRequest
-from django.utils.functional import Promise
 from django.utils.html import format_html
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
@@ -27,6 +26,9 @@ from django_dhara.compat import DjangoTask, InvalidTask
 from django_dhara.errors import ArgumentsError, DharaError
 from django_dhara.tasks.arguments import bind_arguments
 
+if TYPE_CHECKING:
+    from django_stubs_ext import StrOrPromise
+
 #: Up to this many rows get their own entry in the admin log. A larger selection gets one entry.
 MAX_LOGGED_ROWS = 1000
 
@@ -36,7 +38,7 @@ def task_action(
     *,
     together: bool = False,
     kwargs: Mapping[str, Any] | None = None,
-    description: str | Promise | None = None,
+    description: StrOrPromise | None = None,
     permissions: Sequence[str] = ("change",),
     name: str | None = None,
 ) -> Callable[[Any, HttpRequest, QuerySet[Any]], None]:

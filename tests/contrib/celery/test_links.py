@@ -13,6 +13,7 @@ from django_dhara.contrib.celery import chain, chord, group, signals, signature
 from django_dhara.contrib.celery._checks import check_celery
 from django_dhara.contrib.celery.exceptions import ChordError
 from django_dhara.models import Task as Row
+from django_dhara.operate.handlers import failure_handlers
 from django_dhara.tasks import registry
 from django_dhara.tasks.celery_hints import BUILT_IN_TASKS
 from django_dhara.testing import run_all, run_one
@@ -54,6 +55,13 @@ def test_an_errback_gets_the_id_or_the_exception(fail, tell, report, heard, eith
         "ValueError('no stock')",
     )
     assert 'raise ValueError("no stock")' in traceback
+
+
+def test_an_errback_counts_as_a_failure_handler(fail, tell):
+    fail.apply_async((7,), link=tell.si("done"), link_error=tell.s())
+    run_all()
+    handlers = failure_handlers("default", [Row.objects.get(state="DEAD").id])
+    assert [handler.function for handler in handlers.tasks] == ["celery.errback"]
 
 
 def test_links_run_eagerly(app, add, fail, tell, report, heard):
