@@ -15,6 +15,7 @@ from django.urls import URLResolver, path, reverse
 from django_dhara.access import tokens
 from django_dhara.models import BulkChange, Command, Link, Queue, Task
 from django_dhara.operate import tasks
+from django_dhara.progress.links import make_grant
 from tests.browser.shop import a_dead_task
 from tests.support.browser import NARROW, SLOW, WIDE
 from tests.support.browser_fleet import BUSY, fleet  # noqa: F401
@@ -72,6 +73,8 @@ def examples(_warehouse, fleet, office):
         "queue": quote("default:email"),
         "schedule": office.pk,
         "token": token.pk,
+        "signed": make_grant(follower.id)[0].sign(),
+        "task_progress?": "format=page",
         "worker": BUSY,
         "command": stack.pk,
         "document": "payload",

@@ -9,6 +9,7 @@ from typing import Any
 from urllib.parse import urlencode
 from uuid import UUID
 
+import django
 from django.apps import apps
 from django.contrib.admin.exceptions import NotRegistered
 from django.core.exceptions import ImproperlyConfigured
@@ -42,14 +43,17 @@ class ProgressAdmin(ReadOnlyAdmin):
 
     def get_urls(self) -> list[Any]:
         view = self.admin_site.admin_view(self.progress_view)
-        return [path("progress/<str:token>/", view, name="dhara_task_progress"), *super().get_urls()]
+        return [path("progress/<str:signed>/", view, name="dhara_task_progress"), *super().get_urls()]
 
-    def progress_view(self, request: HttpRequest, token: str) -> HttpResponse:
-        return serve(request, token, partial(self._render_progress, token))
+    def progress_view(self, request: HttpRequest, signed: str) -> HttpResponse:
+        return serve(request, signed, partial(self._render_progress, signed))
 
     def _render_progress(self, token: str, request: HttpRequest, context: dict[str, Any]) -> HttpResponse:
+        home = (_("Home"), reverse("admin:index", current_app=self.admin_site.name))
         own_context = {
             "title": _("Progress"),
+            "links": [home],
+            "is_list": django.VERSION >= (6, 1),
             "media": Media(css={"all": ("dhara/progress.css",)}),
             "tasks_url": self._tasks_url(token) if self.has_view_permission(request) else "",
             **self._action_context(request),
@@ -67,7 +71,7 @@ class ProgressAdmin(ReadOnlyAdmin):
             return {}
         opts = model_admin.opts
         url = reverse(f"admin:{opts.app_label}_{opts.model_name}_changelist", current_app=self.admin_site.name)
-        return {"title": label, "opts": opts, "back": {"url": url, "name": opts.verbose_name_plural}}
+        return {"title": label, "back": {"url": url, "name": opts.verbose_name_plural}}
 
     def _tasks_url(self, token: str) -> str:
         """Return the URL of the batch's flow or of the only task, or "" if the token is not valid."""
