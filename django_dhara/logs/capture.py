@@ -10,8 +10,8 @@ from __future__ import annotations
 import logging
 import os
 from contextvars import ContextVar
-from functools import wraps
-from time import time
+from functools import lru_cache, wraps
+from time import time_ns
 from typing import TYPE_CHECKING
 
 from django_dhara.encoding.tracebacks import clean_text
@@ -101,13 +101,13 @@ def _format(record: logging.LogRecord) -> str:
 
 
 def _add(run: Run, level: object, logger: object, message: str) -> None:
-    line = Line(
-        round(time(), 3),
-        clean_text(str(level), max_bytes=_MAX_NAME_BYTES),
-        clean_text(str(logger), max_bytes=_MAX_NAME_BYTES),
-        clean_text(message, max_bytes=run.options.max_log_bytes // 4),
-    )
-    run.reporter.log(run, line)
+    text = clean_text(message, max_bytes=run.options.max_log_bytes // 4)
+    run.reporter.log(run, Line(time_ns() // 1_000_000 / 1000, _clean_name(str(level)), _clean_name(str(logger)), text))
+
+
+@lru_cache(maxsize=256)
+def _clean_name(name: str) -> str:
+    return clean_text(name, max_bytes=_MAX_NAME_BYTES)
 
 
 class OutputCapture:
