@@ -81,7 +81,9 @@ def test_the_tested_calls_match_the_openapi_document():
         assert operation.method == method
         assert security[name][0] == {"token": [scope]}
         assert {f"dhara.{each}" for each in permissions} >= set(security[name][1]["session"]), name
-        assert (method == "GET") == (scope == "read"), "what only reads changes nothing, and the other way round"
+        assert (method == "GET") == (scope in ("read", "logs")), (
+            "what only reads changes nothing, and the other way round"
+        )
 
 
 @pytest.mark.parametrize("name", WRITES)
