@@ -50,12 +50,13 @@ def build_breadcrumbs(request: HttpRequest, context: Any) -> list[tuple[Any, str
 
     A page is directly below its section, unless its context has a `trail` from `ReadOnlyAdmin.breadcrumbs()`.
     """
-    site = getattr(request, "current_app", None)
-    top = [
-        (_("Home"), reverse("admin:index", current_app=site)),
-        (apps.get_app_config("dhara").verbose_name, reverse("admin:app_list", args=["dhara"], current_app=site)),
-    ]
+    site, tabs = getattr(request, "current_app", None), build_tabs(request, context)
+    links: list[tuple[Any, str]] = [(_("Home"), reverse("admin:index", current_app=site))]
+    if tabs:
+        links.append(
+            (apps.get_app_config("dhara").verbose_name, reverse("admin:app_list", args=["dhara"], current_app=site))
+        )
     if trail := context.get("trail"):
-        return [*top, *trail["links"]]
-    sections = [(tab.label, tab.url) for tab in build_tabs(request, context) if tab.is_current]
-    return [*top, *((label, url) for label, url in sections if unquote(url.partition("?")[0]) != request.path)]
+        return [*links, *trail["links"]]
+    sections = [(tab.label, tab.url) for tab in tabs if tab.is_current]
+    return [*links, *((label, url) for label, url in sections if unquote(url.partition("?")[0]) != request.path)]

@@ -147,7 +147,7 @@ def test_the_tables_show_queues_functions_and_workers(client, afternoon):
 
 def test_the_charts_have_their_values_as_a_table(client, afternoon):
     body = client.get(OVERVIEW).content.decode()
-    table = body[body.index("dhara-values") : body.index("</details>")]
+    table = body.partition("dhara-values")[2].partition("</details>")[0]
     assert table.count('<th scope="row">') == 61
     titles = [unescape(title) for title in re.findall(r"<title>(.*?)</title></rect>", body)]
     assert len(titles) == 183
