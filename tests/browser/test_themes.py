@@ -13,7 +13,8 @@ from django.contrib.admin.utils import quote
 from django.urls import URLResolver, path, reverse
 
 from django_dhara.access import tokens
-from django_dhara.models import BulkChange, Command, Link, Queue, Task
+from django_dhara.admin.task_list import change_list
+from django_dhara.models import BulkChange, Command, Link, Queue, Slot, Task
 from django_dhara.operate import tasks
 from django_dhara.progress.links import make_grant
 from tests.browser.shop import a_dead_task
@@ -54,8 +55,10 @@ def theme(request, settings):
 
 
 @pytest.fixture
-def examples(_warehouse, fleet, office):
+def examples(_warehouse, fleet, office, monkeypatch):
     """The values for the parameters of URLs: an object for each model, and values for some single views."""
+    monkeypatch.setattr(change_list, "TASKS_PER_PAGE", 12)  # axe takes long for each row
+    Slot.objects.filter(slot__lt=ago(7 * 86_400)).delete()
     dead = a_dead_task()
     follower = a_task("HELD", function="shop.orders.tasks.archive", awaits="succeeded")
     Link.objects.create(owner_id=follower.id, upstream_id=dead.id, kind="AFTER")
