@@ -171,23 +171,23 @@ def cancel_task(request: HttpRequest, task_id: UUID) -> schemas.Canceled:
 @endpoint("POST", "/tasks/{uuid:task_id}/retry", tag=_TAG, needs=RETRY, answers={200: schemas.Retried}, problems=(409,))
 def retry_task(request: HttpRequest, task_id: UUID) -> schemas.Retried:
     """Retry a task that is DEAD or CANCELED. It becomes PENDING or HELD, and its attempt count is reset."""
-    caller = get_caller(request)
-    tally, alias = _change_task("revive", task_id, caller)
+    tally, warnings = _change_task("revive", task_id, get_caller(request))
     if not tally.changed:
         raise Problem("wrong-status", "Only DEAD or CANCELED tasks can be retried.")
-    return schemas.Retried(id=task_id, answer="retried", warnings=retry_warnings(alias, [task_id], caller))
+    return schemas.Retried(id=task_id, answer="retried", warnings=warnings)
 
 
-def _change_task(operation: tasks.Verb, task_id: UUID, caller: Caller) -> tuple[Tally, str]:
-    """Apply an operation to a task. Return the result, and the alias of the task's database."""
+def _change_task(operation: tasks.Verb, task_id: UUID, caller: Caller) -> tuple[Tally, list[str]]:
+    """Apply an operation to a task. Return the result, and the warnings for a retry."""
     alias = find_task_database(task_id, caller)
     with scope.time_limited_transaction(alias):
         tally = tasks.change(operation, [task_id], database=alias, wait=True)
         decision.require_tasks(caller, alias, [task_id], task_not_found(task_id))
+        warnings = retry_warnings(alias, tally.changed.get("revived", ()), caller)
     if tally.missing:
         raise task_not_found(task_id)
     _log_changes(operation, caller, tally)
-    return tally, alias
+    return tally, warnings
 
 
 def _log_changes(verb: str, caller: Caller, tally: Tally) -> None:
