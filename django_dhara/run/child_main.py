@@ -32,7 +32,16 @@ from django_dhara.conf import Options
 from django_dhara.lifecycle import Claim
 from django_dhara.logs import capture
 from django_dhara.logs.lines import Line
-from django_dhara.run import announcements, child_gate, execution, isolation, query_interrupt, spare_connections, stacks
+from django_dhara.run import (
+    announcements,
+    child_gate,
+    execution,
+    isolation,
+    query_interrupt,
+    soft_timeout,
+    spare_connections,
+    stacks,
+)
 from django_dhara.run.async_executor import call_coroutine
 from django_dhara.run.checkpoints import lease_lost_error
 from django_dhara.run.child_gate import PROTOCOL
@@ -247,6 +256,7 @@ class Child:
         """
         if self._sender != threading.get_ident():
             self._send("log", run.claim.id.int, run.claim.lease, *line, is_urgent=False)
+            soft_timeout.raise_after_logging()
 
     def checkpoint(self, run: Run, text: str) -> None:
         """Send the checkpoint to the parent, and wait for the parent to report whether it was stored."""

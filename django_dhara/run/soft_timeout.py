@@ -84,6 +84,16 @@ def raise_if_due() -> None:
         raise SoftTimeout
 
 
+def raise_after_logging() -> None:
+    """Like `raise_if_due`, for a `Reporter` that has just received a log line. All handlers have finished by then."""
+    if not (_alarms and _is_due(thread := threading.get_ident())):
+        return
+    frames = (frame for frame, _ in walk_stack(sys._getframe(2)))  # noqa: SLF001
+    caller = next((frame for frame in frames if not _is_in_package(frame, "logging", "django_dhara.logs")), None)
+    if _can_raise_in(caller) and _alarms.pop(thread, None) is not None:
+        raise SoftTimeout
+
+
 def would_be_swallowed() -> bool:
     """Return whether this thread is in a callback or log handler, where an exception would not reach the task."""
     frames = walk_stack(sys._getframe())  # noqa: SLF001

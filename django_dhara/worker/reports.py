@@ -11,6 +11,7 @@ from django_dhara import lifecycle
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import Report
 from django_dhara.logs.lines import Line
+from django_dhara.run import soft_timeout
 from django_dhara.run.checkpoints import lease_lost_error
 from django_dhara.run.state import Run
 from django_dhara.telemetry import log_lines
@@ -63,6 +64,7 @@ class Reports:
 
     def log(self, run: Run, line: Line) -> None:
         self.logs.add(run, line)
+        soft_timeout.raise_after_logging()
 
     def checkpoint(self, run: Run, text: str) -> None:
         report = _PendingReport(run, text)

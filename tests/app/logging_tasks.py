@@ -60,6 +60,13 @@ def hang():
     sleep(600)
 
 
+@task(max_attempts=1, soft_timeout=0.05)
+def flood():
+    silent = logging.Logger("silent")  # noqa: LOG001 - has no parent, so nothing is printed
+    while True:
+        silent.info("row " * 5000)
+
+
 @task(takes_context=True)
 def wait_until_stopping(context):
     logger.warning("waiting")

@@ -20,7 +20,7 @@ def test_each_failed_run_keeps_its_own_lines(crew, database, flags):
     many = enqueue_many([tasks.say.bind(f"{n} a", f"{n} b", fails=n % 2 == 0) for n in range(30)])
     coroutines = {name: tasks.take_turns.enqueue(name) for name in "xy"}
     atomic, delegating = tasks.say_and_roll_back.enqueue(), tasks.delegate.enqueue()
-    hanging = tasks.hang.using(timeout=0.3).enqueue()
+    hanging, flooding = tasks.hang.using(timeout=0.3).enqueue(), tasks.flood.enqueue()
     worker = crew.run("dhara_worker", "--burst", *flags, DHARA_LONG_RUN_SECONDS=600, DHARA_TEST_LOGGING="none")
     assert worker.ends(30) == 0
     assert [*map(logs_of, many)] == [[] if n % 2 else [[f"{n} a", f"{n} b"]] for n in range(30)]
@@ -29,6 +29,7 @@ def test_each_failed_run_keeps_its_own_lines(crew, database, flags):
     assert (logs_of(atomic), database.effects()) == ([["before the rollback"]], 0)
     assert logs_of(delegating) == [["with the context", "exit code 0"]]
     assert (logs_of(hanging), database.history(hanging.id)) == ([["calling the carrier"]], ["TIMED_OUT"])
+    assert database.task(flooding.id)["error_class"] == "django_dhara.errors.SoftTimeout"
     assert worker.log.count("calling the carrier") == 1  # from `logging.lastResort`
 
 
