@@ -199,10 +199,10 @@ def test_hostile_names_are_shown_and_run_nothing(browse, transactional_db, pictu
     with browse(NARROW) as page:
         quickly(page)
         picture(page, "overview-hostile")
-        assert page.title().startswith("Dhara")
+        assert page.title().startswith("Overview")
         assert page.evaluate("document.documentElement.scrollWidth - window.innerWidth") <= 0
         assert "<script>" in page.locator(".dhara-attention").inner_text()
         with page.expect_response("**/admin/dhara/"):
             pass
-        assert page.title().startswith("Dhara")
+        assert page.title().startswith("Overview")
     connection.close()

@@ -23,12 +23,16 @@ from tests.support.browser_fleet import BUSY, fleet  # noqa: F401
 from tests.support.rows import a_task, ago
 from tests.support.waits import a_waiting_task
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.browser, pytest.mark.timeout(300)]
 
 THEMES = ("django", "unfold", "jazzmin")
 SIZES = {"narrow": NARROW, "wide": WIDE}
-#: One look for each theme. The others only run before a release.
-USUAL = {("django", "narrow", "dark"), ("unfold", "narrow", "dark"), ("jazzmin", "narrow", "light")}
+#: One look for each theme. The others only run before a release: each page has its own test for Django's templates.
+USUAL = {("unfold", "narrow", "dark"), ("jazzmin", "narrow", "light")}
+#: The color of the state DEAD shows whether we follow the theme's dark mode.
+DEAD = {"light": "rgb(150, 25, 29)", "dark": "rgb(255, 170, 165)"}
+#: Preloading would fetch and parse the theme's large stylesheets again for each page.
+AXE_OPTIONS = {"resultTypes": ["violations"], "preload": 0}
 
 
 @pytest.fixture
@@ -116,7 +120,7 @@ def defects():
         if not page.locator(".dhara-nav [aria-current]").is_visible():
             return ["no navigation"]
         overflow = page.evaluate("document.documentElement.scrollWidth - window.innerWidth")
-        violations = axe.run(page, context=".dhara", options={"resultTypes": ["violations"]}).response["violations"]
+        violations = axe.run(page, context=".dhara", options=AXE_OPTIONS).response["violations"]
         found = [f"{each['id']}: {each['nodes'][0]['html'][:120]}" for each in violations]
         return [*found, f"{overflow} pixels too wide"] if overflow > 0 else found
 
@@ -136,8 +140,9 @@ def test_every_page_is_usable(theme, browse, client, examples, picture, defects,
             page.goto(url)
             picture(page, f"{theme_name}-{size}-{scheme}-{name}")
             found[name] = defects(page)
-        assert page.evaluate("getComputedStyle(document.querySelector('.dhara')).colorScheme").endswith("dark") or (
-            scheme == "light"
+        page.goto("/admin/dhara/task/?q=state:dead")
+        assert (
+            page.locator(".dhara-tag.dhara-dead").first.evaluate("(tag) => getComputedStyle(tag).color") == DEAD[scheme]
         )
     assert {"overview", "task_change", "task_flow", "limit_number", "token_add"} <= set(urls.values())
     assert {name: each for name, each in found.items() if each} == {}
