@@ -135,7 +135,7 @@ class MemoryList(ListControls):
         rows = [row for row in rows if all(word in text_of(row).casefold() for word in words)]
         self.groups: list[Group] = []
         if statuses:
-            options = {"": (_("All"), lambda row: True), **statuses}
+            options: dict[str, tuple[str, Callable[[Any], Any]]] = {"": (_("All"), lambda row: True), **statuses}
             status = status if status in options else ""
             choices = [Choice(options[key][0], self.url_with("status", key), key == status) for key in options]
             self.groups.append(Group(_("Status"), choices))
@@ -214,7 +214,7 @@ class BoundedChangeList(ListControls, ChangeList):
     @property
     def groups(self) -> list[Group]:
         specs = [spec for spec in self.filter_specs if not isinstance(spec, DatabaseFilter)]
-        return [Group(capfirst(spec.title), [*self._choices(spec)]) for spec in specs]
+        return [Group(capfirst(str(spec.title)), [*self._choices(spec)]) for spec in specs]
 
     def _choices(self, spec: Any) -> Iterator[Choice]:
         return (Choice(each["display"], each["query_string"], each["selected"]) for each in spec.choices(self))
@@ -227,7 +227,7 @@ class BoundedChangeList(ListControls, ChangeList):
     def columns(self) -> list[tuple[str, str]]:
         """The name and label of each column."""
         names: Any = self.model_admin.get_list_display(self.request)
-        return [(name, capfirst(label_for_field(name, self.model, self.model_admin))) for name in names]
+        return [(name, capfirst(str(label_for_field(name, self.model, self.model_admin)))) for name in names]
 
     @property
     def rows(self) -> Iterator[Any]:
@@ -237,12 +237,13 @@ class BoundedChangeList(ListControls, ChangeList):
 
     @property
     def numbered_page(self) -> Page[Any]:
-        return self.paginator.get_page(self.page_num)
+        page: Page[Any] = self.paginator.get_page(self.page_num)
+        return page
 
     @property
     def total(self) -> str:
         """The number of rows that match, as text."""
-        return format_number(self.result_count) + "+" * (self.paginator.found > MAX_ROWS)
+        return format_number(self.result_count) + ("+" if self.paginator.found > MAX_ROWS else "")
 
     @property
     def summary(self) -> str:

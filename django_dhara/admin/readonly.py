@@ -72,7 +72,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     def _unsupported_view(self, request: HttpRequest) -> HttpResponse:
         if not self.has_view_permission(request):
             raise PermissionDenied
-        context = {
+        context: dict[str, Any] = {
             "title": capfirst(self.opts.verbose_name_plural),
             "trail": {"links": []},
             "unsupported": databases.unsupported(request),

@@ -23,7 +23,7 @@ from django.utils.translation import gettext_lazy
 from django_dhara import search
 from django_dhara.access import reasons, redaction
 from django_dhara.admin import databases
-from django_dhara.admin.lists import BoundedChangeList, Choice, database_choices
+from django_dhara.admin.lists import BoundedChangeList, Choice, Group, database_choices
 from django_dhara.admin.task_list import bulk_changes, filters, hints
 from django_dhara.admin.task_list.actions import TaskActionsAdmin
 from django_dhara.admin.task_page import task_data
@@ -163,7 +163,7 @@ class TaskChangeList(BoundedChangeList):
         return filters.build_chips(self.asked, self.address)
 
     @cached_property
-    def groups(self) -> list[filters.Group]:
+    def groups(self) -> list[Group]:
         return [*filters.build_filters(self.asked, self.known, self.address)]
 
     @cached_property
