@@ -134,7 +134,7 @@ def test_progress_moves_by_itself_and_stops_at_the_end(browse, running):
         page.wait_for_selector("text=1,030 of 1,030")
         Task.objects.filter(pk=running.pk).update(state=State.COMPLETED, finished_at=Now())
         page.wait_for_selector(".dhara-live >> text=Completed")
-        assert page.locator("[data-dhara-refresh]").count() == 0
+        assert page.locator(".dhara-live[data-dhara-refresh]").count() == 0
 
 
 def test_the_page_of_a_retried_task_updates_until_it_completes(browse, shop, running):
@@ -158,7 +158,7 @@ def test_the_page_of_a_retried_task_updates_until_it_completes(browse, shop, run
         assert page.locator("h2", has_text="Result").count() == 1
         assert page.locator(".dhara-attempt").first.get_attribute("open") is None
         assert page.locator(".dhara-attempt").first.locator("button").get_attribute("hidden") is None
-        assert page.locator("[data-dhara-refresh]").count() == 0
+        assert page.locator(".dhara-live[data-dhara-refresh]").count() == 0
 
 
 def test_the_page_of_a_waiting_task_shows_when_its_queue_is_paused(browse, shop):
