@@ -40,7 +40,7 @@ class ScheduleAction:
     told: Any
     question: Any = None
     warning: Any = ""
-    look: str = "dhara-second"
+    look: str = ""
 
     def question_for(self, count: int) -> str:
         return str(self.question % count)
@@ -124,7 +124,7 @@ ACTIONS = {
             "kept. A schedule that was declared in code or created programmatically can only be deleted if "
             "its function no longer exists."
         ),
-        look="dhara-second dhara-grave",
+        look="dhara-grave",
     ),
 }
 
