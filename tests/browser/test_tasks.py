@@ -279,7 +279,7 @@ def test_the_list_fits_its_window(browse, shop, picture, accessible, size, schem
 def test_a_long_queue_name_pushes_no_column_out_of_view(browse, shop, picture, size):
     a_task(queue="q" * 255)
     with browse(size) as page:
-        for name, address, height in (("tasks", LIST, 150), ("queues", "/admin/dhara/queue/", 230)):
+        for name, address, height in (("tasks", LIST, 120), ("queues", "/admin/dhara/queue/", 230)):
             page.goto(address)
             picture(page, f"{name}-long-queue-{'wide' if size is WIDE else 'narrow'}")
             row = page.locator(".results tbody tr", has_text="qqqq").bounding_box()
