@@ -66,10 +66,11 @@
         }
     });
 
-    // On a phone, the tabs and the first filter scroll sideways. Bring the current choice into view.
-    for (const current of document.querySelectorAll(":is(.dhara-nav, .dhara-segments) > [aria-current]")) {
-        const [link, row] = [current, current.parentElement].map((element) => element.getBoundingClientRect());
-        current.parentElement.scrollLeft += link.left + link.width / 2 - row.left - row.width / 2;
+    // On a phone, the tabs scroll sideways. Bring the current one into view.
+    const tab = document.querySelector(".dhara-nav [aria-current]");
+    if (tab) {
+        const [link, row] = [tab, tab.parentElement].map((element) => element.getBoundingClientRect());
+        tab.parentElement.scrollLeft += link.left + link.width / 2 - row.left - row.width / 2;
     }
 
     // After the Back button, the browser restores the checkboxes only after this script has run.
