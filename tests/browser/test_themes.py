@@ -119,7 +119,8 @@ def defects():
     def find(page):
         if not page.locator(".dhara-nav [aria-current]").is_visible():
             return ["no navigation"]
-        overflow = page.evaluate("document.documentElement.scrollWidth - window.innerWidth")
+        frames = "[...document.querySelectorAll('html, .results')]"
+        overflow = page.evaluate(f"Math.max(...{frames}.map((frame) => frame.scrollWidth - frame.clientWidth))")
         violations = axe.run(page, context=".dhara", options=AXE_OPTIONS).response["violations"]
         found = [f"{each['id']}: {each['nodes'][0]['html'][:120]}" for each in violations]
         return [*found, f"{overflow} pixels too wide"] if overflow > 0 else found
