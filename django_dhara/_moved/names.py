@@ -286,7 +286,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "admin.schedule_pages.schedule_data": {
         "FUNCTIONS": "MAX_FUNCTIONS",
         "Past": "SlotOutcome",
-        "backend_of": "find_backend",
+        "backend_of": "admin.run_pages.functions.find_backend",
         "complete": "attach_details",
         "functions": "schedulable_functions",
         "in_trouble": "needs_attention_filter",

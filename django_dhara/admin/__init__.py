@@ -1,10 +1,11 @@
 """The admin pages, which show each task and why it is waiting, and offer actions such as cancel and retry.
 
-Only the schedule, event and limit pages import task functions.
+The pages import the modules that declare tasks, to learn the names of parameters. They still work if that fails.
 
 overview_page/   the overview: problems, figures, charts and tables
 task_list/       the task list: search, filters, actions and bulk changes
 task_page/       the detail page of a task
+run_pages/       running a task by hand, and the form for a function's arguments
 flow_page/       the diagram of a task's flow
 dead_letters/    dead tasks, grouped by function and error
 queue_pages/     the queue list and detail page, and pausing and resuming a queue
@@ -18,8 +19,10 @@ tokens.py        tokens of the HTTP API
 entries.py       links to the overview and dead letters on the admin's index page
 navigation.py    the tabs and breadcrumbs of every page
 readonly.py      the base class of all pages
+forms.py         collects the errors of a page's forms
 lists.py         the base classes of all lists
 migrated.py      the notice that is shown until `migrate` has run
+calls.py         shows a task as a call, such as `ship(order_id=26)`
 audit.py         reads and writes entries in Django's admin log
 links.py         URLs of pages
 databases.py     the database that a page shows

@@ -73,6 +73,10 @@ class ProjectSettings:
     #: a run's [log](../logs.md#privacy). If this is empty and `REDACT` is set, logs are hidden.
     redact_logs: str = ""
 
+    #: The functions that the admin offers to [run by hand](../admin.md#run-a-task-by-hand) and to schedule, such as
+    #: `["shop.tasks.ship", "reports.*"]`. `*` matches any text. If the list is empty, the admin offers none.
+    admin_functions: tuple[str, ...] = ("*",)
+
     #: The largest request body that the API reads. The limit for each payload is `MAX_PAYLOAD_BYTES`.
     api_max_body_bytes: int = number_field(2_500_000, at_least=1000, at_most=100_000_000)
     #: The maximum number of tasks in one bulk request to the API.

@@ -97,9 +97,11 @@ class FunctionAnnotations:
         self.result = Annotation("the function's return value", _or_any(declared.return_annotation), namespace)
         self._positional: list[Annotation] = []
         self._by_name: dict[str, Annotation] = {}
+        self._by_parameter: dict[str, Annotation] = {}
         self._other_positional = self._other_keywords = Annotation("the parameter")
         for parameter in [*declared.parameters.values()][takes_context:]:
             annotation = Annotation(f"the parameter {parameter.name!r}", _or_any(parameter.annotation), namespace)
+            self._by_parameter[parameter.name] = annotation
             if parameter.kind is Parameter.VAR_POSITIONAL:
                 self._other_positional = annotation
             if parameter.kind is Parameter.VAR_KEYWORD:
@@ -108,6 +110,10 @@ class FunctionAnnotations:
                 self._positional.append(annotation)
             if parameter.kind in (Parameter.KEYWORD_ONLY, Parameter.POSITIONAL_OR_KEYWORD):
                 self._by_name[parameter.name] = annotation
+
+    def of_parameter(self, name: str) -> Annotation:
+        """Return the annotation of a parameter of any kind. For `*args` and `**kwargs`, it applies to each item."""
+        return self._by_parameter[name]
 
     def __getitem__(self, argument: int | str) -> Annotation:
         if isinstance(argument, str):

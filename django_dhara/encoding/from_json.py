@@ -52,7 +52,7 @@ def from_json(
         root = f"args[{argument}]" if isinstance(argument, int) else f"kwargs{key_path(argument)}"
         stored_value, note = _find_previous(argument, annotations, previous)
         if note:
-            return _convert_edited(value, stored_value, note, annotations[argument], root)
+            return convert_edited(value, stored_value, note, annotations[argument], root)
         if stored_value is not MISSING and _are_identical(value, stored_value):
             return value
         return convert_value(value, annotations[argument], root)
@@ -84,7 +84,7 @@ def _find_previous(
     return stored_values.get(key, MISSING), notes.get(key)
 
 
-def _convert_edited(value: Any, stored_value: Any, note: typed.Note, annotation: Annotation, root: str) -> Any:
+def convert_edited(value: Any, stored_value: Any, note: typed.Note, annotation: Annotation, root: str) -> Any:
     """Convert an edited argument. Raise PayloadError if the annotation is too vague to preserve the stored types."""
     try:
         previous_value = restore(stored_value, note, annotation, load=False)
@@ -105,7 +105,7 @@ def _convert_edited(value: Any, stored_value: Any, note: typed.Note, annotation:
     ):
         raise PayloadError(
             f"{root}: the current value has types that the annotation of {annotation.label} does not determine, so a "
-            "new value would lose them; make the annotation more specific, or turn off the conversion"
+            "new value would lose them; make the annotation more specific"
         )
     return convert_value(value, annotation, root)
 

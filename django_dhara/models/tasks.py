@@ -201,6 +201,7 @@ class Task(models.Model):
             ("run_task_now", "Can make a task run now"),
             ("move_task", "Can change the queue and the priority of tasks"),
             ("snooze_task", "Can put pending tasks off"),
+            ("enqueue_task", "Can run tasks by hand"),
         )
         constraints = (
             # Code from the first release ignores the `awaits` column. This constraint prevents that code from setting a

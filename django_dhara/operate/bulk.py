@@ -25,6 +25,7 @@ from django_dhara.lifecycle import Tally
 from django_dhara.lifecycle.wait_again import wait_for_revived
 from django_dhara.models import BulkChange, Task
 from django_dhara.operate import tasks
+from django_dhara.search.sources import resolve_ids
 
 #: The number of tasks to fetch per search.
 SEARCH_SIZE = 5000
@@ -64,7 +65,7 @@ def create(
             verb=verb, arguments=cleaned_arguments, reason=reason, user_id=str(user_id), user_name=user_name
         )
         change.refresh_from_db(using=alias)  # without `using`, a database router could choose a replica
-        change.search = str(asked.at(change.created_at))
+        change.search = str(resolve_ids(asked, alias).at(change.created_at))
         newest_id = Task.objects.using(alias).order_by("-id").values_list("id", flat=True).first()
         change.cursor = UUID(int=newest_id.int + 1) if newest_id else None
         change.save(using=alias, update_fields=["search", "cursor"])

@@ -2,7 +2,8 @@
 
 Such a *failure handler* is a task with `when="dead"`, which includes the errbacks of the Celery layer, or a follower
 that only follows failures, such as `@on(task, "dead")`, or a durable task that has continued after a failed
-`context.run()`. It may have refunded the order that the retry would ship.
+`context.run()`. It may have refunded the order that the retry would ship. A task that a user has started with "Edit
+and run again" counts too, since it has done the same work.
 """
 
 from __future__ import annotations
@@ -28,6 +29,8 @@ MAX_LISTED, MAX_CHECKED = 10, 20_000
 MAX_SEARCHES = 5
 #: The statement timeout, in seconds.
 TIMEOUT_SECONDS = 2.0
+#: The start of the idempotency key of a task that was run by hand.
+BY_HAND = "by hand "
 
 
 class Handler(NamedTuple):
@@ -92,9 +95,11 @@ candidate(id, is_handler, is_dead) AS (
     SELECT child.id, true, false FROM same
     CROSS JOIN LATERAL (SELECT function FROM dhara_task WHERE id = same.id OFFSET 0) AS task
     CROSS JOIN LATERAL (
-        SELECT id, function, payload FROM dhara_task WHERE parent_id = same.id ORDER BY id DESC LIMIT 1000) AS child
-    WHERE CASE WHEN pg_column_size(payload) < 500 THEN payload ->> 'ended' = same.id::text END
-      AND task.function || ' ' || child.function <> ALL (%(follows_success)s::text[])
+        SELECT id, function, payload, idempotency_key FROM dhara_task
+        WHERE parent_id = same.id ORDER BY id DESC LIMIT 1000) AS child
+    WHERE starts_with(child.idempotency_key, '{BY_HAND}')
+       OR CASE WHEN pg_column_size(payload) < 500 THEN payload ->> 'ended' = same.id::text END
+          AND task.function || ' ' || child.function <> ALL (%(follows_success)s::text[])
 )
 SELECT DISTINCT task.id, function, queue, state, lease > 0 AS has_started
 FROM candidate CROSS JOIN LATERAL (SELECT * FROM dhara_task WHERE id = candidate.id OFFSET 0) AS task

@@ -6,7 +6,8 @@
     sources.py     chooses the index to read
     results.py     paginates, counts and iterates over the matching tasks
 
-This package is used by the admin and the API. It never imports task functions.
+This package is used by the admin and the API. It imports the modules that declare tasks, to learn the names of
+their parameters, but it still works if one of them cannot be imported.
 """
 
 from django_dhara.search.language import (

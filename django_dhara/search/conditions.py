@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
@@ -11,11 +12,12 @@ from typing import Any
 from uuid import UUID
 
 from django.contrib.postgres.fields import ArrayField
-from django.db.models import Case, F, Func, Q, TextField, Value, When
+from django.db.models import BooleanField, Case, F, Func, Q, TextField, Value, When
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Coalesce, Now
 from django.db.models.lookups import Exact, GreaterThan, GreaterThanOrEqual, LessThan, LessThanOrEqual, Regex
 
+from django_dhara.access import redaction
 from django_dhara.database import sql
 from django_dhara.database.schema import supports_held_tasks
 from django_dhara.lifecycle.waits import has_table
@@ -25,6 +27,7 @@ from django_dhara.search.language import PAYLOAD, TEXT, Search, Term, is_id
 from django_dhara.search.times import parse_moment
 from django_dhara.states import QUEUED, State
 from django_dhara.steps.waiting import CURRENT_WAIT
+from django_dhara.tasks import parameters
 
 #: The maximum number of workers that one name can match.
 MAX_WORKERS = 1000
@@ -50,6 +53,12 @@ _TIME_LOOKUPS = {
     "finished_after": "finished_at__gte",
     "finished_before": "finished_at__lt",
 }
+
+_JSON_NUMBER = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?")
+_HAS_VALUE = (
+    "strict $ ? (exists(@.args.**{1 to 10} ? (@ == $text || @ == $number))"
+    " || exists(@.kwargs.**{1 to 10} ? (@ == $text || @ == $number)))"
+)
 
 _COMPARISONS = {">": GreaterThan, ">=": GreaterThanOrEqual, "<": LessThan, "<=": LessThanOrEqual, "": Exact}
 
@@ -80,7 +89,7 @@ def _value_condition(field: str, value: language.Value, alias: str, now: datetim
         by_name = Q(worker_id__in=find_worker_ids(value, alias))
         return by_name | _match_id_prefix("worker_id", value.text) if is_id(value.text) else by_name
     if field.startswith(PAYLOAD):
-        return Q(Exact(_argument_as_text(field.removeprefix(PAYLOAD).split(".")), Value(value.text)))
+        return _match_argument(field.removeprefix(PAYLOAD).split("."), value.text)
     return _CONDITIONS.get(field, partial(_match_column, field))(value)
 
 
@@ -96,9 +105,26 @@ def _match_wait(value: language.Value | None) -> Q:
 
 
 def _match_word(value: language.Value) -> Q:
-    if looks_like_id(value):
-        return _match_id_prefix("id", value.text)
-    return Q(function__icontains=value.text)
+    condition = _match_id_prefix("id", value.text) if looks_like_id(value) else Q(function__icontains=value.text)
+    return condition if redaction.is_redacting() else condition | _match_any_argument(value.text)
+
+
+def _match_argument(path: list[str], text: str) -> Q:
+    """Return a filter for an argument. A name also matches an argument that was passed by position."""
+    condition = Q(Exact(_argument_as_text(path), Value(text)))
+    for position, functions in parameters.functions_by_position(path[0]).items():
+        condition |= Q(Exact(_argument_as_text([str(position), *path[1:]]), Value(text)), function__in=functions)
+    return condition
+
+
+def _match_any_argument(text: str) -> Q:
+    """Return a filter for the tasks that have this text or number anywhere among their arguments.
+
+    Only `args` and `kwargs` are searched. The rest of a payload may be private, like the body of an email.
+    """
+    values = f'{{"text": {json.dumps(text)}, "number": {text if _JSON_NUMBER.fullmatch(text) else json.dumps(text)}}}'
+    sql_text = "coalesce(jsonb_path_exists(payload, %s::jsonpath, %s::jsonb, true), false)"
+    return Q(RawSQL(sql_text, (_HAS_VALUE, values), BooleanField()))  # noqa: S611 - the values are bound
 
 
 def _match_function(value: language.Value) -> Q:

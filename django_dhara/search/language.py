@@ -1,8 +1,9 @@
 """The search language: `state:dead function:send_receipt -queue:email after:2h payload.order_id:42 "a word"`.
 
 A task must match all terms. A term is a field, a colon and one or more values (`state:dead,canceled`), or a bare word,
-which matches the start of an id or part of a function's path. A leading minus negates a term. Quoted values must match
-exactly. Invalid input is never ignored: the error shows where the mistake is and how to correct it.
+which matches the start of an id, part of a function's path or the value of an argument. A leading minus negates a term.
+Quoted values must match exactly. Invalid input is never ignored: the error shows where the mistake is and how to
+correct it.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from django.utils.translation import gettext_lazy, ngettext
 from django_dhara.access import redaction
 from django_dhara.search.times import parse_moment
 from django_dhara.states import State
+from django_dhara.tasks import parameters
 
 #: Size limits: the number of characters per search, terms per search, and values per term.
 MAX_LENGTH, MAX_TERMS, MAX_VALUES = 2000, 40, 100
@@ -53,6 +55,8 @@ _SYNONYMS = {
 _HEX = re.compile(r"[0-9a-f][0-9a-f-]{3,35}", re.IGNORECASE)
 _NUMBER = re.compile(r"(>=|<=|>|<)?(-?\d{1,9})|(-?\d{1,9})\.\.(-?\d{1,9})")
 _NAME = re.compile(r"payload\.[^\s:\",]+|[A-Za-z_]+(?:\.[^\s:\",]*)?")
+#: The start of an argument as the admin shows it, such as `order_id=26`, or with a colon, like any other field.
+_ARGUMENT = re.compile(r"([^\W\d]\w*)((?:\.\w+)*)([=:])")
 #: Matches values that can be written without quotes.
 _PLAIN = re.compile(r"[^\s\",\\:*-][^\s\",\\:*]*")
 
@@ -104,6 +108,12 @@ class Search:
     def of(self, field: str) -> list[Term]:
         """Return the terms for this field, except negated ones."""
         return [term for term in self.terms if term.field == field and not term.negated]
+
+    @property
+    def reads_arguments(self) -> bool:
+        """Whether the search compares arguments. A bare word does, unless the arguments are redacted."""
+        fields = {term.field for term in self.terms}
+        return any(field.startswith(PAYLOAD) for field in fields) or (TEXT in fields and not redaction.is_redacting())
 
     def without(self, term: Term) -> Search:
         return Search(tuple(other_term for other_term in self.terms if other_term != term))
@@ -307,7 +317,7 @@ FIELDS: Mapping[str, Field] = {
     _ANY_PAYLOAD: Field(
         _check_text,
         "payload.order_id:42",
-        gettext_lazy("a task argument, by name or position; use dots for nested values"),
+        gettext_lazy("an argument, by name or position; dots lead to nested values; order_id=42 works, too"),
     ),
 }
 _SINGLE_VALUE_FIELDS = {"after", "before", "finished_after", "finished_before"}
@@ -372,6 +382,8 @@ def _split_field(text: str) -> tuple[str, str, str]:
     """Split a word into `(field, colon, value)`. The first two are empty if the word has no field name."""
     if "\x00" in text:
         raise _InvalidTerm(_("A search cannot contain NUL characters."))
+    if (argument := _ARGUMENT.match(text)) and _is_argument(argument[1], argument[3]):
+        return f"{PAYLOAD}{argument[1]}{argument[2]}", ":", text[argument.end() :].removesuffix(",")
     match = _NAME.match(text)
     if match and text[match.end() : match.end() + 1] == ":":
         name = match.group()
@@ -383,6 +395,13 @@ def _split_field(text: str) -> tuple[str, str, str]:
     return "", "", text
 
 
+def _is_argument(name: str, separator: str) -> bool:
+    """Return whether `name:…` or `name=…` means an argument. The fields of the language take precedence."""
+    if name == "payload" or (separator == ":" and name.lower() in FIELDS):
+        return False
+    return name in parameters.all_names() or (separator == "=" and name not in FIELDS)
+
+
 def _get_field(name: str) -> Field:
     if name.startswith(PAYLOAD) and all(name.removeprefix(PAYLOAD).split(".")):
         if redaction.is_redacting():
@@ -392,7 +411,8 @@ def _get_field(name: str) -> Field:
         return FIELDS[_ANY_PAYLOAD]
     if name in FIELDS and name != _ANY_PAYLOAD:
         return FIELDS[name]
-    suggestion = get_close_matches(name, FIELDS, 1, 0.5)
+    arguments = () if redaction.is_redacting() else parameters.all_names()
+    suggestion = get_close_matches(name, [*FIELDS, *arguments], 1, 0.8) or get_close_matches(name, FIELDS, 1, 0.5)
     if suggestion:
         message = _("There is no field “%(name)s”. Did you mean %(near)s?") % {"name": name, "near": suggestion[0]}
         raise _InvalidTerm(message, name, suggestion[0] if suggestion[0] != _ANY_PAYLOAD else "")

@@ -24,8 +24,15 @@ from django_dhara.database.sql import TooSlow, time_limit
 from django_dhara.database.times import to_utc
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.search.conditions import conditions
-from django_dhara.search.language import PAYLOAD, Search
-from django_dhara.search.sources import MAX_SMALL_SOURCE_ROWS, Source, choose_source, remaining_terms, time_from_id
+from django_dhara.search.language import Search
+from django_dhara.search.sources import (
+    MAX_SMALL_SOURCE_ROWS,
+    Source,
+    choose_source,
+    remaining_terms,
+    resolve_ids,
+    time_from_id,
+)
 from django_dhara.search.times import parse_iso_time
 
 #: The window sizes: the maximum number of rows to read for a page. If a query times out because of large payloads, the
@@ -101,7 +108,7 @@ def page(alias: str, search: Search, *, cursor: str = "", size: int = 100, now: 
         CursorError: the cursor does not belong to this search.
         TooSlow: the search timed out, even with the smallest window that was tried.
     """
-    now = now or timezone.now()
+    now, search = now or timezone.now(), resolve_ids(search, alias)
     source = choose_source(search, alias, now)
     start = _parse_cursor(cursor, source) if cursor else _Cursor()
     condition = conditions(remaining_terms(search, source), alias, now)
@@ -117,9 +124,9 @@ _DISABLE_SORT = {"enable_sort": "off"}
 def _run_with_time_limit(alias: str, search: Search, query: Callable[[int], _Result]) -> _Result:
     """Call `query` with a window size, under a statement timeout.
 
-    If a payload search times out, it is retried with smaller windows. Other searches are not retried.
+    If a search that reads arguments times out, it is retried with smaller windows. Other searches are not retried.
     """
-    windows = WINDOWS if any(term.field.startswith(PAYLOAD) for term in search.terms) else WINDOWS[:1]
+    windows = WINDOWS if search.reads_arguments else WINDOWS[:1]
     for window in windows[:-1]:
         try:
             with time_limit(alias, TIMEOUT_SECONDS, **_DISABLE_SORT):
@@ -212,7 +219,7 @@ def count(
     Raises:
         TooSlow: the search timed out, even with the smallest window that was tried.
     """
-    now = now or timezone.now()
+    now, search = now or timezone.now(), resolve_ids(search, alias)
     source = choose_source(search, alias, now, by_id=below is not None)
     condition = conditions(remaining_terms(search, source), alias, now) & _enqueued_until(until)
     start = _Cursor((below,)) if below else _Cursor()
@@ -259,7 +266,7 @@ def walk(alias: str, search: Search, *, below: UUID, size: int, until: datetime 
     Raises:
         TooSlow: the search timed out, even with the smallest window that was tried.
     """
-    now = until or timezone.now()
+    now, search = until or timezone.now(), resolve_ids(search, alias)
     source = choose_source(search, alias, now, by_id=True)
     condition = conditions(remaining_terms(search, source), alias, now) & _enqueued_until(until)
     start = _Cursor((below,))

@@ -6,18 +6,19 @@ source may have millions of rows, so it is scanned in index order, one fixed-siz
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal
 from uuid import UUID
 
 from django.db import connections
 
+from django_dhara.access import redaction
 from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import TooSlow, on, time_limit
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.search.conditions import HELD_KINDS, find_worker_ids, id_range, looks_like_id
-from django_dhara.search.language import TEXT, Search
+from django_dhara.search.language import TEXT, Search, Term
 from django_dhara.search.times import parse_moment
 from django_dhara.states import FINAL, QUEUED, State
 
@@ -46,6 +47,27 @@ class Source:
     gathered: bool = False
     #: Whether all rows are known to be in one of the requested states.
     of_states: bool = False
+
+
+def resolve_ids(search: Search, alias: str) -> Search:
+    """Turn each bare word that is the start of a task's id into an `id:` term, which can use the primary key.
+
+    Other words remain as they are, because they may be the value of an argument. So does a plain number such as 4821,
+    which is far more likely to be an order's number than the start of an id.
+    """
+
+    def resolve(term: Term) -> Term:
+        is_id = term.field == TEXT and looks_like_id(term.values[0]) and _is_id_of_task(term.values[0].text, alias)
+        return replace(term, field="id") if is_id else term
+
+    return Search(tuple(map(resolve, search.terms)))
+
+
+def _is_id_of_task(text: str, alias: str) -> bool:
+    if redaction.is_redacting():
+        return True  # arguments are not searched, so the word can only be an id
+    is_number = text.isdecimal() and not text.startswith("0")
+    return not is_number and Task.objects.using(alias).filter(id__range=id_range(text)).exists()
 
 
 def choose_source(search: Search, alias: str, now: datetime, *, by_id: bool = False) -> Source:
@@ -251,10 +273,8 @@ def _filter_by_id_range(search: Search, tasks: TaskQuerySet, now: datetime) -> T
 
 
 def _id_ranges(search: Search) -> Any:
-    ids = [term.texts for term in search.of("id")]
-    ids += [term.texts for term in search.of(TEXT) if looks_like_id(term.values[0])]
-    for texts in ids:
-        ranges = [id_range(text) for text in texts]
+    for term in search.of("id"):
+        ranges = [id_range(text) for text in term.texts]
         yield min(low for low, _ in ranges), max(high for _, high in ranges)
 
 

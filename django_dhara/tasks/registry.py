@@ -111,9 +111,26 @@ def queues(backend: str) -> set[str]:
     If a module cannot be imported, its queues are left out and no error is raised, so that an operator can still pause
     a queue while the code is broken.
     """
+    return {task.queue_name for task in importable() if task.backend == backend}
+
+
+def importable() -> list[DjangoTask]:
+    """Return all tasks, except those whose module cannot be imported. `import_error()` tells if any are missing."""
     with suppress(Exception):
         discover()
-    return {task.queue_name for task in map(_get_module_level_task, list(_tasks.values())) if task.backend == backend}
+    return [*map(_get_module_level_task, list(_tasks.values()))]
+
+
+def find(path: str) -> DjangoTask | None:
+    """Return the task at `path` if it is among the `importable()` tasks. The path itself is never imported."""
+    if not _discovered:
+        importable()
+    return known(path)
+
+
+def import_error() -> str:
+    """Return why a module that declares tasks could not be imported, or an empty string."""
+    return _import_error
 
 
 def loaded() -> set[tuple[str, str, str]]:

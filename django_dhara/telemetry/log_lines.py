@@ -440,6 +440,9 @@ ARGUMENTS_HIDDEN = Event(
     'The arguments of %(function)s are hidden: the DHARA["REDACT"] hook failed',
     _redaction,
 )
+ARGUMENTS_NOT_READ = Event(
+    "arguments.not_read", WARNING, "A page of the admin shows no arguments, because reading them failed", _redaction
+)
 
 # ---------------------------------------------------------------------------------------------------------------- email
 

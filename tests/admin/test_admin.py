@@ -182,15 +182,6 @@ def test_a_function_a_queue_or_a_backend_that_is_unknown_here_is_shown_and_never
     assert "tests.app.explosive" not in sys.modules
 
 
-def test_the_admin_never_asks_the_registry(client, monkeypatch):
-    for name in ("resolve", "discover", "paths"):
-        monkeypatch.setattr(f"django_dhara.registry.{name}", lambda *a: pytest.fail("asked the registry"))
-    task = a_task(State.DEAD)
-    client.get(LIST)
-    client.get(page_of(task))
-    act(client, "retry", [task])
-
-
 @pytest.mark.fast
 def test_control_characters_and_markup_in_names_are_written_out(client):
     nasty = "shop.<script>alert(1)</script>\n\x1b[31mfake\u202etxt"
@@ -501,10 +492,10 @@ def test_the_worker_list_shows_status_and_running_tasks(client):
     worker = a_worker(queues=["email", "default"], started_at=ago(7200), heartbeat_at=ago(4))
     task = a_task(State.RUNNING, attempted_at=ago(9), function="shop.tasks.send")
     response = client.get("/admin/dhara/worker/")
-    line = r"w1 box7:4711 0\.1\.0, up 2 h ✓ Alive last seen \d+ s ago email, default 1/10 send \d+ s ago 0 runs –"
+    line = r"w1 box7:4711 0\.1\.0, up 2 h ✓ Alive last seen \d+ s ago email, default 1/10 send\(1\) \d+ s ago 0 runs –"
     assert re.search(line, shown(response))
     assert page_of(task) in response.content.decode()
-    assert "shop.tasks.send" in shown(client.get(f"/admin/dhara/worker/{worker.pk}/change/"))
+    assert "send(1)" in shown(client.get(f"/admin/dhara/worker/{worker.pk}/change/"))
 
 
 @pytest.mark.parametrize(
@@ -533,7 +524,7 @@ def test_a_busy_worker_lists_five_tasks_and_links_to_the_rest(client):
     address = f"/admin/dhara/task/?state=RUNNING&worker={WORKER}"
     assert address in unescape(body)
     assert len(client.get(address).context["cl"].result_list) == 8
-    assert len(made) <= 18
+    assert len(made) <= 22
 
 
 # Databases
@@ -701,7 +692,7 @@ def test_every_page_has_breadcrumbs_like_djangos_own(db):
     selected = {"_selected_action": str(task.pk), "action": "retry"}
     pages = {
         ("Tasks",): client.get(LIST),
-        ("Tasks", "shop.pay"): client.get(page_of(task)),
+        ("Tasks", "pay(1)"): client.get(page_of(task)),
         ("Tasks", "Retry 1 task?"): client.post(LIST, selected),
         ("Tasks", "Dead letters"): client.get(LIST + "dead/"),
         ("Tasks", "Dead letters", "shop.pay"): client.get(LIST + "dead/group/?backend=default&function=shop.pay"),
@@ -713,7 +704,7 @@ def test_every_page_has_breadcrumbs_like_djangos_own(db):
             "/admin/dhara/worker/", {"_selected_action": str(worker.pk), "action": "drain"}
         ),
         ("Workers", worker.name, "Drain 1 worker?"): client.post(f"/admin/dhara/worker/{worker.pk}/drain/"),
-        ("Tasks", task.function, "Delete 1 task, if it has finished?"): client.post(
+        ("Tasks", "pay(1)", "Delete 1 task, if it has finished?"): client.post(
             f"/admin/dhara/task/{task.pk}/delete_finished/"
         ),
         ("Bulk changes",): client.get("/admin/dhara/bulkchange/"),

@@ -150,7 +150,7 @@ def test_a_group_shows_the_traceback_and_the_arguments_of_its_newest_task(client
     assert "2 dead tasks of orders.tasks.send_receipt." in seen
     assert "451 Try again" in seen
     assert "48213" in seen
-    assert "older" not in seen
+    assert "older" not in response.context["sample"].payload.body
     assert 'class="dhara-own"' in response.content.decode()
 
 

@@ -245,4 +245,4 @@ def test_a_task_names_its_event(client):
 def test_a_follower_names_the_task_that_triggered_it(client):
     ended = a_task(State.DEAD)
     task = a_task(parent_id=ended.pk, payload={"args": [], "kwargs": {}, "ended": str(ended.pk)})
-    assert "Triggered by tests.app.tasks.add" in shown(client.get(f"/admin/dhara/task/{task.pk}/change/"))
+    assert "Triggered by add(a=1)" in shown(client.get(f"/admin/dhara/task/{task.pk}/change/"))

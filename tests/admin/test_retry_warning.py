@@ -74,7 +74,7 @@ def test_a_retry_names_the_handler_and_waits_for_confirmation(support, refunded,
     address, data = WAYS[way](charged.id)
     page = support.post(address, data)
     assert WARNING in shown(page)
-    assert "test_retry_warning.refund: has run" in shown(page)
+    assert "refund(): has run" in shown(page)
     assert f'href="{LIST}{handler.id}/change/"' in page.text
     assert (state(charged), Task.objects.count()) == ("DEAD", 2)
     assert support.post(address, {**data, "confirmed": "yes"}).status_code == 302
@@ -101,7 +101,7 @@ def test_a_handler_counts_from_the_death_of_the_task_until_it_is_canceled(suppor
     handler = refund.using(after=charged, when="dead").enqueue()
     assert found(charged) == []
     run_one(queues=["default"])
-    assert "refund: is about to run" in shown(support.post(f"{LIST}{charged.id}/retry/"))
+    assert "refund(): is about to run" in shown(support.post(f"{LIST}{charged.id}/retry/"))
     Task.objects.filter(id=handler.id).update(state="HELD", awaits="dead", metadata=None)
     assert found(charged) == [handler.id]
     change("cancel", [UUID(handler.id)], database="default")

@@ -16,7 +16,7 @@ from django_dhara.models import Schedule, Slot, Task
 from django_dhara.schedules.define import define
 from django_dhara.states import State
 from tests.app.tasks import add, count
-from tests.app.typed import Line, describe
+from tests.app.typed import Line, describe, echo
 from tests.support.admin import a_client, is_not_pressed, messages, second_database, shown  # noqa: F401
 from tests.support.rows import a_task, ago, ahead
 
@@ -402,21 +402,41 @@ def test_the_form_does_not_show_hidden_arguments_and_keeps_them(client, settings
     assert "missing a required argument" in client.post(page_of(made, "edit"), other).context["form"].errors["args"][0]
 
 
+def with_fields(task, **arguments):
+    """The form as a browser sends it, with one field for each parameter."""
+    fields = {f"argument-{name}": text for name, text in arguments.items()}
+    return a_form(function=task.module_path, arguments_of=task.module_path, args="", kwargs="", **fields)
+
+
 @pytest.mark.parametrize("is_hidden", [False, True])
-def test_the_form_converts_arguments_on_request_and_keeps_their_types(client, settings, is_hidden):
-    form = a_form(function=describe.module_path, args='[{"price": "x"}]', kwargs="", typed="on")
-    assert "args[0].price: expected a decimal number" in shown(client.post(ADD, form))
-    client.post(ADD, form | {"args": '[{"price": 9.9}]'})
+def test_the_form_converts_arguments_and_keeps_their_types(client, settings, is_hidden):
+    client.post(ADD, with_fields(describe, value='{"price": 9.9}'))
     made = schedules.get("mine")
     settings.DHARA = {"REDACT": "cannot.be_imported"} if is_hidden else {}
-    initial = client.get(page_of(made, "edit")).context["form"].initial
-    assert (initial["typed"], "9.9" in initial["args"]) == (True, not is_hidden)
-    form |= {"args": initial["args"], "revision": made.revision, "cron": "0 4 * * *"}
-    if is_hidden:
-        assert "enter the arguments again" in shown(client.post(page_of(made, "edit"), form | {"typed": ""}))
-    client.post(page_of(made, "edit"), form)
+    page = client.get(page_of(made, "edit"))
+    assert ("price&quot;: &quot;9.9" in page.content.decode()) == (not is_hidden)
+    form = with_fields(describe, value=page.context["form"].arguments["value"].value())
+    client.post(page_of(made, "edit"), form | {"revision": made.revision, "cron": "0 4 * * *"})
     assert schedules.get("mine").cron == "0 4 * * *"
-    assert describe.get_result(schedules.run_now("mine")).args == [Line(Decimal("9.9"))]
+    assert describe.get_result(schedules.run_now("mine")).kwargs == {"value": Line(Decimal("9.9"))}
+    other = with_fields(echo) | {"revision": schedules.get("mine").revision}
+    assert "value: This field is required" in shown(client.post(page_of(made, "edit"), other))
+
+
+def test_the_form_shows_all_errors_at_once(client):
+    a_schedule("taken")
+    wrong = {"name": "taken", "cron": "0 25 * * *", "time_zone": "Mars", "jitter": "-1", "priority": "1000"}
+    response = client.post(ADD, with_fields(describe, value='{"price": "x"}') | wrong)
+    assert {field.name for field, _ in response.context["summary"]} == {*wrong, "value"}
+    assert "value.price: expected a decimal number" in shown(response)
+    assert (response.context["form"].shows_options, client.get(ADD).context["form"].shows_options) == (True, False)
+
+
+def test_without_javascript_the_form_asks_for_the_arguments_after_the_function_is_chosen(client):
+    response = client.post(ADD, with_fields(describe) | {"arguments_of": ""})
+    assert "Enter the arguments of this function" in shown(response)
+    assert 'name="argument-value"' in response.content.decode()
+    assert not Schedule.objects.exists()
 
 
 # The page of a task

@@ -87,14 +87,14 @@ def test_the_list_shows_state_function_error_queue_priority_attempts_and_times(c
     an_attempt(task, message="the first one")
     an_attempt(task, message="mailbox full\nand more")
     seen = shown(client.get(LIST))
-    assert "✕ Dead shop.tasks.send Refused: mailbox full email priority 7 5/5 ended 10 min ago 2 h old" in seen
+    assert "✕ Dead send(1) shop.tasks Refused: mailbox full email priority 7 5/5 ended 10 min ago 2 h old" in seen
 
 
 @pytest.mark.fast
 @pytest.mark.parametrize("state", State)
 def test_a_state_is_shown_as_a_word_and_not_by_color_alone(client, state):
     a_task(state)
-    assert f"{text.STATE_SYMBOLS[state]} {state.label} tests.app.tasks.add" in shown(client.get(LIST))
+    assert f"{text.STATE_SYMBOLS[state]} {state.label} add(" in shown(client.get(LIST))
 
 
 @pytest.mark.fast
@@ -354,13 +354,13 @@ def test_the_list_counts_no_whole_table_and_makes_few_queries(client, small_page
 
 
 @pytest.mark.fast
-def test_the_list_reads_no_payload_no_result_and_no_traceback(client):
+def test_the_list_reads_no_result_and_no_traceback(client):
     an_attempt(a_task(State.DEAD), traceback="secret")
     with queries() as made:
         client.get(LIST)
     rows = [query for query in made if not query.startswith("/* dhara:search */")]
     assert rows
-    for column in ("payload", "result", "progress", "checkpoint", "metadata", "traceback"):
+    for column in ("result", "progress", "checkpoint", "traceback"):
         assert not [query for query in rows if f'"{column}"' in query]
 
 

@@ -25,10 +25,10 @@ def test_the_next_runs_are_previewed_while_typing(browse, office):
         page.fill("#id_cron", "30 9 * *")
         page.wait_for_selector("#dhara-preview >> text=/is not a cron line/")
         page.fill("#id_cron", "30 9 * * 1")
-        page.fill("#id_args", '["x"]')
+        page.fill("#id_argument-name", "x")
         page.get_by_role("button", name="Save").click()
         assert page.locator(".messagelist").inner_text() == "Schedule weekly was saved."
-    assert schedules.get("weekly").payload == {"args": ["x"], "kwargs": {}}
+    assert schedules.get("weekly").payload == {"args": [], "kwargs": {"name": "x"}}
 
 
 @pytest.mark.parametrize(("size", "scheme"), LOOKS)

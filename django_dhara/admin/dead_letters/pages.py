@@ -18,6 +18,7 @@ from django.utils.translation import ngettext
 
 from django_dhara import search
 from django_dhara.admin import databases
+from django_dhara.admin.calls import ShownCall, load_calls
 from django_dhara.admin.dead_letters import grouping
 from django_dhara.admin.lists import Choice, Group, MemoryList
 from django_dhara.admin.readonly import ReadOnlyAdmin
@@ -155,6 +156,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             count = grouping.capped_count(tasks)
             sample = grouping.load_sample(alias, tasks)
         page_tasks = page[: grouping.TASKS_PER_PAGE]
+        calls = load_calls(alias, (task.pk for task in page_tasks))
         parameters = {**_group_params(request.GET), **_database_param(request)}
         context = {
             "title": visible(key[1]),
@@ -162,7 +164,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             "function": format_name(key[1]),
             "number": _format_count(count),
             "count": count,
-            "tasks": [self._task_row(task) for task in page_tasks],
+            "tasks": [self._task_row(task, calls.get(task.pk, ShownCall(task.function))) for task in page_tasks],
             "sample": sample,
             "error_message": _error_message_context(sample),
             **self._group_actions_context(request, key, alias),
@@ -213,9 +215,10 @@ class DeadLettersAdmin(ReadOnlyAdmin):
         change = bulk_changes.start_bulk_change(request, databases.selected_alias(request), requested_change, query)
         return HttpResponseRedirect(bulk_changes.detail_url(self.admin_site.name, change))
 
-    def _task_row(self, task: Any) -> dict[str, Any]:
+    def _task_row(self, task: Any, call: ShownCall) -> dict[str, Any]:
         return {
             "id": task.pk,
+            "call": call.html,
             "queue": format_name(task.queue, NAME_LENGTH),
             "attempts": f"{task.failures + task.lost}/{attempts_allowed(task)}",
             "enqueued": relative_time_html(task.enqueued_at, task.now),

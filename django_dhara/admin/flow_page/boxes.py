@@ -11,6 +11,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_dhara.admin import links
+from django_dhara.admin.calls import ShownCall, load_calls
 from django_dhara.admin.flow_page import layout, steps
 from django_dhara.admin.flow_page.steps import Step
 from django_dhara.admin.text import STATE_SYMBOLS, format_name, format_number, state_badge, visible
@@ -25,15 +26,23 @@ _BAR_STATE_ORDER = (State.COMPLETED, State.CANCELED, State.DEAD, State.RUNNING, 
 #: The maximum length of a name in a box (in characters), the width of a progress bar (in pixels), and the minimum width
 #: of a segment of that bar (in pixels).
 MAX_NAME_LENGTH, BAR_WIDTH, MIN_SEGMENT_WIDTH = 20, 188, 3
+#: The maximum length of the line below the name.
+MAX_STATUS_LENGTH = 27
 
 
-def diagram_context(graph: Graph, task: str, site: str) -> dict[str, Any]:
-    """Return the template context for the diagram of the flow that `task` belongs to."""
+def diagram_context(graph: Graph, task: str, site: str, alias: str | None = None) -> dict[str, Any]:
+    """Return the template context for the diagram of the flow that `task` belongs to.
+
+    Args:
+        alias: the database from which to read the arguments of the tasks that have a box to themselves.
+    """
     diagram = layout.lay_out(steps.build_steps(graph, task))
     numbers = {step: number for number, step in enumerate(diagram.corners, 1)}
+    single_ids = {step: step.members[0].id for step in numbers if steps.count_by_state(step.members).total() == 1}
+    calls = {str(id_): call for id_, call in load_calls(alias, single_ids.values()).items()} if alias else {}
     boxes = [
         {
-            **_box_context(step, task, site, graph),
+            **_with_call(_box_context(step, task, site, graph), calls.get(single_ids.get(step, ""))),
             "corner": corner,
             "after": sorted(numbers[earlier] for earlier, is_part in step.after.items() if not is_part),
             "added_by": sorted(numbers[earlier] for earlier, is_part in step.after.items() if is_part),
@@ -84,6 +93,13 @@ def _box_context(step: Step, task: str, site: str, graph: Graph) -> dict[str, An
         "is_many": has_many_tasks,
         "bar": [*_bar_segments(counts)] if has_many_tasks and not is_sample else [],
     }
+
+
+def _with_call(box: dict[str, Any], call: ShownCall | None) -> dict[str, Any]:
+    if call is None:
+        return box
+    status_text = " · ".join(filter(None, [box["status_text"], call.arguments_text]))
+    return {**box, "title": str(call), "name": call.html, "status_text": truncate_name(status_text, MAX_STATUS_LENGTH)}
 
 
 def _step_title(step: Step) -> str:

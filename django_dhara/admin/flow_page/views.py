@@ -17,6 +17,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_dhara.admin import databases, links
+from django_dhara.admin.calls import ShownCall, load_call, load_calls, show_handlers
 from django_dhara.admin.flow_page import boxes, steps
 from django_dhara.admin.queue_pages.queue_data import database_for_backend
 from django_dhara.admin.task_list.actions import TaskActionsAdmin, parse_requested_change
@@ -121,11 +122,11 @@ class FlowAdmin(TaskActionsAdmin):
         verbs = [action.verb for action in ACTIONS if is_applicable[action.verb.change] or graph.is_partial]
         dead_rows = [*_dead_task_rows(task.database, graph)]
         context = {
-            **boxes.diagram_context(graph, str(task.pk), site),
-            "title": _flow_title(graph),
+            **boxes.diagram_context(graph, str(task.pk), site, task.database),
+            "title": _flow_title(task.database, graph),
             "media": _MEDIA,
             "database": task.database,
-            "trail": self.breadcrumbs((task.function, self.object_url(task.pk))),
+            "trail": self.breadcrumbs((str(load_call(task)), self.object_url(task.pk))),
             "now": databases.now(task.database),
             "refresh": SLOW_REFRESH_SECONDS if has_ended or counts.total() >= flow.MAX_READ else REFRESH_SECONDS,
             "states": boxes.state_badges(counts, is_partial=graph.is_partial),
@@ -158,7 +159,7 @@ class FlowAdmin(TaskActionsAdmin):
             context = {
                 "title": action.question,
                 "states": states,
-                "handlers": failure_handlers(task.database, retried_ids),
+                "handlers": show_handlers(task.database, failure_handlers(task.database, retried_ids)),
                 "back": page,
                 "trail": self.breadcrumbs((_("Flow"), page)),
             }
@@ -173,10 +174,11 @@ class FlowAdmin(TaskActionsAdmin):
         return HttpResponseRedirect(self.changelist_url if action.verb.change == "delete" else page)
 
 
-def _flow_title(graph: flow.Graph) -> str:
+def _flow_title(alias: str, graph: flow.Graph) -> str:
     """Name a flow after its oldest task, so that the title is the same from each of its tasks."""
     first = min((member for member in graph.members.values() if member.function), default=None)
-    return _("Flow of %s") % visible(first.function) if first else _("Flow")
+    calls = load_calls(alias, [first.id] if first else [])
+    return next((_("Flow of %s") % str(call) for call in calls.values()), _("Flow"))
 
 
 def _not_deleted_message(task: Any) -> str:
@@ -197,7 +199,11 @@ def _apply_flow_action(action: Action, requested_change: RequestedChange, task: 
 
 
 def _dead_task_rows(alias: str, graph: flow.Graph) -> Iterator[tuple[UUID, str, str]]:
-    """Return the id, function and error class of up to `MAX_DEAD_LISTED` dead tasks in the flow."""
+    """Return the id, call and error class of up to `MAX_DEAD_LISTED` dead tasks in the flow."""
     ids = sorted(member.id for member in graph.members.values() if member.state == State.DEAD)[:MAX_DEAD_LISTED]
     rows = Task.objects.using(alias).filter(id__in=ids).order_by("id").values_list("id", "function", "error_class")
-    return ((id_, format_name(function), format_name(error_name(error or ""))) for id_, function, error in rows)
+    calls = load_calls(alias, ids)
+    return (
+        (id_, calls.get(id_, ShownCall(function)).html, format_name(error_name(error or "")))
+        for id_, function, error in rows
+    )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Any
 from urllib.parse import urlencode
@@ -19,6 +19,7 @@ from django.utils.translation import gettext_lazy
 
 from django_dhara.access import redaction
 from django_dhara.admin import databases, links
+from django_dhara.admin.calls import ShownCall, load_calls
 from django_dhara.admin.limit_pages import changes, limit_text
 from django_dhara.admin.limit_pages.changes import FORMS, FUNCTIONS_LOG_ID, ChangeForm
 from django_dhara.admin.lists import MemoryList
@@ -160,8 +161,8 @@ class LimitAdmin(ReadOnlyAdmin):
             "key_count": format_number(detail.key_count) + "+" * detail.has_more_keys,
             "is_redacting": redaction.is_redacting(),
             "may_see_tasks": request.user.has_perm("dhara.view_task"),
-            "running_tasks": [self._task_row(task, now) for task in detail.holders],
-            "held_tasks": [self._task_row(task, now) for task in detail.waiters],
+            "running_tasks": self._task_rows(request, alias, detail.holders, now),
+            "held_tasks": self._task_rows(request, alias, detail.waiters, now),
             "max_tasks": MAX_TASKS_SHOWN,
             "action_urls": {
                 verb: self._limit_url(limit.backend, limit.name, verb)
@@ -192,13 +193,18 @@ class LimitAdmin(ReadOnlyAdmin):
             tasks_url and _url_with_database(tasks_url, alias, state="HELD", function=function), format_name(function)
         )
 
-    def _task_row(self, task: TaskUnderLimit, now: datetime) -> dict[str, str]:
-        url = links.admin_url(self.admin_site.name, "task_change", task.id)
-        return {
-            "name": links.link_or_text(url, format_name(task.function)),
-            "key": limit_text.format_key_value(task.value),
-            "since": relative_time_html(task.since, now),
-        }
+    def _task_rows(
+        self, request: HttpRequest, alias: str, tasks: Sequence[TaskUnderLimit], now: datetime
+    ) -> list[dict[str, str]]:
+        calls = load_calls(alias, (task.id for task in tasks)) if request.user.has_perm("dhara.view_task") else {}
+        return [
+            {
+                "name": calls.get(task.id, ShownCall(task.function)).link(self.admin_site.name, task.id),
+                "key": limit_text.format_key_value(task.value),
+                "since": relative_time_html(task.since, now),
+            }
+            for task in tasks
+        ]
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
         """Redirect to the limit's detail page, which includes the history."""

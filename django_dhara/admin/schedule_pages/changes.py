@@ -11,7 +11,7 @@ from django.db import transaction
 from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
 
 from django_dhara.admin import audit, databases
-from django_dhara.admin.schedule_pages import schedule_data
+from django_dhara.admin.run_pages.functions import find_backend
 from django_dhara.admin.text import grouped, visible
 from django_dhara.database import sql
 from django_dhara.models import Schedule
@@ -47,7 +47,7 @@ class ScheduleAction:
 
 
 def _run_now(row: Any) -> bool:
-    backend = schedule_data.find_backend(row.backend)
+    backend = find_backend(row.backend)
     if backend is None or row.is_unknown:
         # The function must be importable to enqueue the task, because it defines the task's queue and other options.
         return False

@@ -10,14 +10,14 @@ from django.db import IntegrityError, transaction
 from django.db.models import F
 from django.db.models.functions import Now
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.urls import reverse
 from django.utils.translation import gettext as _
 
 from django_dhara.admin import audit, databases
+from django_dhara.admin.forms import list_errors
 from django_dhara.admin.migrated import needs_tables
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.schedule_pages import schedule_data, schedule_text
-from django_dhara.admin.schedule_pages.schedule_form import ScheduleForm
+from django_dhara.admin.schedule_pages.schedule_form import ScheduleForm, duplicate_name_message
 from django_dhara.admin.text import visible
 from django_dhara.database import sql
 from django_dhara.errors import ScheduleError
@@ -100,7 +100,7 @@ class EditingAdmin(ReadOnlyAdmin):
             trail=self.breadcrumbs((visible(row.name), page_url)) if row else self.breadcrumbs(),
             back=page_url or self.changelist_url,
             media=self.media + form.media,
-            jsi18n=reverse("admin:jsi18n", current_app=self.admin_site.name),
+            summary=list_errors(form, form.arguments),
         )
 
     def render_schedule_page(self, request: HttpRequest, template: str, **context: Any) -> HttpResponse:
@@ -138,22 +138,23 @@ def save(user: Any, form: ScheduleForm) -> Schedule:
         if form.row:
             _rename(form, database)
         elif Schedule.objects.using(database).filter(backend=backend.alias, name=definition.name).exists():
-            raise Conflict("name", _duplicate_name_message())
+            raise Conflict("name", duplicate_name_message())
         try:
             define(sql.on(database), backend.alias, [definition])
         except ScheduleError as error:
             raise Conflict("name", str(error)) from None
         schedule = Schedule.objects.using(database).get(backend=backend.alias, name=definition.name)
         if form.row is None and schedule.revision > 1:
-            raise Conflict("name", _duplicate_name_message())  # another request created it in the meantime
-        log_message = f"Changed: {', '.join(form.changed_data) or 'nothing'}." if form.row else "Added."
+            raise Conflict("name", duplicate_name_message())  # another request created it in the meantime
+        log_message = f"Changed: {', '.join(_changed_fields(form)) or 'nothing'}." if form.row else "Added."
         key = schedule_data.make_key(database, schedule.pk)
         audit.log_change(user, Schedule, key, schedule.name, log_message, databases.now(database))
     return schedule
 
 
-def _duplicate_name_message() -> str:
-    return _("A schedule with this name already exists.")
+def _changed_fields(form: ScheduleForm) -> list[str]:
+    arguments = form.arguments.changed_data if form.arguments and form.arguments.is_bound else []
+    return [name for name in (*form.changed_data, *arguments) if name != "arguments_of"]
 
 
 def _rename(form: ScheduleForm, database: str) -> None:
@@ -176,4 +177,4 @@ def _rename(form: ScheduleForm, database: str) -> None:
             with transaction.atomic(using=database):
                 rows.update(name=name, revision=F("revision") + 1, changed_at=Now())
         except IntegrityError:
-            raise Conflict("name", _duplicate_name_message()) from None
+            raise Conflict("name", duplicate_name_message()) from None

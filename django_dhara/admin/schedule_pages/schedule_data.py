@@ -15,8 +15,8 @@ from django.db.models.lookups import LessThan
 
 from django_dhara.access import redaction
 from django_dhara.admin.migrated import has_tables
+from django_dhara.admin.run_pages.functions import offered_tasks
 from django_dhara.admin.schedule_pages.schedule_text import LATE_AFTER, SKIPPED_SLOTS_THRESHOLD
-from django_dhara.backend import DharaBackend
 from django_dhara.database.times import to_utc
 from django_dhara.encoding.payload import without_types
 from django_dhara.models import Schedule, Slot, Task
@@ -24,7 +24,7 @@ from django_dhara.schedules.define import load_recurrence
 from django_dhara.states import State
 from django_dhara.stats.schedules import DUE_SINCE
 from django_dhara.tasks import registry
-from django_dhara.tasks.backends import database_aliases, get_dhara_backend
+from django_dhara.tasks.backends import database_aliases
 
 #: The "Needs attention" filter imports scheduled functions to check that they exist. This is the maximum number of
 #: functions that it imports.
@@ -134,22 +134,9 @@ def _lateness(schedule: Any, row: Slot) -> timedelta | None:
     return max(delay, timedelta())
 
 
-def find_backend(alias: str) -> DharaBackend | None:
-    """Return the backend with this alias, or None if TASKS has no such Dhara backend."""
-    with suppress(Exception):  # the system checks report invalid settings
-        return get_dhara_backend(alias)
-    return None
-
-
 def schedulable_functions(only: str = "") -> list[str]:
     """Return the dotted paths of all functions that can be scheduled.
 
     If `only` is a backend alias, include only the functions that use that backend.
     """
-    with suppress(Exception):  # if a module fails to import, list the functions that were found
-        registry.discover()
-    tasks = {path: registry.known(path) for path in registry.paths() if path not in registry.internal}
-    dhara_backends = {alias for alias in {task.backend for task in tasks.values() if task} if find_backend(alias)}
-    return [
-        path for path, task in tasks.items() if task and task.backend in dhara_backends and only in ("", task.backend)
-    ]
+    return [name for name, task in offered_tasks().items() if only in ("", task.backend)]

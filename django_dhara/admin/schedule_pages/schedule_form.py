@@ -13,23 +13,29 @@ from typing import Any
 from zoneinfo import available_timezones
 
 from django import forms
-from django.contrib.admin.widgets import AdminSplitDateTime
 from django.core.exceptions import ValidationError
 from django.forms.widgets import Script
 from django.utils.functional import cached_property
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
+from django_dhara.admin.run_pages.arguments_form import ArgumentsForm
+from django_dhara.admin.run_pages.functions import find_backend
+from django_dhara.admin.run_pages.options_form import TaskOptionsForm
+from django_dhara.admin.run_pages.stored_call import StoredCall
 from django_dhara.admin.schedule_pages import schedule_data
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import InvalidTask
 from django_dhara.encoding import payload
-from django_dhara.encoding.from_json import from_json
+from django_dhara.encoding.calls import restore_call_if_possible
+from django_dhara.encoding.jsonb import compact
 from django_dhara.encoding.payload import check_text
 from django_dhara.errors import DharaError, PayloadError
+from django_dhara.models import Schedule
 from django_dhara.schedules.define import MAX_NAME_LENGTH, Definition, build_definition, decode_task_options
 from django_dhara.schedules.options import MISSED, Recurrence, cron, every, get_time_zone
 from django_dhara.tasks import Call, registry
+from django_dhara.tasks.arguments import bind_arguments
 
 UNITS = {
     "days": gettext_lazy("days"),
@@ -40,6 +46,14 @@ UNITS = {
 _SECONDS = {"days": 86_400, "hours": 3600, "minutes": 60, "seconds": 1}
 #: A valid cron expression that stands in for the user's expression while the other options are validated one by one.
 _VALID_CRON = "0 0 * * *"
+
+#: The browser's own pickers, which also work under themes that replace the admin's scripts.
+_DATE_AND_TIME = forms.SplitDateTimeWidget(
+    date_format="%Y-%m-%d",
+    time_format="%H:%M:%S",
+    date_attrs={"type": "date", "aria-label": gettext_lazy("Date")},  # type: ignore[dict-item]
+    time_attrs={"type": "time", "step": "1", "aria-label": gettext_lazy("Time")},  # type: ignore[dict-item]
+)
 
 
 class IntervalWidget(forms.MultiWidget):
@@ -96,37 +110,21 @@ class JSONTextField(forms.CharField):
         return parsed_value
 
 
-class ScheduleForm(forms.Form):
+class ScheduleForm(TaskOptionsForm):
     """The form for a schedule that is managed in the admin.
 
     Args:
         row: the schedule to edit, or None to create one.
     """
 
-    name = forms.CharField(
-        label=gettext_lazy("Name"), max_length=MAX_NAME_LENGTH, widget=forms.TextInput(attrs={"class": "vTextField"})
-    )
+    name = forms.CharField(label=gettext_lazy("Name"), max_length=MAX_NAME_LENGTH)
     function = forms.ChoiceField(label=gettext_lazy("Function"))
-    args = JSONTextField(
-        list,
-        label=gettext_lazy("Positional arguments"),
-        widget=forms.Textarea(attrs={"rows": 2, "spellcheck": "false"}),
-        help_text=gettext_lazy('A JSON list, such as [7, "de"].'),
-    )
-    kwargs = JSONTextField(
-        dict,
-        label=gettext_lazy("Keyword arguments"),
-        widget=forms.Textarea(attrs={"rows": 2, "spellcheck": "false"}),
-        help_text=gettext_lazy('A JSON object, such as {"language": "de"}.'),
-    )
-    typed = forms.BooleanField(
-        label=gettext_lazy("Convert the arguments"),
-        required=False,
-        help_text=gettext_lazy(
-            'Converts the arguments to the types in the function\'s annotations. For example, "2030-01-31" becomes'
-            " a date, and a primary key becomes a model instance."
-        ),
-    )
+    #: The function whose parameters the page shows. It differs from `function` right after the user chooses another.
+    arguments_of = forms.CharField(widget=forms.HiddenInput, required=False)
+    #: A request without `arguments_of` comes from a program that was written for an earlier release. It sends the
+    #: arguments as JSON in these two fields.
+    args = JSONTextField(list, widget=forms.HiddenInput)
+    kwargs = JSONTextField(dict, widget=forms.HiddenInput)
     cron = forms.CharField(
         label=gettext_lazy("Cron expression"),
         required=False,
@@ -136,9 +134,7 @@ class ScheduleForm(forms.Form):
     time_zone = forms.CharField(
         label=gettext_lazy("Time zone"),
         required=False,
-        widget=forms.TextInput(
-            attrs={"class": "vTextField", "list": "dhara-zones", "autocomplete": "off", "spellcheck": "false"}
-        ),
+        widget=forms.TextInput(attrs={"list": "dhara-zones", "autocomplete": "off", "spellcheck": "false"}),
         help_text=gettext_lazy(
             "The time zone for the cron expression, such as Europe/Berlin. Leave empty to use the project's time zone."
         ),
@@ -147,13 +143,13 @@ class ScheduleForm(forms.Form):
     start = forms.SplitDateTimeField(
         label=gettext_lazy("Start"),
         required=False,
-        widget=AdminSplitDateTime,
+        widget=_DATE_AND_TIME,
         help_text=gettext_lazy("The schedule does not run before this time. Intervals are measured from this time."),
     )
     end = forms.SplitDateTimeField(
         label=gettext_lazy("End"),
         required=False,
-        widget=AdminSplitDateTime,
+        widget=_DATE_AND_TIME,
         help_text=gettext_lazy("The schedule does not run after this time."),
     )
     overlap = forms.ChoiceField(
@@ -177,13 +173,10 @@ class ScheduleForm(forms.Form):
             "Adds a random delay of up to this many seconds, so that schedules do not all start at once."
         ),
     )
-    queue = forms.CharField(
-        label=gettext_lazy("Queue"), required=False, help_text=gettext_lazy("Leave empty to use the task's default.")
-    )
-    priority = forms.IntegerField(
-        label=gettext_lazy("Priority"), required=False, help_text=gettext_lazy("Leave empty to use the task's default.")
-    )
     revision = forms.IntegerField(widget=forms.HiddenInput, required=False)
+
+    _TIMES = ("cron", "time_zone", "interval")
+    _RARE_OPTIONS = ("start", "end", "overlap", "missed", "jitter", "queue", "priority")
 
     class Media:
         js = (Script("dhara/schedule.js", defer=True),)
@@ -196,13 +189,35 @@ class ScheduleForm(forms.Form):
         super().__init__(data, initial=_initial_data(row) if row else None)
         function_field: Any = self.fields["function"]
         function_field.choices = [("", "---------"), *((path, path) for path in self._function_choices())]
-        if self.hides_arguments:
-            for field in ("args", "kwargs"):
-                self.fields[field].help_text = _("The arguments are hidden. Leave both fields empty to keep them.")
 
     def _function_choices(self) -> list[str]:
-        """Return the functions to choose from. An existing schedule cannot move to another backend."""
-        return schedule_data.schedulable_functions(self.row.backend if self.row else "")
+        """Return the functions to choose from. An existing schedule keeps its backend, and may keep its function."""
+        current = self.row and schedule_data.resolve_task(self.row.function)
+        offered = schedule_data.schedulable_functions(self.row.backend if self.row else "")
+        return sorted({*offered, current.module_path} if current else offered)
+
+    @cached_property
+    def task(self) -> Any:
+        """The chosen function, or None."""
+        name = self["function"].value()
+        return schedule_data.resolve_task(name) if name in self._function_choices() else None
+
+    @cached_property
+    def arguments(self) -> ArgumentsForm | None:
+        """The form for the arguments of the chosen function. It is empty if the user has just chosen that function."""
+        if self.task is None:
+            return None
+        # Only the same function gets the stored arguments. Another one may have other redaction rules, which could
+        # reveal them.
+        stored = self._stored_call() if self._is_same_function() else None
+        is_filled_in = self.is_bound and self.data.get("arguments_of") == self.task.module_path
+        return ArgumentsForm(self.task, self.data if is_filled_in else None, stored)
+
+    def _stored_call(self) -> StoredCall | None:
+        try:
+            return StoredCall(self.task, self.row.function, compact(self.row.payload))
+        except PayloadError:  # another program has written the row, so the user enters the arguments again
+            return None
 
     @cached_property
     def hides_arguments(self) -> bool:
@@ -215,71 +230,75 @@ class ScheduleForm(forms.Form):
 
     @property
     def parts(self) -> list[list[forms.BoundField]]:
-        """The visible fields in two groups: those shown above the preview, and those shown below it."""
-        fields = self.visible_fields()
-        split_at = next(number for number, field in enumerate(fields) if field.name == "start")
-        return [fields[:split_at], fields[split_at:]]
+        """The fields for the times, and those for the options that are folded away."""
+        return [[self[name] for name in names] for names in (self._TIMES, self._RARE_OPTIONS)]
+
+    @property
+    def shows_options(self) -> bool:
+        """Whether the options are unfolded, because one of them has an error or is not at its default."""
+        fields = self.parts[1]
+        defaults = {"overlap": "skip", "missed": 1}
+        is_set = any((self.initial.get(each.name) or None) != defaults.get(each.name) for each in fields)
+        return any(each.errors for each in fields) or (self.row is not None and is_set)
 
     @property
     def backend(self) -> DharaBackend:
         """The backend of the chosen function."""
-        backend = schedule_data.find_backend(schedule_data.resolve_task(self.cleaned_data["function"]).backend)
+        backend = find_backend(self.task.backend)
         if backend is None:
             raise ValueError("the chosen function does not belong to a Dhara backend")
         return backend
 
+    def is_valid(self) -> bool:
+        return super().is_valid() and self.definition is not None
+
     def clean(self) -> None:
-        """Build the schedule with the Python API, and attach each error to the field that caused it."""
+        """Build the schedule with the Python API, and attach each error to the field that caused it.
+
+        An error in one field does not keep the others from being checked, so the user sees all errors at once.
+        """
         self._build_recurrence()
+        self._check_name()
+        if self.task is None:
+            return
+        call = self._build_call(self._build_task() or self.task)
+        if call and self.when and not self.errors:
+            with self._report_errors_on(None):
+                max_bytes = self.backend.settings.max_payload_bytes
+                name = self.cleaned_data["name"]
+                self.definition = build_definition(name, "ADMIN", self.when, call, max_bytes=max_bytes)
+
+    def _check_name(self) -> None:
         if name := self.cleaned_data.get("name"):
             with self._report_errors_on("name"):
                 check_text(name, "the name of a schedule", max_length=MAX_NAME_LENGTH)
-        if "function" not in self.cleaned_data:
-            return
-        task = self._build_task()
-        if self.when is None or task is None or {"name", "args", "kwargs"} - self.cleaned_data.keys():
-            return
-        args, kwargs = self.cleaned_data["args"], self.cleaned_data["kwargs"]
+        if name and self.task and "name" not in self.errors:
+            schedules = Schedule.objects.using(self.backend.settings.database).filter(backend=self.backend.alias)
+            if schedules.filter(name=name).exclude(pk=self.row and self.row.pk).exists():
+                self.add_error("name", duplicate_name_message())
+
+    def _build_call(self, task: Any) -> Call | None:
+        arguments: Any = self.arguments
+        if "arguments_of" not in self.data:
+            return self._build_call_from_json(task, arguments.stored)
+        if arguments.is_bound:
+            call: Call | None = arguments.bind(task)
+            return call
+        if arguments.fields:
+            self.add_error("function", _("Enter the arguments of this function, and save again."))
+            return None
+        return ArgumentsForm(task, {}).bind(task)
+
+    def _build_call_from_json(self, task: Any, stored: StoredCall | None) -> Call | None:
+        args, kwargs = self.cleaned_data.get("args"), self.cleaned_data.get("kwargs")
+        if args is None or kwargs is None:
+            return None
+        if stored and self.hides_arguments and not (args or kwargs):
+            encoded = payload.read(compact(self.row.payload))
+            args, kwargs = restore_call_if_possible(task, encoded.args, encoded.kwargs, encoded.types)
         with self._report_errors_on("args" if args or not kwargs else "kwargs"):
-            # Keep the hidden arguments only if the function is unchanged. A different function may have different
-            # redaction rules, which could reveal the arguments.
-            if self.hides_arguments and not (args or kwargs) and self._is_same_function():
-                self._keep_arguments(task, self.when)
-            elif call := self._build_call(task, args, kwargs):
-                self.definition = self._build_definition(call, self.when)
-
-    def _build_definition(self, call: Call, when: Recurrence) -> Definition:
-        max_bytes = self.backend.settings.max_payload_bytes
-        return build_definition(self.cleaned_data["name"], "ADMIN", when, call, max_bytes=max_bytes)
-
-    def _keep_arguments(self, task: Any, when: Recurrence) -> None:
-        """Build `self.definition` from the schedule's existing arguments, preserving their types."""
-        if self.cleaned_data["typed"] != payload.is_typed(self.row.payload):
-            self.add_error("typed", _("To change this option, enter the arguments again."))
-            return
-        stored_call = self._stored_call()
-        definition = self._build_definition(Call(task, tuple(stored_call.args), stored_call.kwargs), when)
-        self.definition = definition._replace(payload=stored_call.text)
-
-    def _build_call(self, task: Any, args: list[Any], kwargs: dict[str, Any]) -> Call | None:
-        """Return the `Call` for the schedule, or None if it cannot be built.
-
-        The arguments are converted to the function's parameter types if the user selected that option.
-        """
-        if self.cleaned_data["typed"]:
-            previous_call = (
-                self._stored_call() if self._is_same_function() and payload.is_typed(self.row.payload) else None
-            )
-            max_bytes = self.backend.settings.max_payload_bytes
-            try:
-                args, kwargs = from_json(task, args, kwargs, max_bytes=max_bytes, previous=previous_call)
-            except PayloadError as error:
-                self.add_error("kwargs" if str(error).startswith("kwargs") else "args", str(error))
-                return None
+            bind_arguments(task, tuple(args), kwargs)
         return Call(task, tuple(args), kwargs)
-
-    def _stored_call(self) -> payload.Encoded:
-        return payload.read(json.dumps(self.row.payload))
 
     def _build_recurrence(self) -> None:
         """Build the recurrence and store it in `self.when`.
@@ -300,6 +319,9 @@ class ScheduleForm(forms.Form):
         expression, seconds = data.get("cron"), data.get("interval")
         if bool(expression) == (seconds is not None) and not {"cron", "interval"} & self.errors.keys():
             self.add_error("cron", _("Enter either a cron expression or an interval."))
+        elif expression or seconds is not None:
+            with self._report_errors_on("cron" if expression else "interval"):
+                cron(expression) if expression else every(seconds=seconds)
         if {*options, "time_zone", "cron", "interval"} & self.errors.keys():
             return
         with self._report_errors_on("cron" if expression else "interval"):
@@ -308,30 +330,26 @@ class ScheduleForm(forms.Form):
 
     def _is_same_function(self) -> bool:
         """Whether the chosen function is the schedule's current function. A renamed function counts as the same one."""
-        task = schedule_data.resolve_task(self.cleaned_data["function"])
-        return bool(self.row and task) and self.row.function in registry.names_of(task)
+        return self.row is not None and self.row.function in registry.names_of(self.task)
 
     def _build_task(self) -> Any:
         """Return the chosen task with the form's queue and priority applied. Other task options are left unchanged."""
-        task = schedule_data.resolve_task(self.cleaned_data["function"])
+        task = self.task
         if self._is_same_function():
             with self._report_errors_on("function"):
                 task = task.using(**{**decode_task_options(self.row.options), "queue_name": None, "priority": None})
-        for field, option in (("queue", "queue_name"), ("priority", "priority")):
-            value = self.cleaned_data.get(field)
-            if value in (None, ""):
-                continue
-            with self._report_errors_on(field):
-                task = task.using(**{option: value})
-                self.backend.validate_task(task)
-        return None if {"queue", "priority"} & self.errors.keys() else task
+        return self.apply_options(task)
 
     @contextmanager
-    def _report_errors_on(self, field: str) -> Iterator[None]:
+    def _report_errors_on(self, field: str | None) -> Iterator[None]:
         try:
             yield
         except (DharaError, InvalidTask) as error:
             self.add_error(field, str(error))
+
+
+def duplicate_name_message() -> str:
+    return _("A schedule with this name already exists.")
 
 
 @cache
@@ -348,13 +366,10 @@ def _has_hidden_arguments(row: Any) -> bool:
 
 
 def _initial_data(row: Any) -> dict[str, Any]:
-    visible_arguments = {"args": [], "kwargs": {}} if _has_hidden_arguments(row) else row.payload
+    task = schedule_data.resolve_task(row.function)
     return {
         "name": row.name,
-        "function": row.function,
-        "args": json.dumps(visible_arguments["args"], ensure_ascii=False) if visible_arguments["args"] else "",
-        "kwargs": json.dumps(visible_arguments["kwargs"], ensure_ascii=False) if visible_arguments["kwargs"] else "",
-        "typed": payload.is_typed(row.payload),
+        "function": task.module_path if task else row.function,
         "cron": row.cron,
         "time_zone": row.time_zone,
         "interval": row.every_seconds,

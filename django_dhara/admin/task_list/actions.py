@@ -23,6 +23,7 @@ from django.utils.translation import gettext as _
 
 from django_dhara import search
 from django_dhara.admin import databases
+from django_dhara.admin.calls import load_call, show_handlers
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.task_list import bulk_changes, filters, operations
 from django_dhara.admin.task_list.operations import VERBS, Outcome, RequestedChange, TaskAction
@@ -83,7 +84,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         requested_change, errors = parse_requested_change(request, verb)
         if requested_change is None:
             retried_ids = [id_ for id_, state in states.items() if verb.is_retry and state in REVIVABLE]
-            context["handlers"] = handlers.failure_handlers(alias, retried_ids)
+            context["handlers"] = show_handlers(alias, handlers.failure_handlers(alias, retried_ids))
             return self._render_confirmation(request, verb, context, errors)
         self._perform(request, requested_change, alias, sorted(states), missing=len(selected_ids) - len(states))
         return HttpResponseRedirect(request.get_full_path())
@@ -106,7 +107,8 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         }
         requested_change, errors = parse_requested_change(request, verb)
         if requested_change is None:
-            context["handlers"] = handlers.handlers_of_matches(alias, query) if verb.is_retry else None
+            if verb.is_retry:
+                context["handlers"] = show_handlers(alias, handlers.handlers_of_matches(alias, query))
             return self._render_confirmation(request, verb, context, errors)
         change = bulk_changes.start_bulk_change(request, alias, requested_change, query)
         self._warn_if_no_workers(request, requested_change, alias)
@@ -146,12 +148,13 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         requested_change, errors = parse_requested_change(request, action, confirmed=not needs_confirmation)
         page = self.object_url(task.pk)
         if requested_change is None:
+            call = load_call(task)
             context = {
                 "title": operations.confirmation_question(action, 1),
-                "states": [(state_badge(task.state), task.function)],
-                "handlers": found,
+                "states": [(state_badge(task.state), call.html)],
+                "handlers": show_handlers(task.database, found),
                 "back": _safe_return_url(request) or page,
-                "trail": self.breadcrumbs((task.function, page)),
+                "trail": self.breadcrumbs((str(call), page)),
             }
             return self._render_confirmation(request, action, context, errors)
         outcome = self._perform(request, requested_change, task.database, [task.pk])

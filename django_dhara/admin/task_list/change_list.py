@@ -13,7 +13,6 @@ from django.contrib.admin.options import IncorrectLookupParameters
 from django.db.models import QuerySet
 from django.db.models.functions import Left, Now
 from django.http import HttpRequest
-from django.urls import reverse
 from django.utils.functional import cached_property
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
@@ -23,6 +22,7 @@ from django.utils.translation import gettext_lazy
 from django_dhara import search
 from django_dhara.access import reasons, redaction
 from django_dhara.admin import databases
+from django_dhara.admin.calls import ShownCall, load_calls
 from django_dhara.admin.lists import BoundedChangeList, Choice, Group, database_choices
 from django_dhara.admin.task_list import bulk_changes, filters, hints
 from django_dhara.admin.task_list.actions import TaskActionsAdmin
@@ -151,6 +151,11 @@ class TaskChangeList(BoundedChangeList):
         return (visible(suggestion), self.address(suggestion)) if suggestion else None
 
     @property
+    def skips_arguments(self) -> bool:
+        """Whether the search has a bare word that was not compared with the arguments, because they are redacted."""
+        return bool(self.asked.of(search.TEXT)) and not self.asked.reads_arguments
+
+    @property
     def marked(self) -> Iterator[MarkedProblem]:
         """The errors in the search text, for highlighting."""
         for problem in self.problem.problems if self.problem else ():
@@ -245,8 +250,10 @@ class TaskChangeList(BoundedChangeList):
     def rows(self) -> Iterator[Row]:
         messages = _last_error_messages(self.alias, self.result_list)
         waits = waits_of(sql.on(self.alias), self.result_list)
+        calls, site = load_calls(self.alias, self.page.ids), self.model_admin.admin_site.name
         for task in self.result_list:
-            yield _build_row(task, messages.get(task.pk, ""), waits.get(task.pk), self.model_admin.admin_site.name)
+            call = calls.get(task.pk) or ShownCall(task.function)
+            yield _build_row(task, call, messages.get(task.pk, ""), waits.get(task.pk), site)
 
 
 def _last_error_messages(alias: str, tasks: Sequence[Any]) -> dict[UUID, str]:
@@ -258,14 +265,13 @@ def _last_error_messages(alias: str, tasks: Sequence[Any]) -> dict[UUID, str]:
     }
 
 
-def _build_row(task: Any, message: str, wait: Wait | None, site: str) -> Row:
-    url = reverse("admin:dhara_task_change", args=[task.pk], current_app=site)
-    link = format_html('<a href="{}" title="{}">{}</a>', url, task.pk, format_name(task.function))
+def _build_row(task: Any, call: ShownCall, message: str, wait: Wait | None, site: str) -> Row:
+    link = format_html('{} <span class="dhara-module">{}</span>', call.link(site, task.pk), call.module)
     error = visible(error_name(task.error_class or ""))
     short_error = error.rpartition(".")[2]
     return Row(
         id=task.pk,
-        label=_("Select %s") % visible(task.function),
+        label=_("Select %s") % str(call),
         state=_state_cell(task),
         function=link,
         error=f"{short_error}: {message}" if message else short_error,
@@ -319,7 +325,7 @@ class TaskListAdmin(TaskActionsAdmin):
     list_filter = ()
     ordering = ("-id",)
     actions = None
-    search_help_text = "state:dead function:send_receipt after:2h"
+    search_help_text = gettext_lazy("Search for a value such as 26, or for terms such as order_id=26 state:dead")
     change_list_template = "admin/dhara/task/list.html"
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:

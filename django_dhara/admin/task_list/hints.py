@@ -11,6 +11,8 @@ from difflib import get_close_matches
 
 from django_dhara.admin.task_list.filters import FilterNames
 from django_dhara.search import FIELDS, TEXT, Search, SearchError, Term, Value, parse, suggest_term
+from django_dhara.search.language import PAYLOAD
+from django_dhara.tasks import parameters
 
 #: The minimum similarity, from 0 to 1, for a name to be suggested.
 MIN_SIMILARITY = 0.7
@@ -27,8 +29,21 @@ def suggest_search(asked: Search, known: FilterNames) -> Search | None:
         asked: the user's search.
         known: the existing names, which are used to correct misspellings.
     """
-    suggestion = Search(tuple(_suggest_term(term, known) for term in asked.terms))
+    suggestion = _suggest_argument(asked) or Search(tuple(_suggest_term(term, known) for term in asked.terms))
     return suggestion if suggestion != asked else None
+
+
+def _suggest_argument(asked: Search) -> Search | None:
+    """Suggest `payload.order_id:26` for "order 26" or "order #26", if some function has such a parameter."""
+    words = asked.of(TEXT)
+    if len(words) != 2 or not asked.reads_arguments:
+        return None
+    name, value = words[0].values[0].text.lower(), words[1].values[0].text.removeprefix("#")
+    names = sorted((each for each in parameters.all_names() if name in (each, *each.split("_"))), key=len)
+    if not names or not value:
+        return None
+    # If several parameters fit, such as `order` and `order_id`, the bare value finds the tasks of all of them.
+    return asked.replaced(TEXT).replaced(TEXT if names[1:] else PAYLOAD + names[0], Value.of(value))
 
 
 def _suggest_term(term: Term, existing_names: FilterNames) -> Term:

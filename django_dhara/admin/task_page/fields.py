@@ -14,6 +14,7 @@ from django.utils.translation import gettext as _
 
 from django_dhara.access import reasons
 from django_dhara.admin import databases, links
+from django_dhara.admin.calls import ShownCall
 from django_dhara.admin.queue_pages import queue_data
 from django_dhara.admin.task_page import live, timeline, tracebacks
 from django_dhara.admin.task_page.task_data import (
@@ -82,7 +83,7 @@ def page_context(scene: TaskData) -> dict[str, Any]:
     """
     return {
         "data": scene,
-        "heading": format_name(scene.task.function),
+        "heading": scene.calls[scene.task.id].html,
         **status_context(scene),
         "timeline": timeline.build_timeline(scene),
         "details": [*_detail_rows(scene)],
@@ -118,8 +119,8 @@ def _format_attempt(data: TaskData, attempt: Any) -> FormattedAttempt:
     )
 
 
-def _task_link(data: TaskData, id_: Any, path: str) -> SafeString:
-    return format_html('<a href="{}">{}</a>', links.admin_url(data.site, "task_change", id_), format_name(path))
+def _task_link(data: TaskData, id_: Any, path: str) -> SafeString | str:
+    return data.calls.get(id_, ShownCall(path)).link(data.site, id_)
 
 
 def _detail_rows(data: TaskData) -> Iterator[tuple[str, Any]]:

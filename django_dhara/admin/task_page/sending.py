@@ -16,9 +16,10 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_dhara.admin import databases
+from django_dhara.admin.calls import load_call
 from django_dhara.admin.queue_pages.queue_data import database_for_backend
 from django_dhara.admin.readonly import TIMEOUT_SECONDS, ReadOnlyAdmin
-from django_dhara.admin.text import format_name, missing_task_message, visible
+from django_dhara.admin.text import missing_task_message, visible
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import sql
 from django_dhara.errors import PayloadError
@@ -92,13 +93,13 @@ class SendAdmin(ReadOnlyAdmin):
         form = MessageForm(request.POST) if request.method == "POST" else MessageForm(initial=_initial_values(task))
         if form.is_valid() and (response := self._submit(request, task, form)):
             return response
-        page = self.object_url(task.pk)
+        page, call = self.object_url(task.pk), load_call(task)
         context = {
             "title": _("Send a message"),
             "form": form,
-            "function": format_name(task.function),
+            "function": call.html,
             "back": page,
-            "trail": self.breadcrumbs((task.function, page)),
+            "trail": self.breadcrumbs((str(call), page)),
         }
         return self.render_page(request, "admin/dhara/task/send.html", context)
 

@@ -13,7 +13,7 @@ from django.utils.translation import ngettext
 
 from django_dhara.access import steps
 from django_dhara.access.steps import DisplayedStep
-from django_dhara.admin import links
+from django_dhara.admin.calls import ShownCall, load_calls
 from django_dhara.admin.task_page.live import Gauge
 from django_dhara.admin.task_page.task_data import TaskData
 from django_dhara.admin.text import (
@@ -77,8 +77,11 @@ def steps_context(data: TaskData, last: str) -> dict[str, Any]:
     page = steps.read_steps(
         task.database, task.pk, offset=start, limit=end - start, length=MAX_VALUE_LENGTH, calls=MAX_CALLS
     )
-    called_tasks = Task.objects.using(task.database).only("function", "state")
+    called_tasks: Any = Task.objects.using(task.database).only("function", "state")
     called = called_tasks.in_bulk([id_ for step in page for id_ in step.tasks])
+    calls = load_calls(task.database, called)
+    for id_, called_task in called.items():
+        called_task.call = calls.get(id_, ShownCall(called_task.function))
     numbers = {"first": format_number(start + 1), "last": format_number(end), "total": format_number(total)}
     return {
         "steps": [_format_step(data, step, called) for step in page],
@@ -149,8 +152,7 @@ def _gauge(progress: steps.Progress, *, is_open: bool) -> Gauge:
     return Gauge(None, ngettext("%s row", "%s rows", done) % format_number(done))
 
 
-def _format_call(data: TaskData, id_: UUID, task: Task | None) -> tuple[SafeString | str, SafeString | str]:
+def _format_call(data: TaskData, id_: UUID, task: Any) -> tuple[SafeString | str, SafeString | str]:
     if task is None:
         return "", format_html(_("{} (deleted)"), id_)
-    url = links.admin_url(data.site, "task_change", id_)
-    return state_badge(task.state), links.link_or_text(url, format_name(task.function))
+    return state_badge(task.state), task.call.link(data.site, id_)

@@ -14,6 +14,7 @@ from django_dhara.admin import entries
 from django_dhara.admin.dead_letters.pages import DeadLettersAdmin
 from django_dhara.admin.flow_page.views import FlowAdmin
 from django_dhara.admin.model_actions.page import ProgressAdmin
+from django_dhara.admin.run_pages.views import RunAdmin
 from django_dhara.admin.task_list.change_list import TaskListAdmin
 from django_dhara.admin.task_list.operations import (
     CANCEL,
@@ -29,13 +30,13 @@ from django_dhara.admin.task_list.operations import (
 from django_dhara.admin.task_page import fields, step_list, task_data
 from django_dhara.admin.task_page.run_logs import RunLogAdmin
 from django_dhara.admin.task_page.sending import SendAdmin
-from django_dhara.admin.text import missing_task_message, visible
+from django_dhara.admin.text import missing_task_message
 from django_dhara.models import Task
 from django_dhara.states import FINAL, QUEUED, REVIVABLE, State, StepKind
 
 
 @admin.register(Task)
-class TaskAdmin(RunLogAdmin, SendAdmin, FlowAdmin, ProgressAdmin, DeadLettersAdmin, TaskListAdmin):
+class TaskAdmin(RunLogAdmin, SendAdmin, RunAdmin, FlowAdmin, ProgressAdmin, DeadLettersAdmin, TaskListAdmin):
     change_form_template = "admin/dhara/task/page.html"
     escaped_fields = ("function", "queue", "backend")
 
@@ -70,7 +71,8 @@ class TaskAdmin(RunLogAdmin, SendAdmin, FlowAdmin, ProgressAdmin, DeadLettersAdm
             data.step_count and full_task.state not in (State.COMPLETED, State.CANCELED) and self.may_send(request)
         )
         context = {
-            "title": visible(full_task.function),
+            "title": str(data.calls[task.pk]),
+            "edit": self.edit_url(request, full_task),
             "original": task,
             "database": task.database,
             "buttons": [*self._buttons(request, data)],

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -13,11 +13,15 @@ from django.contrib.admin.models import LogEntry
 from django.db.models import Func, IntegerField
 from django.db.models.fields.json import KeyTransform
 from django.db.models.functions import Left, Length, Now, Right
+from django.utils.html import format_html
+from django.utils.safestring import SafeString
+from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_dhara.access import reasons, redaction, steps
 from django_dhara.access.columns import displayed_text
 from django_dhara.admin import audit, databases
+from django_dhara.admin.calls import ShownCall, load_calls, name_arguments
 from django_dhara.admin.queue_pages.queue_data import make_key
 from django_dhara.admin.task_page import json_tree, origins
 from django_dhara.admin.text import format_number, indent_json
@@ -33,7 +37,7 @@ from django_dhara.steps import waiting
 #: The columns that can be large. List pages do not load them, and detail pages load them as truncated text.
 LARGE_COLUMNS = ("payload", "payload_hash", "result", "progress", "checkpoint", "metadata")
 _TITLES = {
-    "payload": gettext_lazy("Payload"),
+    "payload": gettext_lazy("Arguments"),
     "result": gettext_lazy("Result"),
     "progress": gettext_lazy("Progress"),
     "checkpoint": gettext_lazy("Checkpoint"),
@@ -108,6 +112,8 @@ class TaskData:
     documents: Sequence[Document]
     #: Whether the task's backend is in this project's TASKS setting.
     backend_known: bool
+    #: The calls of the task, its parent and its children.
+    calls: Mapping[UUID, ShownCall] = field(default_factory=dict)
 
 
 def with_documents(queryset: TaskQuerySet) -> Any:
@@ -138,7 +144,8 @@ def first_task(queryset: TaskQuerySet) -> Any:
 
 def load_page_data(alias: str, task: Any, site: str) -> TaskData:
     """Load the data for a task's detail page. `task` must have the annotations from `with_documents()`."""
-    attempts = list(_load_attempts(alias, task.id))
+    attempts, children = list(_load_attempts(alias, task.id)), _load_children(alias, task)
+    related_ids = [*(child[0] for child in children), *filter(None, [task.parent_id])]
     return TaskData(
         task=task,
         site=site,
@@ -147,7 +154,8 @@ def load_page_data(alias: str, task: Any, site: str) -> TaskData:
         more_attempts=attempts[0].total_count - MAX_ATTEMPTS_SHOWN if len(attempts) > MAX_ATTEMPTS_SHOWN else 0,
         workers=_load_workers(alias, task, attempts),
         entries=_load_log_entries(task.id),
-        children=_load_children(alias, task),
+        children=children,
+        calls={task.id: ShownCall(task.function), **load_calls(alias, [task.id, *related_ids])},
         parent=Task.objects.using(alias).filter(id=task.parent_id).only("id", "function", "state").first()
         if task.parent_id
         else None,
@@ -202,17 +210,13 @@ def build_documents(task: Any) -> Iterable[Document]:
         text, size = getattr(task, f"{name}_text"), getattr(task, f"{name}_size")
         if text is None or (name == "payload" and own_retention(task).erased):
             continue
-        if name == "payload" and redaction.is_redacting():
-            yield _redacted_payload(task.function, text, size)
-        else:
-            yield _build_document(name, text, size)
+        yield _build_arguments(task.function, text, size) if name == "payload" else _build_document(name, text, size)
 
 
-def _build_document(name: str, text: str, size: int, *, is_redacted: bool = False) -> Document:
+def _build_document(name: str, text: str, size: int, tree: str = "") -> Document:
     body = indent_json(text[:MAX_TEXT_LENGTH], MAX_TEXT_LENGTH)
-    return Document(
-        name, body, _render_tree_or_empty(text, size), size, size > MAX_TEXT_LENGTH or body.endswith("…"), is_redacted
-    )
+    tree = tree or _render_tree_or_empty(text, size)
+    return Document(name, body, tree, size, size > MAX_TEXT_LENGTH or body.endswith("…"))
 
 
 def _render_tree_or_empty(text: str, size: int) -> str:
@@ -224,16 +228,19 @@ def _render_tree_or_empty(text: str, size: int) -> str:
         return ""
 
 
-def _redacted_payload(function: str, text: str, size: int) -> Document:
-    """Return the task's arguments with redaction applied. Hide them if they are too large to load in full."""
-    arguments = (
-        redaction.redact_arguments(function, text)
-        if size <= MAX_TREE_LENGTH
-        else redaction.DisplayedArguments("", is_hidden=True)
-    )
-    if arguments.is_hidden:
+def _build_arguments(function: str, text: str, size: int) -> Document:
+    """Return the task's arguments by name, redacted. Hide them if they are too large to redact."""
+    is_cut = size > MAX_TREE_LENGTH
+    shown = None if is_cut and redaction.is_redacting() else redaction.redact_arguments(function, text)
+    if shown is None or shown.is_hidden:
         return Document("payload", "", "", size, cut=False, is_redacted=True, is_hidden=True)
-    return _build_document("payload", arguments.text, len(arguments.text), is_redacted=True)
+    arguments = None if is_cut else name_arguments(function, shown.text, text)
+    if arguments:
+        tree = json_tree.render_tree({name or number: value for number, (name, value) in enumerate(arguments)})
+    else:
+        tree = format_html('<p class="help">{}</p>', _("There are no arguments.")) if arguments == [] else SafeString()
+    document = _build_document("payload", shown.text, len(shown.text) if shown.is_redacted else size, tree)
+    return document._replace(is_redacted=shown.is_redacted)
 
 
 def load_document_text(alias: str, task: Any, name: str) -> str | None:

@@ -22,11 +22,12 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from django_dhara.admin import audit, databases, links
+from django_dhara.admin.calls import ShownCall, load_calls
 from django_dhara.admin.drawing.charts import HATCH
 from django_dhara.admin.lists import MAX_ROWS, BoundedChangeList, DatabaseFilter, Filter
 from django_dhara.admin.queue_pages import history
 from django_dhara.admin.readonly import ReadOnlyAdmin
-from django_dhara.admin.text import age_html, format_name, grouped, relative_time_html, visible, worker_name
+from django_dhara.admin.text import age_html, grouped, relative_time_html, visible, worker_name
 from django_dhara.admin.worker_pages import worker_data
 from django_dhara.admin.worker_pages.profile import (
     badge,
@@ -92,11 +93,19 @@ class WorkerChangeList(BoundedChangeList):
         self.result_list = list(self.result_list)
         alias = databases.selected_alias(request)
         running_tasks = worker_data.running_tasks(alias, [worker.pk for worker in self.result_list])
+        _attach_calls(request, alias, [task for tasks in running_tasks.values() for task in tasks])
         totals = worker_data.recent_totals(alias)
         for worker in self.result_list:
             worker.database = alias
             worker.running = running_tasks.get(worker.pk, [])
             worker.recent_totals = totals.get(str(worker.pk)) or Tally()
+
+
+def _attach_calls(request: HttpRequest, alias: str, tasks: list[Any]) -> None:
+    """Set `call` on each task. It has the arguments only if the user may view tasks."""
+    calls = load_calls(alias, (task.pk for task in tasks)) if request.user.has_perm("dhara.view_task") else {}
+    for task in tasks:
+        task.call = calls.get(task.pk, ShownCall(task.function))
 
 
 @admin.register(Worker)
@@ -156,24 +165,14 @@ class WorkerAdmin(ReadOnlyAdmin):
             return "–"
         url = self._running_tasks_url(worker) if worker.running[0].number > MAX_TASKS_IN_LIST else ""
         show_all = format_html('<li><a href="{}">{}</a></li>', url, _("all")) if url else ""
-        return format_html(
-            '<ul class="dhara-plain">{}{}</ul>', self._running_task_items(worker, is_short=True), show_all
-        )
+        return format_html('<ul class="dhara-plain">{}{}</ul>', self._running_task_items(worker), show_all)
 
-    def _running_task_items(self, worker: Any, *, is_short: bool = False) -> SafeString:
+    def _running_task_items(self, worker: Any) -> SafeString:
         rows = (
-            (self._task_link(task, is_short=is_short), relative_time_html(task.attempted_at, worker.now))
+            (task.call.link(self.admin_site.name, task.pk), relative_time_html(task.attempted_at, worker.now))
             for task in worker.running
         )
         return format_html_join("", '<li>{} <span class="dhara-quiet">{}</span></li>', rows)
-
-    def _task_link(self, task: Any, *, is_short: bool) -> SafeString:
-        """Return the task's function name, linked to the task if this admin site has task pages."""
-        name = format_name(task.function.rpartition(".")[2] if is_short else task.function)
-        url = self._reverse("change", task.pk, model="task")
-        if not url:
-            return name
-        return format_html('<a href="{}" title="{}">{}</a>', url, visible(task.function), name)
 
     def _running_tasks_url(self, worker: Any) -> str:
         url = self._reverse("changelist", model="task")
@@ -294,6 +293,7 @@ class WorkerAdmin(ReadOnlyAdmin):
     def _page_context(self, request: HttpRequest, worker: Any) -> dict[str, Any]:
         alias, is_present = worker.database, worker.status in PRESENT
         worker.running = worker_data.running_tasks(alias, [worker.pk], MAX_TASKS_ON_PAGE).get(worker.pk, [])
+        _attach_calls(request, alias, worker.running)
         worker.recent_totals = worker_data.recent_totals(alias).get(str(worker.pk)) or Tally()
         commands, pending_verbs = worker_data.recent_commands(alias, worker.pk), set()
         for command in commands:

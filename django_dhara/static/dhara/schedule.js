@@ -1,11 +1,19 @@
-/* Previews a schedule's next runs as the user types, with the same request as the "Preview" button. */
+/* As the user types, previews a schedule's next runs and shows the parameters of the chosen function. It sends the same
+   request as the "Preview" button. */
 "use strict";
 
 (() => {
-    const form = document.getElementById("dhara-schedule-form");
+    const form = document.getElementById("dhara-preview").closest("form");
     const PAUSE = 400;
     let timer = 0;
     let asked = 0;
+
+    function replace(id, page) {
+        const fresh = page.getElementById(id);
+        if (fresh) {
+            document.getElementById(id).replaceChildren(...fresh.childNodes);
+        }
+    }
 
     async function preview() {
         const mine = ++asked;
@@ -14,18 +22,21 @@
         try {
             const response = await fetch(location.href, { method: "POST", body });
             const page = new DOMParser().parseFromString(await response.text(), "text/html");
-            const fresh = page.getElementById("dhara-preview");
-            if (fresh && mine === asked) {
-                document.getElementById("dhara-preview").replaceChildren(...fresh.childNodes);
+            if (mine !== asked) {
+                return;
+            }
+            replace("dhara-preview", page);
+            if (body.get("function") !== body.get("arguments_of")) {
+                replace("dhara-schedule-arguments", page);
             }
         } catch {
             /* The user can still press "Preview". */
         }
     }
 
-    function later() {
+    function later(event) {
         clearTimeout(timer);
-        timer = setTimeout(preview, PAUSE);
+        timer = setTimeout(preview, event.target.name === "function" ? 0 : PAUSE);
     }
 
     form.addEventListener("input", later);

@@ -1,0 +1,239 @@
+"""The form for the arguments of a call. It has one field for each parameter of the function."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import datetime
+from inspect import Parameter
+from typing import Any
+
+from django import forms
+from django.conf import settings
+from django.core.exceptions import ValidationError
+from django.db import router
+from django.db.models import Model
+from django.utils import timezone
+from django.utils.text import capfirst
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from django_dhara.admin.run_pages import inputs
+from django_dhara.admin.run_pages.functions import describe
+from django_dhara.admin.run_pages.stored_call import StoredArgument, StoredCall
+from django_dhara.compat import InvalidTask
+from django_dhara.encoding.annotations import Annotation, UnresolvedAnnotation, annotations_of
+from django_dhara.encoding.from_json import convert_edited
+from django_dhara.encoding.json_reader import convert_value
+from django_dhara.encoding.restore import restore
+from django_dhara.enqueue.rows import build_row
+from django_dhara.errors import DharaError, PayloadError
+from django_dhara.humanize import truncate_name
+from django_dhara.tasks import Call, parameters
+from django_dhara.tasks.backends import backend_of
+
+#: The value of a field whose parameter is not passed, so that the function uses its default.
+OMITTED: Any = Parameter.empty
+
+
+class ArgumentField(forms.CharField):
+    """The field of one parameter. Its cleaned value is the argument, with the type that the annotation names.
+
+    Args:
+        stored: the argument that is being edited, if any. Unless the user changes it, it is kept exactly as it is.
+    """
+
+    def __init__(
+        self, parameter: Parameter, annotation: Annotation, stored: StoredArgument | None, description: str
+    ) -> None:
+        self.parameter, self.stored, self.declared = parameter, stored, annotation
+        self.annotation = self._effective_annotation()
+        self.input = inputs.choose_input(parameter, self.annotation)
+        is_hidden = bool(stored and stored.is_hidden)
+        text = self.input.to_text(stored.value) if stored and not is_hidden else ""
+        is_optional = self.input.is_optional or parameter.default is not OMITTED or self.is_variadic
+        hint = _("The current value is not shown. Leave the field empty to keep it.") if is_hidden else self.input.hint
+        super().__init__(
+            label=parameter.name,
+            initial=text,
+            strip=False,
+            required=not (is_optional or (stored and not text)),
+            widget=self.input.widget(text, _("Unchanged") if is_hidden else self._describe_default()),
+            help_text=" ".join(filter(None, [_as_sentence(description), hint])),
+        )
+
+    @property
+    def is_variadic(self) -> bool:
+        return self.parameter.kind in parameters.VARIADIC
+
+    def _effective_annotation(self) -> Annotation:
+        """Return the parameter's annotation. If it has none, the type of its stored value or its default stands in."""
+        with suppress(UnresolvedAnnotation):
+            if self.declared.value is not Any:
+                return self.declared
+        example = None if self.is_variadic else self.parameter.default
+        if self.stored and not self.is_variadic:
+            with suppress(PayloadError):
+                example = restore(self.stored.value, self.stored.note, self.declared, load=False)
+        # A number says little about the values that the function accepts.
+        is_telling = type(example) in inputs.TEXT_CLASSES - {int, float} or type(example) is bool
+        return Annotation(self.declared.label, type(example) if is_telling else Any)
+
+    def _describe_default(self) -> str:
+        default = self.parameter.default
+        return "" if default is OMITTED else _("Default: %s") % truncate_name(self.input.describe(default), 40)
+
+    def has_changed(self, initial: Any, data: Any) -> bool:
+        return _with_newlines(data or "") != _with_newlines(initial or "")
+
+    def is_kept(self, text: str | None) -> bool:
+        return self.stored is not None and not self.has_changed(self.initial, text)
+
+    def clean(self, value: Any) -> Any:
+        if self.stored and self.is_kept(value):
+            return self._restore(self.stored)
+        text = _with_newlines(super().clean(value))
+        if not text.strip():
+            return self._empty_value()
+        try:
+            return self._convert(self.input.to_json(text))
+        except PayloadError as error:
+            raise ValidationError(_as_sentence(str(error).removeprefix(f"{self.parameter.name}: "))) from None
+
+    def _empty_value(self) -> Any:
+        if self.parameter.default is not OMITTED or self.is_variadic:
+            return OMITTED
+        if self.input.is_optional:
+            return None
+        raise ValidationError(self.error_messages["required"], code="required")
+
+    def _restore(self, stored: StoredArgument) -> Any:
+        value, note = stored.value, stored.note
+        try:
+            if not (self.is_variadic and note):
+                return restore(value, note, self.declared, load=False)
+            if isinstance(value, list):
+                return [restore(*pair, self.declared, load=False) for pair in zip(value, note, strict=True)]
+            return {name: restore(item, note.get(name), self.declared, load=False) for name, item in value.items()}
+        except PayloadError:  # its message might quote a hidden value
+            raise ValidationError(_("The current value no longer fits this parameter. Enter a new one.")) from None
+
+    def _convert(self, value: Any) -> Any:
+        name = self.parameter.name
+        if self.parameter.kind is Parameter.VAR_POSITIONAL and isinstance(value, list):
+            return [self._convert_one(item, f"{name}[{index}]") for index, item in enumerate(value)]
+        if self.parameter.kind is Parameter.VAR_KEYWORD and isinstance(value, dict):
+            return {key: self._convert_one(item, f"{name}.{key}") for key, item in value.items()}
+        if self.is_variadic:
+            raise ValidationError(self.input.hint)
+        if self.stored and self.stored.note and not self.stored.is_redacted:
+            return _check_value(convert_edited(value, self.stored.value, self.stored.note, self.annotation, name))
+        return self._convert_one(value, name)
+
+    def _convert_one(self, value: Any, path: str) -> Any:
+        return _check_value(convert_value(value, self.annotation, path))
+
+
+def _check_value(value: Any) -> Any:
+    """Put a time that was entered without a time zone into the user's, and check that a model instance exists."""
+    if isinstance(value, datetime) and settings.USE_TZ and timezone.is_naive(value):
+        return timezone.make_aware(value)
+    if isinstance(value, Model):
+        meta = value._meta  # noqa: SLF001 - a documented API
+        if not meta.base_manager.using(router.db_for_write(type(value))).filter(pk=value.pk).exists():
+            message = _("There is no %(model)s with the id %(id)s.")
+            raise ValidationError(message % {"model": meta.verbose_name, "id": value.pk})
+    return value
+
+
+def _with_newlines(text: str) -> str:
+    """Undo the browser's conversion of line breaks."""
+    return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def _as_sentence(text: str) -> str:
+    """Add a period, and a capital letter unless the text starts with a name such as `lines[2].price`."""
+    text = capfirst(text) or "" if text.partition(" ")[0].isalpha() else text
+    return text if not text or text.endswith((".", "?", "!")) else f"{text}."
+
+
+class ArgumentsForm(forms.Form):
+    """The arguments for a call of `task`.
+
+    Args:
+        stored: the call that is being edited, if any.
+    """
+
+    prefix = "argument"
+
+    def __init__(self, task: Any, data: Any = None, stored: StoredCall | None = None) -> None:
+        super().__init__(data)
+        self.task, self.stored, self.description = task, stored, describe(task)
+        annotations = annotations_of(task)
+        self.argument_fields = {
+            parameter.name: ArgumentField(
+                parameter,
+                annotations.of_parameter(parameter.name),
+                stored.arguments.get(parameter.name) if stored else None,
+                self.description.parameters[parameter.name],
+            )
+            for parameter in parameters.parameters_of(task)
+        }
+        self.fields.update(self.argument_fields)
+
+    @property
+    def notices(self) -> Iterator[str]:
+        """What the user should know about the arguments that the form cannot take over."""
+        for name in self.stored.results if self.stored else ():
+            yield _("%s was the result of another task. Enter its value.") % name
+        if count := self.stored and self.stored.unmatched:
+            message = ngettext(
+                "%s argument is left out, because the function no longer takes it.",
+                "%s arguments are left out, because the function no longer takes them.",
+                count,
+            )
+            yield message % count
+
+    @property
+    def kept(self) -> set[str]:
+        """The parameters whose stored arguments are passed again unchanged."""
+        return {name for name, field in self.argument_fields.items() if field.is_kept(self[name].data)}
+
+    def bind(self, task: Any) -> Call | None:
+        """Return the call of `task`, which is this form's task with other options, or add an error and return None."""
+        if not self.is_valid():
+            return None
+        call = Call(task, *self._arrange())
+        try:
+            row = build_row(backend_of(task), call)
+        except Exception as error:  # noqa: BLE001 - hooks, and the keys of limits and unique tasks, are user code
+            self.add_error(None, self._describe_error(error))
+            return None
+        for name in self.stored.revealed_by(row.encoded, self.kept) if self.stored else ():
+            self.add_error(name, _("With these changes, the current value would no longer be hidden. Enter it again."))
+        return None if self.errors else call
+
+    def _arrange(self) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return `args` and `kwargs`. An argument is passed by name, unless it was or has to be passed by position.
+
+        `REDACT` and idempotency keys tell the two forms apart, so an edited call keeps its form.
+        """
+        values = {name: value for name, value in self.cleaned_data.items() if value is not OMITTED}
+        declared = parameters.parameters_of(self.task)
+        rest = {each.kind: values.pop(each.name, ()) for each in declared if each.kind in parameters.VARIADIC}
+        more_args = rest.get(Parameter.VAR_POSITIONAL, ())
+        positional = [each for each in declared if each.kind in parameters.POSITIONAL]
+        stored_count = self.stored.positional_count if self.stored else 0
+        ends = (
+            end
+            for end, each in enumerate(positional, 1)
+            if more_args or (each.name in values and (end <= stored_count or each.kind is Parameter.POSITIONAL_ONLY))
+        )
+        args = [values.pop(each.name, each.default) for each in positional[: max(ends, default=0)]]
+        return (*args, *more_args), {**dict(rest.get(Parameter.VAR_KEYWORD, ())), **values}
+
+    def _describe_error(self, error: Exception) -> str:
+        """Describe why the call was rejected. The error's message is left out if it might quote a hidden value."""
+        if self.stored and any(self.stored.arguments[name].is_redacted for name in self.kept):
+            return _("The function does not accept these arguments (%s).") % type(error).__name__
+        return str(error) if isinstance(error, DharaError | InvalidTask) else f"{type(error).__name__}: {error}"
