@@ -36,7 +36,7 @@ def in_python(source):
                 yield texts[0], texts[1]
 
 
-_CALL = re.compile(r"""\b(?:n?gettext)\((?:[^"'()]|"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*')*\)""")
+_CALL = re.compile(r"""\b(?:n?gettext|_)\((?:[^"'()]|"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*')*\)""")
 
 
 def in_template(source):

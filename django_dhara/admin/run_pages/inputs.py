@@ -83,7 +83,8 @@ class TextInput(Input):
         if issubclass(self.cls, Model):
             return _("The id of the %s.") % self.cls._meta.verbose_name  # noqa: SLF001 - a documented API
         if self.cls is datetime:
-            return f"{_HINTS[datetime]} {_('The time zone is %s.') % timezone.get_current_timezone_name()}"
+            zone = _("The time zone is %s.") % timezone.get_current_timezone_name()
+            return f"{_HINTS[datetime]} {zone}"
         return str(_HINTS[self.cls])
 
     def to_text(self, value: Any) -> str:
