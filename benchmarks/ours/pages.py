@@ -28,6 +28,7 @@ from django.db import connection
 from django.test import Client
 
 from benchmarks.workloads.pages import PAGES
+from django_dhara import task
 from django_dhara.admin.dead_letters.grouping import load_groups
 from django_dhara.models import Task
 
@@ -35,9 +36,15 @@ from django_dhara.models import Task
 _UNMEASURED = 2
 
 
+def ship(order_id: int, carrier: str = "DHL") -> None:
+    """Stands for each of the functions in the table, so that the pages know the names of their parameters."""
+
+
 def main(count: int) -> None:
     """Measure all pages."""
     call_command("migrate", verbosity=0)
+    for number in range(30):
+        task(name=f"shop.tasks.f{number}")(ship)
     client = Client()
     client.force_login(User.objects.create_superuser("operator"))
     chosen = _chosen(client)

@@ -25,6 +25,11 @@ PAGES = {
     "search, dead of a function and error": "/admin/dhara/task/?q=state:dead+function:f7+error:Error3",
     "search, part of a name": "/admin/dhara/task/?q=f7+after:2h",
     "search, payload": "/admin/dhara/task/?q=payload.args:nothing",
+    "search, argument by name": "/admin/dhara/task/?q=order_id%3D49926",
+    "search, bare value": "/admin/dhara/task/?q=49926",
+    "search, bare value among pending tasks": "/admin/dhara/task/?q=26+state:pending",
+    "run a task": "/admin/dhara/task/run/",
+    "edit and run again": "/admin/dhara/task/{dead_task}/edit/",
     "one task": "/admin/dhara/task/{dead_task}/change/",
     "dead letters": "/admin/dhara/task/dead/",
     "dead letters, a group": "/admin/dhara/task/dead/group/?{group}",
@@ -32,6 +37,9 @@ PAGES = {
     "one queue": "/admin/dhara/queue/{queue}",
     "workers": "/admin/dhara/worker/",
     "one worker": "/admin/dhara/worker/{worker}",
+    "schedules": "/admin/dhara/schedule/",
+    "events": "/admin/dhara/event/",
+    "limits": "/admin/dhara/limit/",
     "bulk changes": "/admin/dhara/bulkchange/",
 }
 
@@ -121,10 +129,7 @@ class W11(Workload):
     metrics = (*(Metric(name, f"{name}, ms") for name in PAGES), Metric("query", "longest query, ms", worst=True))
     primary = "overview"
     targets = (
-        *(
-            Target(US, name, 200 if "overview" in name else 300, 100, at_most=True, says=f"{name}, ms")
-            for name in PAGES
-        ),
+        *(Target(US, name, 200, 100, at_most=True, says=f"{name}, ms") for name in PAGES),
         Target(US, "query", 1000, 200, at_most=True, says="longest query, ms"),
     )
 

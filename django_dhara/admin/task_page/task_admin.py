@@ -93,7 +93,7 @@ class TaskAdmin(RunLogAdmin, SendAdmin, RunAdmin, FlowAdmin, ProgressAdmin, Dead
         for verb, is_applicable in _action_applicability(data.task):
             if is_applicable and self.may(request, verb):
                 # A waiting task needs no help, so none of its buttons stands out.
-                look = "dhara-second" if data.wait else _BUTTON_CLASSES.get(verb.name, "dhara-second")
+                look = "" if data.wait else _BUTTON_CLASSES.get(verb.name, "")
                 yield Button(verb, self._reverse(verb.name, data.task.pk), look)
 
     def _reverse(self, view: str, *arguments: Any) -> str:
@@ -109,12 +109,7 @@ class Button(NamedTuple):
     look: str
 
 
-_BUTTON_CLASSES = {
-    RETRY.name: "default",
-    RUN_NOW.name: "default",
-    CANCEL.name: "",
-    DELETE.name: "dhara-second dhara-grave",
-}
+_BUTTON_CLASSES = {RETRY.name: "default", RUN_NOW.name: "default", DELETE.name: "dhara-grave"}
 
 
 def _action_applicability(task: Any) -> Iterator[tuple[TaskAction, bool]]:
