@@ -61,6 +61,9 @@ DATABASES["default"].setdefault("CONN_MAX_AGE", 60)
 
 TASKS = {"default": {"BACKEND": "django_dhara.backend.DharaBackend", "QUEUES": [], "OPTIONS": {}}}
 
+# The admin shows what a failed or long run has logged. Without this, that would be only warnings and errors.
+LOGGING = {"version": 1, "disable_existing_loggers": False, "loggers": {"example_project.shop": {"level": "INFO"}}}
+
 STATIC_URL = "static/"
 USE_TZ = True
 TIME_ZONE = "UTC"

@@ -1,5 +1,6 @@
 """The shop's background tasks, which run after each order and every night."""
 
+import logging
 import random
 import time
 from datetime import timedelta
@@ -15,6 +16,8 @@ from django_dhara.retry import constant, exponential
 from example_project.shop import bank
 from example_project.shop.models import Order, Product, Receipt
 from example_project.shop.orders import LARGE
+
+logger = logging.getLogger(__name__)
 
 QUEUE = "shop"
 #: The rate limit of the carrier's API, shared by all workers.
@@ -138,6 +141,7 @@ def call_supplier(context: Context, product: str) -> None:
 
     `context.lease` counts all runs of a task, whereas `context.attempt` starts over after a manual retry.
     """
+    logger.info("Calling the supplier about %s", product)
     if context.lease <= UNANSWERED:
         raise SupplierClosed(f"nobody answers the telephone ({product})")
 
@@ -154,6 +158,7 @@ def send_newsletter(context: Context, readers: int) -> None:
         if context.stopping:
             raise Snooze(0)
         time.sleep(1)
+        logger.info("Sent the newsletter to reader %d", number + 1)
         context.save_checkpoint(number + 1)
         context.progress({"done": number + 1, "of": readers})
 
