@@ -156,7 +156,7 @@ def test_a_management_command_takes_its_arguments_as_on_the_command_line(client)
 def test_sending_a_form_twice_enqueues_one_task(client):
     data = {"argument-order_id": "26", "submission": "abc"}
     first, second = (client.post(form_of(ship), data, follow=True) for _ in range(2))
-    assert messages(second) == ["You have already sent this form. This is its task."]
+    assert messages(second) == ["You have already sent this form. This is the task that it added."]
     assert second.context["original"].pk == new_task(first).pk
     assert new_task(client.post(form_of(ship), data | {"argument-order_id": "27"}, follow=True))
     assert (Task.objects.count(), LogEntry.objects.count()) == (2, 2)
@@ -286,7 +286,7 @@ def test_hidden_arguments_stay_on_the_server(client, settings, hook):
 def test_an_edit_cannot_make_a_hidden_argument_visible(client, settings):
     original = refund.enqueue("late", 26, "4111-secret")
     settings.DHARA = {"REDACT": f"{__name__}.hide_card"}
-    assert "no longer be hidden" in errors_of(submit(client, edit_of(original), reason="test"))["card"]
+    assert "would reveal the hidden value" in errors_of(submit(client, edit_of(original), reason="test"))["card"]
     assert Task.objects.count() == 1
 
 

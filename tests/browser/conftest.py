@@ -11,7 +11,7 @@ from django.contrib.auth.models import User
 from django.test import override_settings
 
 from tests.browser.office import _warehouse, office  # noqa: F401
-from tests.browser.shop import shop  # noqa: F401
+from tests.browser.shop import name_the_arguments, shop  # noqa: F401
 from tests.support.browser import WIDE, current_policy
 
 #: The shell needs much less time than the whole browser.
@@ -45,12 +45,14 @@ def operator(transactional_db):
 
 
 @pytest.fixture
-def browse(chromium, _strict_policy, live_server, operator, client):
+def browse(chromium, _strict_policy, live_server, operator, client, request):
     """Opens a page that is logged in; afterwards no page may have had an error or met the content policy."""
     problems = []
 
     @contextmanager
     def open_page(size=WIDE, scheme="light"):
+        if "docs_have" in request.node.name:
+            name_the_arguments()
         context = chromium.new_context(base_url=live_server.url, viewport=size, color_scheme=scheme)
         page = context.new_page()
         page.set_default_timeout(10_000)

@@ -1,13 +1,15 @@
 """An afternoon in a shop: rows for the pages of the admin to show."""
 
+import re
 from secrets import randbits
 from time import time
 from uuid import UUID
 
 import pytest
 
-from django_dhara.models import Worker
+from django_dhara.models import Task, Worker
 from django_dhara.states import State
+from django_dhara.tasks import registry
 from tests.support.rows import WORKER, a_task, ago, ahead, an_attempt
 
 RECEIPT, SYNC = "shop.orders.tasks.send_receipt", "shop.stock.tasks.sync_warehouse"
@@ -51,6 +53,19 @@ def shop(transactional_db):
     shrink = {"attempted_at": ago(8), "cancel_requested_at": ago(3)}
     a_sale(9, State.RUNNING, function="shop.images.tasks.shrink", queue="images", **shrink)
     return a_dead_task()
+
+
+def name_the_arguments():
+    """For the pictures of the manual, give the tasks of made-up functions an argument with a name that suits them."""
+    names = {"shrink": "image_id", "warehouse|stock": "store", "import|catalog|rows|resize|tell": "catalog_id"}
+    for number, task in enumerate(Task.objects.filter(payload__args__0__isnull=False).order_by("id")[:200]):
+        if not registry.known(task.function):
+            name = next((name for words, name in names.items() if re.search(words, task.function)), "order_id")
+            [value] = task.payload["args"]
+            if value == 1:
+                value = {"store": "leipzig", "catalog_id": 7}.get(name, 48_214 + number)
+            task.payload = {"args": [], "kwargs": {name: value, **task.payload["kwargs"]}}
+            task.save(update_fields=["payload"])
 
 
 def a_sale(seconds, state=State.PENDING, **columns):

@@ -67,4 +67,5 @@ def test_the_forms_fit_their_window(browse, orders, picture, accessible, size, s
 def test_the_docs_have_their_picture_of_the_form(browse, orders, picture):
     with browse({"width": 920, "height": 600}) as page:
         page.goto(f"{TASKS}{orders[26].id}/edit/")
+        page.evaluate("document.querySelectorAll('#header, [id$=nav-sidebar]').forEach((each) => each.remove())")
         picture(page, "task-edit")

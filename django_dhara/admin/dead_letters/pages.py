@@ -114,7 +114,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             text_of=lambda group: f"{group.function} {group.error_class or ''} {group.message}",
             placeholder=_("Search by function, error or message."),
         )
-        listed.groups = [Group(_("Order"), [*_sort_links(listed, order)])]
+        listed.groups = [Group(_("Sort by"), [*_sort_links(listed, order)])]
         context = {
             "title": _("Dead letters"),
             "cl": listed,

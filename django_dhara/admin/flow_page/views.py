@@ -175,8 +175,10 @@ class FlowAdmin(TaskActionsAdmin):
 
 
 def _flow_title(alias: str, graph: flow.Graph) -> str:
-    """Name a flow after its oldest task, so that the title is the same from each of its tasks."""
-    first = min((member for member in graph.members.values() if member.function), default=None)
+    """Name a flow after the oldest task that it starts with, so that the title is the same from each of its tasks."""
+    later = {edge.upstream if edge.is_part else edge.owner for edge in graph.edges}
+    members = (member for member in graph.members.values() if member.function)
+    first = min(members, key=lambda member: (member.id in later, member.id), default=None)
     calls = load_calls(alias, [first.id] if first else [])
     return next((_("Flow of %s") % str(call) for call in calls.values()), _("Flow"))
 

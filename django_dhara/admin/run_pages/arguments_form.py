@@ -210,7 +210,9 @@ class ArgumentsForm(forms.Form):
             self.add_error(None, self._describe_error(error))
             return None
         for name in self.stored.revealed_by(row.encoded, self.kept) if self.stored else ():
-            self.add_error(name, _("With these changes, the current value would no longer be hidden. Enter it again."))
+            self.add_error(
+                name, _("These changes would reveal the hidden value, so it cannot be kept. Enter it again.")
+            )
         return None if self.errors else call
 
     def _arrange(self) -> tuple[tuple[Any, ...], dict[str, Any]]:

@@ -168,7 +168,9 @@ class RunAdmin(ReadOnlyAdmin):
         elif getattr(call.task, "unique", None):
             self.message_user(request, _("An equal task was already waiting, so none was added."), messages.WARNING)
         else:
-            self.message_user(request, _("You have already sent this form. This is its task."), messages.WARNING)
+            self.message_user(
+                request, _("You have already sent this form. This is the task that it added."), messages.WARNING
+            )
         return HttpResponseRedirect(self.object_url(result.id))
 
 

@@ -123,7 +123,7 @@ class BulkChangeAdmin(ReadOnlyAdmin):
     list_filter = (DatabaseFilter,)
     ordering = ("-created_at", "pk")
     search_fields = ("search", "reason", "user_name")
-    search_help_text = gettext_lazy("Search by search text, reason or user.")
+    search_help_text = gettext_lazy("Search by query, reason or user.")
     list_per_page = 50
 
     class Media:
