@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from django.utils.module_loading import import_string
 
 from django_dhara.conf import project
-from django_dhara.tasks import celery_hints, registry
+from django_dhara.tasks import celery_hints, parameters, registry
 from django_dhara.telemetry import log_lines
 
 
@@ -76,11 +76,31 @@ def _apply_redaction(function: str, text: str) -> Any:
     if function in celery_hints.BUILT_IN_TASKS:
         return {"args": ["…"], "kwargs": {}}
     arguments = json.loads(text)
+    keywords = set(arguments["kwargs"]) if _is_call(arguments) else None
     for name in function_names(function):
         arguments = _load_hook()(name, arguments)
         if not isinstance(arguments, dict):
             raise TypeError(f"redact() must return a dict, not {type(arguments).__name__}")
+    if keywords is not None and _is_call(arguments):
+        _apply_to_positional_arguments(function, arguments, keywords)
     return arguments
+
+
+def _is_call(payload: Any) -> bool:
+    return (
+        isinstance(payload, dict) and isinstance(payload.get("args"), list) and isinstance(payload.get("kwargs"), dict)
+    )
+
+
+def _apply_to_positional_arguments(function: str, payload: dict[str, Any], keywords: set[str]) -> None:
+    """If `REDACT` has set a keyword for an argument that was passed by position, put that value in its place.
+
+    So `payload["kwargs"]["card"] = "…"` hides the card however it was passed. `keywords` are those of the real call.
+    """
+    names = parameters.positional_names(registry.find(function))
+    for position, name in enumerate(names[: len(payload["args"])]):
+        if name in payload["kwargs"] and name not in keywords:
+            payload["args"][position] = payload["kwargs"].pop(name)
 
 
 def function_names(function: str) -> list[str]:

@@ -166,6 +166,21 @@ def test_values_are_not_searched_if_the_project_redacts(client, settings):
     assert ("Only ids and function names were searched" in page, "All tasks that could" in page) == (True, False)
 
 
+def test_a_search_may_be_written_as_the_list_shows_a_call(client):
+    task, _other = a_call(ship, 26, "UPS"), a_call(ship, 27, "UPS")
+    for text in 'ship(order_id=26, carrier="UPS")', "ship(26)", "order_id = 26", "#26":
+        assert [row.pk for row in client.get(LIST, {"q": text}).context["cl"].result_list] == [task.pk], text
+
+
+def test_a_task_links_only_to_pages_that_the_user_may_see(client):
+    a_worker()
+    task = a_call(ship, 26, state=State.RUNNING)
+    for address in page_of(task), f"{LIST}{task.pk}/live/":
+        link = f"/admin/dhara/worker/{task.worker_id}/"
+        assert link in client.get(address).content.decode()
+        assert link not in a_client("view_task").get(address).content.decode()
+
+
 def test_a_search_in_plain_words_suggests_the_argument(client):
     a_call(ship, 26, "UPS")
     assert "Did you mean payload.carrier:UPS?" in shown(client.get(LIST, {"q": "Carrier UPS"}))

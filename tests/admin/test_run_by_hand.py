@@ -124,13 +124,16 @@ def test_each_annotation_accepts_what_a_person_would_type(client, settings):
     assert again.payload == Task.objects.get(pk=first.id).payload
 
 
-def test_all_errors_are_shown_at_once_and_nothing_that_was_typed_is_lost(client):
+def test_all_errors_are_shown_at_once_and_nothing_that_was_typed_is_lost(client, settings):
+    settings.TIME_ZONE = "Europe/Berlin"
     wrong = {"number": "<b>", "day": "31st", "parcel": KEY, "ids": "[1,", "line": '{"cost": 1}', "text": "a\0"}
+    wrong["moment"] = "2027-03-28 02:30"  # the clocks skip this hour
     response = submit(client, form_of(of_every_type), {"priority": 1000, "run_after": "soon"}, **wrong)
     errors = errors_of(response)
     assert errors.keys() == {*wrong, "priority", "run_after"}
     assert errors["number"] == 'Expected an integer, not "<b>".'
     assert errors["parcel"] == f"There is no parcel with the id {KEY}."
+    assert "with these keys: price, sizes." in shown(response)
     assert 'value="31st"' in response.content.decode()
     assert "<b>" not in response.content.decode()
     assert errors_of(submit(client, form_of(ship))) == {"order_id": "This field is required."}
@@ -229,6 +232,7 @@ def test_a_dead_task_is_corrected_and_run_again(client):
     assert "a second time" in shown(client.get(edit_of(row)))
     warning = 'ship(order_id=26, carrier="DHL"): has run'
     assert warning in shown(client.get(edit_of(original)))
+    assert warning in shown(client.get(page_of(dead)))
     assert warning in shown(a_client("view_task", "revive_task").post(button("retry", dead)))
 
 
@@ -241,6 +245,13 @@ def test_an_argument_that_is_not_edited_stays_exactly_as_it_was(client, value):
         assert repr(new_task(submit(client, edit_of(original))).payload) == repr(
             Task.objects.get(pk=original.id).payload
         )
+
+
+def test_the_form_shows_a_stored_value_that_has_the_wrong_type(client):
+    original = ship.enqueue("702", None)
+    form = client.get(edit_of(original)).context["arguments"]
+    assert (form["order_id"].value(), form["carrier"].value()) == ('"702"', "None")
+    assert new_task(submit(client, edit_of(original), order_id="702", carrier="")).payload["args"] == [702]
 
 
 def test_an_edited_argument_without_an_annotation_keeps_its_type(client):
@@ -281,6 +292,21 @@ def test_hidden_arguments_stay_on_the_server(client, settings, hook):
     assert new_task(submit(client, edit_of(original), order_id="27")).payload["args"] == ["late", 27, "4111-secret"]
     assert new_task(submit(client, edit_of(original), card="4222")).payload["args"] == ["late", 26, "4222"]
     assert not LogEntry.objects.filter(change_message__regex="secret|4222 ").exists()
+
+
+def hide_card_by_name(function, payload):
+    payload["kwargs"]["card"] = "…"
+    return payload
+
+
+@pytest.mark.parametrize("hook", ["hide_card", "hide_card_by_name"])
+def test_an_argument_is_hidden_whether_the_project_redacts_it_by_name_or_by_position(client, settings, hook):
+    settings.DHARA = {"REDACT": f"{__name__}.{hook}"}
+    typed = new_task(submit(client, form_of(refund), reason="late", order_id="26", card="secret"))
+    for id_ in typed.pk, refund.enqueue("late", 26, "secret").id:
+        page, form = client.get(f"{LIST}{id_}/change/"), client.get(f"{LIST}{id_}/edit/")
+        assert 'refund(reason="late", order_id=26, card="…")' in shown(page)
+        assert b"secret" not in page.content + form.content
 
 
 def test_an_edit_cannot_make_a_hidden_argument_visible(client, settings):

@@ -113,7 +113,7 @@ SECONDS_OF = {
 #: These need a database or a running task. The tests of their features call them.
 ELSEWHERE = {
     *("AnyLimit.throttle.seconds", "Context.throttle.seconds", "Context.athrottle.seconds", "assert_throttles.seconds"),
-    *("replay.since", "replay.patience"),
+    *("replay.since", "replay.patience", "progress_url.expires"),
 }
 #: Parameters that are not durations: numbers in a named unit, callables, and methods that only Dhara itself calls.
 NOT_DURATIONS = {

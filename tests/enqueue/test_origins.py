@@ -244,6 +244,15 @@ def by_copy(subject, given):
     Row.objects.filter(id=original.id).delete()
 
 
+def by_edit(subject, given):
+    original = subject.enqueue()
+    cancel(original, backend=subject.backend)
+    client, url = Client(), reverse("admin:dhara_task_edit", args=[original.id])
+    client.force_login(User.objects.get_or_create(username="support", is_staff=True, is_superuser=True)[0])
+    assert client.post(url, client.get(url).context["form"].initial).status_code == 302
+    Row.objects.filter(id=original.id).delete()
+
+
 def by_import(subject, given):
     report = Report(RUN.setdefault("report", []).append, names_all=True)
     table = SimpleNamespace(name="theirs", translate=lambda row: Translation(subject, (), {}))
@@ -307,6 +316,7 @@ ORIGINS = {
     "replay": Origin(by_replay),
     "follower": Origin(by_follower, ("lifecycle/followers",)),
     "copy": Origin(by_copy, ("lifecycle/change",)),
+    "edit": Origin(by_edit, ("admin/run_pages/views", "admin/run_pages/arguments_form")),
     "import": Origin(by_import, ("management/importers/move",)),
     "API": Origin(by_api, ("api/enqueue",)),
     "enqueue in memory": Origin(by_enqueue, ("testing/backends",), MANUAL),
@@ -393,6 +403,10 @@ EXCEPTIONS = {
             ("using run_after", "using run_after, a time", "using idempotency_key"),
             manual_says("retries.md", "A copy is due immediately, and has its own idempotency key"),
         ),
+    },
+    "edit": {
+        f"using {name}": manual_says("admin.md", "without the original's start time, expiry, keys and place in a flow")
+        for name in (*ONE_CALL, "run_after", "expires")
     },
     "import": {
         **dict.fromkeys(("@task unique", "using unique"), ignored(lambda: "not merged" in " ".join(RUN["report"]))),

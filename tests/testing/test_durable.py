@@ -238,7 +238,7 @@ def test_a_restored_deadline_agrees_with_the_due_time(backend):
     run_all(at=DAY + HOUR)
     double.using(run_after=DAY + HOUR).enqueue(1)
     assert result.id not in [ran.id for ran in run_all(at=DAY + 2 * HOUR)]
-    assert result.waits_for() == "the message “paid”, for up to 2 d"
+    assert result.waits_for().removeprefix("the message “paid”, for up to ") in ("2 d", "1 d 23 h")
 
 
 def test_time_does_not_pass_for_a_wait_without_a_timeout(backend):

@@ -13,18 +13,22 @@ from django.conf import settings
 from django.core.exceptions import ValidationError
 from django.db import router
 from django.db.models import Model
+from django.forms.utils import from_current_timezone
 from django.utils import timezone
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from django_dhara.access import redaction
 from django_dhara.admin.run_pages import inputs
 from django_dhara.admin.run_pages.functions import describe
-from django_dhara.admin.run_pages.stored_call import StoredArgument, StoredCall
+from django_dhara.admin.run_pages.stored_call import StoredArgument, StoredCall, hidden_parameters
 from django_dhara.compat import InvalidTask
 from django_dhara.encoding.annotations import Annotation, UnresolvedAnnotation, annotations_of
+from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.from_json import convert_edited
 from django_dhara.encoding.json_reader import convert_value
+from django_dhara.encoding.jsonb import compact
 from django_dhara.encoding.restore import restore
 from django_dhara.enqueue.rows import build_row
 from django_dhara.errors import DharaError, PayloadError
@@ -50,7 +54,7 @@ class ArgumentField(forms.CharField):
         self.annotation = self._effective_annotation()
         self.input = inputs.choose_input(parameter, self.annotation)
         is_hidden = bool(stored and stored.is_hidden)
-        text = self.input.to_text(stored.value) if stored and not is_hidden else ""
+        text = self._initial_text(stored) if stored and not is_hidden else ""
         is_optional = self.input.is_optional or parameter.default is not OMITTED or self.is_variadic
         hint = _("The current value is not shown. Leave the field empty to keep it.") if is_hidden else self.input.hint
         super().__init__(
@@ -59,7 +63,7 @@ class ArgumentField(forms.CharField):
             strip=False,
             required=not (is_optional or (stored and not text)),
             widget=self.input.widget(text, _("Unchanged") if is_hidden else self._describe_default()),
-            help_text=" ".join(filter(None, [_as_sentence(description), hint])),
+            help_text=" ".join(filter(None, [_with_period(description), hint])),
         )
 
     @property
@@ -78,6 +82,20 @@ class ArgumentField(forms.CharField):
         # A number says little about the values that the function accepts.
         is_telling = type(example) in inputs.TEXT_CLASSES - {int, float} or type(example) is bool
         return Annotation(self.declared.label, type(example) if is_telling else Any)
+
+    def _initial_text(self, stored: StoredArgument) -> str:
+        """Return the stored value as text. An unexpected None, or a string in place of a number, must be visible."""
+        if stored.value is None:
+            means_none = self.parameter.default is None or (
+                self.parameter.default is OMITTED and self.input.is_optional
+            )
+            return "" if means_none else "None"
+        is_plain = isinstance(self.input, inputs.TextInput) and self.input.cls is not str and not stored.note
+        return (
+            compact(stored.value)
+            if is_plain or (stored.value == "" and self.parameter.default != "")
+            else self.input.to_text(stored.value)
+        )
 
     def _describe_default(self) -> str:
         default = self.parameter.default
@@ -137,7 +155,7 @@ class ArgumentField(forms.CharField):
 def _check_value(value: Any) -> Any:
     """Put a time that was entered without a time zone into the user's, and check that a model instance exists."""
     if isinstance(value, datetime) and settings.USE_TZ and timezone.is_naive(value):
-        return timezone.make_aware(value)
+        return from_current_timezone(value)
     if isinstance(value, Model):
         meta = value._meta  # noqa: SLF001 - a documented API
         if not meta.base_manager.using(router.db_for_write(type(value))).filter(pk=value.pk).exists():
@@ -153,7 +171,10 @@ def _with_newlines(text: str) -> str:
 
 def _as_sentence(text: str) -> str:
     """Add a period, and a capital letter unless the text starts with a name such as `lines[2].price`."""
-    text = capfirst(text) or "" if text.partition(" ")[0].isalpha() else text
+    return _with_period(capfirst(text) or "" if text.partition(" ")[0].isalpha() else text)
+
+
+def _with_period(text: str) -> str:
     return text if not text or text.endswith((".", "?", "!")) else f"{text}."
 
 
@@ -203,8 +224,8 @@ class ArgumentsForm(forms.Form):
         """Return the call of `task`, which is this form's task with other options, or add an error and return None."""
         if not self.is_valid():
             return None
-        call = Call(task, *self._arrange())
         try:
+            call = self._choose_form(task)
             row = build_row(backend_of(task), call)
         except Exception as error:  # noqa: BLE001 - hooks, and the keys of limits and unique tasks, are user code
             self.add_error(None, self._describe_error(error))
@@ -215,21 +236,35 @@ class ArgumentsForm(forms.Form):
             )
         return None if self.errors else call
 
-    def _arrange(self) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return `args` and `kwargs`. An argument is passed by name, unless it was or has to be passed by position.
+    def _choose_form(self, task: Any) -> Call:
+        """Return the call. A new call passes its arguments by position if the project's `REDACT` expects that."""
+        call = Call(task, *self._arrange(self.stored.positional_count if self.stored else 0))
+        if self.stored or not redaction.is_redacting():
+            return call
+        by_position = Call(task, *self._arrange(len(self.fields)))
+        hidden, hidden_by_position = (
+            hidden_parameters(task, encode_call(task, each.args, each.kwargs, max_bytes=2**31))
+            for each in (call, by_position)
+        )
+        return (
+            by_position if hidden_by_position is not None and (hidden is None or hidden < hidden_by_position) else call
+        )
 
-        `REDACT` and idempotency keys tell the two forms apart, so an edited call keeps its form.
+    def _arrange(self, positional_count: int) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return `args` and `kwargs`. Only the first arguments, and those that have to be, are passed by position.
+
+        `REDACT` can tell the two forms apart, so an edited call keeps its number of positional arguments.
         """
         values = {name: value for name, value in self.cleaned_data.items() if value is not OMITTED}
         declared = parameters.parameters_of(self.task)
         rest = {each.kind: values.pop(each.name, ()) for each in declared if each.kind in parameters.VARIADIC}
         more_args = rest.get(Parameter.VAR_POSITIONAL, ())
         positional = [each for each in declared if each.kind in parameters.POSITIONAL]
-        stored_count = self.stored.positional_count if self.stored else 0
         ends = (
             end
             for end, each in enumerate(positional, 1)
-            if more_args or (each.name in values and (end <= stored_count or each.kind is Parameter.POSITIONAL_ONLY))
+            if more_args
+            or (each.name in values and (end <= positional_count or each.kind is Parameter.POSITIONAL_ONLY))
         )
         args = [values.pop(each.name, each.default) for each in positional[: max(ends, default=0)]]
         return (*args, *more_args), {**dict(rest.get(Parameter.VAR_KEYWORD, ())), **values}

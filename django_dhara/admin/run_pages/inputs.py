@@ -83,7 +83,7 @@ class TextInput(Input):
         if issubclass(self.cls, Model):
             return _("The id of the %s.") % self.cls._meta.verbose_name  # noqa: SLF001 - a documented API
         if self.cls is datetime:
-            zone = _("The time zone is %s.") % timezone.get_current_timezone_name()
+            zone = _("Without an offset, the time zone is %s.") % timezone.get_current_timezone_name()
             return f"{_HINTS[datetime]} {zone}"
         return str(_HINTS[self.cls])
 
@@ -153,8 +153,13 @@ class WordsInput(ListInput):
 class ObjectInput(Input):
     """A field for a dictionary, a dataclass or `**kwargs`."""
 
+    def __init__(self, keys: Iterable[str] = ()) -> None:
+        self.keys = [*keys]
+
     @property
     def hint(self) -> str:
+        if self.keys:
+            return _("A JSON object with these keys: %s.") % ", ".join(self.keys)
         return _('A JSON object, such as {"language": "de"}.')
 
     def to_json(self, text: str) -> Any:
@@ -196,7 +201,8 @@ def _input_for_member(hint: Any) -> Input:
 
 def _input_for_container(cls: type, items: tuple[Any, ...]) -> Input:
     if issubclass(cls, Mapping) or hasattr(cls, "__dataclass_fields__") or hasattr(cls, "__pydantic_fields__"):
-        return ObjectInput()
+        attributes = ("__dataclass_fields__", "__pydantic_fields__", "__annotations__")  # the last is for TypedDict
+        return ObjectInput(next((getattr(cls, name) for name in attributes if hasattr(cls, name)), ()))
     if issubclass(cls, Iterable) and not issubclass(cls, str | bytes | Enum):
         return ListInput(_input_for(items[0]) if len({*items} - {...}) == 1 else Input())
     return Input()

@@ -69,6 +69,12 @@ class StoredCall:
         return sorted(name for name in redacted if _differ(shown[name], self._shown.get(name, MISSING)))
 
 
+def hidden_parameters(task: Any, call: payload.Encoded) -> set[str] | None:
+    """Return the parameters whose arguments `REDACT` hides in a call, or None if it shows none of them at all."""
+    shown, values = _shown_values(task, task.module_path, call), _by_parameter(task, call.args, call.kwargs)[0]
+    return {name for name in values if _differ(values[name], shown.get(name, MISSING))} if shown else None
+
+
 def _by_parameter(task: Any, args: list[Any], kwargs: dict[str, Any]) -> tuple[dict[str, Any], int]:
     """Return the arguments by the name of their parameter, and the number of arguments that have no parameter."""
     names = parameters.positional_names(task)

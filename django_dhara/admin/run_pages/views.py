@@ -187,7 +187,7 @@ def _function_row(task: Any) -> dict[str, Any]:
 
 
 def _not_offered_message(function: str) -> str:
-    return _("%s cannot be run from the admin. It is not one of the functions under “Run a task”.") % visible(function)
+    return _("The function %s cannot be run from the admin. It is not listed under “Run a task”.") % visible(function)
 
 
 def _load_with_payload(task: Any) -> Any:
@@ -212,7 +212,10 @@ def _describe_original(row: Any, stored: StoredCall | None) -> Iterator[str]:
     elif row.state == State.COMPLETED:
         yield _("The original task has completed, so this will do its work a second time.")
     if flow.is_linked(row.database, row.pk):
-        yield _("The original task is part of a flow. The new task is not, so no other task will wait for it.")
+        yield _(
+            "The original task is part of a flow, but the new task is not. Tasks that wait for the original will keep "
+            "waiting."
+        )
 
 
 def _with_submission_key(task: Any, request: HttpRequest) -> Any:

@@ -5,6 +5,7 @@ Each choice is a link that modifies the search text, so the filters and the sear
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -176,9 +177,16 @@ PARAMETERS: dict[str, Callable[[str], Any]] = {
 
 def search_text_from_query(parameters: Any) -> str:
     """Build the search text by combining `q`, the parameters in `PARAMETERS` and any value entered in a filter."""
-    parts = [parameters.get("q", "").strip()]
+    parts = [_to_search_language(parameters.get("q", "").strip())]
     parts += [term(text) for name, term in PARAMETERS.items() if (text := parameters.get(name, ""))]
     if (name := parameters.get("field", "")) and (text := parameters.get("value", "").strip()):
         is_plain = " " not in text or text.startswith('"')
         parts.append(f"{name}:{text if is_plain else Value(text, exact=True)}")
     return " ".join(filter(None, parts))
+
+
+def _to_search_language(text: str) -> str:
+    """Rewrite what people type who do not know the search language: `ship(order_id=26)`, `order_id = 26` and `#26`."""
+    if call := re.fullmatch(r"([\w.]+)\((.*)\)", text):
+        text = f"{call[1]} {call[2]}".strip()
+    return text if '"' in text else re.sub(r"(?<=\w) = (?=\S)", "=", re.sub(r"(?<!\S)#(?=\d)", "", text))

@@ -34,13 +34,13 @@ def suggest_search(asked: Search, known: FilterNames) -> Search | None:
 
 
 def _suggest_argument(asked: Search) -> Search | None:
-    """Suggest `payload.order_id:26` for "order 26" or "order #26", if some function has such a parameter."""
+    """Suggest `payload.order_id:26` for "order 26", if some function has such a parameter."""
     words = asked.of(TEXT)
     if len(words) != 2 or not asked.reads_arguments:
         return None
-    name, value = words[0].values[0].text.lower(), words[1].values[0].text.removeprefix("#")
+    name, value = words[0].values[0].text.lower(), words[1].values[0].text
     names = sorted((each for each in parameters.all_names() if name in (each, *each.split("_"))), key=len)
-    if not names or not value:
+    if not names:
         return None
     # If several parameters fit, such as `order` and `order_id`, the bare value finds the tasks of all of them.
     return asked.replaced(TEXT).replaced(TEXT if names[1:] else PAYLOAD + names[0], Value.of(value))

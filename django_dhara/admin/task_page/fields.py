@@ -160,7 +160,7 @@ def _times(data: TaskData) -> Iterator[tuple[str, datetime | None]]:
 
 
 def _limit_link(data: TaskData, limit: str, key: str) -> SafeString | str:
-    url = links.admin_url(data.site, "limit_change", quote(queue_data.make_key(data.task.backend, limit)))
+    url = data.url("limit", quote(queue_data.make_key(data.task.backend, limit)))
     link = links.link_or_text(url, format_name(limit))
     return format_html("{} <code>{}</code>", link, format_name(key)) if key else link
 
@@ -178,7 +178,8 @@ def _extra_detail_rows(data: TaskData) -> Iterator[tuple[str, Any]]:
         yield _("Last error"), format_html("<code>{}</code>", format_name(error_name(task.error_class)))
     yield _("Backend"), format_name(task.backend)
     if data.origin:
-        yield data.origin.label, links.link_or_text(data.origin.address, data.origin.shown)
+        url = "" if ("schedule" if task.slot else "event") in data.forbidden else data.origin.address
+        yield data.origin.label, links.link_or_text(url, data.origin.shown)
     parent_label = _("Triggered by") if task.ended else _("Enqueued by")
     if data.parent:
         yield parent_label, _task_link(data, data.parent.pk, data.parent.function)

@@ -11,6 +11,7 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.urls import reverse
 
 from django_dhara.admin import entries
+from django_dhara.admin.calls import show_handlers
 from django_dhara.admin.dead_letters.pages import DeadLettersAdmin
 from django_dhara.admin.flow_page.views import FlowAdmin
 from django_dhara.admin.model_actions.page import ProgressAdmin
@@ -32,6 +33,7 @@ from django_dhara.admin.task_page.run_logs import RunLogAdmin
 from django_dhara.admin.task_page.sending import SendAdmin
 from django_dhara.admin.text import missing_task_message
 from django_dhara.models import Task
+from django_dhara.operate.handlers import failure_handlers
 from django_dhara.states import FINAL, QUEUED, REVIVABLE, State, StepKind
 
 
@@ -67,12 +69,15 @@ class TaskAdmin(RunLogAdmin, SendAdmin, RunAdmin, FlowAdmin, ProgressAdmin, Dead
             raise Http404
         full_task.database = task.database
         data = task_data.load_page_data(task.database, full_task, self.admin_site.name)
+        data.forbidden = task_data.forbidden_models(request.user)
+        handlers = failure_handlers(task.database, [task.pk] if full_task.state in REVIVABLE else [])
         may_send = (
             data.step_count and full_task.state not in (State.COMPLETED, State.CANCELED) and self.may_send(request)
         )
         context = {
             "title": str(data.calls[task.pk]),
             "edit": self.edit_url(request, full_task),
+            "handlers": show_handlers(task.database, handlers),
             "original": task,
             "database": task.database,
             "buttons": [*self._buttons(request, data)],

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, NamedTuple
@@ -20,7 +20,7 @@ from django.utils.translation import gettext_lazy
 
 from django_dhara.access import reasons, redaction, steps
 from django_dhara.access.columns import displayed_text
-from django_dhara.admin import audit, databases
+from django_dhara.admin import audit, databases, links
 from django_dhara.admin.calls import ShownCall, load_calls, name_arguments
 from django_dhara.admin.queue_pages.queue_data import make_key
 from django_dhara.admin.task_page import json_tree, origins
@@ -114,6 +114,18 @@ class TaskData:
     backend_known: bool
     #: The calls of the task, its parent and its children.
     calls: Mapping[UUID, ShownCall] = field(default_factory=dict)
+    #: The models whose pages the user may not see, such as "worker".
+    forbidden: Collection[str] = ()
+
+    def url(self, model: str, key: object) -> str:
+        """Return the URL of the page of a worker, a queue or a limit, or "" if the user cannot open that page."""
+        return "" if model in self.forbidden else links.admin_url(self.site, f"{model}_change", key)
+
+
+def forbidden_models(user: Any) -> set[str]:
+    """Return the models that a task's page links to, but that the user may not see."""
+    models = ("worker", "queue", "limit", "schedule", "event")
+    return {model for model in models if not user.has_perm(f"dhara.view_{model}")}
 
 
 def with_documents(queryset: TaskQuerySet) -> Any:

@@ -166,7 +166,7 @@ def _describe_warnings(data: TaskData) -> Iterator[SafeString | str]:
 
 
 def _describe_paused_queue(data: TaskData, paused_at: datetime) -> SafeString:
-    url = links.admin_url(data.site, "queue_change", quote(make_key(data.task.backend, data.task.queue)))
+    url = data.url("queue", quote(make_key(data.task.backend, data.task.queue)))
     link = links.link_or_text(url, format_html("{}", _("the queue's page")))
     pause = audit.format_pause(paused_at, data.now, data.paused_by)
     text = _(
@@ -230,7 +230,7 @@ def worker_link(scene: TaskData, id_: UUID | None) -> SafeString | str:
     worker = scene.workers.get(id_) if id_ else None
     if worker is None:
         return format_html(_("worker {}"), str(id_)[:8]) if id_ else "–"
-    return worker_name(worker, links.admin_url(scene.site, "worker_change", worker.pk))
+    return worker_name(worker, scene.url("worker", worker.pk))
 
 
 def build_timeline(scene: TaskData) -> list[Event]:
