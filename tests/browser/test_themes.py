@@ -17,6 +17,7 @@ from django_dhara.admin.task_list import change_list
 from django_dhara.models import BulkChange, Command, Link, Queue, Slot, Task
 from django_dhara.operate import tasks
 from django_dhara.progress.links import make_grant
+from tests.app.by_hand import ship
 from tests.browser.shop import a_dead_task
 from tests.support.browser import NARROW, SLOW, WIDE
 from tests.support.browser_fleet import BUSY, fleet  # noqa: F401
@@ -72,6 +73,8 @@ def examples(_warehouse, fleet, office, monkeypatch):
     stack = Command.objects.create(worker_id=BUSY, verb="STACKS", argument={"task": str(dead.pk)})
     return {
         "task": dead.pk,
+        "task_edit": a_task("DEAD", function=ship.module_path, payload={"args": [26, "DLH"], "kwargs": {}}).pk,
+        "task_run?": "q=by_hand",
         "task_send": a_waiting_task("approval", function="shop.tasks.fulfill").pk,
         "task_dead_group?": f"backend=default&function={dead.function}&error={dead.error_class}&place=a1",
         "bulkchange": change.pk,
@@ -145,7 +148,7 @@ def test_every_page_is_usable(theme, browse, client, examples, picture, defects,
         assert (
             page.locator(".dhara-tag.dhara-dead").first.evaluate("(tag) => getComputedStyle(tag).color") == DEAD[scheme]
         )
-    assert {"overview", "task_change", "task_flow", "limit_number", "token_add"} <= set(urls.values())
+    assert {"overview", "task_change", "task_flow", "task_edit", "limit_number", "token_add"} <= set(urls.values())
     assert {name: each for name, each in found.items() if each} == {}
 
 
