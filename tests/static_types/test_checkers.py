@@ -48,7 +48,9 @@ def project(tmp_path_factory):
 def to_module(example):
     example = re.sub(r"^from (shop|stock)\b\S* import", "from prelude import", example, flags=re.MULTILINE)
     imports = "; ".join(f"from prelude import {name}" for name in sorted(undefined_names(example)))
-    return f"{MYPY_SETTINGS}\n{imports}\n{example}"
+    # ModelAdmin is generic only in django-stubs, so an example that can be run cannot give it a type argument.
+    settings = f"{MYPY_SETTINGS}, allow-any-generics" if "ModelAdmin" in example else MYPY_SETTINGS
+    return f"{settings}\n{imports}\n{example}"
 
 
 def undefined_names(example):

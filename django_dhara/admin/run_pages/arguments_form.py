@@ -181,6 +181,9 @@ def _with_period(text: str) -> str:
 class ArgumentsForm(forms.Form):
     """The arguments for a call of `task`.
 
+    In a template, a field hides the form's attribute of the same name. So the attributes that templates use have names
+    that a parameter is unlikely to have.
+
     Args:
         stored: the call that is being edited, if any.
     """
@@ -189,21 +192,21 @@ class ArgumentsForm(forms.Form):
 
     def __init__(self, task: Any, data: Any = None, stored: StoredCall | None = None) -> None:
         super().__init__(data)
-        self.task, self.stored, self.description = task, stored, describe(task)
+        self.task, self.stored, self.function_docstring = task, stored, describe(task)
         annotations = annotations_of(task)
         self.argument_fields = {
             parameter.name: ArgumentField(
                 parameter,
                 annotations.of_parameter(parameter.name),
                 stored.arguments.get(parameter.name) if stored else None,
-                self.description.parameters[parameter.name],
+                self.function_docstring.parameters[parameter.name],
             )
             for parameter in parameters.parameters_of(task)
         }
         self.fields.update(self.argument_fields)
 
     @property
-    def notices(self) -> Iterator[str]:
+    def form_notices(self) -> Iterator[str]:
         """What the user should know about the arguments that the form cannot take over."""
         for name in self.stored.results if self.stored else ():
             yield _("%s was the result of another task. Enter its value.") % name
