@@ -203,14 +203,14 @@ def test_a_stack_request_times_out_without_an_answer(browse, running):
 
 
 def test_json_can_be_collapsed_and_is_copied_in_full(browse, running):
-    payload = {"args": ["x" * 300_000], "kwargs": {"last": "seen"}}
+    payload = {"args": ["x" * 300_000], "kwargs": {"options": {"last": "seen"}}}
     Task.objects.filter(pk=running.pk).update(payload=payload)
     with browse() as page:
         page.context.grant_permissions(["clipboard-read", "clipboard-write"])
         page.goto(page_of(running))
         section = page.locator("section.dhara-document").first
         assert section.locator("text=seen").first.is_visible()
-        section.locator("summary", has_text="kwargs").focus()
+        section.locator("summary", has_text="options").focus()
         page.keyboard.press("Enter")
         assert not section.locator(".dhara-json >> text=seen").is_visible()
         section.locator("button").click()
