@@ -17,7 +17,7 @@ from uuid import UUID
 
 from django.core.exceptions import EmptyResultSet
 from django.db import connections
-from django.db.models import Q
+from django.db.models import Count, Q, Window
 from django.utils import timezone
 
 from django_dhara.database.sql import TooSlow, time_limit
@@ -72,6 +72,8 @@ class Page:
     newer: str
     #: How much of the table was scanned for this page.
     looked: ScanExtent
+    #: The number of all matches, if finding the page has counted them anyway.
+    total: int | None = None
 
 
 class MatchCount(NamedTuple):
@@ -112,13 +114,16 @@ def page(alias: str, search: Search, *, cursor: str = "", size: int = 100, now: 
     source = choose_source(search, alias, now)
     start = _parse_cursor(cursor, source) if cursor else _Cursor()
     condition = conditions(remaining_terms(search, source), alias, now)
+    if source.gathered and search.reads_arguments and not cursor:
+        return _run_with_time_limit(alias, search, lambda window: _read_counted_page(alias, source, condition, size))
     return _run_with_time_limit(alias, search, lambda window: _read_page(alias, source, condition, start, size, window))
 
 
 #: Disables sorting, because the index already returns the rows in order. With missing or stale statistics, the planner
 #: may wrongly expect only a few rows beyond the cursor, or thousands of tasks with the same finish time. In either case
-#: it would read and sort all rows instead of using the index order.
-_DISABLE_SORT = {"enable_sort": "off"}
+#: it would read and sort all rows instead of using the index order. Where a sort is needed anyway, its inflated cost
+#: would trigger JIT compilation, which takes longer than the query.
+_DISABLE_SORT = {"enable_sort": "off", "jit": "off"}
 
 
 def _run_with_time_limit(alias: str, search: Search, query: Callable[[int], _Result]) -> _Result:
@@ -153,6 +158,20 @@ def _read_page(alias: str, source: Source, condition: Q, start: _Cursor, size: i
         older=str(_Cursor(older)) if older else "",
         newer=str(_Cursor(newer_position, is_newer=True)) if start.position else "",
         looked=_scan_extent(source, end, window, is_full=is_full),
+    )
+
+
+def _read_counted_page(alias: str, source: Source, condition: Q, size: int) -> Page:
+    """Read the first page of a small source together with its count, so that each payload is compared only once."""
+    tasks = Task.objects.using(alias).filter(condition).order_by("-id").values_list("id", Window(Count("*")))
+    rows = _query_subset(alias, tasks[:size], _window_querysets(source, _Cursor(), 0))
+    total = rows[0][1] if rows else 0
+    return Page(
+        ids=[row[0] for row in rows],
+        older=str(_Cursor(rows[-1][:1])) if total > size else "",
+        newer="",
+        looked=_scan_extent(source, None, 0, is_full=total > size),
+        total=total,
     )
 
 

@@ -191,7 +191,7 @@ def _source_if_small(parts: tuple[TaskQuerySet, ...]) -> Source | None:
     `enable_sort` is turned off so that the planner reads the index instead of sorting.
     """
     try:
-        with time_limit(parts[0].db, TIMEOUT_SECONDS, enable_sort="off"):
+        with time_limit(parts[0].db, TIMEOUT_SECONDS, enable_sort="off", jit="off"):
             if any(part.values("id")[MAX_SMALL_SOURCE_ROWS : MAX_SMALL_SOURCE_ROWS + 1] for part in parts):
                 return None
     except TooSlow:

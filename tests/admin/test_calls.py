@@ -139,6 +139,16 @@ def test_a_bare_value_is_found_anywhere_among_the_arguments():
     assert found("1e999") == found("9" * 1500) == found("$text") == set()
 
 
+def test_a_search_among_waiting_tasks_is_counted_with_its_first_page(client, monkeypatch):
+    monkeypatch.setattr("django_dhara.admin.task_list.change_list.TASKS_PER_PAGE", 2)
+    monkeypatch.setattr(search, "count", lambda *args: pytest.fail("the payloads were read a second time"))
+    ids = sorted((a_call(ship, 26).pk for _ in range(3)), reverse=True)
+    a_call(ship, 27)
+    first = client.get(LIST, {"q": "26 state:pending"}).context["cl"]
+    second = search.page("default", first.asked, cursor=first.page.older, size=2)
+    assert (first.total, [*first.page.ids, *second.ids], second.older) == ("3", ids, "")
+
+
 def test_the_start_of_an_id_finds_its_task_and_a_plain_number_also_finds_arguments():
     numbered, caller = a_task(id=UUID("48213000" + "0" * 24)), a_call(ship, 48213, str(uuid4()))
     a_call(ship, str(caller.pk))

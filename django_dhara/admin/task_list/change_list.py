@@ -215,6 +215,8 @@ class TaskChangeList(BoundedChangeList):
     def _count(self) -> search.MatchCount:
         if self.page.looked.complete and not self.page.newer:
             return search.MatchCount(self.result_count, more=False, estimate=None, looked=self.page.looked)
+        if self.page.total is not None and self.page.total <= search.MAX_COUNTED:
+            return search.MatchCount(self.page.total, more=False, estimate=None, looked=self.page.looked)
         return search.count(self.alias, self.asked)
 
     @property
