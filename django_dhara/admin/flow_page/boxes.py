@@ -27,7 +27,7 @@ _BAR_STATE_ORDER = (State.COMPLETED, State.CANCELED, State.DEAD, State.RUNNING, 
 #: of a segment of that bar (in pixels).
 MAX_NAME_LENGTH, BAR_WIDTH, MIN_SEGMENT_WIDTH = 20, 188, 3
 #: The maximum length of the line below the name.
-MAX_STATUS_LENGTH = 27
+MAX_STATUS_LENGTH = 24
 
 
 def diagram_context(graph: Graph, task: str, site: str, alias: str | None = None) -> dict[str, Any]:
