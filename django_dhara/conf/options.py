@@ -47,6 +47,11 @@ class Options:
     processes: int = number_field(0, at_least=0, at_most=1000)
     #: Number of runs after which a child process is replaced, which frees memory that it has leaked; 0 means never.
     max_tasks_per_child: int = number_field(0, at_least=0, at_most=1_000_000_000)
+    #: A child process that uses more memory than this after a run is replaced; 0 means no limit. Linux only.
+    max_child_memory_mb: int = number_field(0, at_least=0, at_most=10_000_000)
+    #: A worker drains and exits when it uses more memory than this, together with its children; 0 means no limit.
+    #: Linux only. See [Memory limits](../workers.md#memory-limits).
+    max_memory_mb: int = number_field(0, at_least=0, at_most=10_000_000)
     #: Number of `async def` functions that run at the same time, all on one event loop.
     async_concurrency: int = number_field(100, at_least=0, at_most=10_000)
     #: Maximum number of tasks that a worker claims in advance. A worker prefetches only while its tasks finish quickly,

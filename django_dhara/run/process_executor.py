@@ -62,6 +62,7 @@ class ProcessExecutor(PlainExecutor):
         ring: a callback that wakes the control loop when a child is ready.
         fail: called with a reason if child processes fail to start, or if a thread that serves one has crashed.
         max_tasks: a child is replaced after this many runs, or never if this is 0.
+        is_too_large: called with a child's process id between runs. The child is replaced if this returns True.
 
     Raises:
         ImproperlyConfigured: the settings were not loaded from a module, so a child cannot import them.
@@ -76,6 +77,7 @@ class ProcessExecutor(PlainExecutor):
         ring: Callable[[], None],
         fail: FailCallback,
         max_tasks: int = 0,
+        is_too_large: Callable[[int], bool] | None = None,
     ) -> None:
         if not settings.SETTINGS_MODULE:
             raise ImproperlyConfigured(
@@ -83,7 +85,7 @@ class ProcessExecutor(PlainExecutor):
             )
         super().__init__(size, done, pass_on, fail)
         self._on_ready = ring
-        self._max_tasks = max_tasks
+        self._max_tasks, self._is_too_large = max_tasks, is_too_large
         #: The working directory for new child processes. It is saved at startup, because an async task function may
         #: later change the worker's directory.
         self._working_directory: str | None = None
@@ -209,7 +211,10 @@ class ProcessExecutor(PlainExecutor):
             self._wakeups.put(True)
 
     def _can_take_run(self, child: ChildProcess) -> bool:
-        return child.is_alive and (not self._max_tasks or child.tasks < self._max_tasks)
+        if not child.is_alive or 0 < self._max_tasks <= child.tasks:
+            return False
+        # A new child always gets one run. Otherwise, a limit below its initial size would keep all tasks from starting.
+        return not (self._is_too_large and child.tasks and self._is_too_large(child.pid))
 
     def _serve_one(self, child: ChildProcess, run: Run) -> bool:
         self._importing.add(run)

@@ -345,6 +345,19 @@ CHILDREN_LATE = _worker_event(
     "starting after several seconds, and may be stuck importing the settings, an app or its tasks",
 )
 WORKER_FAILS = _worker_event("worker.fails", ERROR, "Worker %(worker)s is stopping: %(reason)s")
+MEMORY_LIMIT = _worker_event(
+    "worker.memory_limit",
+    WARNING,
+    "Worker %(worker)s uses %(used)d MB, more than MAX_MEMORY_MB (%(limit)d), and will stop",
+)
+CHILD_MEMORY_LIMIT = _worker_event(
+    "worker.child_memory_limit",
+    INFO,
+    "Child process %(child)d uses %(used)d MB, more than MAX_CHILD_MEMORY_MB (%(limit)d), and is being replaced",
+)
+MEMORY_UNKNOWN = _worker_event(
+    "worker.memory_unknown", WARNING, "%(option)s has no effect, because memory can be measured only on Linux"
+)
 WORKER_DIED = _worker_event("worker.died", ERROR, "The control loop of worker %(worker)s has crashed")
 THREAD_DIED = _worker_event("worker.thread_died", ERROR, "Thread %(thread)s has crashed")
 WORKER_SUMMARY = _worker_event(

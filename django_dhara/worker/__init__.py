@@ -4,6 +4,7 @@
     claimed_runs.py          the runs that the worker holds
     held_suspects.py         suspects (tasks whose last run was lost), and their child processes
     memory.py                how many of those children fit in memory
+    memory_limits.py         drains a worker, or replaces a child, that uses too much memory
     safe_claim.py            claims tasks, even if a row cannot be read
     claim_scope.py           which part of the queue a claim scans
     claim_timing.py          when to claim, and how many tasks

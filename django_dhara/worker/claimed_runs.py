@@ -27,6 +27,7 @@ from django_dhara.telemetry import log_lines
 from django_dhara.worker.endings import Endings
 from django_dhara.worker.held_suspects import HeldSuspects
 from django_dhara.worker.lease_backup import LeaseBackup
+from django_dhara.worker.memory_limits import is_child_too_large
 from django_dhara.worker.prefetch import Demand, Load, MixedClaimSizer, Prefetch
 from django_dhara.worker.unknown_functions import UnknownFunctions
 from django_dhara.worker.waker import Waker
@@ -100,10 +101,9 @@ class ClaimedRuns:
             return ThreadExecutor(options.concurrency, on_ended, submit_async, fail)
         from django_dhara.run.process_executor import ProcessExecutor
 
-        max_tasks = options.max_tasks_per_child
-        return ProcessExecutor(
-            options.processes, on_ended, submit_async, ring=self._wake, fail=fail, max_tasks=max_tasks
-        )
+        create = partial(ProcessExecutor, ring=self._wake, fail=fail, max_tasks=options.max_tasks_per_child)
+        is_too_large = partial(is_child_too_large, options.max_child_memory_mb) if options.max_child_memory_mb else None
+        return create(options.processes, on_ended, submit_async, is_too_large=is_too_large)
 
     # -------------------------------------------------------------------------------------------------------- state
 

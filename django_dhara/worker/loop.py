@@ -184,6 +184,10 @@ class Worker:
     def was_signaled(self) -> bool:
         return self._drain.signals > 0
 
+    @property
+    def children(self) -> list[int]:
+        return self._claimed.children
+
     def fail(self, reason: str) -> None:
         """Stop with exit code 1, so that the supervisor starts a new process."""
         if self.exit_code == 0:

@@ -16,13 +16,14 @@ def resident(children: Iterable[int] = ()) -> int | None:
     The `resource` module is not used because it only reports peak usage. Shared memory, such as library code, is
     counted once for each process.
     """
-    own_bytes = _read_resident_bytes("self")
-    return None if own_bytes is None else own_bytes + sum(_read_resident_bytes(str(pid)) or 0 for pid in children)
+    own_bytes = resident_of("self")
+    return None if own_bytes is None else own_bytes + sum(resident_of(pid) or 0 for pid in children)
 
 
-def _read_resident_bytes(process: str) -> int | None:
+def resident_of(process: int | str) -> int | None:
+    """Return the resident memory of one process in bytes, or None if unknown."""
     try:
-        pages = (_PROC / process / "statm").read_text().split()[1]
+        pages = (_PROC / str(process) / "statm").read_text().split()[1]
     except OSError:  # /proc does not exist, or the child process has exited
         return None
     return int(pages) * os.sysconf("SC_PAGE_SIZE")

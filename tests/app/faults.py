@@ -101,6 +101,18 @@ def leave(what):
     LEAVES[what]()
 
 
+_leaked = []
+
+
+@task
+def leak(name, megabytes, until_note=None):
+    """Keep memory forever, and optionally wait until there is a note with the given text."""
+    _leaked.append(b"x" * megabytes * 2**20)
+    while until_note and not Note.objects.filter(text=until_note).exists():
+        time.sleep(0.02)
+    mark(name)
+
+
 @task
 def look_closely():
     """Return the state that an earlier run could have changed."""

@@ -23,6 +23,7 @@ from django_dhara.telemetry.log_lines import Event
 from django_dhara.worker import Worker
 from django_dhara.worker.heartbeat_file import HeartbeatFile
 from django_dhara.worker.maintenance import Pruner, Reaper
+from django_dhara.worker.memory_limits import MemoryLimit
 from django_dhara.worker.retention import Eraser
 from django_dhara.worker.scheduler import Scheduler
 
@@ -58,6 +59,18 @@ class Command(flags.Command):
             "--max-tasks-per-child",
             "max_tasks_per_child",
             "Replace a child process after this many tasks (0 means never).",
+        )
+        flags.add_option(
+            parser,
+            "--max-child-memory-mb",
+            "max_child_memory_mb",
+            "Replace a child process that uses more memory than this after a task (0 means never).",
+        )
+        flags.add_option(
+            parser,
+            "--max-memory-mb",
+            "max_memory_mb",
+            "Drain and exit when the worker and its children use more memory than this (0 means never).",
         )
         flags.add_option(
             parser, "--async-concurrency", "async_concurrency", "Number of `async def` functions that can run at once."
@@ -200,6 +213,8 @@ class Command(flags.Command):
         except ImproperlyConfigured as error:
             raise CommandError(str(error)) from None
         worker.pulse = self._open_heartbeat_file(options["heartbeat_file"])
+        if backend_options.max_memory_mb:
+            worker.services.append(MemoryLimit(worker))
         if options["reap"]:
             worker.services.append(Reaper(backend_options.database, backend.alias, backend_options, worker.rescued))
         worker.services.append(Eraser(backend.alias, backend_options))
@@ -224,6 +239,7 @@ _IN_TRANSACTION_MESSAGE = (
 )
 _OPTIONS = (
     "concurrency", "processes", "max_tasks_per_child", "async_concurrency", "poll_seconds", "drain_seconds",
+    "max_child_memory_mb", "max_memory_mb",
 )  # fmt: skip
 
 
