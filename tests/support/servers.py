@@ -221,6 +221,10 @@ class Pooler:
         sleep(seconds)
         self.start()
 
+    @property
+    def configuration(self):
+        return (self._folder / "ini").read_text()
+
     def use(self, text):
         """Start it again with another configuration."""
         self.kill()
