@@ -1,0 +1,56 @@
+"""A hook for django-tenants. Add "django_dhara.contrib.tenants.Tenant" to `HOOKS`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from typing import TYPE_CHECKING, Any
+
+from asgiref.sync import sync_to_async
+from django.db import connections
+from django_tenants import utils
+
+from django_dhara.errors import Discard
+from django_dhara.hooks import Hook
+
+if TYPE_CHECKING:
+    from django_dhara.compat import DjangoTask
+    from django_dhara.run.context import Context
+
+__all__ = ["Tenant"]
+
+#: The metadata key for the name of the tenant's schema.
+KEY = "tenant_schema"
+
+
+class Tenant(Hook):
+    """Runs each task in the schema of the tenant that was active when the task was enqueued."""
+
+    def metadata(self, task: DjangoTask) -> Mapping[str, Any]:
+        connection: Any = connections[utils.get_tenant_database_alias()]
+        return {KEY: connection.schema_name}
+
+    @contextmanager
+    def around_run(self, context: Context) -> Iterator[None]:
+        public = utils.get_public_schema_name()
+        schema = context.metadata.get(KEY, public)
+        with utils.schema_context(public):
+            if schema == public:
+                yield
+                return
+            # Without this check, PostgreSQL would skip the missing schema, and use the tables of the public one.
+            tenant = utils.get_tenant_model().objects.filter(schema_name=schema).first()
+            if tenant is None:
+                raise Discard(f"There is no tenant with the schema {schema!r}. It may have been deleted.")
+            with utils.tenant_context(tenant):
+                yield
+
+    @asynccontextmanager
+    async def around_async_run(self, context: Context) -> AsyncIterator[None]:
+        """Select the schema on the thread that runs the function's queries. Each thread has its own connection."""
+        stack = ExitStack()
+        try:
+            await sync_to_async(stack.enter_context)(self.around_run(context))
+            yield
+        finally:
+            await sync_to_async(stack.close)()

@@ -1,0 +1,96 @@
+"""The hook for django-tenants, with the real library and a real worker."""
+
+import pytest
+
+from tests.moving.shop import needs
+from tests.support.moving import shop  # noqa: F401
+
+pytestmark = [pytest.mark.peers, needs("django_tenants")]
+
+SETTINGS = """
+INSTALLED_APPS = SHARED_APPS = ["django_tenants", "django.contrib.contenttypes", *INSTALLED_APPS]
+TENANT_APPS, TENANT_MODEL, TENANT_DOMAIN_MODEL = ["django.contrib.contenttypes"], "shop.Tenant", "shop.Domain"
+DATABASES["default"] |= dict(ENGINE="django_tenants.postgresql_backend", CONN_MAX_AGE=60)
+DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
+TASKS["default"]["OPTIONS"] = dict(HOOKS=["django_dhara.contrib.tenants.Tenant"], BACKOFF_BASE_SECONDS=0.05)
+"""
+MODELS = """
+from django_tenants.models import DomainMixin, TenantMixin
+class Tenant(TenantMixin):
+    auto_create_schema = False
+class Domain(DomainMixin):
+    pass
+"""
+TASKS = """
+import asyncio
+from asgiref.sync import sync_to_async
+from django.db import connection
+from django_dhara import task
+
+def note(caller, kind):
+    connection.cursor().execute("INSERT INTO notes VALUES (%s, %s)", [caller, kind])
+
+@task
+def plain(caller, kind="plain"):
+    note(caller, kind)
+
+@task(atomic=True, takes_context=True)
+def atomic(context, caller):
+    note(caller, "atomic")
+    if context.attempt == 1:
+        raise ValueError("rolled back")
+
+@task
+async def coroutine(caller):
+    await asyncio.sleep(0.1)  # lets the coroutines of other tenants run
+    await sync_to_async(note)(caller, "coroutine")
+    await plain.aenqueue(caller, "child")
+
+@task(takes_context=True)
+def durable(context, caller):
+    context.sleep("nap", 0.05)
+    context.step("note", lambda: note(caller, "durable"), atomic=True)
+"""
+SCHEMAS = ("acme", "globex", "public")
+ENQUEUE = f"""
+from django.core.management import call_command
+from django.db import connection
+from django_tenants.utils import schema_context
+from shop import tasks
+from shop.models import Tenant
+call_command("migrate", run_syncdb=True, verbosity=0, skip_checks=True)
+for schema in {SCHEMAS}:
+    connection.cursor().execute(f"CREATE SCHEMA IF NOT EXISTS {{schema}}")
+    connection.cursor().execute(f"CREATE TABLE {{schema}}.notes (caller text, kind text)")
+Tenant.objects.bulk_create(Tenant(schema_name=schema) for schema in ("acme", "globex"))
+for schema in {SCHEMAS} * 5:
+    with schema_context(schema):
+        for each in tasks.plain, tasks.atomic, tasks.coroutine, tasks.durable:
+            each.enqueue(schema)
+with schema_context("deleted"):
+    tasks.plain.enqueue("deleted"), tasks.coroutine.enqueue("deleted")
+"""
+REPORT = f"""
+from django.db import connection
+from django_dhara.models import Attempt, Task
+from tests.support.processes import until
+until(lambda: not Task.objects.filter(finished_at=None).exists(), 60)
+for schema in {SCHEMAS}:
+    cursor = connection.cursor()
+    cursor.execute(f"SELECT caller, kind, count(*) FROM {{schema}}.notes GROUP BY 1, 2 ORDER BY 1, 2")
+    print(schema, cursor.fetchall())
+dead = Task.objects.filter(state="DEAD").values("id")
+print([*Attempt.objects.filter(task_id__in=dead).values_list("message", flat=True)])
+"""
+
+
+@pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["threads", "processes"])
+def test_each_task_runs_in_the_schema_of_its_caller(shop, flags):
+    shop.release("new", SETTINGS, TASKS, models=MODELS)
+    shop.python("new", ENQUEUE).output()
+    worker = shop.start("new", "python", "manage.py", "dhara_worker", *flags)
+    lines = shop.python("new", REPORT).output().splitlines()
+    worker.stop()
+    kinds = ("atomic", "child", "coroutine", "durable", "plain")
+    assert lines[-4:-1] == [f"{schema} {[(schema, kind, 5) for kind in kinds]}" for schema in SCHEMAS]
+    assert lines[-1].count("There is no tenant with the schema 'deleted'") == 2
