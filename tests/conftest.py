@@ -31,7 +31,7 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
 #: Fixtures that start processes: workers, commands, servers.
-STARTERS = {"crew", "server_crew", "own_cluster", "pair", "garden", "both", "lab"}
+STARTERS = {"crew", "server_crew", "own_cluster", "pair", "garden", "both", "lab", "citus"}
 #: Files that do not fit into the five minutes of `pytest`. They run in CI, and when you name them or their folder.
 LONG_FILES = (
     "tests/admin/test_admin.py",

@@ -96,7 +96,11 @@ def _examine_database(db: DatabaseContext) -> Iterator[Finding]:
 
 def _run_all_checks(db: DatabaseContext) -> Iterator[Finding]:
     db.session.open()
-    has_table = db.has_table
+    citus_findings = _run_check(db, schema.check_citus_tables, db)
+    yield from citus_findings
+    db.session.open()  # a check that has failed may have closed the session
+    # Queries on tables that Citus manages are not safe, so such tables are treated as missing.
+    has_table = db.has_table and all(finding.id != schema.CITUS_TABLES.id for finding in citus_findings)
     model_checks = MODEL_CHECKS if has_table and _is_fully_migrated(db) else ()
     for check in (*SERVER_CHECKS, *model_checks, *(TABLE_CHECKS if has_table else ())):
         yield from _run_check(db, check, db)

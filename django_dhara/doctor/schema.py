@@ -11,6 +11,7 @@ from typing import Any
 from django.apps import apps
 from django.db import connections, models
 
+from django_dhara.database import citus
 from django_dhara.doctor.context import DatabaseContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_list
 from django_dhara.worker.registration import REQUIRED_MIGRATION
@@ -43,6 +44,25 @@ def check_applied_migrations(case: DatabaseContext) -> Iterator[Finding]:
         yield UNAPPLIED.finding(
             f"{format_list(unapplied_names)} not applied", database=case.database, migrations=unapplied_names
         )
+
+
+CITUS_TABLES = ProblemType(
+    "dhara.D053", Severity.ERROR,
+    "Citus manages tables of the queue",
+    "The queue needs ordinary tables on the coordinator. On other tables its statements fail, and can crash the "
+    "server. So workers refuse to start, and the doctor skips its checks of tables, tasks and workers.",
+    "If a foreign key links one of them to a table of your own, drop that key first and run the doctor again.\n"
+    "Tables in a distributed schema must move to the schema public, so add public to the search_path if it is "
+    "missing.\n"
+    "Stop the workers, and run this on the coordinator as the owner of the tables. It keeps all rows:\n"
+    "{command}",
+)  # fmt: skip
+
+
+def check_citus_tables(case: DatabaseContext) -> Iterator[Finding]:
+    if tables := citus.managed_tables(case.execute):
+        command = citus.remedy(tables)
+        yield CITUS_TABLES.finding(citus.describe(tables), command=command, tables=[table.name for table in tables])
 
 
 COLUMN_MISSING = ProblemType(

@@ -49,9 +49,23 @@ END_OF_LIFE_PASSED = ProblemType(
     "This version no longer receives fixes for security issues or for bugs that cause data loss.",
     "Upgrade the server with pg_upgrade, or follow your hosting provider's instructions.",
 )  # fmt: skip
+UNTESTED_ENGINE = ProblemType(
+    "dhara.D026", Severity.WARNING,
+    "This database engine is untested",
+    "The queue's guarantees depend on PostgreSQL's row locks, advisory locks and notifications. CockroachDB and "
+    "YugabyteDB use the same protocol, but django_dhara has not been tested on them.",
+    "Keep the queue in a PostgreSQL database, and name its alias in the backend's option DATABASE.",
+)  # fmt: skip
+#: Other engines that use PostgreSQL's protocol, by the text that identifies them in `version()`.
+_OTHER_ENGINES = {"CockroachDB": "CockroachDB", "-YB-": "YugabyteDB"}
 
 
 def check_server_version(case: DatabaseContext) -> Iterator[Finding]:
+    # Not `case.row()`, because another engine may not know the settings that it uses to limit a query.
+    [(version,)] = case.session.execute("/* dhara:doctor */ SELECT version()")
+    if engine := next((name for mark, name in _OTHER_ENGINES.items() if mark in version), None):
+        yield UNTESTED_ENGINE.finding(f"{engine}, which reports {version!r}", engine=engine, version=version)
+        return
     row = case.row("""SELECT current_setting('server_version') AS text, current_date AS today,
                              current_setting('server_version_num')::int / 10000 AS major""")
     end_of_life = END_OF_LIFE.get(row.major)

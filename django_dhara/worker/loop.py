@@ -36,7 +36,7 @@ from django_dhara.worker.heartbeat_file import HeartbeatFile
 from django_dhara.worker.held_tasks import Releaser
 from django_dhara.worker.leases import Leases
 from django_dhara.worker.listening import ListeningSession
-from django_dhara.worker.reconnect import Connector
+from django_dhara.worker.reconnect import Connector, UnsupportedDatabase
 from django_dhara.worker.reports import Reports
 from django_dhara.worker.settle_thread import SettleThread
 from django_dhara.worker.settling import Settler
@@ -209,6 +209,8 @@ class Worker:
                 self._run_due_statements()
         except Disconnected as error:
             self._on_disconnected(error)
+        except UnsupportedDatabase as error:
+            self.fail(str(error))
 
     def _has_pending_work(self) -> bool:
         return (

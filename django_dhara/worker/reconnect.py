@@ -9,12 +9,17 @@ from time import monotonic
 import psycopg
 
 from django_dhara.conf import Options
+from django_dhara.database import citus
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.telemetry import log_lines
 from django_dhara.worker import registration
 
 #: The pause between connection attempts starts at twice `CONNECT_SECONDS` and doubles up to `RECONNECT_SECONDS`.
 CONNECT_SECONDS, RECONNECT_SECONDS = 0.05, 3.0
+
+
+class UnsupportedDatabase(Exception):
+    """The worker must not use this database. The message says why, and what to do."""
 
 
 class Connector:
@@ -42,6 +47,7 @@ class Connector:
 
         Raises:
             Disconnected: connecting failed, or the row or the leases could not be written.
+            UnsupportedDatabase: Citus manages some of the queue's tables.
         """
         if self._session.is_open:
             self.seen_at = monotonic()
@@ -60,6 +66,7 @@ class Connector:
 
     def _restore(self) -> bool:
         if not self.is_registered:
+            self._refuse_citus_tables()
             if not self._is_migrated():
                 return False
             self._registration.warn_about_unknown_queues(self._session.execute)
@@ -69,6 +76,14 @@ class Connector:
             log_lines.DATABASE_BACK.log(worker=self._registration.name)
         self.is_registered, self._logged_outage, self._pause = True, False, CONNECT_SECONDS
         return True
+
+    def _refuse_citus_tables(self) -> None:
+        if tables := citus.managed_tables(self._session.execute):
+            self._session.close()
+            raise UnsupportedDatabase(
+                f"the queue needs ordinary tables on the coordinator, but Citus manages {citus.describe(tables)}. "
+                "Undistribute them with the SQL that `manage.py dhara_doctor` prints."
+            )
 
     def _is_migrated(self) -> bool:
         missing_migrations = registration.missing_migrations(self._session.execute)

@@ -188,7 +188,7 @@ class Cluster:
         settings["unix_socket_directories"] = '"' + str(self.place.sockets).replace('"', '""') + '"'
         settings["port"] = str(self.place.port)
         if binaries.has_library(programs, "pg_stat_statements"):
-            settings["shared_preload_libraries"] = "pg_stat_statements"
+            settings.setdefault("shared_preload_libraries", "pg_stat_statements")
         options = [word for name, value in settings.items() for word in ("-c", f"{name}={value}")]
         return [programs / "postgres", "-D", self.place.data, *options]
 

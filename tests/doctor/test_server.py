@@ -65,6 +65,21 @@ def test_reports_an_unsupported_or_end_of_life_postgresql_version(patient, monke
     assert patient.has("dhara.D010").what.startswith("PostgreSQL 1")
 
 
+@pytest.mark.parametrize(
+    ("engine", "version"),
+    [
+        ("CockroachDB", "CockroachDB CCL v23.1.11 (x86_64-pc-linux-gnu, built 2023/09/27 01:53:43, go1.19.10)"),
+        ("YugabyteDB", "PostgreSQL 11.2-YB-2.20.1.0-b0 on x86_64-pc-linux-gnu, compiled by clang version 16.0.6"),
+        ("YugabyteDB", "PostgreSQL 15.12-YB-2.25.2.0-b0 on x86_64-pc-linux-gnu"),
+    ],
+)
+def test_warns_that_other_engines_are_untested(patient, monkeypatch, engine, version):
+    patient.does(f"CREATE FUNCTION public.version() RETURNS text RETURN '{version}'")
+    patient.settings["OPTIONS"] = {"options": "-c search_path=public,pg_catalog"}
+    monkeypatch.setattr(server, "END_OF_LIFE", {99: date(2099, 1, 1)})  # their PostgreSQL version is not reported
+    assert patient.has("dhara.D026").details == {"engine": engine, "version": version}
+
+
 @pytest.fixture
 def reloads(patient):
     """Change server settings, and reset them after the test."""

@@ -49,11 +49,12 @@ def proxy(database):
 class OwnServer:
     """A PostgreSQL server that a test may stop."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, settings=None):
         # Use a durable profile, not a test profile, so that commits survive a crash.
         self.folder = folder
         self._server = Server(Place(folder / "crash", "crash"))
         self.cluster = self._server.cluster
+        self.cluster.settings |= settings or {}
         self.start()
         place = self._server.place
         self.parameters = {"dbname": "dhara", "host": str(place.sockets), "port": place.port, "user": place.user}
