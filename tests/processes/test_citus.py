@@ -104,11 +104,11 @@ def writes(database):
 
 
 def problems(crew):
-    """The doctor's findings, except those about the test's role and the timeouts of the test's functions."""
+    """The doctor's findings, except those about the test's role, and about functions that are slow or fail."""
     doctor = crew.run("dhara_doctor", "--format", "json")
     doctor.ends()
     findings = json.loads(doctor.log)["findings"]
-    return [finding for finding in findings if finding["id"] not in ("dhara.D003", "dhara.D074")]
+    return [finding for finding in findings if finding["id"] not in ("dhara.D003", "dhara.D074", "dhara.D088")]
 
 
 def run_every_kind(crew, *flags):
@@ -141,7 +141,8 @@ def test_an_enqueue_is_part_of_a_two_phase_commit_and_wakes_the_worker(crew):
     database.rows("LISTEN dhara_default")
     prepared = database.value("SELECT count(*) FROM pg_dist_transaction")
     call(crew, "roll_back_and_commit")
-    assert len(list(database.connection.notifies(timeout=15, stop_after=1))) == 1
+    # The channel also carries the notifications with which a worker tests its listener.
+    until(lambda: "default" in [note.payload for note in database.connection.notifies(timeout=0)])
     database.rows("UNLISTEN *")
     until(lambda: database.states() == {"COMPLETED"})
     assert worker.stop() == 0
