@@ -1,6 +1,7 @@
 """Searches for tasks while limiting the number of rows that each request reads.
 
     language.py    parses and formats the search language, and reports errors in a search
+    state_words.py the values of `state:` and `is:`, and their synonyms
     times.py       parses the times in a search: 2h, 2026-11-30, 14:00
     conditions.py  converts search terms to query filters
     sources.py     chooses the index to read
@@ -20,9 +21,9 @@ from django_dhara.search.language import (
     Term,
     Value,
     parse,
-    suggest_term,
 )
 from django_dhara.search.results import MAX_COUNTED, CursorError, MatchCount, Page, ScanExtent, count, page, walk
+from django_dhara.search.state_words import suggest_term
 from django_dhara.search.times import parse_duration_seconds, parse_iso_time
 
 __all__ = [

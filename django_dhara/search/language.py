@@ -20,8 +20,8 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from django_dhara.access import redaction
+from django_dhara.search.state_words import KINDS, STATES, suggest_term
 from django_dhara.search.times import parse_moment
-from django_dhara.states import State
 from django_dhara.tasks import parameters
 
 #: Size limits: the number of characters per search, terms per search, and values per term.
@@ -34,23 +34,6 @@ MAX_STORED_LENGTH = MAX_LENGTH + 40 * MAX_TERMS
 TEXT = "text"
 PAYLOAD = "payload."
 _ANY_PAYLOAD = "payload.…"
-
-#: The values that the `is:` field accepts.
-KINDS = ("ready", "scheduled", "retrying", "suspect", "late", "stopping", "awaiting", "in_line", "waiting")
-STATES = tuple(state.lower() for state in State.values)
-
-#: The names that Django and other task queues use for task states. If a search contains one of these names, the error
-#: message suggests the correct term.
-_SYNONYMS = {
-    "state:dead": ("failed", "discarded", "buried"),
-    "state:completed": ("successful", "succeeded", "success", "finished", "done"),
-    "state:running": ("executing", "active", "started", "processing"),
-    "state:pending": ("queued", "enqueued", "available"),
-    "state:held": ("blocked", "deferred"),
-    "is:retrying": ("retryable", "retry"),
-    "is:waiting": ("sleeping", "asleep", "suspended"),
-    "is:late": ("stuck", "orphaned"),
-}
 
 _HEX = re.compile(r"[0-9a-f][0-9a-f-]{3,35}", re.IGNORECASE)
 _NUMBER = re.compile(r"(>=|<=|>|<)?(-?\d{1,9})|(-?\d{1,9})\.\.(-?\d{1,9})")
@@ -190,16 +173,6 @@ class Field(NamedTuple):
     check: Callable[[Value], Value]
     example: str
     help: object
-
-
-def suggest_term(word: str) -> str:
-    """Return the term that a bare word probably means, such as `state:dead` for `dead`, or an empty string."""
-    lowercase = word.lower()
-    if lowercase in STATES:
-        return f"state:{lowercase}"
-    if lowercase in KINDS:
-        return f"is:{lowercase}"
-    return next((term for term, words in _SYNONYMS.items() if lowercase in words), "")
 
 
 def _check_word(value: Value) -> Value:

@@ -69,7 +69,7 @@ class Input:
 
     def to_json(self, text: str) -> Any:
         """Convert the text, which is not empty, or raise `ValidationError`."""
-        return text.strip() if _is_plain_text(text.strip()) else _parse_json(text)
+        return text.strip() if _is_plain_text(text.strip()) else parse_json(text)
 
 
 class TextInput(Input):
@@ -95,7 +95,7 @@ class TextInput(Input):
             return text if "\n" in text else text.strip()
         if self.is_optional and text.strip() in ("None", "null"):
             return None
-        return _parse_json(text) if text.lstrip().startswith("[") else text.strip()  # a composite key is a list
+        return parse_json(text) if text.lstrip().startswith("[") else text.strip()  # a composite key is a list
 
 
 class ChoiceInput(Input):
@@ -129,7 +129,7 @@ class ListInput(Input):
 
     def to_json(self, text: str) -> Any:
         if text.lstrip().startswith(("[", "{")) or text.strip() == "null":
-            return _parse_json(text)
+            return parse_json(text)
         return [self.item.to_json(item) for item in self.split(text) if item.strip()]
 
     def split(self, text: str) -> list[str]:
@@ -163,7 +163,7 @@ class ObjectInput(Input):
         return _('A JSON object, such as {"language": "de"}.')
 
     def to_json(self, text: str) -> Any:
-        return _parse_json(text)
+        return parse_json(text)
 
 
 def choose_input(parameter: Parameter, annotation: Annotation) -> Input:
@@ -211,13 +211,14 @@ def _input_for_container(cls: type, items: tuple[Any, ...]) -> Input:
 def _is_plain_text(text: str) -> bool:
     """Return whether the text is neither JSON nor an attempt at it."""
     try:
-        _parse_json(text)
+        parse_json(text)
     except ValidationError:
         return not text.startswith(("[", "{", '"'))
     return False
 
 
-def _parse_json(text: str) -> Any:
+def parse_json(text: str) -> Any:
+    """Parse the JSON in a form field, or raise `ValidationError`."""
     if (word := text.strip()) in ("True", "False", "None"):  # the admin shows calls as Python
         return {"True": True, "False": False, "None": None}[word]
     try:

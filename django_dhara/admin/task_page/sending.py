@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import json
-from typing import Any, NoReturn
+from typing import Any
 from uuid import UUID
 
 from django import forms
@@ -19,6 +18,7 @@ from django_dhara.admin import databases
 from django_dhara.admin.calls import load_call
 from django_dhara.admin.queue_pages.queue_data import database_for_backend
 from django_dhara.admin.readonly import TIMEOUT_SECONDS, ReadOnlyAdmin
+from django_dhara.admin.run_pages.inputs import parse_json
 from django_dhara.admin.text import missing_task_message, visible
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import sql
@@ -58,14 +58,7 @@ class MessageForm(forms.Form):
         return name
 
     def clean_value(self) -> Any:
-        try:
-            return json.loads(self.cleaned_data["value"] or "null", parse_constant=_reject_constant)
-        except (ValueError, RecursionError) as error:
-            raise ValidationError(_("Not valid JSON: %s. Put text in double quotes.") % error) from None
-
-
-def _reject_constant(name: str) -> NoReturn:
-    raise ValueError(name)
+        return parse_json(self.cleaned_data["value"] or "null")
 
 
 class SendAdmin(ReadOnlyAdmin):

@@ -295,10 +295,8 @@ class WorkerAdmin(ReadOnlyAdmin):
         worker.running = worker_data.running_tasks(alias, [worker.pk], MAX_TASKS_ON_PAGE).get(worker.pk, [])
         _attach_calls(request, alias, worker.running)
         worker.recent_totals = worker_data.recent_totals(alias).get(str(worker.pk)) or Tally()
-        commands, pending_verbs = worker_data.recent_commands(alias, worker.pk), set()
-        for command in commands:
-            if command.answered_at is None:
-                pending_verbs.add(command.verb)
+        commands = worker_data.recent_commands(alias, worker.pk)
+        pending_verbs = {command.verb for command in commands if command.answered_at is None}
         may_view_stacks = self.may(request, Command.Verb.STACKS)
         stack_replies = (
             [command for command in commands if command.verb == Command.Verb.STACKS and command.answered_at]

@@ -47,6 +47,35 @@ class Command(flags.Command):
             read=flags.parse_names, default=(), metavar="NAMES",
         )  # fmt: skip
         flags.add_backend(parser)
+        self._add_backend_options(parser)
+        flags.add_switch(parser, "--burst", "DHARA_BURST", "Stop when no task is ready.")
+        flags.add(
+            parser, "--max-tasks", "DHARA_MAX_TASKS", "Stop after this many tasks.", read=flags.parse_count, metavar="N"
+        )  # fmt: skip
+        flags.add(
+            parser, "--name", "DHARA_NAME", "Name to display. Default: host and pid.", read=flags.parse_name, default=""
+        )
+        flags.add(
+            parser, "--heartbeat-file", "DHARA_HEARTBEAT_FILE", "Touch this file while the control loop is running.",
+            default="", metavar="PATH",
+        )  # fmt: skip
+        flags.add(
+            parser, "--metrics-port", "DHARA_METRICS_PORT",
+            "Serve /metrics and /livez on this port (0 picks a free port).",
+            read=flags.parse_port, default=None, metavar="PORT",
+        )  # fmt: skip
+        flags.add(
+            parser, "--metrics-host", "DHARA_METRICS_HOST", "Address for --metrics-port. Default: 127.0.0.1.",
+            read=flags.parse_name, default="127.0.0.1", metavar="ADDRESS",
+        )  # fmt: skip
+        flags.add(
+            parser, "--log-format", console.LOG_FORMAT_ENV_VAR, "Format of log records in the terminal: text or json.",
+            read=flags.one_of(*FORMATTERS), default=None, metavar="FORMAT",
+        )  # fmt: skip
+        self._add_switches(parser)
+
+    def _add_backend_options(self, parser: CommandParser) -> None:
+        """Add the flags that override the backend's OPTIONS."""
         flags.add_option(parser, "--concurrency", "concurrency", "Number of threads for synchronous functions.")
         flags.add_option(
             parser,
@@ -79,31 +108,6 @@ class Command(flags.Command):
         flags.add_option(
             parser, "--drain-timeout", "drain_seconds", "How long running functions get to finish after a stop signal."
         )
-        flags.add_switch(parser, "--burst", "DHARA_BURST", "Stop when no task is ready.")
-        flags.add(
-            parser, "--max-tasks", "DHARA_MAX_TASKS", "Stop after this many tasks.", read=flags.parse_count, metavar="N"
-        )  # fmt: skip
-        flags.add(
-            parser, "--name", "DHARA_NAME", "Name to display. Default: host and pid.", read=flags.parse_name, default=""
-        )
-        flags.add(
-            parser, "--heartbeat-file", "DHARA_HEARTBEAT_FILE", "Touch this file while the control loop is running.",
-            default="", metavar="PATH",
-        )  # fmt: skip
-        flags.add(
-            parser, "--metrics-port", "DHARA_METRICS_PORT",
-            "Serve /metrics and /livez on this port (0 picks a free port).",
-            read=flags.parse_port, default=None, metavar="PORT",
-        )  # fmt: skip
-        flags.add(
-            parser, "--metrics-host", "DHARA_METRICS_HOST", "Address for --metrics-port. Default: 127.0.0.1.",
-            read=flags.parse_name, default="127.0.0.1", metavar="ADDRESS",
-        )  # fmt: skip
-        flags.add(
-            parser, "--log-format", console.LOG_FORMAT_ENV_VAR, "Format of log records in the terminal: text or json.",
-            read=flags.one_of(*FORMATTERS), default=None, metavar="FORMAT",
-        )  # fmt: skip
-        self._add_switches(parser)
 
     def _add_switches(self, parser: CommandParser) -> None:
         flags.add_switch(parser, "--reap", "DHARA_REAP", "Also rescue tasks from lost workers.", default=True)
