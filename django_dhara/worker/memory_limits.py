@@ -1,4 +1,4 @@
-"""Enforces `MAX_MEMORY_MB` and `MAX_CHILD_MEMORY_MB`. Neither limit stops a function that is running."""
+"""Enforces `MAX_MEMORY_MB` and `MAX_CHILD_MEMORY_MB`."""
 
 from __future__ import annotations
 

@@ -71,7 +71,7 @@ class ArgumentField(forms.CharField):
         return self.parameter.kind in parameters.VARIADIC
 
     def _effective_annotation(self) -> Annotation:
-        """Return the parameter's annotation. If it has none, the type of its stored value or its default stands in."""
+        """Return the parameter's annotation. If it has none, use the type of its stored value or its default."""
         with suppress(UnresolvedAnnotation):
             if self.declared.value is not Any:
                 return self.declared

@@ -1,4 +1,4 @@
-"""Loads the data for a task's detail page with a few bounded queries, without importing any task functions."""
+"""Loads the data for a task's detail page with a few bounded queries."""
 
 from __future__ import annotations
 
