@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import NoReturn, TypeVar
@@ -13,7 +14,7 @@ from benchmarks.environments import commit_of
 from benchmarks.ours import BARE, OURS
 from benchmarks.peers import PEERS
 from benchmarks.workloads import WORKLOADS
-from benchmarks.workloads.workload import Scale, Workload
+from benchmarks.workloads.workload import SOAK_MINUTES, Scale, Workload
 
 _Thing = TypeVar("_Thing")
 
@@ -40,14 +41,17 @@ def parse(words: Sequence[str] | None = None) -> Arguments:
     given = parser.parse_args(words)
     try:
         commit = "" if given.against is None else commit_of(given.against)
-        scale = Scale(given.quick, given.long, commit, tuple(given.only))
+        scale = Scale(given.quick, given.long, commit, tuple(given.only), given.minutes)
         workloads = _workloads(given.workloads, scale)
         others = [_earlier(commit)] if commit else [BARE, *_peers("all" if given.peers is None else given.peers)]
     except ValueError as error:
         parser.error(str(error))
     if given.rounds < 1:
         parser.error(f"--rounds must be at least 1, not {given.rounds}")
-    keep = not (given.quick or commit) and (not given.only if given.keep is None else given.keep)
+    if not 0 < given.minutes < math.inf:
+        parser.error(f"--minutes must be a positive number, not {given.minutes:g}")
+    is_complete = not given.only and given.minutes >= SOAK_MINUTES
+    keep = not (given.quick or commit) and (is_complete if given.keep is None else given.keep)
     return Arguments(workloads, [OURS, *others], 1 if given.quick else given.rounds, scale, keep, given.json)
 
 
@@ -77,6 +81,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--rounds", type=int, default=3, help="how often each is measured; default: 3")
     parser.add_argument("--quick", action="store_true", help="one round at a tenth of the size; not recorded")
     parser.add_argument("--long", action="store_true", help="also W8's 15 minutes at 300 tasks/s, and W15's million")
+    parser.add_argument("--minutes", type=float, default=SOAK_MINUTES, help="the length of W25; default: 60")
     parser.add_argument("--json", action="store_true", help="one JSON object on stdout, everything else on stderr")
     return parser
 
@@ -84,6 +89,7 @@ def _parser() -> argparse.ArgumentParser:
 def _workloads(names: Sequence[str], scale: Scale) -> list[Workload]:
     known = {name: each for name, each in WORKLOADS.items() if each.paired or not scale.against}
     workloads = _chosen("workload for --against" if scale.against else "workload", names, known)
+    workloads = [each for each in workloads if each.is_in_all or each.name in names]
     parts = [part for each in workloads for part in each.parts(scale) if part]
     for text in scale.only:
         if not any(text in part for part in parts):

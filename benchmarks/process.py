@@ -111,13 +111,13 @@ class Process:
 
     def cpu_seconds(self) -> float:
         """The CPU time that the driver and its children have used so far."""
-        return sum(_cpu_seconds(pid) for pid in _family([self.pid]))
+        return sum(_cpu_seconds(pid) for pid in family([self.pid]))
 
 
 def family_cpu_seconds(pids: Sequence[int]) -> float:
     """The CPU time of these processes and their descendants, including threads and children that have ended."""
     ticks = 0
-    for pid in _family(pids):
+    for pid in family(pids):
         with suppress(OSError):
             ticks += sum(map(int, _status(pid)[11:15]))
     return ticks / os.sysconf("SC_CLK_TCK")
@@ -133,7 +133,8 @@ def _status(pid: int) -> list[str]:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
 
 
-def _family(pids: Sequence[int]) -> list[int]:
+def family(pids: Sequence[int]) -> list[int]:
+    """These processes, followed by their descendants."""
     children: dict[int, list[int]] = {}
     for folder in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):

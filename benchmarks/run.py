@@ -84,6 +84,8 @@ class Run:
                     else:
                         _keep(rounds.setdefault(row, []), number, outcome)
                         series.setdefault(row, {}).update(outcome.series)
+                        if outcome.failure:
+                            failed[row] = self._complaint(row, DriverFailed(outcome.failure))
                 self._progress.step_done()
         section = self._described(workload, rounds, failed, series)
         return _paired(section, workload, self._scale.against) if self._scale.against else section

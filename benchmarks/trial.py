@@ -125,9 +125,9 @@ class Trial:
         with self.start(*words) as process:
             process.finish(seconds)
 
-    def start(self, *words: object) -> Process:
-        """Start the driver; it is ended with the trial at the latest."""
-        return Process(self._lane.command, [str(word) for word in words], self.variables)
+    def start(self, *words: object, **variables: str) -> Process:
+        """Start the driver, with further environment variables; it is ended with the trial at the latest."""
+        return Process(self._lane.command, [str(word) for word in words], self.variables | variables)
 
     @contextmanager
     def workers(self, count: int, slots: int, *flags: str) -> Iterator[list[Process]]:

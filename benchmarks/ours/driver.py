@@ -15,6 +15,7 @@ tenants KIND COUNT KEYS enqueue COUNT calls of `capped` or `ordered`, over so ma
 durables FUNCTION COUNT enqueue COUNT calls of a function of durable.py (W22 to W24)
 race COUNT              enqueue COUNT tasks, and send each its message at once (W24)
 resume COUNT            send messages to COUNT waiting tasks, one after the other (W23)
+mix                     enqueue the mixed load of soak.py, until it is killed (W25)
 """
 
 from __future__ import annotations
@@ -63,6 +64,7 @@ _ELSEWHERE = {
     "durables": "durable",
     "race": "durable",
     "resume": "durable",
+    "mix": "soak",
 }
 
 if harness.WORKLOAD in {"W13", "W14", "W21"}:

@@ -10,6 +10,8 @@ if harness.WORKLOAD.startswith("W19"):
     from benchmarks.ours import real  # noqa: F401  # Workers and their child processes only discover this module.
 elif harness.WORKLOAD in {"W22", "W23", "W24"}:
     from benchmarks.ours import durable  # noqa: F401
+elif harness.WORKLOAD == "W25":
+    from benchmarks.ours import soak  # noqa: F401
 
 
 @task

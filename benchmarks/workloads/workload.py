@@ -18,6 +18,7 @@ CELERY = "celery"
 GRAPHILE = "graphile-worker"
 PGQUEUER = "pgqueuer"
 US, LIMIT = OURS.name, BARE.name
+SOAK_MINUTES = 60.0
 
 
 @dataclass(frozen=True)
@@ -45,6 +46,8 @@ class Scale:
     against: str = ""
     #: Only the parts that have one of these texts in their names; empty: all.
     only: tuple[str, ...] = ()
+    #: The length of the soak test.
+    minutes: float = SOAK_MINUTES
 
     def includes(self, part: str) -> bool:
         return not self.only or any(text in part for text in self.only)
@@ -64,6 +67,8 @@ class Outcome:
 
     figures: dict[str, float]
     series: dict[str, list[Any]] = field(default_factory=dict)
+    #: Why the measurement counts as failed although it has figures.
+    failure: str = ""
 
 
 class Workload(ABC):
@@ -85,6 +90,8 @@ class Workload(ABC):
     #: The figures that `--against` compares, and a sentence on what it does differently.
     paired: ClassVar[tuple[str, ...]] = ()
     when_paired: ClassVar[str] = ""
+    #: Whether `all` includes it. If not, it runs only when it is named.
+    is_in_all: ClassVar[bool] = True
 
     def parts(self, scale: Scale) -> tuple[str, ...]:
         """The names of its parts."""

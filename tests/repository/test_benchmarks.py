@@ -18,7 +18,7 @@ from benchmarks.process import DriverFailed, Process, family_cpu_seconds
 from benchmarks.progress import Progress
 from benchmarks.run import count_steps, steps
 from benchmarks.targets import Target, judge
-from benchmarks.workloads import WORKLOADS
+from benchmarks.workloads import WORKLOADS, soak
 from benchmarks.workloads.growth import statements
 from benchmarks.workloads.real import check_changes
 from benchmarks.workloads.workload import Scale
@@ -43,6 +43,8 @@ ROOT = Path(__file__).resolve().parents[2]
         (["W1", "--peers", ""], "unknown peer ''"),
         (["W1", "--rounds", "0"], "--rounds must be at least 1, not 0"),
         (["W1", "--rounds", "many"], "invalid int value: 'many'"),
+        (["W25", "--minutes", "0"], "--minutes must be a positive number, not 0"),
+        (["W25", "--minutes", "nan"], "--minutes must be a positive number, not nan"),
         (["W1", "--fast"], "--fast"),
         ([], "WORKLOAD"),
     ],
@@ -57,8 +59,9 @@ def test_a_wrong_argument_is_one_line_and_exit_code_2(words, said, capsys):
     assert said in line
 
 
-def test_all_is_every_workload_in_its_order():
-    assert [each.name for each in arguments.parse(["all"]).workloads] == list(WORKLOADS)
+def test_all_is_every_workload_in_its_order_except_the_soak_test():
+    assert [each.name for each in arguments.parse(["all"]).workloads] == [name for name in WORKLOADS if name != "W25"]
+    assert [each.name for each in arguments.parse(["W25", "all"]).workloads] == list(WORKLOADS)
 
 
 def test_a_workload_named_twice_is_run_once():
@@ -71,8 +74,11 @@ def test_without_peers_only_dhara_and_the_bare_driver_run():
 
 @pytest.mark.parametrize(
     ("words", "is_kept"),
-    [("", True), ("--no-keep", False), ("--only 1", False), ("--only 1 --keep", True), ("--quick --keep", False)],
-)
+    [
+        ("", True), ("--no-keep", False), ("--only 1", False), ("--only 1 --keep", True), ("--quick --keep", False),
+        ("--minutes 20", False), ("--minutes 120", True),
+    ],
+)  # fmt: skip
 def test_a_partial_run_is_kept_only_on_request(words, is_kept):
     assert arguments.parse(["W1", *words.split()]).keep is is_kept
 
@@ -170,6 +176,30 @@ def test_cpu_time_includes_children_that_have_ended():
 
 def test_medians_are_of_the_rounds_that_have_the_figure():
     assert medians([{"a": 1.0, "b": 5.0}, {"a": 9.0}, {"a": 2.0}]) == {"a": 2.0, "b": 5.0}
+
+
+def an_hour(level):
+    """Samples of the soak test, from a function of the minute."""
+    return [level(number / 6) for number in range(360)]
+
+
+@pytest.mark.parametrize(
+    ("name", "level", "is_flat"),
+    [
+        pytest.param("memory threads", lambda minute: 60 + min(minute, 14) * 2, True, id="warm-up"),
+        pytest.param("memory threads", lambda minute: 90 - 2 ** (-minute / 10), True, id="leveling off"),
+        pytest.param("memory threads", lambda minute: 90 + minute / 30 + minute * 6 % 3, False, id="2 MB an hour"),
+        pytest.param("memory threads", lambda minute: 90 if minute < 40 else 95, False, id="one jump"),
+        pytest.param("memory threads", lambda minute: 300 if minute > 59 else 90, True, id="a peak at the end"),
+        pytest.param("files threads", lambda minute: 14 + minute // 7, False, id="a file every 7 minutes"),
+        pytest.param("connections", lambda minute: 9 if minute < 30 else 10, True, id="one more connection"),
+        pytest.param("table dhara_task", lambda minute: 5000 + minute % 2 * 1000, True, id="sawtooth"),
+        pytest.param("index dhara_task_pkey", lambda minute: 1000 + minute * 2, False, id="slow bloat"),
+        pytest.param("index dhara_task_dead", lambda minute: 16 if minute < 30 else 40, True, id="a few pages"),
+    ],
+)
+def test_the_soak_test_tells_leaks_from_noise(name, level, is_flat):
+    assert soak.judge(name, an_hour(level)).is_flat is is_flat
 
 
 # --------------------------------------------------------------------------------------------------------- targets
