@@ -23,6 +23,7 @@ from tests.chaos.mixed.capabilities import (
     followers,
     limits,
     logs,
+    memory,
     operations,
     pauses,
     retention,
@@ -480,6 +481,28 @@ def a_log_is_left(s, wrong):
 def a_log_is_written_after_its_task_was_erased(s, wrong):
     s.add("a").add("b").run("a").run("b").change("a" if wrong else "b", verb="erase")
     s.note("log", task_id="a", lease=1).note("log deleted", task_id="a", lease=1)
+
+
+@breaks(memory.a_child_that_has_leaked_gets_no_further_run)
+def a_large_child_is_kept(s, wrong):
+    s.event("child leaked").add("a").event("single run", p=1 if wrong else 2, runs=[["a", 1]])
+
+
+@breaks(memory.a_full_worker_exits_cleanly)
+def a_full_worker_crashes(s, wrong):
+    s.event("fault", kind="memory limit", pids=[1]).event("exit", pid=1, code=int(wrong))
+
+
+@breaks(memory.a_memory_limit_cuts_off_no_run)
+def a_full_worker_leaves_its_run_behind(s, wrong):
+    s.add("a").start("a").event("fault", kind="memory limit", pids=[1])
+    (s if wrong else s.event("fault", kind="kill", pids=[1])).change("a", "PENDING", verb="rescue")
+
+
+@breaks(memory.a_memory_limit_cuts_off_no_run)
+def a_large_child_is_replaced_during_its_run(s, wrong):
+    error = "django_dhara.errors.ChildDied" if wrong else "Planned"
+    s.add("a").start("a").event("child leaked").change("a", "PENDING", failures=1, error_class=error)
 
 
 @breaks(tidiness.tables_empty)

@@ -1,8 +1,10 @@
 """Bugs to plant in the mixed profile; see `app/plants.py`."""
 
+import os
 from contextlib import nullcontext
 from datetime import datetime
 from importlib import import_module
+from math import inf
 
 #: Maps a bug to the function that plants it and a set of rules, at least one of which must be violated.
 PLANTS = {}
@@ -103,6 +105,19 @@ def _steps_are_not_atomic():
 @plant("messages wake no task", "left")
 def _messages_wake_no_task():
     _replace("steps.messages", "_SEND", "wakes = true", "wakes = false")
+
+
+@plant("full workers do not drain", "memory")
+def _full_workers_do_not_drain():
+    limit = _module("worker.memory_limits").MemoryLimit
+    tick = limit.tick
+
+    def exits_at_once(self, execute):
+        tick(self, execute)
+        if self.due_at == inf:
+            os._exit(0)
+
+    limit.tick = exits_at_once
 
 
 @plant("attempts are never deleted", "left")
