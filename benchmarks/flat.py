@@ -36,9 +36,14 @@ def judge(samples: Sequence[float], allowance: Allowance) -> Trend:
     """
     if len(samples) < WINDOWS:
         raise ValueError(f"at least {WINDOWS} samples are needed, but there are {len(samples)}")
-    edges = [len(samples) * number // WINDOWS for number in range(WARM_UP, WINDOWS + 1)]
-    levels = [median(samples[start:end]) for start, end in pairwise(edges)]
+    levels = medians(samples, WINDOWS)[WARM_UP:]
     allowed = levels[0] * allowance.share + allowance.amount
     if all(before < after for before, after in pairwise(levels)):
         allowed *= STEADY_SHARE
     return Trend(levels[0], levels[-1], levels[-1] - levels[0] <= allowed)
+
+
+def medians(samples: Sequence[float], windows: int) -> list[float]:
+    """Split the samples into windows of equal length, and return the median of each."""
+    edges = [len(samples) * number // windows for number in range(windows + 1)]
+    return [median(samples[start:end]) for start, end in pairwise(edges)]

@@ -7,9 +7,19 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from benchmarks import flat
+
 FOLDER = Path(__file__).resolve().parent / "plots"
 _MISSING = "no plots: matplotlib is not installed (`uv pip install --group bench`, or pip install matplotlib)"
 _INCHES = (8, 4.5)
+#: The panels of the soak test's plot, with the first words of their series' names.
+_SOAK_PANELS = {
+    "memory, MB": ("memory", "session"),
+    "connections, open files and threads": ("connections", "files", "threads"),
+    "tables, kB": ("table",),
+    "indexes, kB": ("index",),
+}
+_SOAK_NAMED = 8
 
 
 def draw(section: Mapping[str, Any], say: Callable[[str], None], folder: Path = FOLDER) -> list[str]:
@@ -65,6 +75,27 @@ def _over_time(section: Mapping[str, Any], folder: Path) -> Iterator[str]:
             yield name
 
 
+def _soak(section: Mapping[str, Any], folder: Path) -> Iterator[str]:
+    """The series of the soak test. The warm-up is shaded, and only the largest tables and indexes are named."""
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(11, 8), layout="constrained")
+    for series in section["series"].values():
+        minutes = series["minute"]
+        for axes, (title, kinds) in zip(figure.subplots(2, 2).flat, _SOAK_PANELS.items(), strict=True):
+            names = sorted((name for name in series if name.startswith(kinds)), key=lambda name: -series[name][-1])
+            for rank, name in enumerate(names):
+                style = {"label": name} if rank < _SOAK_NAMED else {"color": "silver", "linewidth": 0.6}
+                axes.plot(minutes, series[name], **style)
+            axes.axvspan(0, minutes[-1] * flat.WARM_UP / flat.WINDOWS, color="black", alpha=0.06)
+            axes.set(title=title, xlabel="minutes", xlim=(0, minutes[-1]))
+            if kinds in (("table",), ("index",)):
+                axes.set_yscale("log")
+            axes.legend(fontsize="x-small", ncols=2, loc="upper center", bbox_to_anchor=(0.5, -0.16), frameon=False)
+    figure.savefig(folder / "w25-soak.svg", format="svg", metadata={"Date": None})
+    yield "w25-soak.svg"
+
+
 @contextmanager
 def _picture(path: Path, across: str, up: str) -> Iterator[Any]:
     from matplotlib.figure import Figure
@@ -84,4 +115,5 @@ _DRAWERS: dict[str, tuple[Callable[[Mapping[str, Any], Path], Iterator[str]], ..
     "W4": (_latencies,),
     "W7": (_shapes,),
     "W8": (_over_time,),
+    "W25": (_soak,),
 }

@@ -19,14 +19,16 @@ def lines(section: Mapping[str, Any]) -> Iterator[str]:
     for row, reason in section["failed"].items():
         yield f"  {row} FAILED: {reason}"[:WIDTH]
     yield ""
-    yield from _aligned(_judged(section))
-    yield ""
+    if len(judged := _judged(section)) > 1:
+        yield from _aligned(judged)
+        yield ""
 
 
 def markdown(section: Mapping[str, Any]) -> Iterator[str]:
     """The two tables of a section for RESULTS.md."""
     yield from piped(_figures(section))
-    yield from piped(_judged(section))
+    if len(judged := _judged(section)) > 1:
+        yield from piped(judged)
 
 
 def _figures(section: Mapping[str, Any]) -> list[list[str]]:

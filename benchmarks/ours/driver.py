@@ -16,6 +16,8 @@ durables FUNCTION COUNT enqueue COUNT calls of a function of durable.py (W22 to 
 race COUNT              enqueue COUNT tasks, and send each its message at once (W24)
 resume COUNT            send messages to COUNT waiting tasks, one after the other (W23)
 mix                     enqueue the mixed load of soak.py, until it is killed (W25)
+steady SHAPE COUNT RATE enqueue COUNT tasks in one of the shapes of costs.py, RATE each second (W26)
+prune                   delete all completed tasks (W26)
 """
 
 from __future__ import annotations
@@ -65,6 +67,8 @@ _ELSEWHERE = {
     "race": "durable",
     "resume": "durable",
     "mix": "soak",
+    "steady": "costs",
+    "prune": "costs",
 }
 
 if harness.WORKLOAD in {"W13", "W14", "W21"}:

@@ -12,6 +12,8 @@ elif harness.WORKLOAD in {"W22", "W23", "W24"}:
     from benchmarks.ours import durable  # noqa: F401
 elif harness.WORKLOAD == "W25":
     from benchmarks.ours import soak  # noqa: F401
+elif harness.WORKLOAD.startswith("W26"):
+    from benchmarks.ours import costs  # noqa: F401
 
 
 @task

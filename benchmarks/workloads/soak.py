@@ -19,7 +19,9 @@ from benchmarks.trial import Lane, Told, Trial
 from benchmarks.workloads.real import orders_sql
 from benchmarks.workloads.workload import US, Metric, Outcome, Scale, Workload
 
-_RETAIN_SECONDS, _SAMPLES = 120, 360
+_RETAIN_SECONDS = 120
+#: The most samples that are taken of a series, and the number of points to which they are reduced for the record.
+_SAMPLES, _POINTS = 360, 40
 _WORKERS = {"threads": {"BENCH_CONN_MAX_AGE": "0"}, "processes": {"BENCH_PROCESSES": "2"}}
 _RETENTION = {
     f"DHARA_RETAIN_{kind}_SECONDS": str(_RETAIN_SECONDS) for kind in ("COMPLETED", "CANCELED", "DEAD", "KEYED")
@@ -126,12 +128,23 @@ class W25(Workload):
         tasks = changes["dhara_task"][0]
         figures = {"minutes": seconds / 60, "tasks": tasks, "rate": tasks / seconds}
         figures |= {"judged": len(trends), "growing": len(growing), **_totals(trends)}
-        return Outcome(figures, series, "; ".join([*growing, *failures]))
+        return Outcome(figures, condense(series, seconds / 60), "; ".join([*growing, *failures]))
 
 
 def judge(name: str, samples: Sequence[float]) -> flat.Trend:
     """Judge a series with the allowance for its kind."""
     return flat.judge(samples, ALLOWANCES[name.split(maxsplit=1)[0]])
+
+
+def condense(series: Series, minutes: float) -> dict[str, list[float]]:
+    """The medians that are recorded and plotted. Tables and indexes whose size never changes are left out."""
+    points = min(len(series["connections"]), _POINTS)
+    kept = {
+        name: [round(level, 2) for level in flat.medians(samples, points)]
+        for name, samples in series.items()
+        if len(set(samples)) > 1 or not name.startswith(("table", "index"))
+    }
+    return {"minute": [minutes * number / points for number in range(1, points + 1)], **kept}
 
 
 def _totals(trends: Mapping[str, flat.Trend]) -> dict[str, float]:

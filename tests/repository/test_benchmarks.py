@@ -370,6 +370,11 @@ def test_without_matplotlib_there_are_no_plots_and_a_line_that_says_so(section, 
         ("W4", {"latencies": [1.0, 2.0, 30.0]}, ["w4-latency.svg"]),
         ("W7", {}, ["w7-shapes.svg"]),
         ("W8", {"churn": [[0, 5.0], [1, 7.0]], "pace": [[0, 300.0]]}, ["w8-churn.svg", "w8-pace.svg"]),
+        (
+            "W25",
+            soak.condense(dict.fromkeys(("memory a", "connections", "table b", "index c"), (1, 2)), 1),
+            ["w25-soak.svg"],
+        ),
     ],
 )
 def test_plots_are_pictures_in_the_folder(section, tmp_path, workload, series, names):
