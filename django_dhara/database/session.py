@@ -17,6 +17,7 @@ from django.db import connections
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.types.datetime import TimestamptzLoader
 
+from django_dhara.database import failover
 from django_dhara.database.prepared import number_parameters
 from django_dhara.database.sql import FrequentStatement
 from django_dhara.telemetry import counters
@@ -36,6 +37,9 @@ READ_ONLY = "25006"
 SERVER_TIMEOUT_FRACTION = 0.8
 
 _BACKEND_PID = "/* dhara:pooler */ SELECT pg_backend_pid()"
+#: The function of PostgreSQL that warns of a commit that no standby has confirmed. Unlike the warning, its name is not
+#: translated.
+_WAITS_FOR_STANDBY = "SyncRepWaitForLSN"
 #: How many times to check whether a pooler shares sessions.
 POOLER_CHECKS = 10
 
@@ -156,6 +160,8 @@ class Session:
             values = [*map(parameters.__getitem__, names)]
         try:
             cursor = self._cursor(statement).execute(text, values, prepare=None if self.prepares else False)
+            if self._connection is not None and self._connection.is_unconfirmed:
+                raise psycopg.OperationalError("the commit was canceled before a synchronous standby had confirmed it")
             return [] if cursor.rownumber is None else cursor.fetchall()
         except psycopg.Error as error:
             if error.sqlstate in NOT_PREPARED:
@@ -175,6 +181,11 @@ class Session:
         if isinstance(statement, FrequentStatement):
             self._cursors[statement], cursor.format = cursor, psycopg.pq.Format.BINARY
         return cursor
+
+    def identify_server(self) -> failover.Primary:
+        """Return the address and the start time of the server."""
+        [(started_at,)] = self.execute("/* dhara:server */ SELECT pg_postmaster_start_time()::text")
+        return failover.Primary(self.raw.info.host, failover.address_of(self.raw), started_at)
 
     def shares_sessions(self, other: Session) -> bool:
         """Whether a pooler in transaction mode shares server sessions between this session and others.
@@ -205,9 +216,19 @@ class _DeadlineExceeded(psycopg.OperationalError):
 
 class _Connection(psycopg.Connection[Any]):
     session: Session
+    #: True if the server has reported a commit as successful although a failover could still undo it.
+    is_unconfirmed = False
 
     def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
-        return super().wait(_enforce_deadline(self.session, gen), *args, **kwargs)
+        try:
+            return super().wait(_enforce_deadline(self.session, gen), *args, **kwargs)
+        except _DeadlineExceeded:
+            # A primary that is cut off from its standbys accepts connections, but completes no commit.
+            failover.try_last(self.info.host, failover.address_of(self)[1])
+            raise
+
+    def on_notice(self, notice: psycopg.errors.Diagnostic) -> None:
+        self.is_unconfirmed |= notice.source_function == _WAITS_FOR_STANDBY
 
 
 def _enforce_deadline(session: Session, gen: Any) -> Any:
@@ -237,10 +258,13 @@ def _connect(session: Session) -> _Connection:
     try:
         user_parameters = conninfo_to_dict(session.dsn) if session.dsn else parameters
         parameters |= _timeout_parameters(user_parameters, session.deadline_seconds)
-        connection = _Connection.connect(autocommit=True, **parameters)
+        connection = _Connection.connect(autocommit=True, **failover.sort_hosts(parameters))
     except (psycopg.Error, OSError) as error:
         raise Disconnected(_one_line(error)) from error
     connection.session = session
+    connection.add_notice_handler(connection.on_notice)
+    if not session.dsn:
+        failover.watch(session.alias, connection)
     # Django's own timestamp loader is written in Python and would account for most of the time that a claim takes; see
     # `results.to_django_datetime`.
     connection.adapters.register_loader("timestamptz", TimestamptzLoader)
@@ -292,6 +316,7 @@ def _configure_session(connection: _Connection) -> None:
     ).fetchall()
     if is_standby:
         raise psycopg.OperationalError("the server is a read-only standby")
+    failover.try_first(connection.info.host, failover.address_of(connection)[1])
     # The two process ids differ if the connection goes through a pooler.
     session.is_pooled = pid != connection.info.backend_pid
     if session.is_pooled:

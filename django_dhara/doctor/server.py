@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import select
 from collections.abc import Collection, Iterator
 from datetime import date
@@ -279,6 +280,26 @@ POOLED = ProblemType(
 def check_pooler(case: DatabaseContext) -> Iterator[Finding]:
     if case.session.is_pooled:
         yield POOLED.finding("the server's process id differs from the one reported when connecting")
+
+
+HOST_LIST_OPTIONS = ProblemType(
+    "dhara.D027", Severity.WARNING,
+    "The list of hosts lacks options that a failover needs",
+    "Without target_session_attrs, Django connects to the first host that answers, even if that is a read-only "
+    "standby. Without connect_timeout, it waits for two minutes if a host does not answer.",
+    "In OPTIONS of DATABASES['{database}'], set 'target_session_attrs': 'read-write' and 'connect_timeout': 2.",
+)  # fmt: skip
+
+
+def check_host_list(case: DatabaseContext) -> Iterator[Finding]:
+    parameters = connections[case.database].get_connection_params()
+    if "," not in str(parameters.get("host") or parameters.get("hostaddr") or ""):
+        return
+    attributes = parameters.get("target_session_attrs") or os.environ.get("PGTARGETSESSIONATTRS")
+    timeout = parameters.get("connect_timeout") or os.environ.get("PGCONNECT_TIMEOUT") or 0
+    is_set = {"target_session_attrs": attributes in ("read-write", "primary"), "connect_timeout": str(timeout) != "0"}
+    if missing := [name for name in is_set if not is_set[name]]:
+        yield HOST_LIST_OPTIONS.finding(f"several hosts without {' and '.join(missing)}", database=case.database)
 
 
 NO_NOTIFICATIONS = ProblemType(

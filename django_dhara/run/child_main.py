@@ -29,6 +29,7 @@ from uuid import UUID
 from django_dhara import __version__, signals
 from django_dhara.compat import task_backends
 from django_dhara.conf import Options
+from django_dhara.database import failover
 from django_dhara.lifecycle import Claim
 from django_dhara.logs import capture
 from django_dhara.logs.lines import Line
@@ -315,6 +316,9 @@ class Child:
             self._commands.put(tuple(values))
         elif kind == "answer":  # the parent's reply to a checkpoint
             self._checkpoint_replies.put((values[0], values[1]))
+        elif kind == "primaries":
+            for alias, primary in values[0].items():
+                failover.follow(alias, primary)
         elif kind == "stack":
             stacks.request_stack(partial(self._send, "stack", values[0]), self._format_current_stack)
         else:

@@ -34,6 +34,7 @@ from django.db import connections
 
 from django_dhara import __version__
 from django_dhara.conf import Options
+from django_dhara.database import failover
 from django_dhara.errors import ChildDied, LeaseLost, UnknownFunction
 from django_dhara.lifecycle import Claim
 from django_dhara.logs.lines import Line
@@ -110,6 +111,7 @@ class ChildProcess:
         self._is_closed = False
         #: The options that the child has received. They are sent again only if they change.
         self._sent_options: Options | None = None
+        self._sent_primaries: dict[str, failover.Primary] = {}
         self._lock = threading.Lock()
         #: The callbacks that are waiting for the child's stack. Requests that have been sent are keyed by their number.
         self._stack_requests: list[stacks.AnswerCallback] = []
@@ -192,8 +194,14 @@ class ChildProcess:
         options = None if first.options is self._sent_options else first.options
         claims = [_claim_values(run.claim) for run in runs]
         message = ("run", claims, first.worker, first.alias, options, self._start_until, lease_ends)
+        self._send_primaries()
         self._connection.send_bytes(pickle.dumps(message))
         self._sent_options = first.options
+
+    def _send_primaries(self) -> None:
+        if failover.primaries != self._sent_primaries:
+            self._sent_primaries = failover.primaries.copy()
+            self._connection.send(("primaries", self._sent_primaries))
 
     def _reset_state(self) -> None:
         self._sent_state, self._kill_at, self._has_requested_stack = (False, False, False), float("inf"), False
@@ -286,6 +294,7 @@ class ChildProcess:
                 self._kill_at = monotonic() + run.options.cancel_seconds
             self._sent_state = state
             self._connection.send(("state", *state))
+        self._send_primaries()
         self._request_stack_near_timeout(run)
         self._send_stack_requests()
         if run.abandoned or monotonic() > self._kill_at:

@@ -27,6 +27,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
 from django_dhara.compat import task_backends
+from django_dhara.database import failover
 from django_dhara.run import commits, overdue, soft_timeout, spare_connections
 from django_dhara.telemetry import log_lines
 
@@ -55,10 +56,29 @@ _watching = False
 
 
 def watch_connections() -> None:
-    """Start watching for SQL statements that change session state. Call this only in worker processes."""
+    """Start watching for SQL statements that change session state, and make connections follow a failover.
+
+    Call this only in worker processes.
+    """
     global _watching
     connection_created.connect(_watch_connection, dispatch_uid="django_dhara.run.isolation")
+    if not _watching:
+        # Django has no signal before a thread's first connection attempt.
+        create = connections.create_connection
+        connections.create_connection = lambda alias: _try_primary_first(create(alias))  # type: ignore[method-assign]
+        for connection in connections.all(initialized_only=True):
+            _try_primary_first(connection)
     _watching = True
+
+
+def _try_primary_first(connection: BaseDatabaseWrapper) -> BaseDatabaseWrapper:
+    if connection.vendor == "postgresql":
+        commits.intercept(connection, "get_connection_params", _sort_hosts)
+    return connection
+
+
+def _sort_hosts(connection: BaseDatabaseWrapper, get_parameters: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+    return failover.sort_hosts(get_parameters())
 
 
 def _watch_connection(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
@@ -69,6 +89,8 @@ def _watch_connection(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
         # Insert at the front: the connection may be opening inside an `execute_wrapper()` block, which pops the last
         # wrapper when it exits.
         connection.execute_wrappers.insert(0, _inspect_query)
+    if (raw := _session(connection)) is not None:
+        failover.watch(connection.alias, raw)
     commits.intercept(connection, "commit", overdue.guard_commit)
 
 

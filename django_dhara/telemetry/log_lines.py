@@ -394,6 +394,9 @@ DATABASE_LOST = _worker_event(
     "database.lost", WARNING, "Worker %(worker)s has lost the database connection: %(reason)s"
 )
 DATABASE_BACK = _worker_event("database.back", WARNING, "Worker %(worker)s has reconnected to the database")
+DATABASE_MOVED = _worker_event(
+    "database.moved", WARNING, "Worker %(worker)s has found a new primary at %(host)s, port %(port)s"
+)
 MIGRATIONS_MISSING = _worker_event(
     "database.migrations_missing",
     WARNING,

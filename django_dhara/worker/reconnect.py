@@ -9,13 +9,13 @@ from time import monotonic
 import psycopg
 
 from django_dhara.conf import Options
-from django_dhara.database import citus
+from django_dhara.database import citus, failover
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.telemetry import log_lines
 from django_dhara.worker import registration
 
 #: The pause between connection attempts starts at twice `CONNECT_SECONDS` and doubles up to `RECONNECT_SECONDS`.
-CONNECT_SECONDS, RECONNECT_SECONDS = 0.05, 3.0
+CONNECT_SECONDS, RECONNECT_SECONDS = 0.05, 1.0
 
 
 class UnsupportedDatabase(Exception):
@@ -71,11 +71,17 @@ class Connector:
                 return False
             self._registration.warn_about_unknown_queues(self._session.execute)
         self._registration.register(self._session.execute)
+        self._follow_primary()
         self._on_connected()
         if self._logged_outage:
             log_lines.DATABASE_BACK.log(worker=self._registration.name)
         self.is_registered, self._logged_outage, self._pause = True, False, CONNECT_SECONDS
         return True
+
+    def _follow_primary(self) -> None:
+        primary = self._session.identify_server()
+        if failover.follow(self._options.database, primary):
+            log_lines.DATABASE_MOVED.log(worker=self._registration.name, host=primary.host, port=primary.address[1])
 
     def _refuse_citus_tables(self) -> None:
         if tables := citus.managed_tables(self._session.execute):

@@ -32,6 +32,9 @@ UNREADABLE_ERRORS = (psycopg.DataError, psycopg.InternalError, psycopg.errors.Pr
 #: A task that took too long to load is postponed by this many seconds. It is not marked as failed, because the server
 #: may just have been slow.
 POSTPONE_SECONDS = 300.0
+#: A task is also postponed if the connection was lost this many times in a row while the task was being read. A single
+#: loss is more likely a failover or a restart.
+MAX_LOST_READS = 2
 
 
 class SafeClaimer:
@@ -43,8 +46,8 @@ class SafeClaimer:
         self.is_durable = True
         #: How many more tasks to claim one by one.
         self._one_by_one = 0
-        #: The task that is being read. If the connection is lost during the read, this stays set.
-        self._reading: UUID | None = None
+        #: The tasks of the latest reads that did not return.
+        self._lost_reads: list[UUID] = []
 
     def claim(self, execute: Execute, demand: Demand, view: ClaimView, notes: ClaimNotes | None = None) -> ClaimResult:
         """Claim tasks in the same way as `lifecycle.claim`.
@@ -115,8 +118,8 @@ class SafeClaimer:
     def _read_or_postpone(self, execute: Execute, claimed: Claim) -> bool:
         """Read the task's contents into the claim. Return False if the task was postponed instead."""
         is_loaded = False
-        if self._reading != claimed.id:
-            self._reading = claimed.id
+        if self._lost_reads.count(claimed.id) < MAX_LOST_READS:
+            self._lost_reads.append(claimed.id)
             try:
                 lifecycle.read_contents(execute, claimed)
                 is_loaded = True
@@ -129,7 +132,7 @@ class SafeClaimer:
             self._report_unreadable(claimed, "it took too long to load")
             ending = Ending(claimed.id, claimed.lease, HandedBack(POSTPONE_SECONDS), None)
             lifecycle.settle(execute, self._worker, [ending], max_interrupted=1)
-        self._reading = None
+        self._lost_reads = [each for each in self._lost_reads if each != claimed.id][-MAX_LOST_READS:]
         return is_loaded
 
     def _report_unreadable(self, claimed: Claim, reason: object) -> None:

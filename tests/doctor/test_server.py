@@ -36,6 +36,21 @@ def test_reports_a_read_only_standby(pair):
     assert (finding.id, "standby" in finding.what) == ("dhara.D001", True)
 
 
+@pytest.mark.parametrize(
+    ("options", "missing"),
+    [
+        ({}, "target_session_attrs and connect_timeout"),
+        ({"target_session_attrs": "any", "connect_timeout": 2}, "target_session_attrs"),
+        ({"target_session_attrs": "primary", "connect_timeout": "0"}, "connect_timeout"),
+    ],
+)
+def test_reports_a_list_of_hosts_without_the_options_for_a_failover(patient, options, missing):
+    patient.settings |= {"HOST": ",".join([patient.database.parameters["host"]] * 2), "OPTIONS": options}
+    assert patient.has("dhara.D027").what == f"several hosts without {missing}"
+    patient.settings["OPTIONS"] = {"target_session_attrs": "read-write", "connect_timeout": 2}
+    assert patient.is_well()
+
+
 def test_checks_that_wait_for_a_lock_time_out_and_are_reported(patient):
     with patient.session() as other:
         other.execute("LOCK TABLE dhara_worker IN ACCESS EXCLUSIVE MODE")

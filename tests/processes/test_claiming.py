@@ -1,11 +1,14 @@
 """Claims when the server cannot convert a payload to text, or takes too long to do so."""
 
 from contextlib import suppress
+from unittest.mock import Mock
 
 import psycopg
+import pytest
 
+from django_dhara import lifecycle
 from django_dhara.compat import task_backends
-from django_dhara.database.session import Busy
+from django_dhara.database.session import Busy, Disconnected
 from django_dhara.database.sql import on
 from django_dhara.lifecycle import ClaimView, QueueSelection
 from django_dhara.models import Task
@@ -47,3 +50,21 @@ def test_a_task_whose_payload_is_too_slow_to_read_is_postponed(db):
     assert claims_beside(awkward, too_late) == [(first.id, ARGUMENTS), (last.id, ARGUMENTS)]
     assert fresh(awkward).state == State.PENDING
     assert Task.objects.scheduled().get() == awkward
+
+
+@pytest.mark.parametrize(("losses", "is_postponed"), [(1, False), (2, True)])
+def test_a_task_is_postponed_only_if_reading_it_loses_the_connection_twice(db, losses, is_postponed):
+    """A failover can interrupt the read of any task."""
+    task, execute, demand = a_task(), on("default"), Demand(1, 1, [], frozenset())
+    options, queues = task_backends["default"].settings, QueueSelection("default")
+    claiming = SafeClaimer(WORKER, queues, options)
+    claims = lifecycle.claim(
+        execute, "default", queues, WORKER, limit=1, suspects=0, lease_seconds=30, with_contents=False
+    ).claims
+    limit_claimer = Mock(**{"claim.return_value": claims})
+    for _ in range(losses):
+        with pytest.raises(Disconnected):
+            claiming.claim_held(Mock(side_effect=Disconnected), limit_claimer, demand)
+    read = claiming.claim_held(execute, limit_claimer, demand)
+    assert [claim.payload for claim in read] == ([] if is_postponed else [ARGUMENTS])
+    assert fresh(task).state == (State.PENDING if is_postponed else State.RUNNING)

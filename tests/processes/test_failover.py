@@ -3,13 +3,18 @@
 import os
 import signal
 import socket
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
 from time import monotonic
 
 import pytest
 
 from django_dhara.conf import Options
+from django_dhara.database.session import Disconnected, Session
+from tests.support.doctor import an_alias
 from tests.support.failover import between
-from tests.support.processes import Crew, for_as_long_as, until
+from tests.support.processes import Crew, Proxy, for_as_long_as, until, url_of
 
 ENQUEUE = "from tests.app.tasks import count; count.enqueue('once')"
 
@@ -116,6 +121,78 @@ def test_a_worker_connected_to_a_standby_waits_for_its_promotion(pair, tmp_path)
     assert waits.stop() == 0
     crew.database = standby.database
     crew.end()
+
+
+def test_functions_leave_a_frozen_primary_for_the_new_one(pair, tmp_path):
+    """Each worker has one slot. Its function waits for the old primary, which is also first in the list of hosts."""
+    primary, standby = pair
+    where, queues = primary.parameters, {"thread": ("--concurrency", "1"), "child": ("--processes", "1")}
+    proxy = Proxy(Path(where["host"]) / f".s.PGSQL.{where['port']}")
+    hosts = {"host": f"127.0.0.1,{standby.parameters['host']}", "port": f"{proxy.port},{where['port']}"}
+    crew = Crew(tmp_path, primary.database, DATABASE_URL=url_of(where | hosts) + "&connect_timeout=600")
+    try:
+        workers = [crew.start("--queues", queue, *flags) for queue, flags in queues.items()]
+        stuck = [primary.database.add("nap_in_database", "stuck", 600, queue=q, max_attempts=1) for q in queues]
+        until(lambda: primary.database.effects("stuck") == 2, 30)
+        standby.has_all_of(primary)
+        proxy.freeze()
+        standby.promote()
+        database = standby.database
+        after = [database.add("count", "after", queue=queue) for queue in queues]
+        until(lambda: database.states(*after, *stuck) == ["COMPLETED", "COMPLETED", "DEAD", "DEAD"], 30)
+        for worker in workers:
+            worker.says("has found a new primary")
+    finally:
+        crew.end()
+        proxy.close()
+
+
+_CANCEL_WAITS = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+
+
+@pytest.fixture
+def unconfirmed(server):
+    """A session on a server whose commits wait for a synchronous standby that does not exist."""
+
+    def require(names):
+        server.database.rows(f"ALTER SYSTEM SET synchronous_standby_names = '{names}'")
+        server.stop()  # a reload would take effect at an unknown time
+        server.start()
+        server.connect()
+
+    require("absent")
+    where = server.parameters
+    given = {"HOST": where["host"], "PORT": str(where["port"]), "NAME": where["dbname"], "USER": where["user"]}
+    with (
+        an_alias("waiting", **given, ENGINE="django.db.backends.postgresql", OPTIONS={}),
+        closing(Session("waiting", "dhara test", deadline_seconds=30)) as session,
+    ):
+        session.open()
+        yield session
+    require("")
+
+
+def test_a_worker_does_not_trust_a_commit_that_no_standby_has_confirmed(server, unconfirmed):
+    """If the wait for the standby is canceled, PostgreSQL only warns. The worker's own timeout does not cancel it."""
+    write = "INSERT INTO app_effect (task, worker, at) VALUES ('unconfirmed', '', now())"
+    with ThreadPoolExecutor(1) as thread:
+        result = thread.submit(unconfirmed.execute, write)
+        until(lambda: server.database.rows(_CANCEL_WAITS))
+        with pytest.raises(Disconnected, match="before a synchronous standby had confirmed it"):
+            result.result()
+    unconfirmed.deadline_seconds = 0.5  # the server's statement timeout is a little shorter
+    unconfirmed.open()
+    with pytest.raises(Disconnected, match="no response"):
+        unconfirmed.execute(write)
+    assert server.database.effects("unconfirmed") == 1
+    assert server.database.rows(_CANCEL_WAITS)
+
+
+def test_canceling_the_commit_of_an_enqueue_makes_it_look_committed(server, server_crew, unconfirmed):
+    """The manual warns of this. Django's connection gets the same warning, and Django ignores it."""
+    caller = server_crew.run("shell", "-c", ENQUEUE.replace("count.e", "print('committed:', count.e") + ".committed)")
+    until(lambda: not server.database.rows(_CANCEL_WAITS) and not caller.lives, 30)
+    assert "committed: True" in caller.log
 
 
 @pytest.fixture
