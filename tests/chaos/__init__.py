@@ -26,4 +26,5 @@ Files:
     results.jsonl  the figures of the recorded runs
     README.md      rules, results and bugs found
     mixed/         the profile that uses all features at once
+    cluster/       failover drills on a cluster under Patroni
 """

@@ -12,11 +12,14 @@ from tests.chaos import document, report
 from tests.chaos.profiles import PROFILES
 from tests.chaos.run import NotInstalled, run
 
+#: The drills have their own command; see `cluster/`.
+NAMES = [name for name, profile in PROFILES.items() if not profile.drill]
+
 
 def main():
     given = _arguments()
     seed = given.seed if given.seed is not None else random.SystemRandom().randrange(10**6)
-    names = given.profile or list(PROFILES)
+    names = given.profile or NAMES
     if not given.json:
         print(f"seed {seed}, profiles {' '.join(names)}, {given.minutes:g} minutes each", flush=True)
     results = []
@@ -39,7 +42,7 @@ def main():
 
 def _arguments():
     parser = argparse.ArgumentParser(prog="python -m tests.chaos", description=__doc__.splitlines()[0])
-    parser.add_argument("--profile", action="append", choices=list(PROFILES), help="may be given again; default: all")
+    parser.add_argument("--profile", action="append", choices=NAMES, help="may be given again; default: all")
     parser.add_argument("--minutes", type=float, default=2.0, help="of load with faults, for each profile")
     parser.add_argument("--seed", type=int, help="default: a new one, which is printed first")
     parser.add_argument("--plant", default="", help="a bug of tests/chaos/app/plants.py")

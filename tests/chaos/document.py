@@ -6,7 +6,7 @@ run stays there until its bug is fixed. The commit that removes the line must sa
 
 import json
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from pathlib import Path
 
 from tests.chaos.checker.recovery import percentile
@@ -80,7 +80,7 @@ def figures():
     """The generated part of the page."""
     runs = [json.loads(line) for line in RECORDS.read_text(encoding="utf-8").splitlines()]
     blocks = [_summary(runs), _machines(runs), _profiles(runs), _targets(runs), _faults(runs), _mixed(runs)]
-    blocks += [_recoveries(runs), _waits(runs), _endurance(runs)]
+    blocks += [_recoveries(runs), _waits(runs), _endurance(runs), _drills(runs)]
     return "\n\n".join(filter(None, blocks))
 
 
@@ -208,6 +208,35 @@ def _endurance(runs):
         growths = ", ".join(f"{growth:+.1f}" for growth in run["megabytes an hour"].values())
         lines.append(f"In the second half of a long run of profile {name}, the workers' memory grew by {growths} MB/h.")
     return "\n".join(lines)
+
+
+def _drills(runs):
+    """The range of each figure of each fault, over all recorded drills of a profile."""
+    faults = defaultdict(list)
+    for run in runs:
+        for fault in run.get("drill", ()):
+            faults[run["profile"], fault["fault"]].append(fault)
+    rows = [f"| drill | fault | runs | {' | '.join(DRILLED.values())} |", f"|---|---|--:|{'--:|' * len(DRILLED)}"]
+    for (name, fault), found in faults.items():
+        ranges = (_range([each[key] for each in found]) for key in DRILLED)
+        rows.append(f"| {name} | {fault} | {len(found)} | {' | '.join(ranges)} |")
+    return "\n".join(rows) if faults else ""
+
+
+def _range(values):
+    known = sorted({value for value in values if value is not None})
+    return " to ".join(map(str, dict.fromkeys([*known[:1], *known[-1:]])))
+
+
+#: The figures of a drill's fault, and their headings.
+DRILLED = {
+    "promoted": "promoted after, s",
+    "writable": "then first commit, s",
+    "resumed": "then all workers, s",
+    "tasks lost": "tasks lost",
+    "runs undone": "runs undone",
+    "slots repeated": "slots repeated",
+}
 
 
 def _machines(runs):

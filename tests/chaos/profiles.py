@@ -5,6 +5,7 @@ half of a floor proves nothing, and is VACUOUS.
 """
 
 from dataclasses import dataclass, field
+from math import inf
 
 from tests.chaos.mixed import audit
 
@@ -44,6 +45,28 @@ class Lane:
 
 
 @dataclass(frozen=True)
+class Drill:
+    """A sequence of faults on a cluster under Patroni; see `cluster/`.
+
+    Args:
+        routes: how the processes connect: "haproxy", "hosts", or both in turn.
+        faults: names from `faults/cluster.py`.
+        resume_seconds: the time allowed from a promotion until every worker has completed a task.
+        is_complete: whether every feature of the mixed profile must occur.
+    """
+
+    routes: tuple
+    faults: tuple = ("switchover", "killed leader", "frozen leader", "isolated leader", "lost etcd")
+    is_synchronous: bool = True
+    resume_seconds: float = 5.0
+    is_complete: bool = True
+
+    @property
+    def needs_namespaces(self):
+        return "isolated leader" in self.faults
+
+
+@dataclass(frozen=True)
 class Profile:
     """One kind of run.
 
@@ -68,6 +91,7 @@ class Profile:
         recovers: whether throughput must recover after database faults.
         is_mixed: whether to use the load and the rules in `mixed/`. Only the rate of `load` then applies.
         operators: the number of operator processes in the mixed profile.
+        drill: a `Drill`, if a cluster replaces the single server.
     """
 
     name: str
@@ -95,6 +119,7 @@ class Profile:
     recovers: bool = True
     is_mixed: bool = False
     operators: int = 1
+    drill: Drill | None = None
 
     @property
     def is_poisoned(self):
@@ -128,6 +153,34 @@ _CLOSES, _PREFETCHES = {"CHAOS_CONN_MAX_AGE": 0}, {"CHAOS_ASSUMED_SECONDS": 0.01
 _LIMITED = {"DHARA_MAX_MEMORY_MB": 350, "DHARA_MAX_CHILD_MEMORY_MB": 130}
 _KILLS = {"kill worker": 4, "kill child": 2, "kill all": 1}
 _DATABASE = {"crash": 3, "crash long": 2, "crash backend": 1, "end sessions": 4, "end some sessions": 6}
+
+#: In a drill, each worker has a queue that only it serves.
+PROBES = ("probe0", "probe1", "probe2", "probe3")
+
+
+def _drill(name, title, drill):
+    """The mixed profile on a cluster, with less load and the default lease."""
+    shared = [("--exclude-queues", ",".join(sorted({BURSTS, *PROBES} - {own}))) for own in PROBES[:3]]
+    return Profile(
+        name,
+        title,
+        Load({}, {}, rate=5),
+        workers=(
+            *shared[:2],
+            (*shared[2], "--processes", "2"),
+            ("--queues", f"{BURSTS},{PROBES[3]}", "--processes", "1"),
+        ),
+        worker_env=(_CLOSES, {}, {}, _CLOSES | _PREFETCHES),
+        env={"DJANGO_SETTINGS_MODULE": "tests.chaos.mixed.settings", "DHARA_SCHEDULE": 1},
+        server=audit.SETTINGS,
+        requires=("patroni", "etcd", "haproxy"),
+        lease=30.0,
+        is_mixed=True,
+        operators=2,
+        actions=3.0,
+        drill=drill,
+    )
+
 
 PROFILES = {
     profile.name: profile
@@ -353,6 +406,18 @@ PROFILES = {
             is_mixed=True,
             operators=3,
             actions=4.0,
+        ),
+        _drill("PH", "Patroni, through HAProxy: five faults of the cluster", Drill(("haproxy",))),
+        _drill("PL", "Patroni, by a list of hosts: five faults of the cluster", Drill(("hosts",))),
+        _drill(
+            "PA",
+            "Patroni with asynchronous replication, by both routes: five faults of the cluster",
+            Drill(("haproxy", "hosts"), is_synchronous=False),
+        ),
+        _drill(
+            "PS",
+            "Patroni, by both routes: one killed leader",
+            Drill(("haproxy", "hosts"), ("killed leader",), resume_seconds=inf, is_complete=False),
         ),
     )
 }

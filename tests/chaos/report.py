@@ -13,10 +13,18 @@ def text(result):
     for name, what in SPREADS.items():
         if spread := figures[name]:
             lines.append(f"  {what}: {', '.join(f'{share} {value}' for share, value in spread.items())} s")
+    lines += [f"  {_drilled(fault)}" for fault in figures.get("drill", ())]
     if verdict.missed:
         lines.append(f"  VACUOUS for: {', '.join(f'{code} (at least {n})' for code, n in verdict.missed.items())}")
     lines += list(_violations(result))
     return "\n".join(lines)
+
+
+def _drilled(fault):
+    return (
+        "{fault}: promoted after {promoted} s; from then, first commit {writable} s, all workers {resumed} s; "
+        "tasks lost {tasks lost}, runs undone {runs undone}, slots repeated {slots repeated}"
+    ).format_map(fault)
 
 
 SPREADS = {

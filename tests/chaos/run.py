@@ -11,6 +11,8 @@ from pathlib import Path
 
 from benchmarks import machine
 from tests.chaos.checker import Verdict
+from tests.chaos.cluster.node import program
+from tests.chaos.cluster.stage import ClusterStage
 from tests.chaos.mixed.stage import MixedStage
 from tests.chaos.plan import Plan
 from tests.chaos.profiles import Profile
@@ -65,7 +67,7 @@ def run(profile, *, seed, minutes, plant="", keep=None):
         plant: the name of a bug in `app/plants.py`.
         keep: a folder for the history and the logs. By default, they are kept only if the run does not pass.
     """
-    missing = [name for name in profile.requires if shutil.which(name) is None]
+    missing = [name for name in profile.requires if program(name) is None]
     if profile.disk and os.geteuid() != 0:
         missing.append("root, to mount a disk")
     if missing:
@@ -75,7 +77,7 @@ def run(profile, *, seed, minutes, plant="", keep=None):
         base.mkdir(parents=True, exist_ok=True)
     folder = Path(tempfile.mkdtemp(prefix=f"chaos-{profile.name}-{seed}-", dir=base))
     calm = minutes * 60 * CALM if profile.is_poisoned else 0.0
-    kind = MixedStage if profile.is_mixed else Stage
+    kind = ClusterStage if profile.drill else MixedStage if profile.is_mixed else Stage
     stage = kind(Plan(profile.name, seed, str(folder), plant, profile.lease, calm), profile, minutes)
     with stage.built():
         stage.play(minutes * 60)
@@ -86,7 +88,7 @@ def run(profile, *, seed, minutes, plant="", keep=None):
         verdict = stage.check(evidence, stage.floors)
     if verdict.word == "pass" and not keep:
         shutil.rmtree(folder, ignore_errors=True)
-    return Result(profile, seed, minutes, verdict, folder, plant, on)
+    return Result(profile, seed, verdict.figures.get("minutes", minutes), verdict, folder, plant, on)
 
 
 @contextmanager

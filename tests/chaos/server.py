@@ -120,6 +120,11 @@ class ChaosServer:
         return {"dbname": DATABASE, "host": str(place.sockets), "port": place.port, "user": place.user}
 
     @property
+    def log_folders(self):
+        """The folders that have a `log` folder, if the server collects its log."""
+        return [self.place.data]
+
+    @property
     def socket(self):
         return self.place.socket
 
@@ -133,7 +138,7 @@ class ChaosServer:
 
     def prepare(self, log, *, keys_are_unique=True):
         """Create all tables and the trigger log."""
-        self.ask(f"CREATE ROLE {ROLE} LOGIN")
+        self._create_role()
         self.ask(f"ALTER DATABASE {DATABASE} OWNER TO {ROLE}")
         words = [sys.executable, "manage.py", "migrate", "--run-syncdb", "-v0"]
         env = {"DJANGO_SETTINGS_MODULE": "tests.chaos.settings", "DATABASE_URL": self.url}
@@ -144,9 +149,12 @@ class ChaosServer:
             self.ask("ALTER TABLE dhara_task DROP CONSTRAINT IF EXISTS dhara_task_key")
             self.ask("DROP INDEX IF EXISTS dhara_task_key")
 
+    def _create_role(self):
+        self.ask(f"CREATE ROLE {ROLE} LOGIN")
+
     def connect(self, **options):
         """Open a direct connection, bypassing any proxy or pooler."""
-        return psycopg.connect(**self.parameters, autocommit=True, application_name="nemesis", **options)
+        return psycopg.connect(**self.parameters | options, autocommit=True, application_name="nemesis")
 
     def ask(self, statement, *values):
         """Run one statement in a new session and return its rows."""

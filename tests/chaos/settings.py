@@ -8,7 +8,7 @@ from example_project.settings import DATABASES, INSTALLED_APPS, TASKS
 DEBUG = False
 INSTALLED_APPS = [*INSTALLED_APPS, "tests.chaos.app"]
 DATABASES["default"].setdefault("OPTIONS", {})["application_name"] = f"chaos {os.environ.get('CHAOS_ROLE', 'tool')}"
-DATABASES["default"]["OPTIONS"]["connect_timeout"] = 3
+DATABASES["default"]["OPTIONS"].setdefault("connect_timeout", 3)
 DATABASES["default"]["CONN_MAX_AGE"] = int(os.environ.get("CHAOS_CONN_MAX_AGE", "60"))
 DATABASES["default"]["DISABLE_SERVER_SIDE_CURSORS"] = True
 TASKS["default"]["OPTIONS"] = {"BACKOFF_BASE_SECONDS": 0.2, "BACKOFF_CAP_SECONDS": 2.0, "DRAIN_SECONDS": 3.0}

@@ -51,10 +51,13 @@ class Stage:
         self.folder = Path(plan.folder)
         self.folder.mkdir(parents=True, exist_ok=True)
         self.ledger = history.Ledger(self.folder, "stage")
-        self.server = ChaosServer(megabytes=_disk(profile, minutes), clock=profile.clock, **profile.server)
-        self.proxy = self.pooler = self.pair = None
+        self.server = self._new_server(minutes)
+        self.proxy = self.pooler = self.pair = self.arena = None
         self.fleet = Fleet(self.ledger, self.folder, plan.env)
         self._ends = threading.Event()
+
+    def _new_server(self, minutes):
+        return ChaosServer(megabytes=_disk(self.profile, minutes), clock=self.profile.clock, **self.profile.server)
 
     @contextmanager
     def built(self):
@@ -132,7 +135,7 @@ class Stage:
         Args:
             seconds: the duration of the load with faults.
         """
-        arena = faults.Arena(self.plan, self.server, self.fleet, self.ledger, self._ends)
+        arena = self.arena = faults.Arena(self.plan, self.server, self.fleet, self.ledger, self._ends)
         arena.proxy, arena.pooler, arena.pair = self.proxy, self.pooler, self.pair
         monitor, harm = Monitor(arena), nemesis.Nemesis(arena, self.profile.lanes)
         self.fleet.start()

@@ -64,7 +64,7 @@ def hits(e):
     cut_off = {s["p"] for s in e.of("start") if (s["id"], s["lease"]) not in ended}
     for fault in e.of("fault"):
         if fault["kind"].startswith("kill"):
-            found["F1"] += any(pid in cut_off for pid in fault["pids"])
+            found["F1"] += any(pid in cut_off for pid in fault.get("pids", ()))
     found["F10"] += sum(abs(skew) > 5 for skew in _skews(e))
     found["F2"] += len(_refused(e))
     found["refused atomic"] = sum(row.state == "DEAD" and row.function.endswith(".long_effect") for row in e.rows)

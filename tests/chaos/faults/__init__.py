@@ -5,7 +5,7 @@ is available at once, it also records a `witness` event with the fault's code. F
 is the proof (F1: a run that never ended; F2: a write that was refused).
 """
 
-from tests.chaos.faults import batches, network, pressure, processes, server
+from tests.chaos.faults import batches, cluster, network, pressure, processes, server
 from tests.chaos.faults.arena import FAULTS, Arena
 
-__all__ = ["FAULTS", "Arena", "batches", "network", "pressure", "processes", "server"]
+__all__ = ["FAULTS", "Arena", "batches", "cluster", "network", "pressure", "processes", "server"]

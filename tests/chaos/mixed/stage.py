@@ -92,5 +92,5 @@ class MixedStage(Stage):
         with self.server.connect() as connection:
             connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
             versions, notes = audit.read(connection)
-        errors = list(audit.errors(self.server.place.data))
+        errors = [error for folder in self.server.log_folders for error in audit.errors(folder)]
         return MixedEvidence(events, limits=limits, versions=versions, notes=notes, errors=errors)

@@ -14,11 +14,12 @@ FLOORS = {name: floor for name, (_, floor) in catalog.OCCURRENCES.items()}
 SHARED = (recovery.unasked_exits, bounds.sessions, bounds.memory)
 
 
-def check(e, floors=None):
-    """Like `checker.check`."""
+def check(e, floors=None, only=None):
+    """Like `checker.check`. `only` selects the rules of capabilities by their names."""
     violations = [violation for rule in SHARED for violation in rule(e)]
     for rule, name in catalog.RULES.items():
-        violations += [Violation(name, text, tuple(shown)) for text, *shown in rule(e)]
+        if only is None or name in only:
+            violations += [Violation(name, text, tuple(shown)) for text, *shown in rule(e)]
     return verdict.Verdict(violations, hits(e), floors or {}, _figures(e))
 
 

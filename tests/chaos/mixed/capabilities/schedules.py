@@ -10,6 +10,7 @@ from tests.chaos.checker.evidence import FINAL
 from tests.chaos.mixed.capabilities.unique import reindex
 from tests.chaos.mixed.catalog import action, function, hook, occurrence, path_of, rule
 from tests.chaos.mixed.evidence import grouped
+from tests.chaos.mixed.records import event
 
 #: The names of the schedules that users set.
 NAMES = ("long", "expiring", "unique")
@@ -18,6 +19,7 @@ NAMES = ("long", "expiring", "unique")
 @function(schedule=every(seconds=1, missed="all", overlap="allow"), limits=Limit(1, name="beats", fifo=True))
 def beat(context):
     """Nobody changes this schedule, so it has a slot in each second."""
+    event("beat", id=context.task_result.id)
 
 
 @function()
