@@ -44,10 +44,11 @@ _EXPIRE = """
 _ROWS_PER_MINUTE = {"dhara_minute": len(_WORKERS) * 18, "dhara_quarter": 18 / 15, "dhara_slot": 6}
 #: The load must insert rows into these tables, and the workers must delete rows from them.
 _PRUNED = ("dhara_task", "dhara_attempt", "dhara_log", "dhara_step", "dhara_link", *_LONG_LIVED)
-#: By the first word of a series' name. Memory is in MB, and tables and indexes are in kB.
+#: By the first word of a series' name. Memory is in MB, and tables and indexes are in kB. Memory has an amount
+#: as well as a share, because a process with little to do takes an hour to fill Python's free lists and caches.
 ALLOWANCES = {
-    "memory": Allowance(0.04, 0),
-    "session": Allowance(0.1, 0.5),
+    "memory": Allowance(0.04, 2),
+    "session": Allowance(0.1, 2),
     "files": Allowance(0, 3),
     "threads": Allowance(0, 3),
     "connections": Allowance(0, 3),

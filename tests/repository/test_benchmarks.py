@@ -188,8 +188,8 @@ def an_hour(level):
     [
         pytest.param("memory threads", lambda minute: 60 + min(minute, 14) * 2, True, id="warm-up"),
         pytest.param("memory threads", lambda minute: 90 - 2 ** (-minute / 10), True, id="leveling off"),
-        pytest.param("memory threads", lambda minute: 90 + minute / 30 + minute * 6 % 3, False, id="2 MB an hour"),
-        pytest.param("memory threads", lambda minute: 90 if minute < 40 else 95, False, id="one jump"),
+        pytest.param("memory threads", lambda minute: 90 + minute / 20 + minute * 6 % 3, False, id="3 MB an hour"),
+        pytest.param("memory threads", lambda minute: 90 if minute < 40 else 97, False, id="one jump"),
         pytest.param("memory threads", lambda minute: 300 if minute > 59 else 90, True, id="a peak at the end"),
         pytest.param("files threads", lambda minute: 14 + minute // 7, False, id="a file every 7 minutes"),
         pytest.param("connections", lambda minute: 9 if minute < 30 else 10, True, id="one more connection"),
