@@ -36,6 +36,8 @@ WITH removed AS (DELETE FROM dhara_schedule WHERE id = %(id)s RETURNING id),
 history AS (DELETE FROM dhara_slot WHERE schedule_id IN (SELECT id FROM removed))
 SELECT id FROM removed
 """
+#: If `_REMOVE` had to wait for a worker that was taking a slot, its snapshot did not include that slot.
+_REMOVE_LAST_SLOTS = "/* dhara:remove_slots */ DELETE FROM dhara_slot WHERE schedule_id = %(id)s RETURNING id"
 _READ = f"""/* dhara:schedule */
 SELECT statement_timestamp(),
        {", ".join(DueSchedule._fields).replace("payload, options", "payload::text, options::text")}
@@ -72,7 +74,9 @@ def resume(execute: Execute, id_: int) -> bool:
 
 def remove(execute: Execute, id_: int) -> bool:
     """Delete a schedule and its history. Its tasks are kept."""
-    return bool(execute(_REMOVE, {"id": id_}))
+    is_removed = bool(execute(_REMOVE, {"id": id_}))
+    execute(_REMOVE_LAST_SLOTS, {"id": id_})
+    return is_removed
 
 
 def run_now(execute: Execute, backend: str, options: Options, id_: int) -> StartedTask | None:

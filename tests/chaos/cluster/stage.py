@@ -12,8 +12,14 @@ from tests.chaos.mixed.stage import MixedStage
 
 #: The seconds of undisturbed load before each fault.
 CALM = 4.0
-#: The mixed profile expects these only because its faults hit workers, or because it has more workers.
-NOT_EXPECTED = ("rescued", "batches hit by a kill", "batches hit by a freeze")
+#: The mixed profile expects these only because its faults and memory limits hit workers.
+NOT_EXPECTED = (
+    "rescued",
+    "batches hit by a kill",
+    "batches hit by a freeze",
+    "workers drained by their memory limit",
+    "children replaced for their memory",
+)
 
 
 class ClusterStage(MixedStage):
