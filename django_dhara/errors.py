@@ -11,6 +11,7 @@ DharaError
 ├── IdempotencyConflict                the same idempotency key with other arguments
 ├── IsolationError                     a conflict while enqueuing, at an isolation level above READ COMMITTED
 ├── ScheduleError (ValueError)         an invalid schedule, such as one with a misspelled cron line
+├── ShardError (ValueError)            calls that belong to no shard, or to different shards
 ├── UnknownFunction (LookupError)      a path that does not exist in this process
 ├── LeaseLost                          a write by a run that has lost its lease
 ├── NotCommitted                       waiting for a task inside the transaction that enqueued it
@@ -56,6 +57,7 @@ __all__ = [
     "ResultMissing",
     "Retry",
     "ScheduleError",
+    "ShardError",
     "Snooze",
     "SoftTimeout",
     "StepError",
@@ -130,6 +132,10 @@ class IsolationError(DharaError):
 
 class ScheduleError(DharaError, ValueError):
     """A schedule is invalid. The message shows the invalid value and what was expected."""
+
+
+class ShardError(DharaError, ValueError):
+    """A call cannot be assigned to a shard, or calls that must commit together belong to different shards."""
 
 
 class UnknownFunction(DharaError, LookupError):

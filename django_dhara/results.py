@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, fields
 from datetime import datetime, timedelta
-from functools import cache
 from math import inf
 from typing import TYPE_CHECKING, Any, Generic, cast
 from uuid import UUID
@@ -27,6 +26,7 @@ from django_dhara.humanize import strip_isolates
 from django_dhara.states import ERASED, State
 from django_dhara.tasks import Task, celery_hints, registry
 from django_dhara.tasks.backends import backend_of
+from django_dhara.tasks.definition import copy_task as copy_task  # noqa: PLC0414 - released under this name
 from django_dhara.tasks.options import NoDelay
 from django_dhara.tasks.static_types import R
 from django_dhara.telemetry import tracing
@@ -382,20 +382,6 @@ def task_from_row(row: models.Task, *, imports: bool = True) -> DjangoTask:
         options |= {"keep": keep, "erase": erase}
         options |= {"delay": NoDelay()}  # `run_after` already includes the delay
     return copy_task(task, **options)
-
-
-def copy_task(task: DjangoTask, **changes: Any) -> DjangoTask:
-    """Copy a task with different options. They are not validated, since they may come from other code or settings."""
-    task_class: Any = type(task)
-    copy: DjangoTask = object.__new__(task_class)
-    for name in _field_names(task_class):
-        object.__setattr__(copy, name, changes[name] if name in changes else getattr(task, name))
-    return copy
-
-
-@cache
-def _field_names(task_class: Any) -> list[str]:
-    return [task_field.name for task_field in fields(task_class)]
 
 
 def missing_task(path: str) -> DjangoTask:

@@ -31,7 +31,7 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
 #: Fixtures that start processes: workers, commands, servers.
-STARTERS = {"crew", "server_crew", "own_cluster", "pair", "garden", "both", "lab", "citus"}
+STARTERS = {"crew", "server_crew", "own_cluster", "pair", "garden", "both", "lab", "citus", "three_servers"}
 #: Files that do not fit into the five minutes of `pytest`. They run in CI, and when you name them or their folder.
 LONG_FILES = (
     "tests/admin/test_admin.py",
@@ -41,6 +41,7 @@ LONG_FILES = (
     "tests/admin/test_limits.py",
     "tests/admin/test_overview.py",
     "tests/admin/test_schedules.py",
+    "tests/admin/test_shards.py",
     "tests/admin/test_task_list.py",
     "tests/admin/test_task_page.py",
     "tests/api/test_access.py",

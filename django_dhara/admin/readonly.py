@@ -21,6 +21,7 @@ from django.utils.translation import gettext as _
 from django_dhara.admin import databases
 from django_dhara.admin.lists import BoundedChangeList, CappedPaginator
 from django_dhara.admin.text import visible
+from django_dhara.tasks import shards
 
 #: The timeout for the queries of a list page.
 TIMEOUT_SECONDS = 3.0
@@ -104,11 +105,14 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             key = self.opts.pk.to_python(object_id)
         except ValidationError:
             return None
-        for alias in databases.database_aliases():
+
+        def look(alias: str) -> Any:
             if obj := self.get_queryset(request).using(alias).filter(pk=key).first():
                 obj.database = alias
-                return self.escape_object(obj)
-        return None
+            return obj
+
+        obj = shards.search(shards.databases_to_search(key, request.GET.get(databases.PARAMETER, "")), look)
+        return obj and self.escape_object(obj)
 
     def render_page(self, request: HttpRequest, template: str, context: Mapping[str, Any]) -> TemplateResponse:
         """Render a template with the context that the admin's base templates need."""

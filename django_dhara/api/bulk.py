@@ -19,7 +19,7 @@ from django_dhara.api.warnings import retry_warnings
 from django_dhara.lifecycle import Tally
 from django_dhara.models import BulkChange
 from django_dhara.operate import bulk, tasks
-from django_dhara.tasks import backends
+from django_dhara.tasks import backends, shards
 from django_dhara.telemetry import log_lines
 
 _TAG = "changes"
@@ -115,11 +115,14 @@ def _get_permitted_change(request: HttpRequest, change_id: UUID) -> tuple[str, B
 
 def _find_change(change_id: UUID, caller: Caller) -> tuple[str, BulkChange]:
     """Return the database alias and the bulk change. Queue-restricted callers can only access their own changes."""
-    for alias in backends.database_aliases():
+
+    def look(alias: str) -> tuple[str, BulkChange] | None:
         with scope.time_limited_transaction(alias):
             change = BulkChange.objects.using(alias).filter(pk=change_id).first()
-        if change is not None and decision.allows(caller, change):
-            return alias, change
+        return (alias, change) if change is not None and decision.allows(caller, change) else None
+
+    if found := shards.search(backends.database_aliases(), look):
+        return found
     raise Problem("not-found", f"There is no bulk change {change_id}, or you do not have permission to see it.")
 
 

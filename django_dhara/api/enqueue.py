@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, cast
 from uuid import UUID
 
 from django_dhara import enqueue_many
@@ -13,19 +13,20 @@ from django_dhara.api.access import VIEW_TASKS, Caller
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import NewTask
 from django_dhara.backend import DharaBackend
-from django_dhara.compat import InvalidTask, TaskResultDoesNotExist
+from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backends
 from django_dhara.database.sql import chunks
 from django_dhara.encoding import payload
 from django_dhara.encoding.calls import plain_text
 from django_dhara.encoding.from_json import InvalidArguments, from_json
 from django_dhara.enqueue.rows import build_row
-from django_dhara.errors import ArgumentsError, IdempotencyConflict, PayloadError, PayloadTooLarge
+from django_dhara.errors import ArgumentsError, IdempotencyConflict, PayloadError, PayloadTooLarge, ShardError
 from django_dhara.models import Task as Row
 from django_dhara.results import TaskResult
-from django_dhara.tasks import Call, Task, registry
+from django_dhara.tasks import Call, Task, registry, routing, shards
 from django_dhara.tasks.backends import backend_of
 
 _UPSTREAM_DELETED = "A task listed in `after` was deleted during this request."
+_NO_UPSTREAM = "There is no task {} to wait for. It may have been deleted, or you may not have permission to see it."
 _EXPLICIT_KEYS = {"args", "kwargs"}
 #: Matches the path of the invalid value at the start of an error message from `payload.encode`.
 _ERROR_PATH_RE = re.compile(r"(args|kwargs)(\S*): (.*)", re.DOTALL)
@@ -37,7 +38,7 @@ def build_call(item: NewTask, caller: Caller, previous: payload.Encoded | None =
     Raises:
         Problem: a field is invalid, or the caller does not have access to the queue.
     """
-    task = get_registered_task(item.type)
+    task = on_backend(get_registered_task(item.type), item.backend)
     # Apply the options one at a time, so that an error can name the field that caused it.
     for field, option, value in (
         ("queue", "queue_name", item.queue),
@@ -61,9 +62,29 @@ def build_call(item: NewTask, caller: Caller, previous: payload.Encoded | None =
     return call
 
 
+def on_backend(task: Task, alias: str | None) -> Task:
+    """Return the task for the backend that a request names, which must be the task's own or one of its shards."""
+    if alias is not None and not shards.can_store(alias, task.backend):
+        names = " or ".join(map(repr, shards.expand(task.backend)))
+        raise Problem(
+            "invalid", f"{task.module_path} uses the backend {names}, not {payload.plain(alias)!r}.", field="backend"
+        )
+    return cast("Task", routing.on_shard(task, alias)) if alias else task
+
+
+def route(calls: Sequence[Call], prefix: str = "") -> list[Call]:
+    """Assign the calls of sharded functions to a shard, or raise `Problem`. `prefix` is the field with the calls."""
+    try:
+        return routing.route_input(calls)
+    except ShardError as error:
+        raise Problem("invalid", str(error), field=prefix or "backend") from None
+    except TaskResultDoesNotExist as error:
+        raise Problem("invalid", _NO_UPSTREAM.format(error), field=prefix or "after[0]") from None
+
+
 def convert_call(call: Call, raw_payload: dict[str, Any], previous: payload.Encoded | None = None) -> Call:
     """Convert the arguments of a call to the types of its function's annotations, or raise `Problem`."""
-    max_bytes = backend_of(call.task).settings.max_payload_bytes
+    max_bytes = shards.any_backend_of(call.task).settings.max_payload_bytes
     try:
         args, kwargs = from_json(call.task, call.args, call.kwargs, max_bytes=max_bytes, previous=previous)
     except PayloadError as error:
@@ -103,14 +124,14 @@ def get_registered_task(path: str) -> Task:
         raise Problem("invalid", f"There is no task function {payload.plain(path)!r} in this project.", field="type")
     if task.module_path in registry.internal:
         raise Problem("invalid", f"{task.module_path} is internal to Dhara, and cannot be enqueued.", field="type")
-    if not isinstance(task.get_backend(), DharaBackend):
+    if not isinstance(task_backends[shards.expand(task.backend)[0]], DharaBackend):
         detail = f"{task.module_path} belongs to TASKS[{task.backend!r}], which is not a Dhara backend."
         raise Problem("invalid", detail, field="type")
     return task
 
 
 def _apply_option(task: Task, field: str, option: str, value: Any) -> Task:
-    queues = task.get_backend().queues
+    queues = shards.any_backend_of(task).queues
     # Check the queue name here, because the backend's own error message would list all queues, including those that the
     # caller may not see.
     if option == "queue_name" and queues and value not in queues:
@@ -141,6 +162,7 @@ def enqueue(item: NewTask, caller: Caller) -> TaskResult:
     """
     call = build_call(item, caller)
     check_call(call, item.payload)
+    [call] = route([call])
     try:
         with scope.time_limited_transaction(backend_of(call.task).settings.database):
             _check_after(item, _visible_upstreams([item], call, caller))
@@ -160,11 +182,9 @@ def enqueue_all(items: Sequence[NewTask], caller: Caller) -> Sequence[TaskResult
         Problem: a task was rejected. The error's `field` identifies the element of `tasks`.
     """
     calls = [_call_at_position(position, build_call, item, caller) for position, item in enumerate(items)]
-    for position, call in enumerate(calls):
-        if call.task.backend != calls[0].task.backend:
-            detail = f"All tasks in a bulk request must use the same backend. The first uses {calls[0].task.backend!r}."
-            raise Problem("invalid", detail, field=f"tasks[{position}].type")
     try:
+        calls = route(calls, "tasks")
+        _check_same_backend(calls)
         return _write_all(items, calls, caller)
     except (ArgumentsError, PayloadError):
         for position, (call, item) in enumerate(zip(calls, items, strict=True)):
@@ -175,6 +195,13 @@ def enqueue_all(items: Sequence[NewTask], caller: Caller) -> Sequence[TaskResult
     except IdempotencyConflict as error:
         position = _conflicting_position(error, calls)
         raise _idempotency_error(error, calls[position], caller).with_field_prefix(f"tasks[{position}]") from None
+
+
+def _check_same_backend(calls: Sequence[Call]) -> None:
+    for position, call in enumerate(calls):
+        if call.task.backend != calls[0].task.backend:
+            detail = f"All tasks in a bulk request must use the same backend. The first uses {calls[0].task.backend!r}."
+            raise Problem("invalid", detail, field=f"tasks[{position}].type")
 
 
 def _write_all(items: Sequence[NewTask], calls: Sequence[Call], caller: Caller) -> Sequence[TaskResult]:
@@ -213,7 +240,7 @@ def _call_at_position(position: int, function: Any, *arguments: Any) -> Any:
 def check_call(call: Call, raw_payload: dict[str, Any]) -> None:
     """Raise `Problem` if the call cannot be enqueued. This check runs no SQL."""
     try:
-        build_row(backend_of(call.task), call)
+        build_row(shards.any_backend_of(call.task), call)
     except (ArgumentsError, PayloadError) as error:
         raise payload_problem(error, raw_payload) from None
     except InvalidTask as error:
@@ -237,11 +264,7 @@ def _visible_upstreams(items: Sequence[NewTask], call: Call, caller: Caller) -> 
 def _check_after(item: NewTask, upstreams: set[UUID]) -> None:
     for position, id_ in enumerate(item.after or ()):
         if id_ not in upstreams:
-            detail = (
-                f"There is no task {id_} to wait for. It may have been deleted, or you may not have permission to see "
-                "it."
-            )
-            raise Problem("invalid", detail, field=f"after[{position}]")
+            raise Problem("invalid", _NO_UPSTREAM.format(id_), field=f"after[{position}]")
 
 
 def payload_problem(error: ArgumentsError | PayloadError, given: dict[str, Any]) -> Problem:

@@ -21,12 +21,13 @@ from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import BackendQuery
 from django_dhara.api.service import endpoint
 from django_dhara.backend import DharaBackend
+from django_dhara.compat import DjangoTask
 from django_dhara.database import sql
-from django_dhara.errors import ArgumentsError, PayloadError
+from django_dhara.errors import ArgumentsError, PayloadError, ShardError
 from django_dhara.events import topics
 from django_dhara.search.times import parse_iso_time
 from django_dhara.stats.schedules import read_topic_activity
-from django_dhara.tasks import Call, Task
+from django_dhara.tasks import Call, Task, routing, shards
 
 _TAG = "events"
 
@@ -39,7 +40,7 @@ def publish_event(request: HttpRequest, item: event_schemas.NewEvent) -> Status[
     """
     caller, declared_topic = get_caller(request), topics.get_declared_topic(item.topic)
     backend, keep = _event_backend(item, declared_topic), _retention(item, declared_topic)
-    subscribers = topics.subscribers(item.topic)
+    subscribers = [routing.on_shard(subscriber, backend.alias) for subscriber in topics.subscribers(item.topic)]
     forbidden_error = Problem(
         "forbidden", "This token cannot access the queue of one of the subscribers.", field="topic"
     )
@@ -47,7 +48,8 @@ def publish_event(request: HttpRequest, item: event_schemas.NewEvent) -> Status[
         decision.require(caller, subscriber.queue_name, forbidden_error)
     calls = [_build_call(subscriber, item) for subscriber in subscribers]
     try:
-        with _open_transactions(backend, subscribers):
+        calls = enqueue.route(calls, "topic")
+        with _open_transactions(backend, [call.task for call in calls]):
             results = topics.write_event(
                 item.topic, calls, item.payload, alias=backend.alias, keep=keep, is_json=item.typed
             )
@@ -75,12 +77,19 @@ def _build_call(subscriber: Task, item: event_schemas.NewEvent) -> Call:
 
 def _event_backend(item: event_schemas.NewEvent, declared_topic: topics.Topic | None) -> DharaBackend:
     """Return the backend for an event. A declared topic must use its declared backend, so that replays find it."""
-    if declared_topic and item.backend not in (None, declared_topic.backend):
+    if declared_topic and item.backend is not None and not shards.can_store(item.backend, declared_topic.backend):
         detail = (
             f"Events for topic {item.topic!r} are stored in the backend {declared_topic.backend!r}. Omit `backend`."
         )
         raise Problem("invalid", detail, field="backend")
-    return scope.backend(declared_topic.backend if declared_topic else item.backend)
+    alias = declared_topic.backend if declared_topic and item.backend is None else item.backend
+    if shards.is_sharded(sharded_alias := "default" if alias is None else alias):
+        try:
+            with routing.input_errors():
+                alias = routing.route_event(declared_topic or topics.Topic(item.topic), item.payload, sharded_alias)
+        except ShardError as error:
+            raise Problem("invalid", str(error), field="backend") from None
+    return scope.backend(alias)
 
 
 def _retention(item: event_schemas.NewEvent, declared_topic: topics.Topic | None) -> timedelta:
@@ -90,7 +99,7 @@ def _retention(item: event_schemas.NewEvent, declared_topic: topics.Topic | None
 
 
 @contextmanager
-def _open_transactions(backend: DharaBackend, subscribers: Sequence[Task]) -> Iterator[None]:
+def _open_transactions(backend: DharaBackend, subscribers: Sequence[DjangoTask]) -> Iterator[None]:
     """Open a transaction on each database that an event writes to. The event's own database commits last."""
     used_aliases = {subscriber.backend for subscriber in subscribers}
     backends = [backend, *(candidate for candidate in scope.backends() if candidate.alias in used_aliases)]

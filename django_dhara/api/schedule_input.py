@@ -30,12 +30,15 @@ class CurrentCall(NamedTuple):
     plain: str
 
 
-def build(name: str, item: schedule_schemas.NewSchedule, caller: Caller, current: CurrentCall | None) -> Definition:
+def build(
+    name: str, item: schedule_schemas.NewSchedule, caller: Caller, current: CurrentCall | None, backend: str
+) -> Definition:
     """Build a schedule definition from a request.
 
     Args:
         current: the existing schedule's function and arguments. Passed only if the arguments are typed, or if the
             request keeps them.
+        backend: the alias of the backend that stores the schedule.
 
     Raises:
         Problem: a field is invalid, or the caller does not have access to the queue.
@@ -56,19 +59,19 @@ def build(name: str, item: schedule_schemas.NewSchedule, caller: Caller, current
         and item.payload in (None, serializers.redacted_payload(current.function, current.plain))
     ):
         if is_typed == was_typed:
-            return _build_with_stored_arguments(name, item, caller, stored_payload)
+            return _build_with_stored_arguments(name, item, caller, stored_payload, backend)
         if item.payload is None:
             raise Problem("invalid", "To change `typed`, you must also send `payload`.", field="typed")
     if item.payload is None:
         detail = "`payload` is required, because no schedule with this name exists for this function."
         raise Problem("invalid", detail, field="payload")
     return _build(
-        name, item.model_copy(update={"typed": is_typed}), caller, stored_payload if is_same_function else None
+        name, item.model_copy(update={"typed": is_typed}), caller, stored_payload if is_same_function else None, backend
     )
 
 
 def _build_with_stored_arguments(
-    name: str, item: schedule_schemas.NewSchedule, caller: Caller, stored_payload: payload.Encoded
+    name: str, item: schedule_schemas.NewSchedule, caller: Caller, stored_payload: payload.Encoded, backend: str
 ) -> Definition:
     """Build a definition that reuses the stored arguments.
 
@@ -79,7 +82,7 @@ def _build_with_stored_arguments(
         "typed": stored_payload.types is not None,
     }
     try:
-        return _build(name, item.model_copy(update=overrides), caller, stored_payload)._replace(
+        return _build(name, item.model_copy(update=overrides), caller, stored_payload, backend)._replace(
             payload=stored_payload.text
         )
     except Problem as problem:
@@ -89,10 +92,11 @@ def _build_with_stored_arguments(
 
 
 def _build(
-    name: str, item: schedule_schemas.NewSchedule, caller: Caller, previous: payload.Encoded | None
+    name: str, item: schedule_schemas.NewSchedule, caller: Caller, previous: payload.Encoded | None, backend: str
 ) -> Definition:
-    task = NewTask.model_validate(item.model_dump(include={"type", "payload", "typed", "queue", "priority"}))
-    call, recurrence = enqueue.build_call(task, caller, previous), _build_recurrence(item)
+    fields = item.model_dump(include={"type", "payload", "typed", "queue", "priority"})
+    task = NewTask.model_validate({**fields, "backend": backend})
+    [call], recurrence = enqueue.route([enqueue.build_call(task, caller, previous)]), _build_recurrence(item)
     try:
         return build_definition(
             name, "PROGRAM", recurrence, call, max_bytes=backend_of(call.task).settings.max_payload_bytes

@@ -54,7 +54,6 @@ from django_dhara.schedules.define import (
 from django_dhara.stats.problems import schedule_problem_item
 from django_dhara.stats.schedules import SCHEDULE_STATUS, find_schedule_problems
 from django_dhara.tasks import Task, registry
-from django_dhara.tasks.backends import backend_of
 from django_dhara.telemetry import log_lines
 
 _TAG = "schedules"
@@ -151,12 +150,10 @@ def set_schedule(
     scope.reject_unknown_parameters(request, BackendQuery)
     caller = get_caller(request)
     _check_name(name)
-    backend = backend_of(enqueue.get_registered_task(item.type))
-    if query.backend not in (None, backend.alias):
-        detail = f"{item.type} uses the backend {backend.alias!r}, so its schedule must use that backend too."
-        raise Problem("invalid", detail, field="backend")
+    backend = scope.backend(enqueue.on_backend(enqueue.get_registered_task(item.type), query.backend).backend)
     with scope.time_limited_transaction(backend.settings.database):
-        definition = schedule_input.build(name, item, caller, _lock_current_call(name, item, backend, caller))
+        current = _lock_current_call(name, item, backend, caller)
+        definition = schedule_input.build(name, item, caller, current, backend.alias)
         while not _try_write_schedule(definition, backend, caller):
             continue
         response = _serialize_schedule(_find_schedule(name, backend, caller), backend, caller)

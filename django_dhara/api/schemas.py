@@ -141,6 +141,7 @@ class NewTask(RequestBody):
     expires: Deadline | None = Field(
         None, description="A timestamp, or seconds from now. The task is CANCELED if it has not started by then."
     )
+    backend: Text | None = Field(None, description="The shard, for a sharded function. By default, the router chooses.")
 
 
 class NewTasks(RequestBody):

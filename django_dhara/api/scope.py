@@ -15,7 +15,7 @@ from django_dhara.compat import task_backends
 from django_dhara.conf import project
 from django_dhara.database import sql
 from django_dhara.encoding.payload import plain
-from django_dhara.tasks import registry
+from django_dhara.tasks import registry, shards
 
 
 def backends() -> list[DharaBackend]:
@@ -27,8 +27,11 @@ def backend(alias: str | None) -> DharaBackend:
     """Return the backend with this alias, or the first Dhara backend if `alias` is None.
 
     Raises:
-        Problem: TASKS has no such backend.
+        Problem: TASKS has no such backend, or it is sharded.
     """
+    if shards.is_sharded(name := "default" if alias is None else alias):
+        detail = f"TASKS[{name!r}] is sharded. Set `backend` to one of {', '.join(shards.expand(name))}."
+        raise Problem("invalid", detail, field="backend")
     matches = [candidate for candidate in backends() if alias in (None, candidate.alias)]
     if not matches:
         raise Problem("invalid", f"TASKS has no Dhara backend {plain(alias)!r}.", field="backend")

@@ -20,7 +20,7 @@ from django_dhara.database import sql
 from django_dhara.errors import PayloadError, PayloadTooLarge
 from django_dhara.states import StepKind
 from django_dhara.steps import messages, waiting
-from django_dhara.tasks import registry
+from django_dhara.tasks import registry, shards
 from django_dhara.telemetry import log_lines
 
 _TAG = "steps"
@@ -83,17 +83,24 @@ def send_keyed_message(request: HttpRequest, item: step_schemas.NewKeyedMessage)
     that is addressed by id.
     """
     function = enqueue.get_registered_task(item.type)
-    backend = scope.backend(item.backend or function.backend)
+    aliases = shards.expand(item.backend or function.backend)
     not_found = Problem(
         "not-found",
         f"No task of {item.type} has this idempotency key. It may not have been enqueued yet, it may have been "
         "deleted, or you may not have permission to see it.",
     )
-    with scope.time_limited_transaction(backend.settings.database):
-        task_id = backend.find_by_key(registry.names_of(function), item.idempotency_key)
-    if task_id is None:
+    databases: dict[UUID, str] = {}
+    for backend in map(scope.backend, aliases):
+        with scope.time_limited_transaction(backend.settings.database):
+            if task_id := backend.find_by_key(registry.names_of(function), item.idempotency_key):
+                databases[task_id] = backend.settings.database
+    if not databases:
         raise not_found
-    return _send(backend.settings.database, task_id, item, get_caller(request), not_found)
+    if len(databases) > 1:
+        decision.require(get_caller(request), function.queue_name, not_found)
+        raise Problem("invalid", "Several shards have a task with this key. Set `backend`.", field="backend")
+    [(task_id, database)] = databases.items()
+    return _send(database, task_id, item, get_caller(request), not_found)
 
 
 def _send(

@@ -21,7 +21,7 @@ from django_dhara.lifecycle import Tally
 from django_dhara.operate import tasks
 from django_dhara.results import TaskResult
 from django_dhara.states import State
-from django_dhara.tasks import backends, registry
+from django_dhara.tasks import registry, shards
 from django_dhara.telemetry import log_lines
 
 _TAG = "tasks"
@@ -146,11 +146,14 @@ def find_task_database(task_id: UUID, caller: Caller) -> str:
 
     The task may be moved to another queue afterward, so check access again when you read or change it.
     """
-    for alias in backends.database_aliases():
+
+    def look(alias: str) -> str | None:
         with scope.time_limited_transaction(alias):
             row = models.Task.objects.using(alias).filter(id=task_id).only("queue").first()
-        if row is not None and decision.allows(caller, row):
-            return alias
+        return alias if row is not None and decision.allows(caller, row) else None
+
+    if alias := shards.search(shards.databases_to_search(task_id), look):
+        return alias
     raise task_not_found(task_id)
 
 

@@ -2,6 +2,7 @@
 
 settings.py      checks the settings and the database server
 declarations.py  checks schedules, subscribers, commands and the options of tasks
+shards.py        checks sharded backends
 undiscovered.py  finds declarations in modules that workers do not import
 """
 

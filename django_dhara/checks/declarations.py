@@ -26,6 +26,7 @@ from django_dhara.schedules.options import Recurrence
 from django_dhara.schedules.renames import declared_name
 from django_dhara.tasks import Task, registry
 from django_dhara.tasks.arguments import bind_arguments
+from django_dhara.tasks.shards import can_store, expand
 
 _KEYWORD_KINDS = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
 #: If a schedule's start or end is this close to the current time, it was probably computed with `now()` at import time.
@@ -73,12 +74,13 @@ def _check_commands() -> Iterator[tuple[str, CheckMessage]]:
 
 
 def _scheduled_tasks() -> list[Task]:
-    return [task for backend in task_backends.all() for task in registry.with_schedules(backend.alias)]
+    tasks = (task for backend in task_backends.all() for task in registry.with_schedules(backend.alias))
+    return list({id(task): task for task in tasks}.values())  # each shard lists the tasks of a sharded backend
 
 
-def _database_alias(task: DjangoTask | None) -> str | None:
-    """Return the alias of the database that stores this function's tasks, or None for a non-Dhara backend."""
-    backend = next((candidate for candidate in task_backends.all() if task and candidate.alias == task.backend), None)
+def _database_alias(alias: str) -> str | None:
+    """Return the alias of the database that stores a backend's tasks, or None for a non-Dhara backend."""
+    backend = next((candidate for candidate in task_backends.all() if candidate.alias == alias), None)
     # Avoid `backend.settings`, which raises if an option is invalid. Another check reports that.
     return (
         conf.read_with_fallbacks(backend.alias, backend.options).database if isinstance(backend, DharaBackend) else None
@@ -86,8 +88,7 @@ def _database_alias(task: DjangoTask | None) -> str | None:
 
 
 def _check_schedules(task: Task) -> Iterator[CheckMessage]:
-    is_test_backend = type(task.get_backend()).__module__.startswith("django_dhara.testing")
-    if _database_alias(task) is None and not is_test_backend:
+    if not isinstance(task_backends[expand(task.backend)[0]], QueueBackend):
         yield Warning(
             f"The schedule of {task.module_path} never runs: TASKS[{task.backend!r}] is not a Dhara backend.",
             hint="Assign the task to a Dhara backend with @task(backend=...).",
@@ -152,14 +153,15 @@ def _check_limits() -> Iterator[CheckMessage]:
     for path, task in sorted(registry.limited.items()):
         for limit in task.limits:
             rule = make_rule(limit)._replace(per="key" if limit.per else "")
-            limit_uses.setdefault((task.backend, limit.name), {}).setdefault(rule, f"{path} has {limit!r}")
-    for (_, name), rules in limit_uses.items():
-        if len(rules) > 1:
-            yield Error(
-                f"The limit {name!r} has conflicting definitions: {', '.join(rules.values())}.",
-                hint="Define the limit once and use it in all these functions, or give each its own name.",
-                id="dhara.E015",
-            )
+            for alias in expand(task.backend):
+                limit_uses.setdefault((alias, limit.name), {}).setdefault(rule, f"{path} has {limit!r}")
+    conflicts = ((name, ", ".join(rules.values())) for (_, name), rules in limit_uses.items() if len(rules) > 1)
+    for name, definitions in dict.fromkeys(conflicts):
+        yield Error(
+            f"The limit {name!r} has conflicting definitions: {definitions}.",
+            hint="Define the limit once and use it in all these functions, or give each its own name.",
+            id="dhara.E015",
+        )
 
 
 def _followers_by_path() -> dict[str, dict[str, Task]]:
@@ -172,9 +174,9 @@ def _followers_by_path() -> dict[str, dict[str, Task]]:
 
 def _check_followers() -> Iterator[CheckMessage]:
     for path, followers in sorted(_followers_by_path().items()):
-        database = _database_alias(registry.known(path))
+        task = registry.known(path)
         for follower in followers.values():
-            if database is not None and _database_alias(follower) != database:
+            if task and (database := _database_without(follower, task)):
                 yield Error(
                     f"{follower.module_path} subscribes to the end of {path}, but its backend {follower.backend!r} "
                     f"does not store its tasks in the same database, {database!r}.",
@@ -185,11 +187,20 @@ def _check_followers() -> Iterator[CheckMessage]:
                 )
 
 
+def _database_without(follower: Task, task: DjangoTask) -> str | None:
+    """Return a database that stores tasks of `task`, but in which the follower cannot be enqueued."""
+    for alias in expand(task.backend):
+        database = _database_alias(alias)
+        if database and not can_store(alias, follower.backend) and _database_alias(follower.backend) != database:
+            return database
+    return None
+
+
 def _check_follower_options() -> Iterator[CheckMessage]:
     followers = {name: task for task_group in registry.followers.values() for name, task in task_group.items()}
     dhara_aliases = {backend.alias for backend in task_backends.all() if isinstance(backend, QueueBackend)}
     for name, follower in sorted(followers.items()):
-        if follower.backend in dhara_aliases and (ignored_names := ignored_options(follower)):
+        if expand(follower.backend)[0] in dhara_aliases and (ignored_names := ignored_options(follower)):
             yield Warning(
                 f"{name} subscribes to the end of a task, so it is enqueued without {' and '.join(ignored_names)}.",
                 hint="The subscriber is enqueued once for each task that ends. Remove the option, or move it to "

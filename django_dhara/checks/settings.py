@@ -35,6 +35,7 @@ from psycopg import IsolationLevel
 from django_dhara import conf, hooks
 from django_dhara.compat import is_callable
 from django_dhara.conf import project
+from django_dhara.conf.shards import all_shards
 
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
@@ -147,15 +148,15 @@ def _check_database(backend: DharaBackend, database: str) -> Iterator[CheckMessa
             id="dhara.E008",
         )
     else:
-        yield from _check_routers(setting_path, database)
+        yield from _check_routers(backend.alias, setting_path, database)
         yield from _check_isolation(backend.alias, database)
 
 
-def _check_routers(setting_path: str, database: str) -> Iterator[CheckMessage]:
+def _check_routers(alias: str, setting_path: str, database: str) -> Iterator[CheckMessage]:
     from django_dhara.models import Task
 
     routed_database = router.db_for_write(Task)
-    if routed_database != database:
+    if routed_database != database and alias not in all_shards():  # a router can name only one of the shards
         yield Warning(
             f"{setting_path} is {database!r}, but the database routers send the app 'dhara' to {routed_database!r}.",
             hint=f"django_dhara always uses {database!r}, but the admin and your own queries follow the router. Make "
@@ -179,9 +180,10 @@ def _check_isolation(alias: str, database: str) -> Iterator[CheckMessage]:
 
 def _check_atomic_functions(alias: str, setting_path: str) -> Iterator[CheckMessage]:
     from django_dhara.tasks import registry
+    from django_dhara.tasks.shards import can_store
 
     tasks = [task for task in map(registry.resolve, registry.paths()) if getattr(task, "atomic", False)]
-    paths = [task.module_path for task in tasks if task.backend == alias]
+    paths = [task.module_path for task in tasks if can_store(alias, task.backend)]
     if paths:
         yield Error(
             f"{setting_path} is stricter than READ COMMITTED, but atomic=True requires READ COMMITTED. "

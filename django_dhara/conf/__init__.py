@@ -4,6 +4,7 @@ cores.py    the number of child processes for `PROCESSES = "auto"`
 options.py  the options of a backend, with their limits and environment variables
 project.py  the setting `DHARA`
 routes.py   the option `ROUTES`
+shards.py   the options of a sharded backend
 """
 
 from django_dhara.conf.options import (

@@ -6,9 +6,12 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
+from django_dhara.conf.shards import sharded_backends
 from django_dhara.doctor.context import BackendContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_count, format_duration, format_list
+from django_dhara.models.tasks import IN_LINE, WAITING
 from django_dhara.tasks import registry
+from django_dhara.tasks.shards import can_store
 
 NO_LIVE_WORKER = ProblemType(
     "dhara.D070", Severity.ERROR,
@@ -23,6 +26,26 @@ def check_live_workers(case: BackendContext) -> Iterator[Finding]:
         yield NO_LIVE_WORKER.finding(
             f"the oldest ready task has waited for {format_duration(max(waits.values()))}", backend=case.alias
         )
+
+
+STRANDED = ProblemType(
+    "dhara.D077", Severity.ERROR,
+    "Tasks or schedules are stored under the alias of a sharded backend",
+    "They were stored while that alias was a DharaBackend. A sharded backend stores nothing itself, so no worker will "
+    "run them.",
+    "Make TASKS['{alias}'] a DharaBackend again, list it in SHARDS, and give the sharded backend a new alias.",
+)  # fmt: skip
+_HAS_WORK = f"""
+    SELECT true AS found
+    WHERE EXISTS (SELECT FROM dhara_task WHERE {WAITING} AND backend = %(backend)s)
+       OR EXISTS (SELECT FROM dhara_task WHERE {IN_LINE} AND backend = %(backend)s)
+       OR EXISTS (SELECT FROM dhara_schedule WHERE backend = %(backend)s)"""
+
+
+def check_stranded_tasks(case: BackendContext) -> Iterator[Finding]:
+    for alias in (alias for alias in sharded_backends() if can_store(case.alias, alias)):
+        if case.db.rows(_HAS_WORK, backend=alias):
+            yield STRANDED.finding(f"the alias is {alias!r}", alias=alias)
 
 
 LATE_WORKER = ProblemType(
@@ -139,7 +162,7 @@ def check_long_functions(case: BackendContext) -> Iterator[Finding]:
     slow_functions = []
     for path in registry.paths():
         task: Any = registry.known(path)
-        if task.backend == case.alias and (getattr(task, "timeout", None) or 0) > drain_seconds:
+        if can_store(case.alias, task.backend) and (getattr(task, "timeout", None) or 0) > drain_seconds:
             slow_functions.append(f"{path} ({format_duration(task.timeout)})")
     if slow_functions:
         yield LONGER_THAN_DRAIN.finding(

@@ -18,6 +18,7 @@ from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.doctor.context import BackendContext, DatabaseContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_count, format_duration
 from django_dhara.tasks import registry
+from django_dhara.tasks.shards import can_store
 
 #: The last day of support for each version, from postgresql.org/support/versioning.
 END_OF_LIFE = {15: date(2027, 11, 11), 16: date(2028, 11, 9), 17: date(2029, 11, 8), 18: date(2030, 11, 14)}
@@ -180,7 +181,7 @@ def _atomic_timeouts(aliases: Collection[str]) -> Iterator[float]:
     """Yield the timeouts of functions with atomic=True."""
     for path in registry.paths():
         task: Any = registry.known(path)
-        if getattr(task, "atomic", False) and task.backend in aliases:
+        if getattr(task, "atomic", False) and any(can_store(alias, task.backend) for alias in aliases):
             yield task.timeout or 0.0
 
 

@@ -14,7 +14,7 @@ original type and is stored next to the value. `restore.py` uses it to rebuild t
     ["dataclass", class, {field: note}]    also "namedtuple"
     ["pydantic", class, {field: note}, [fields that were not set explicitly]]
     "validate"                             a pydantic field whose value pydantic converts itself, such as a URL
-    ["model", label, database]             the plain value is the primary key; the database is usually null
+    ["model", label, database]             the plain value is the primary key; null is the default database
 
 `class` is the name of a class in the annotation. Notes are stored in the database, so new forms may be added, but
 existing ones must not change.
@@ -39,7 +39,7 @@ from math import inf
 from typing import Any, TypeAlias
 from uuid import UUID
 
-from django.db import router
+from django.db import DEFAULT_DB_ALIAS, router
 from django.db.models import Model
 from django.utils.duration import duration_iso_string
 from django.utils.functional import LazyObject
@@ -289,7 +289,8 @@ class _Converter:
             raise Refused(f"this {meta.label} is not in the database, so the task could not load it; save it first")
         database = router.db_for_write(cls, instance=value)
         label = meta.label_lower if allowed == [cls] else ONE_OF_SEVERAL + meta.label_lower
-        note = ["model", label, None if database == router.db_for_write(cls) else database]
+        # A router's answer may depend on the current tenant, which the worker does not know.
+        note = ["model", label, database if router.routers or database != DEFAULT_DB_ALIAS else None]
         return (keys if len(keys) > 1 else keys[0]), note
 
 

@@ -18,7 +18,6 @@ from django_dhara.compat import DjangoTask, task_enqueued
 from django_dhara.database import notify, sql
 from django_dhara.database.isolation import explain_isolation_errors
 from django_dhara.encoding.calls import encode_call
-from django_dhara.encoding.ids import new_id_as_text
 from django_dhara.enqueue.general import on_commit, warn_if_other_transaction
 from django_dhara.errors import PayloadError
 from django_dhara.lifecycle.insert import INSERT_PLAIN
@@ -27,6 +26,7 @@ from django_dhara.signals import current_task, has_active_receivers, send_signal
 from django_dhara.tasks import Task
 from django_dhara.tasks.arguments import bind_arguments
 from django_dhara.tasks.options import NoDelay
+from django_dhara.tasks.shards import new_task_id
 from django_dhara.telemetry import counters, tracing
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ def enqueue_plain(
         encoded = encode_call(task, args, kwargs, max_bytes=options.max_payload_bytes, strict=options.strict_json)
     except PayloadError:  # the arguments may include results of other tasks, which `general.py` handles
         return None
-    id_, function, connection = new_id_as_text(), task.module_path, connections[options.database]
+    id_, function, connection = new_task_id(backend.alias), task.module_path, connections[options.database]
     values = {
         "id": id_,
         "backend": backend.alias,

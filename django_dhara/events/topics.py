@@ -36,7 +36,7 @@ from django_dhara.encoding.ids import new_id
 from django_dhara.encoding.payload import check_text
 from django_dhara.signals import current_task
 from django_dhara.states import State
-from django_dhara.tasks import Call, Task, discovery, registry, task
+from django_dhara.tasks import Call, Task, discovery, registry, routing, shards, task
 from django_dhara.tasks.backends import get_dhara_backend
 from django_dhara.tasks.calls import enqueue_many
 from django_dhara.telemetry import counters
@@ -171,11 +171,12 @@ def publish(topic: str | Topic, /, **arguments: Any) -> Sequence[TaskResult]:
     """
     receivers = subscribers(topic)  # call this first, because it imports the modules that declare topics
     topic = _resolve_topic(topic)
-    backend = task_backends[topic.backend]
+    alias = routing.route_event(topic, arguments, topic.backend)
+    backend, receivers = task_backends[alias], [routing.on_shard(receiver, alias) for receiver in receivers]
     if hasattr(backend, "publish"):  # a test backend, which has no tables
         return list(backend.publish(topic.name, receivers, arguments))
     calls = [receiver.bind(**arguments) for receiver in receivers]
-    return write_event(topic.name, calls, arguments, alias=topic.backend, keep=topic.keep)
+    return write_event(topic.name, calls, arguments, alias=alias, keep=topic.keep)
 
 
 def _resolve_topic(topic: str | Topic) -> Topic:
@@ -263,18 +264,22 @@ def replay(
     Raises:
         TimeoutError: a transaction is still open. Nothing was enqueued.
     """
-    from django_dhara.models import Event
-
     if math.isnan(seconds := to_seconds(patience)):
         raise ValueError(f"patience must be a number of seconds or a timedelta, not {patience!r}.")
-    database = get_dhara_backend(topic.backend).settings.database
+    return sum(shards.on_each(shards.expand(topic.backend), partial(_replay, topic, subscriber, since, seconds)))
+
+
+def _replay(topic: Topic, subscriber: Task, since: datetime | timedelta | float, seconds: float, alias: str) -> int:
+    from django_dhara.models import Event
+
+    database, subscriber = get_dhara_backend(alias).settings.database, routing.on_shard(subscriber, alias)
     if connections[database].in_atomic_block:
         raise TransactionManagementError(
             "replay() cannot run inside a transaction, because it waits for other transactions to end."
         )
     _wait_for_open_transactions(sql.on(database), monotonic() + seconds)
     start = timezone.now() - length if (length := to_timedelta(since)) is not None else since
-    stored_events = Event.objects.using(database).filter(backend=topic.backend, topic=topic.name, payload__isnull=False)
+    stored_events = Event.objects.using(database).filter(backend=alias, topic=topic.name, payload__isnull=False)
     missed_events = stored_events.filter(published_at__gte=start).exclude(
         tasks__has_any_keys=registry.names_of(subscriber)
     )

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from functools import cached_property
 from itertools import accumulate, pairwise
 from time import sleep
 from typing import TYPE_CHECKING, Any, overload
@@ -24,6 +25,8 @@ from django_dhara.tasks import Call
 from django_dhara.tasks.after import LINKED_LATER, EmptyStage, When, to_after
 from django_dhara.tasks.backends import backend_class, backend_of, get_dhara_backend
 from django_dhara.tasks.calls import enqueue_many, to_task_id, validate_calls, with_upstreams
+from django_dhara.tasks.routing import route
+from django_dhara.tasks.shards import locate
 from django_dhara.tasks.static_types import R
 
 if TYPE_CHECKING:
@@ -57,9 +60,10 @@ def chain(*steps: Call | Iterable[Call]) -> Any:
         The result of the last step, or a list of results if that step is a list.
     """
     stages = [validate_calls([step] if isinstance(step, Call) else step, "chain") for step in steps]
-    calls = [call for stage in stages for call in stage]
+    calls = route([call for stage in stages for call in stage])
     if not calls:
         return []
+    stages = [calls[start:end] for start, end in pairwise(accumulate(map(len, stages), initial=0))]
     backend = backend_of(calls[0].task)
     can_bulk_insert = isinstance(backend, backend_class()) and len({call.task.backend for call in calls}) == 1
     with backend.atomic():
@@ -109,9 +113,9 @@ def batch(calls: Iterable[Call], *, then: Call[R], when: When | None = None) -> 
     Returns:
         The result of the final task.
     """
-    [final_call] = validate_calls([then], "batch")
+    final_call, *member_calls = route([*validate_calls([then], "batch"), *validate_calls(calls, "batch")])
     with backend_of(final_call.task).atomic():
-        members = enqueue_many(validate_calls(calls, "batch"))
+        members = enqueue_many(member_calls)
         return enqueue_many([final_call], after=members, when=when)[0]
 
 
@@ -160,7 +164,12 @@ class Flow:
 
     def __init__(self, member: TaskResult | str | UUID, *, backend: str = "default") -> None:
         self.id = to_task_id(member)
-        self.backend: str = getattr(member, "backend", backend)
+        self._backend: str = getattr(member, "backend", backend)
+
+    @cached_property
+    def backend(self) -> str:
+        """The alias of the backend that stores the flow."""
+        return locate(self.id, self._backend)
 
     def __repr__(self) -> str:
         return f"<Flow of task {self.id}>"

@@ -20,6 +20,7 @@ from django_dhara.errors import PayloadError
 from django_dhara.lifecycle.insert import column_parameters, insert_from_sql, unnest_arguments_sql
 from django_dhara.tasks import Task, registry
 from django_dhara.tasks.rows import NewTask, Row, RowBuilder, new_task, one_time_options, without_options
+from django_dhara.tasks.shards import any_backend_of, is_sharded
 
 #: The placeholder in a statement that ends tasks. It is replaced with the CTE that inserts their followers.
 FOLLOWERS_PLACEHOLDER = "/* after the end */"
@@ -38,9 +39,10 @@ _PER_ENDED_TASK = {
 _COLUMNS = ", ".join(f"{_PER_ENDED_TASK.get(name, 'follower.' + name)} AS {name}" for name in NewTask._fields)
 
 #: Selects the followers to insert. `ended` has the id and new state of each task that ended. It is safe to read the
-#: task's function from `dhara_task`, because that column never changes.
+#: task's function from `dhara_task`, because that column never changes. A follower without a backend is sharded,
+#: and stays in the shard of the task that ended.
 _FOLLOWERS = f"""
-    SELECT follower.backend, task.id AS parent,
+    SELECT coalesce(nullif(follower.backend, ''), task.backend) AS backend, task.id AS parent,
            {_COLUMNS}
     FROM ({{ended}}) AS ended JOIN dhara_task AS task ON task.id = ended.id
     JOIN unnest(%(followed)s::text[], %(at)s::text[], %(follower_backend)s::text[], {unnest_arguments_sql("follower_")})
@@ -63,17 +65,24 @@ def with_followers(statement: str, ended: str) -> tuple[str, dict[str, Any]]:
     if not registry.followers:
         return statement, {}
     subscriptions = tuple(
-        _Subscription(path, state, id(follower), follower, options)
+        _Subscription(
+            path, state, id(follower), follower, options, "" if is_sharded(follower.backend) else follower.backend
+        )
         for (path, state), followers in registry.followers.items()
         for follower in followers.values()
         # Skip followers that use a non-Dhara backend. A system check reports them.
-        if (options := getattr(follower.get_backend(), "settings", None))
+        if (options := _backend_options(follower))
     )
     return (
         (_add_followers_cte(statement, ended), _follower_parameters(subscriptions))
         if subscriptions
         else (statement, {})
     )
+
+
+def _backend_options(follower: Task) -> Options | None:
+    backend = any_backend_of(follower) if is_sharded(follower.backend) else follower.get_backend()
+    return getattr(backend, "settings", None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +97,7 @@ class _Subscription:
     identity: int
     follower: Task = field(compare=False)
     options: Options = field(hash=False)
+    backend: str
 
 
 @lru_cache(maxsize=4)
@@ -96,7 +106,7 @@ def _follower_parameters(subscriptions: tuple[_Subscription, ...]) -> dict[str, 
     return {
         "followed": array([item.path for item in subscriptions]),
         "at": array([item.state for item in subscriptions]),
-        "follower_backend": array([item.follower.backend for item in subscriptions]),
+        "follower_backend": array([item.backend for item in subscriptions]),
         **column_parameters([new_task(follower_row(item.follower)) for item in subscriptions], "follower_"),
     }
 
@@ -105,7 +115,7 @@ def follower_row(follower: Task, ended: UUID | None = None) -> Row:
     """Build the row of an `@on` task (a follower) that is triggered by the task `ended`."""
     task = without_options(follower, ignored_options(follower))
     text = json.dumps({"args": [], "kwargs": {}, "ended": ended and str(ended)})
-    return RowBuilder(task, follower.get_backend().settings, has_caller=False).build(Encoded([], {}, text))
+    return RowBuilder(task, any_backend_of(follower).settings, has_caller=False).build(Encoded([], {}, text))
 
 
 def ignored_options(follower: Task) -> list[str]:
@@ -121,7 +131,7 @@ def _has_valid_metadata(follower: Task) -> bool:
     """Check the follower's metadata, so that invalid metadata cannot break the statement that ends other tasks."""
     try:
         if follower.metadata:
-            encode_metadata(follower.metadata, max_bytes=follower.get_backend().settings.max_payload_bytes)
+            encode_metadata(follower.metadata, max_bytes=any_backend_of(follower).settings.max_payload_bytes)
     except PayloadError:
         return False
     return True

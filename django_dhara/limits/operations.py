@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
 
@@ -12,7 +13,7 @@ from django_dhara.encoding.typed import to_plain
 from django_dhara.limits import rules
 from django_dhara.limits.keys import format_key_value
 from django_dhara.limits.options import AnyLimit, check_number
-from django_dhara.tasks import registry
+from django_dhara.tasks import registry, shards
 from django_dhara.tasks.backends import get_dhara_backend
 
 if TYPE_CHECKING:
@@ -36,7 +37,9 @@ def set(limit: AnyLimit | str, number: int, *, key: object = None, backend: str 
     """
     from django_dhara.limits import overrides
 
-    return overrides.set_number(_limit_subject(limit, key, backend), check_number(number))
+    return _on_each(
+        backend, lambda alias: overrides.set_number(_limit_subject(limit, key, alias), check_number(number))
+    )
 
 
 @blocking()
@@ -44,7 +47,7 @@ def reset(limit: AnyLimit | str, *, key: object = None, backend: str = "default"
     """Undo `set()` for the same `limit` and `key`. Returns False if there was no override."""
     from django_dhara.limits import overrides
 
-    return overrides.reset(_limit_subject(limit, key, backend))
+    return _on_each(backend, lambda alias: overrides.reset(_limit_subject(limit, key, alias)))
 
 
 @blocking()
@@ -72,7 +75,9 @@ def pause(
     """
     from django_dhara.limits import overrides
 
-    return overrides.pause(_subject(what, key, backend), reason, until)
+    return _on_each(
+        _backend_for(what, backend), lambda alias: overrides.pause(_subject(what, key, alias), reason, until)
+    )
 
 
 @blocking()
@@ -80,7 +85,16 @@ def resume(what: DjangoTask | AnyLimit | str, *, key: object = None, backend: st
     """Undo `pause()` for the same `what` and `key`. Returns False if it was not paused."""
     from django_dhara.limits import overrides
 
-    return overrides.resume(_subject(what, key, backend))
+    return _on_each(_backend_for(what, backend), lambda alias: overrides.resume(_subject(what, key, alias)))
+
+
+def _on_each(backend: str, change: Callable[[str], bool]) -> bool:
+    """Apply a change to a backend, or to each of its shards. Returns whether anything has changed."""
+    return any(shards.on_each(shards.expand(backend), change))
+
+
+def _backend_for(target: DjangoTask | AnyLimit | str, alias: str) -> str:
+    return target.backend if isinstance(target, DjangoTask) and alias == "default" else alias  # type: ignore[misc]
 
 
 def _subject(target: DjangoTask | AnyLimit | str, key: object, alias: str) -> Subject:
@@ -90,7 +104,6 @@ def _subject(target: DjangoTask | AnyLimit | str, key: object, alias: str) -> Su
         return _limit_subject(target, key, alias)
     if key is not None:
         raise ValueError(f"key cannot be used with the task {target.module_path}. Pass a limit or its name instead.")
-    alias = target.backend if alias == "default" else alias
     return Subject(get_dhara_backend(alias).settings.database, alias, target.module_path, is_function=True)
 
 

@@ -26,8 +26,10 @@ from django_dhara.limits import rules
 from django_dhara.limits.capacity import Capacities
 from django_dhara.limits.keys import split_key, split_line
 from django_dhara.limits.token_waiter import Waiter
+from django_dhara.tasks import shards
 from django_dhara.tasks.backends import backend_class
 from django_dhara.tasks.options import MAX_DELAY
+from django_dhara.tasks.routing import infer_shard
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
@@ -52,6 +54,7 @@ def waits(alias: str, rate: Rate, key: str, timeout: float | None) -> Generator[
     Raises:
         TimeoutError: no token will be available within `timeout` seconds.
     """
+    alias = infer_shard(alias, f"the rate {rate.name!r}")
     backend = task_backends[alias]
     if not isinstance(backend, backend_class()) or not is_enforced.get():
         return
@@ -117,6 +120,10 @@ SET stamp = excluded.stamp, throttled_until = greatest(known.throttled_until, ex
 def throttle(alias: str, keys: Sequence[str], delay: Any) -> None:
     """Prevent tasks with these keys from starting for `delay`, which is parsed by `throttle_seconds()`."""
     seconds = throttle_seconds(delay)
+    shards.on_each(shards.expand(alias), lambda shard: _throttle(shard, keys, seconds))
+
+
+def _throttle(alias: str, keys: Sequence[str], seconds: float) -> None:
     backend = task_backends[alias]
     if isinstance(backend, backend_class()):
         with _outside_transaction(backend) as execute:

@@ -14,6 +14,7 @@ from uuid import UUID
 
 from django_dhara.database.sql import Execute
 from django_dhara.tasks import registry
+from django_dhara.tasks.shards import can_store
 
 if TYPE_CHECKING:
     from django_dhara.limits.options import AnyLimit
@@ -53,7 +54,7 @@ def limits_in_code(backend: str) -> dict[str, DeclaredLimit]:
     """Return the limits of the functions that this process has imported, by name."""
     limits: dict[str, DeclaredLimit] = {}
     for path, task in sorted(registry.limited.copy().items()):
-        for limit in task.limits if task.backend == backend else ():
+        for limit in task.limits if can_store(backend, task.backend) else ():
             limits.setdefault(limit.name, DeclaredLimit(make_rule(limit), [])).functions.append(path)
     return limits
 

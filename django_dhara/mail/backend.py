@@ -21,7 +21,7 @@ from django.core.mail.backends.base import BaseEmailBackend
 from django.core.mail.backends.smtp import EmailBackend as SMTPBackend
 
 from django_dhara.encoding.payload import clean_text
-from django_dhara.errors import PayloadTooLarge
+from django_dhara.errors import PayloadTooLarge, ShardError
 from django_dhara.mail import content, options
 from django_dhara.telemetry import log_lines
 
@@ -69,7 +69,7 @@ class EmailBackend(BaseEmailBackend):
         try:
             enqueue = partial(self._enqueue, self._build_calls(tasks.send_email, messages))
             return _call_in_thread(enqueue) if _is_on_event_loop() else enqueue()
-        except (db.Error, PayloadTooLarge) as error:
+        except (db.Error, PayloadTooLarge, ShardError) as error:
             return self._fail(error, len(messages))
 
     def configure(self, task: Task) -> Task:
@@ -97,9 +97,11 @@ class EmailBackend(BaseEmailBackend):
 
     def _enqueue(self, calls: Sequence[Call]) -> int:
         from django_dhara.tasks.backends import backend_of
+        from django_dhara.tasks.routing import route
 
         if not calls:
             return 0
+        calls = route(calls)
         backend = backend_of(calls[0].task)
         # With `fail_silently`, the savepoint keeps the caller's transaction usable after an error.
         with backend.atomic() if len(calls) > 1 or self.fail_silently else nullcontext():
@@ -121,7 +123,7 @@ class EmailBackend(BaseEmailBackend):
                 return self._give_up(error, 1)
         try:
             return _call_in_thread(partial(self._enqueue, self._build_calls(tasks.send_error_report, [message])))
-        except (db.Error, PayloadTooLarge) as error:
+        except (db.Error, PayloadTooLarge, ShardError) as error:
             return self._fail(error, 1)
 
     def _fail(self, error: Exception, count: int) -> int:

@@ -22,8 +22,8 @@ _BUSY_SQLSTATES = ("40", "53", "54", "55", "57014", "58")
 
 
 @contextmanager
-def as_command_errors() -> Iterator[None]:
-    """Turn database errors into one-line command errors.
+def as_command_errors(alias: str = "") -> Iterator[None]:
+    """Turn database errors into one-line command errors. `alias` is the database in use, if it is known.
 
     Raises:
         CommandError: raised in place of the database error. `--traceback` still shows the original exception.
@@ -31,12 +31,12 @@ def as_command_errors() -> Iterator[None]:
     try:
         yield
     except Error as error:
-        raise CommandError(_format_error(error)) from error
+        raise CommandError(_format_error(error, alias)) from error
 
 
-def _format_error(error: Error) -> str:
+def _format_error(error: Error, alias: str = "") -> str:
     state = getattr(error.__cause__, "sqlstate", None) or ""
-    database, reason = f"DATABASES[{_failed_alias()!r}]", _error_reason(error)
+    database, reason = f"DATABASES[{alias or _failed_alias()!r}]", _error_reason(error)
     if state in NOT_MIGRATED:
         return f"{database} is not fully migrated ({reason}): run `manage.py migrate` or `dhara_migrate`."
     if state == NOT_ALLOWED:

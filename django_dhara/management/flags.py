@@ -25,6 +25,7 @@ from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
 from django_dhara.encoding.payload import check_text, plain
 from django_dhara.management import database_errors
+from django_dhara.tasks.shards import expand, is_sharded
 
 #: The exit code when the output pipe is closed early. Shells report the same code for a program killed by SIGPIPE.
 BROKEN_PIPE_EXIT_CODE = 128 + signal.SIGPIPE if hasattr(signal, "SIGPIPE") else 1
@@ -47,6 +48,23 @@ class Command(BaseCommand):
             raise
         except CommandError as error:
             raise CommandError(to_one_line(str(error)), returncode=error.returncode) from error
+
+    def for_each_backend(self, alias: str, action: Callable[[DharaBackend], None]) -> None:
+        """Apply an action to a backend, or to each of its shards. A shard that fails does not stop the others."""
+        if not is_sharded(alias):
+            action(get_backend(alias))
+            return
+        errors: dict[str, CommandError] = {}
+        for backend in get_backends(alias):
+            self.stdout.write(f"Shard {backend.alias}:", self.style.MIGRATE_HEADING)
+            try:
+                with database_errors.as_command_errors(backend.settings.database):
+                    action(backend)
+            except CommandError as error:
+                errors[backend.alias] = error
+                self.stderr.write(to_one_line(str(error)))
+        if errors:
+            raise CommandError(f"This failed for {', '.join(errors)}.")
 
 
 @contextmanager
@@ -201,6 +219,11 @@ def parse_names(raw: str) -> tuple[str, ...]:
     return parsed_names
 
 
+def get_backends(alias: str) -> list[DharaBackend]:
+    """Like `get_backend()`, but a sharded backend stands for all of its shards."""
+    return [get_backend(shard) for shard in expand(alias)]
+
+
 def get_backend(alias: str) -> DharaBackend:
     """Return the backend with this alias.
 
@@ -212,8 +235,11 @@ def get_backend(alias: str) -> DharaBackend:
         raise CommandError(f"--backend {alias}: TASKS has no such alias. Available aliases: {aliases}.")
     try:
         task_backend = task_backends[alias]
+        shards = getattr(task_backend, "shards", ())
     except ImproperlyConfigured as error:
         raise CommandError(f"--backend {alias}: {error}") from None
+    if shards:
+        raise CommandError(f"--backend {alias}: TASKS[{alias!r}] is sharded. Name one of {', '.join(shards)}.")
     if not isinstance(task_backend, DharaBackend):
         class_path = f"{type(task_backend).__module__}.{type(task_backend).__name__}"
         raise CommandError(f"--backend {alias}: TASKS[{alias!r}] is {class_path}, not DharaBackend.")

@@ -23,6 +23,7 @@ from django_dhara.database.locking import lock_tasks
 from django_dhara.database.sql import chunks
 from django_dhara.encoding.ids import new_id
 from django_dhara.signals import has_active_receivers, task_committed
+from django_dhara.tasks import shards
 from django_dhara.tasks.backends import dhara_backends, get_dhara_backend, wake_at_commit
 from django_dhara.tasks.calls import to_task_id
 from django_dhara.tasks.options import check_queue
@@ -66,11 +67,26 @@ def cancel(task: Any, *, backend: str = "default") -> CancelAnswer | list[Cancel
         TaskResultDoesNotExist: there is no such task (the exception is defined by Django).
     """
     if isinstance(task, Iterable) and not isinstance(task, (str, bytes)):
-        ids = [to_task_id(item) for item in task]
-        outcomes: Any = change_each("cancel", ids, database=get_dhara_backend(backend).settings.database)
-        return [outcomes.get(id_, "finished") for id_ in ids]
+        return _cancel_all(list(task), backend)
     outcome: CancelAnswer = next(iter(_change_one("cancel", task, backend)), "finished")
     return outcome
+
+
+def _cancel_all(tasks: list[Any], alias: str) -> list[CancelAnswer]:
+    ids = [to_task_id(task) for task in tasks]
+    ids_by_backend: dict[str, list[UUID]] = {}
+    for task, id_ in zip(tasks, ids, strict=True):
+        for candidate in shards.expand(shards.known_backend(task, alias)):
+            ids_by_backend.setdefault(candidate, []).append(id_)
+    outcomes: dict[UUID, Any] = {}
+
+    def cancel_in(backend: str) -> None:
+        remaining_ids = [id_ for id_ in ids_by_backend[backend] if id_ not in outcomes]
+        if remaining_ids:
+            outcomes.update(change_each("cancel", remaining_ids, database=get_dhara_backend(backend).settings.database))
+
+    shards.on_each(ids_by_backend, cancel_in)
+    return [outcomes.get(id_, "finished") for id_ in ids]
 
 
 @blocking()
@@ -106,13 +122,15 @@ def run_now(task: TaskResult | models.Task | str | UUID, *, backend: str = "defa
     """
     from django_dhara.lifecycle import wake
 
-    wake.set_run_now_flag(sql.on(get_dhara_backend(backend).settings.database), to_task_id(task))
-    return bool(_change_one("run_now", task, backend))
+    task_id = to_task_id(task)
+    backend = shards.locate(task, backend)
+    wake.set_run_now_flag(sql.on(get_dhara_backend(backend).settings.database), task_id)
+    return bool(_change_one("run_now", task_id, backend))
 
 
 def _change_one(verb: Verb, task: TaskResult | models.Task | str | UUID, alias: str) -> Any:
     task_id = to_task_id(task)
-    tally = change(verb, [task_id], database=get_dhara_backend(alias).settings.database, wait=True)
+    tally = change(verb, [task_id], database=get_dhara_backend(shards.locate(task, alias)).settings.database, wait=True)
     if tally.missing:
         raise TaskResultDoesNotExist(str(task_id))
     return tally.changed
@@ -271,6 +289,10 @@ def pause(queue: str, *, backend: str = "default") -> bool:
     Raises:
         ValueError: the backend has no such queue.
     """
+    return any(shards.on_each(shards.expand(backend), partial(_pause, queue)))
+
+
+def _pause(queue: str, backend: str) -> bool:
     task_backend = get_dhara_backend(backend)
     _check_queue_name(task_backend, queue)
     return set_paused(queue, paused=True, backend=backend, database=task_backend.settings.database) is not None
@@ -289,6 +311,10 @@ def resume(queue: str, *, backend: str = "default") -> bool:
     Raises:
         ValueError: the backend has no such queue, and it was not paused.
     """
+    return any(shards.on_each(shards.expand(backend), partial(_resume, queue)))
+
+
+def _resume(queue: str, backend: str) -> bool:
     task_backend = get_dhara_backend(backend)
     is_changed = set_paused(queue, paused=False, backend=backend, database=task_backend.settings.database) is not None
     if not is_changed:

@@ -14,12 +14,13 @@ from django.core.exceptions import ImproperlyConfigured
 from django.urls import NoReverseMatch, reverse
 from django.utils.encoding import iri_to_uri
 
-from django_dhara.compat import TaskResult, task_backends
+from django_dhara.compat import TaskResult, TaskResultDoesNotExist, task_backends
 from django_dhara.database.blocking import blocking
 from django_dhara.durations import to_seconds
 from django_dhara.flows.tally import Tally
 from django_dhara.progress import reports
 from django_dhara.progress.reports import Report
+from django_dhara.tasks import shards
 
 DEFAULT_EXPIRY = timedelta(days=1)
 #: A task that is not in the database when its URL is made counts as waiting until it is this many seconds old, because
@@ -136,7 +137,10 @@ def _identify(result: Any, backend: str) -> tuple[str, str]:
         raise TypeError(f"Expected the result of enqueue() or its id, not {type(result).__name__}.{hint}")
     if not result:
         raise ValueError("Expected the result of enqueue() or its id, not an empty string.")
-    return str(result), backend
+    try:
+        return str(result), shards.locate(result, backend)
+    except TaskResultDoesNotExist:  # another connection may be about to commit the task
+        return str(result), shards.likely_first(result, shards.expand(backend))[0]
 
 
 def _expiry_time(expires: object) -> int:

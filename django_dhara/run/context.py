@@ -25,6 +25,7 @@ from django_dhara.schedules.slots import TaskSlot, parse_slot
 from django_dhara.states import State
 from django_dhara.tasks import Call, celery_hints
 from django_dhara.tasks.calls import validate_calls
+from django_dhara.tasks.routing import route
 from django_dhara.telemetry import tracing
 
 if TYPE_CHECKING:
@@ -176,6 +177,7 @@ class Context(TaskContext, StepMethods):
             InvalidTask: (Django's exception) one of the calls waits for this task, which would create a cycle.
         """
         parts = validate_calls([calls] if isinstance(calls, Call) else calls, "context.add")
+        parts = route(parts, shard=self._run.alias)
         if other_backends := {call.task.backend for call in parts} - {self._run.alias}:
             raise ValueError(
                 f"context.add() only accepts calls for the backend {self._run.alias!r}, not {min(other_backends)!r}."

@@ -21,10 +21,11 @@ from django.utils import timezone
 from django_dhara.compat import task_backends
 from django_dhara.database.blocking import blocking
 from django_dhara.durations import SMALLEST_TIMESTAMP, to_seconds
-from django_dhara.errors import StepError
+from django_dhara.errors import ShardError, StepError
 from django_dhara.steps.records import check_name
 from django_dhara.tasks import Call, Task
 from django_dhara.tasks.calls import validate_calls
+from django_dhara.tasks.routing import route
 
 if TYPE_CHECKING:
     from django.db.models import Manager, Model, QuerySet
@@ -189,7 +190,7 @@ class StepMethods:
             TaskFailed: all the tasks have ended, and one of them is DEAD or CANCELED.
             WaitTimeout: the tasks have not ended in time. They are not canceled.
         """
-        call_list = _as_calls(calls)
+        call_list = _as_calls(calls, self._run.alias)
         _check_calls(self._run, name, call_list)
         values = self._steps.call(check_name(name), call_list, _timeout_seconds(name, timeout))
         if isinstance(calls, Call) and len(values) != 1:
@@ -255,11 +256,11 @@ def _seconds_until(name: object, when: object) -> float:
     return max(seconds, 0.0)
 
 
-def _as_calls(calls: Any) -> list[Call[Any]]:
+def _as_calls(calls: Any, shard: str) -> list[Call[Any]]:
     items = list(calls) if isinstance(calls, Iterable) else [calls]
     try:
-        return validate_calls(items, "context.run")
-    except TypeError as error:  # a retry would repeat any `enqueue()` that was used instead of `bind()`
+        return route(validate_calls(items, "context.run"), shard=shard)
+    except (TypeError, ShardError) as error:  # a retry would repeat any `enqueue()` that was used instead of `bind()`
         raise StepError(str(error)) from None
 
 

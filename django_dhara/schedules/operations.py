@@ -8,6 +8,7 @@ All changes take effect when the caller's transaction commits.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from django.db import transaction
@@ -17,8 +18,9 @@ from django_dhara.database.blocking import blocking
 from django_dhara.errors import ScheduleError
 from django_dhara.schedules.define import build_definition, define
 from django_dhara.schedules.options import Times, cron, every, to_recurrence
-from django_dhara.tasks import Call
+from django_dhara.tasks import Call, shards
 from django_dhara.tasks.backends import backend_of, get_dhara_backend, wake_at_commit
+from django_dhara.tasks.routing import route
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
@@ -47,6 +49,7 @@ def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - 
     when = to_recurrence(when)
     if not isinstance(call, Call):
         raise ScheduleError(f"schedule {name!r}: `call` must be created with task.bind(...), not {call!r}.")
+    [call] = route([call])
     backend: DharaBackend = backend_of(call.task)
     backend.validate_task(call.task)
     definition = build_definition(name, "PROGRAM", when, call, max_bytes=backend.settings.max_payload_bytes)
@@ -68,7 +71,14 @@ def get(name: str, *, backend: str = "default") -> models.Schedule:
     """
     from django_dhara.models import Schedule
 
-    return Schedule.objects.using(get_dhara_backend(backend).settings.database).get(backend=backend, name=name)
+    def look(alias: str) -> Schedule | None:
+        return (
+            Schedule.objects.using(get_dhara_backend(alias).settings.database).filter(backend=alias, name=name).first()
+        )
+
+    if schedule := shards.search(shards.expand(backend), look, shards.database_of):
+        return schedule
+    raise Schedule.DoesNotExist(f"TASKS[{backend!r}] has no schedule named {name!r}.")
 
 
 @blocking()
@@ -95,8 +105,13 @@ def run_now(name: str, *, backend: str = "default") -> str | None:
 
     Returns:
         The id of the task, or None if there is no such schedule. If the function is unique and an equal task is
-        waiting, no task is added, and the waiting task's id is returned.
+        waiting, no task is added, and the waiting task's id is returned. If several shards have the
+        schedule, each runs it, and the first id is returned.
     """
+    return next(filter(None, shards.on_each(shards.expand(backend), partial(_run_now, name))), None)
+
+
+def _run_now(name: str, backend: str) -> str | None:
     from django_dhara.schedules import change
 
     dhara_backend = get_dhara_backend(backend)
@@ -112,8 +127,11 @@ def run_now(name: str, *, backend: str = "default") -> str | None:
 def _apply_change(verb: str, name: str, alias: str) -> bool:
     from django_dhara.schedules import change
 
-    backend = get_dhara_backend(alias)
-    return bool(getattr(change, verb)(sql.on(backend.settings.database), _get_schedule_id(name, backend)))
+    def apply(shard: str) -> bool:
+        backend = get_dhara_backend(shard)
+        return bool(getattr(change, verb)(sql.on(backend.settings.database), _get_schedule_id(name, backend)))
+
+    return any(shards.on_each(shards.expand(alias), apply))
 
 
 def _get_schedule_id(name: str, backend: DharaBackend) -> int:

@@ -14,12 +14,13 @@ from django_dhara.database import sql
 from django_dhara.database.blocking import blocking
 from django_dhara.encoding.annotations import ANY_CLASS
 from django_dhara.encoding.payload import check_text
-from django_dhara.errors import PayloadTooLarge, StepError
+from django_dhara.errors import PayloadTooLarge, ShardError, StepError
 from django_dhara.steps import values
 from django_dhara.steps.records import MAX_STEPS, check_name
-from django_dhara.tasks import registry
+from django_dhara.tasks import registry, shards
 from django_dhara.tasks.backends import backend_of, wake
 from django_dhara.tasks.calls import to_task_id
+from django_dhara.tasks.routing import on_shard
 
 if TYPE_CHECKING:
     from django_dhara.results import TaskResult
@@ -84,21 +85,45 @@ def _find_task(task: Any, key: object, alias: str) -> tuple[Any, UUID]:
     if is_function != (key is not None):
         raise TypeError("send() takes either a task's id or result, or a task function and an idempotency key=.")
     if key is None:
-        backend = task_backends[getattr(task, "backend", alias)]
-        if not hasattr(backend, "send_message"):
-            raise TypeError(f"TASKS[{backend.alias!r}] is {type(backend).__name__}, not a django_dhara backend.")
-        try:
-            return backend, to_task_id(task)
-        except TaskResultDoesNotExist:
-            raise TaskResultDoesNotExist(
-                f"{task!r} is not a task's id. For an idempotency key, use send(function, name, value, key=...)."
-            ) from None
-    backend = backend_of(task)
-    key = str(key)
-    task_id = backend.find_by_key(registry.names_of(task), key) if _is_storable(key) else None
-    if task_id is None:
-        raise TaskResultDoesNotExist(f"No task of {task.module_path} has the idempotency key {key!r}.")
-    return backend, task_id
+        return _find_by_id(task, getattr(task, "backend", alias))
+    found = find_by_key(
+        task,
+        str(key),
+    )
+    if found is None:
+        raise TaskResultDoesNotExist(f"No task of {task.module_path} has the idempotency key {str(key)!r}.")
+    return found
+
+
+def _find_by_id(task: Any, alias: str) -> tuple[Any, UUID]:
+    backend = task_backends[shards.expand(alias)[0]]
+    if not hasattr(backend, "send_message"):
+        raise TypeError(f"TASKS[{backend.alias!r}] is {type(backend).__name__}, not a django_dhara backend.")
+    try:
+        task_id = to_task_id(task)
+    except TaskResultDoesNotExist:
+        raise TaskResultDoesNotExist(
+            f"{task!r} is not a task's id. For an idempotency key, use send(function, name, value, key=...)."
+        ) from None
+    return task_backends[shards.locate(task_id, alias)], task_id
+
+
+def find_by_key(task: DjangoTask, key: str) -> tuple[Any, UUID] | None:
+    """Return the backend and the id of the function's task that has this idempotency key.
+
+    Keys are unique only within a shard, so every shard must answer. Otherwise, a message could reach another tenant.
+
+    Raises:
+        ShardError: several shards have a task with this key.
+    """
+    backends = [backend_of(on_shard(task, shard)) for shard in shards.expand(task.backend)] if _is_storable(key) else []
+    found = [(backend, id_) for backend in backends if (id_ := backend.find_by_key(registry.names_of(task), key))]
+    if len({id_ for _, id_ in found}) > 1:
+        raise ShardError(
+            f"Tasks of {task.module_path} have the idempotency key {key!r} in several shards: "
+            f"{', '.join(backend.alias for backend, _ in found)}. Name the shard with using(backend=...)."
+        )
+    return found[0] if found else None
 
 
 def _is_storable(key: str) -> bool:

@@ -11,6 +11,8 @@ rows.py          builds the row of a new task, however it is created
 registry.py      the tasks that are registered in this process
 discovery.py     imports the modules that declare tasks
 backends.py      the backends in TASKS
+shards.py        the shards of a sharded backend, and which of them has a task
+routing.py       chooses the shard of a new task
 celery_hints.py  error messages that explain what to use instead of Celery's names
 """
 

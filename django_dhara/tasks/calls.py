@@ -11,6 +11,7 @@ from django_dhara.database.blocking import blocking
 from django_dhara.tasks.after import After, EmptyStage, When, to_after
 from django_dhara.tasks.backends import backend_of
 from django_dhara.tasks.definition import Call, Task
+from django_dhara.tasks.routing import route
 from django_dhara.tasks.static_types import R
 
 if TYPE_CHECKING:
@@ -34,7 +35,7 @@ def enqueue_many(calls: Iterable[Call[R]], *, after: Any = None, when: When | No
 
     Raises:
         ArgumentsError, PayloadError, IdempotencyConflict: as in `enqueue`, for the first invalid call.
-        ValueError: the calls belong to several backends.
+        ValueError: the calls belong to several backends, or to several shards.
     """
     calls = validate_calls(calls, "enqueue_many")
     if after is not None or when is not None:
@@ -44,6 +45,7 @@ def enqueue_many(calls: Iterable[Call[R]], *, after: Any = None, when: When | No
             return EmptyStage(upstreams)
     if not calls:
         return []
+    calls = route(calls)
     aliases = {call.task.backend for call in calls}
     if len(aliases) > 1:
         raise ValueError(

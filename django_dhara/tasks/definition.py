@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
+from functools import cache
 from inspect import isfunction
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, Unpack, overload
 from uuid import UUID
@@ -244,6 +245,20 @@ def _unpickled(path: str, options: dict[str, Any]) -> Task:
     if not isinstance(decorated, Task):
         raise ValueError(f"Expected {path!r} to point to a Task instance.")
     return replace(decorated, **options)
+
+
+def copy_task(task: DjangoTask, **changes: Any) -> DjangoTask:
+    """Copy a task with different options. They are not validated, since they may come from other code or settings."""
+    task_class: Any = type(task)
+    copy: DjangoTask = object.__new__(task_class)
+    for name in _field_names(task_class):
+        object.__setattr__(copy, name, changes[name] if name in changes else getattr(task, name))
+    return copy
+
+
+@cache
+def _field_names(task_class: Any) -> list[str]:
+    return [task_field.name for task_field in fields(task_class)]
 
 
 @dataclass(frozen=True, slots=True)

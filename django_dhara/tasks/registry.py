@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from django_dhara.compat import DjangoTask, InvalidTask
 from django_dhara.errors import UnknownFunction
 from django_dhara.tasks import discovery
+from django_dhara.tasks.shards import can_store, expand
 
 if TYPE_CHECKING:
     from django_dhara.tasks.definition import Task
@@ -111,7 +112,7 @@ def queues(backend: str) -> set[str]:
     If a module cannot be imported, its queues are left out and no error is raised, so that an operator can still pause
     a queue while the code is broken.
     """
-    return {task.queue_name for task in importable() if task.backend == backend}
+    return {task.queue_name for task in importable() if can_store(backend, task.backend)}
 
 
 def importable() -> list[DjangoTask]:
@@ -135,22 +136,24 @@ def import_error() -> str:
 
 def loaded() -> set[tuple[str, str, str]]:
     """Return (backend, default queue, path) for each task whose module is already imported. Imports nothing."""
-    return {(task.backend, task.queue_name, path) for path, task in list(_tasks.items())}
+    return {(alias, task.queue_name, path) for path, task in list(_tasks.items()) for alias in expand(task.backend)}
 
 
 def with_schedules(backend: str) -> list[Any]:
     """Return this backend's tasks that have schedules, without importing anything."""
-    return [task for task in list(_tasks.values()) if task.backend == backend and getattr(task, "schedule", None)]
+    scheduled_tasks = [task for task in list(_tasks.values()) if getattr(task, "schedule", None)]
+    return [task for task in scheduled_tasks if can_store(backend, task.backend)]
 
 
 def imported(backend: str) -> list[str]:
     """Return the paths of this backend's tasks. Only modules that are already imported are considered."""
-    return [path for path, task in list(_tasks.items()) if task.backend == backend]
+    return [path for path, task in list(_tasks.items()) if can_store(backend, task.backend)]
 
 
 def aliases(backend: str) -> list[str]:
     """Return the aliases of this backend's tasks. Only modules that are already imported are considered."""
-    return [alias for alias, path in list(_aliases.items()) if path in _tasks and _tasks[path].backend == backend]
+    own_paths = set(imported(backend))
+    return [alias for alias, path in list(_aliases.items()) if path in own_paths]
 
 
 def discover() -> None:

@@ -16,10 +16,10 @@ from django_dhara import hooks
 from django_dhara.compat import DjangoTask, InvalidTask
 from django_dhara.conf import Options
 from django_dhara.encoding import payload, rare_options
-from django_dhara.encoding.ids import new_id_as_text
 from django_dhara.states import State
 from django_dhara.tasks.after import MARK, After
 from django_dhara.tasks.definition import Task
+from django_dhara.tasks.shards import new_task_id
 
 if TYPE_CHECKING:
     from django_dhara.results import TaskResult
@@ -111,7 +111,7 @@ class RowBuilder:
             InvalidTask: (Django's) the options conflict with each other, or with these arguments.
         """
         task = self._task
-        row = Row(task, encoded, new_id_as_text(), *self._fields)
+        row = Row(task, encoded, new_task_id(task.backend), *self._fields)
         if self._has_conditions and isinstance(task, Task):
             _add_conditions(row, task, input_ids)
             if task.limits:

@@ -279,6 +279,9 @@ REPORT_REFUSED = _worker_event(
 )
 LOGS_DROPPED = _worker_event("logs.dropped", WARNING, "Could not store the logs of some runs: %(reason)s")
 TOKEN_LOST = _worker_event("rate.token_lost", WARNING, "Could not return a token to rate limit '%(rate)s': %(reason)s")
+DATABASE_SKIPPED = _worker_event(
+    "database.skipped", WARNING, "A lookup skipped the database '%(database)s', which is unavailable: %(reason)s"
+)
 TASK_UNREADABLE = _worker_event(
     "task.unreadable", ERROR, "Task %(task_id)s (%(function)s) cannot be read from the database: %(reason)s"
 )
@@ -326,6 +329,13 @@ CHECK_WARNS = _worker_event("worker.check_warns", WARNING, "%(reason)s (%(check)
 METRICS_SERVED = _worker_event("worker.metrics", INFO, "Metrics of worker %(worker)s: http://%(host)s:%(port)d/metrics")
 WORKER_STOPPED = _worker_event("worker.stopped", INFO, "Worker %(worker)s stopped.", "exit_code")
 WORKER_RESTARTS = _worker_event("worker.restarts", INFO, "%(path)s changed, restarting.")
+SUPERVISOR_STARTED = _worker_event("supervisor.started", INFO, "Starting a worker for each of %(backends)s.")
+SUPERVISED_ENDED = _worker_event("supervisor.replaces", INFO, "Starting a new worker for '%(backend)s'")
+SUPERVISED_FAILED = _worker_event(
+    "supervisor.restarts",
+    ERROR,
+    "The worker of '%(backend)s' has exited with code %(exit_code)d, and restarts in %(seconds)g s",
+)
 WORKER_BROKEN = _worker_event(
     "worker.broken", ERROR, "The worker cannot start. It will try again when a file changes. Press Ctrl-C to stop."
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from heapq import merge
 from inspect import Signature, signature
 from typing import Any
 
@@ -13,6 +14,7 @@ from django_dhara.flows import inputs
 from django_dhara.models import Task
 from django_dhara.results import TaskResult, read_results
 from django_dhara.tasks import Call, registry
+from django_dhara.tasks.shards import expand
 from django_dhara.testing.backends import MemoryBackend
 
 #: The maximum number of tasks that a failure message lists.
@@ -31,7 +33,8 @@ def enqueued(task: DjangoTask | str | None = None, /, *, backend: str | None = N
     """
     alias = backend or (task.backend if isinstance(task, DjangoTask) else "default")  # type: ignore[misc]
     path = _function_path(task)
-    return [result for result in _all_results(alias, path) if path is None or result.task.module_path == path]
+    results = merge(*(_all_results(shard, path) for shard in expand(alias)), key=lambda result: result.id)
+    return [result for result in results if path is None or result.task.module_path == path]
 
 
 def assert_enqueued(

@@ -42,6 +42,7 @@ from django_dhara.states import FINAL, NOT_NEEDED, State, StepKind
 from django_dhara.steps.explain import describe_wait
 from django_dhara.tasks import Call, registry
 from django_dhara.tasks.backends import backend_of
+from django_dhara.tasks.routing import on_shard, route
 from django_dhara.testing import graph, memory_steps
 from django_dhara.testing.erasing import erase_unneeded
 from django_dhara.testing.memory import Entry, Memory, mark_running
@@ -128,7 +129,7 @@ class MemoryBackend(QueueBackend):
 
     def publish(self, topic: str, receivers: Iterable[Task], arguments: dict[str, Any]) -> list[TaskResult]:
         """Record an event and enqueue a task for each subscriber. If a subscriber rejects the arguments, do neither."""
-        calls = [receiver.bind(**arguments) for receiver in receivers]
+        calls = route([receiver.bind(**arguments) for receiver in receivers])
         for call in calls:
             build_row(backend_of(call.task), call)
         encoded = encode_call(None, (), arguments, max_bytes=self.settings.max_payload_bytes)
@@ -140,9 +141,9 @@ class MemoryBackend(QueueBackend):
         with suppress(Exception):  # the real backend also ignores import errors here
             registry.discover()
         for follower in registry.followers.get((ended.claim.function, ended.state), {}).values():
-            backend = follower.get_backend()
-            if isinstance(backend, MemoryBackend):
-                backend.keep([follower_row(follower, ended.id)])
+            task = on_shard(follower, ended.backend)
+            if isinstance(backend := task.get_backend(), MemoryBackend):
+                backend.keep([follower_row(task, ended.id)])
         ended.is_followed = True
         erase_unneeded(_combined_memory().entries)
 

@@ -33,6 +33,7 @@ from django_dhara.steps import values as step_values
 from django_dhara.steps.records import Record
 from django_dhara.tasks import Call
 from django_dhara.tasks.backends import backend_of
+from django_dhara.tasks.shards import any_backend_of
 from django_dhara.testing.limits import record_throttle
 from django_dhara.testing.memory_steps import MemorySteps, StepTable, StoredStep
 from django_dhara.testing.simulate import SimulatedRun
@@ -267,7 +268,7 @@ def _new_run(task_or_call: Any) -> SimulatedRun:
     task = task_or_call.task if isinstance(task_or_call, Call) else task_or_call
     if not isinstance(task, DjangoTask):  # type: ignore[misc]  # a plain class at run time
         raise TypeError(f"make_context() takes a task or task.bind(...), not {task_or_call!r}.")
-    backend = backend_of(task)
+    backend = any_backend_of(task)
     claim = _new_claim(task, backend.settings)
     run = SimulatedRun(claim, uuid4(), type(backend), backend.alias, backend.settings, _Records(), inf, task=task)
     if isinstance(task_or_call, Call):

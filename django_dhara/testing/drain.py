@@ -25,8 +25,8 @@ import asyncio
 import contextvars
 import logging
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
-from contextlib import nullcontext, suppress
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from datetime import datetime, timedelta
 from functools import partial
 from time import monotonic
@@ -47,6 +47,7 @@ from django_dhara.results import TaskResult
 from django_dhara.run import announcements, checkpoints, execution
 from django_dhara.run.state import Run
 from django_dhara.states import Completed, Discarded, Failed, HandedBack, Outcome, Snoozed, State, StepKind, TimedOut
+from django_dhara.tasks.shards import expand
 from django_dhara.testing import causes
 from django_dhara.testing.backends import InlineBackend, MemoryBackend
 from django_dhara.testing.limits import keeping_throttles
@@ -144,14 +145,11 @@ def run_all(
         TransactionGone: a function ended the test's transaction.
     """
     horizon = _horizon(at, include_scheduled=include_scheduled)
-    drain = _make_drain(backend, queues, horizon, Plan(leave_waiting, messages, skip_sleeps, replay))
-    try:
-        while drain.run_next():
-            if drain.counts.total() >= max_runs and drain.has_more():
-                raise RuntimeError(_too_many_runs_message(drain, max_runs))
-    finally:
-        drain.end()
-    return drain.results()
+    with _drains(backend, queues, horizon, Plan(leave_waiting, messages, skip_sleeps, replay)) as drains:
+        while any(drain.run_next() for drain in drains):
+            if sum(drain.counts.total() for drain in drains) >= max_runs and any(map(Drain.has_more, drains)):
+                raise RuntimeError(_too_many_runs_message(drains, max_runs))
+    return [result for drain in drains for result in drain.results()]
 
 
 def run_one(
@@ -167,12 +165,9 @@ def run_one(
 ) -> TaskResult | None:
     """Run the next task once and return its result, or None if there is none. See `run_all` for the arguments."""
     horizon = _horizon(at, include_scheduled=include_scheduled)
-    drain = _make_drain(backend, queues, horizon, Plan(leave_waiting, messages, skip_sleeps, replay))
-    try:
-        drain.run_next()
-    finally:
-        drain.end()
-    return next(iter(drain.results()), None)
+    with _drains(backend, queues, horizon, Plan(leave_waiting, messages, skip_sleeps, replay)) as drains:
+        any(drain.run_next() for drain in drains)
+    return next((result for drain in drains for result in drain.results()), None)
 
 
 async def arun_all(**options: Any) -> list[TaskResult]:
@@ -180,10 +175,21 @@ async def arun_all(**options: Any) -> list[TaskResult]:
     return await sync_to_async(run_all, thread_sensitive=True)(**options)
 
 
-def _make_drain(alias: str, queues: Iterable[str] | None, horizon: timedelta, plan: Plan) -> Drain:
-    backend, queue_names = task_backends[alias], None if queues is None else tuple(queues)
+@contextmanager
+def _drains(alias: str, queues: Iterable[str] | None, horizon: timedelta, plan: Plan) -> Iterator[list[Drain]]:
+    """Provide a `Drain` for the backend, or for each of its shards."""
     if isinstance(queues, str):
         raise TypeError(f"queues must be a list of names, not the string {queues!r}.")
+    queue_names = None if queues is None else tuple(queues)
+    drains = [_make_drain(shard, queue_names, horizon, plan) for shard in expand(alias)]
+    with ExitStack() as stack:
+        for drain in drains:
+            stack.callback(drain.end)
+        yield drains
+
+
+def _make_drain(alias: str, queue_names: tuple[str, ...] | None, horizon: timedelta, plan: Plan) -> Drain:
+    backend = task_backends[alias]
     if isinstance(backend, InlineBackend):
         if plan.replay:
             raise ValueError("InlineBackend has already run its tasks. For replay=True, use ManualBackend instead.")
@@ -204,8 +210,9 @@ def _horizon(at: datetime | timedelta | float | None, *, include_scheduled: bool
     return limit - timezone.now() if isinstance(limit, datetime) else limit
 
 
-def _too_many_runs_message(drain: Drain, max_runs: int) -> str:
-    top_functions = ", ".join(f"{path} ({count})" for path, count in drain.counts.most_common(5))
+def _too_many_runs_message(drains: list[Drain], max_runs: int) -> str:
+    counts = sum((drain.counts for drain in drains), Counter[str]())
+    top_functions = ", ".join(f"{path} ({count})" for path, count in counts.most_common(5))
     return (
         f"There are still tasks to run after {max_runs} runs. Most frequently run: {top_functions}. "
         "Check whether a task enqueues itself or always snoozes, or whether the names of its steps change from run to "

@@ -9,6 +9,7 @@ from django_dhara.compat import task_backends
 from django_dhara.encoding.calls import encode_call
 from django_dhara.events.topics import Topic
 from django_dhara.models import Event, Task
+from django_dhara.tasks.shards import expand
 from django_dhara.testing.asserts import MAX_SHOWN, format_times
 from django_dhara.testing.backends import MemoryBackend
 
@@ -70,6 +71,10 @@ def _count_published(topic: str | Topic, arguments: dict[str, Any]) -> int:
 def _all_events(topic: str | Topic) -> list[tuple[str, dict[str, Any]]]:
     """Return a (topic, arguments) pair for every event in the backend that this topic uses."""
     alias = topic.backend if isinstance(topic, Topic) else "default"
+    return [event for shard in expand(alias) for event in _backend_events(shard)]
+
+
+def _backend_events(alias: str) -> list[tuple[str, dict[str, Any]]]:
     backend = task_backends[alias]
     if isinstance(backend, MemoryBackend):
         return backend.events

@@ -16,7 +16,7 @@ from django_dhara.limits.options import AnyLimit
 from django_dhara.limits.rules import make_rule
 from django_dhara.results import TaskResult
 from django_dhara.tasks import Call, registry
-from django_dhara.tasks.backends import backend_of
+from django_dhara.tasks.shards import any_backend_of
 
 #: The throttled keys and their durations in seconds, for each open `assert_throttles()` block.
 _recordings: dict[object, list[tuple[str, float]]] = {}
@@ -38,7 +38,7 @@ def assert_limited(call: Call | TaskResult, limit: AnyLimit | str | None = None,
     if not isinstance(value, (Call, TaskResult)):
         raise TypeError(f"assert_limited() takes task.bind(...) or the result of enqueue(), not {type(call).__name__}.")
     task = registry.resolve(call.task.module_path)
-    keys = split_line(build_row(backend_of(task), Call(task, tuple(call.args), call.kwargs)).line or "")
+    keys = split_line(build_row(any_backend_of(task), Call(task, tuple(call.args), call.kwargs)).line or "")
     if not any(_matches(limit_key, limit, key) for limit_key in keys):
         actual = ", ".join(map(_format_key, keys)) or "none"
         raise AssertionError(

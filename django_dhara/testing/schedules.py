@@ -43,6 +43,8 @@ def fire(schedule: DjangoTask | str, /, *, backend: str | None = None) -> TaskRe
     """
     all_schedules = fireable_schedules(_backend_alias(schedule, backend))
     matches = _filter_schedules(all_schedules, schedule)
+    if len(matches) > 1 and len({match.name for match in matches}) == 1:
+        raise ScheduleError(f"several shards have the schedule {matches[0].name!r}. Pass backend=, or use fire_all().")
     if len(matches) != 1:
         names = ", ".join(repr(candidate.name) for candidate in matches or all_schedules) or "none"
         problem = (

@@ -23,6 +23,8 @@ from django_dhara.schedules import define, tick
 from django_dhara.schedules.options import Recurrence
 from django_dhara.schedules.slots import TaskSlot, parse_slot
 from django_dhara.tasks import registry
+from django_dhara.tasks.routing import on_shard
+from django_dhara.tasks.shards import expand
 from django_dhara.testing.backends import MemoryBackend
 
 #: A slot (scheduled time) that has fired, and the result of the task that was enqueued for it.
@@ -51,7 +53,11 @@ class FireableSchedule(Protocol):
 
 
 def fireable_schedules(alias: str) -> Sequence[FireableSchedule]:
-    """Return the schedules of the backend with this alias, sorted by name."""
+    """Return the schedules of the backend with this alias, or of each of its shards, sorted by name."""
+    return [schedule for shard in expand(alias) for schedule in _backend_schedules(shard)]
+
+
+def _backend_schedules(alias: str) -> Sequence[FireableSchedule]:
     backend = task_backends[alias]
     registry.discover()
     if isinstance(backend, MemoryBackend):
@@ -142,6 +148,7 @@ class MemorySchedule:
         row = tick.build_slot_row(
             self._definition, TaskSlot(self.name, slot, self._last_fired_slot(before=slot)), self._backend.settings
         )
+        row.task = on_shard(row.task, self._backend.alias)
         return self._backend.keep([row])[0]
 
     def _last_fired_slot(self, before: datetime | None = None) -> datetime | None:

@@ -29,6 +29,7 @@ from django_dhara.limits.claim import PENDING_LIMITED, hold_again
 from django_dhara.limits.claim_planner import FIRST_LANE
 from django_dhara.states import State
 from django_dhara.tasks import registry
+from django_dhara.tasks.shards import is_sharded
 
 if TYPE_CHECKING:
     from django_dhara.worker.claim_timing import ClaimCoordinator
@@ -107,7 +108,9 @@ class Releaser:
         elif state is not State.PENDING:
             self._coordinator.ended.append(claim.id)
             if registry.followers and (followers := registry.followers.get((claim.function, state))):
-                self._to_wake |= {(follower.backend, follower.queue_name) for follower in followers.values()}
+                for follower in followers.values():
+                    alias = self._backend if is_sharded(follower.backend) else follower.backend
+                    self._to_wake.add((alias, follower.queue_name))
 
     def handed_back(self, claim: Claim) -> None:
         """Record that this worker has requeued a task without starting it, so that other workers are woken."""

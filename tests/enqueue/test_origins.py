@@ -20,13 +20,14 @@ import pytest
 from django.contrib import admin
 from django.contrib.auth.models import User
 from django.core.exceptions import ImproperlyConfigured
-from django.test import Client
+from django.test import Client, override_settings
 from django.urls import reverse
 
 import django_dhara
 from django_dhara import Limit, Topic, Unique, cancel, chain, enqueue_many, every, on, publish, schedules, task
 from django_dhara.admin import task_action
 from django_dhara.checks import declarations
+from django_dhara.compat import task_backends
 from django_dhara.conf.routes import Route
 from django_dhara.database import sql
 from django_dhara.encoding.payload import OPTIONS_KEY
@@ -173,6 +174,13 @@ def calls_a_task(context):
         RUN["error"] = error
 
 
+def by_shard(subject, given):
+    options = {"SHARDS": [subject.backend], "DEFAULT_SHARD": subject.backend}
+    sharded = {"BACKEND": "django_dhara.shards.ShardedBackend", "OPTIONS": options}
+    with override_settings(TASKS={**task_backends.settings, "tenants": sharded}):
+        by_enqueue(subject.using(backend="tenants"), given)
+
+
 def by_part(subject, given, caller=adds_a_part):
     RUN.clear()
     RUN["call"] = subject.bind()
@@ -306,6 +314,7 @@ ORIGINS = {
     "chain": Origin(
         lambda subject, given: chain(subject.bind(), add.using(backend=subject.backend).bind(1)), ("flows/operations",)
     ),
+    "shard": Origin(by_shard, ("shards",)),
     "part": Origin(by_part, ("run/context",)),
     "step": Origin(by_step, ("steps/calls",)),
     "slot": Origin(by_slot, ("schedules/tick",)),

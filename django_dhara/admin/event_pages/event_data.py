@@ -17,10 +17,12 @@ from django_dhara.admin import databases
 from django_dhara.admin.migrated import has_tables
 from django_dhara.admin.queue_pages.queue_data import configured_queues, database_for_backend, make_key, parse_key
 from django_dhara.admin.schedule_pages.schedule_data import fetch_tasks_by_id
+from django_dhara.conf.shards import all_shards
 from django_dhara.database import sql
 from django_dhara.events import topics
 from django_dhara.models import Event, Task
 from django_dhara.tasks.backends import database_aliases
+from django_dhara.tasks.shards import database_of, expand
 
 #: The maximum number of topics to list, and the cap on each topic's event count for the last 24 hours.
 MAX_TOPICS, MAX_COUNTED = 1000, 10_000
@@ -90,10 +92,9 @@ def topic_rows(alias: str, known: Subscriptions) -> list[TopicRow]:
         for backend, name, last_at, last_day_count in sql.on(alias)(_TOPICS, {})
     ]
     # Subscriptions do not specify a backend. If a topic has no events yet, assume that it uses the default backend.
-    topics_without_events = (
-        known.of.keys() - {row.name for row in rows} if "default" in configured_queues(alias) else set()
-    )
-    rows += [TopicRow(backend="default", name=name, subscribers=known.of[name]) for name in topics_without_events]
+    topics_without_events = known.of.keys() - {row.name for row in rows}
+    for backend in configured_queues(alias).keys() & expand("default"):
+        rows += [TopicRow(backend=backend, name=name, subscribers=known.of[name]) for name in topics_without_events]
     return sorted(rows, key=lambda row: (row.name, row.backend))
 
 
@@ -118,8 +119,12 @@ def load_started_tasks(alias: str, events: Iterable[Event]) -> dict[UUID, Task]:
     """
     ids = {id_ for event in events for _, id_ in subscriber_task_ids(event)}
     tasks: dict[UUID, Task] = {}
-    for database in dict.fromkeys((alias, *database_aliases())):
-        tasks |= fetch_tasks_by_id(database, ids - tasks.keys())
+    shard_databases = set(map(database_of, all_shards()))
+    # An event and its sharded subscribers share a shard, so a shard that is down need not affect the others' pages.
+    others = [other for other in database_aliases() if not {alias, other} <= shard_databases]
+    for database in dict.fromkeys((alias, *others)):
+        if missing_ids := ids - tasks.keys():
+            tasks |= fetch_tasks_by_id(database, missing_ids)
     return tasks
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from itertools import chain
 from typing import Any, NamedTuple, get_origin
 from uuid import UUID
@@ -18,7 +18,7 @@ from django_dhara.encoding.annotations import UnresolvedAnnotation, annotations_
 from django_dhara.enqueue import general
 from django_dhara.flows.link_tasks import Waiter, link_new_tasks
 from django_dhara.models.bounds import MAX_PRIORITY
-from django_dhara.tasks import Call
+from django_dhara.tasks import Call, routing, shards
 from django_dhara.tasks.after import LINKED_LATER, to_after
 from django_dhara.tasks.calls import enqueue_many
 
@@ -72,11 +72,27 @@ class RowTask(NamedTuple):
         if isinstance(backend, DharaBackend):
             return self._enqueue_in_chunks(backend.settings.database, chunks)
         calls = [call for chunk in chunks for call in chunk]
+        if shards.is_sharded(self.task.backend):
+            return self._enqueue_in_shards(calls)
         if not isinstance(backend, QueueBackend):
             results = [call.task.enqueue(*call.args, **call.kwargs) for call in calls]
             return Enqueued(None, len(results), len(results))
         members = enqueue_many(calls)
         return Enqueued(self._enqueue_closing_task(members), len(calls), len(calls), self._count_duplicates(members))
+
+    def _enqueue_in_shards(self, calls: list[Call]) -> Enqueued:
+        """Enqueue one batch in each shard. A progress page shows one batch, so several batches get none."""
+        calls_by_shard: dict[str, list[Call]] = {}
+        for call in calls:
+            calls_by_shard.setdefault(routing.route([call])[0].task.backend, []).append(call)
+        with ExitStack() as stack:  # commit only when every shard has accepted its tasks
+            batches = []
+            for shard, own_calls in calls_by_shard.items():
+                row_task = self._replace(task=routing.on_shard(self.task, shard))
+                stack.enter_context(row_task.atomic())
+                batches.append(row_task._enqueue_batch(iter([routing.assign(own_calls, shard)])))  # noqa: SLF001
+        result = batches[0].result if len(batches) == 1 else None
+        return Enqueued(result, len(calls), len(calls), sum(batch.duplicates for batch in batches))
 
     def _enqueue_in_chunks(self, database: str, chunks: Iterator[list[Call]]) -> Enqueued:
         """Do the same as `batch()`, without holding all calls in memory."""

@@ -19,7 +19,7 @@ from django_dhara.admin import audit, databases
 from django_dhara.admin.drawing import charts
 from django_dhara.admin.links import Links
 from django_dhara.admin.lists import database_choices
-from django_dhara.admin.overview_page import graphs, tables
+from django_dhara.admin.overview_page import graphs, shard_table, tables
 from django_dhara.admin.queue_pages.queue_data import make_key
 from django_dhara.admin.text import colored_label, format_name
 from django_dhara.humanize import (
@@ -64,6 +64,10 @@ def overview_context(request: HttpRequest) -> dict[str, Any]:
         "database": databases.selected_alias(request),
         "databases": database_choices(request, range=time_range.name),
     }
+    if readings := shard_table.read_shards():
+        context["shards"] = shard_table.build_table(readings, context["database"], time_range.name)
+        if trouble := shard_table.trouble_of(context["database"], readings):
+            return {**context, "trouble": trouble}
     try:
         overview = stats.overview(databases.selected_alias(request), None, time_range)
     except Error as error:

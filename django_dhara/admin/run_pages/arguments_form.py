@@ -35,6 +35,7 @@ from django_dhara.errors import DharaError, PayloadError
 from django_dhara.humanize import truncate_name
 from django_dhara.tasks import Call, parameters
 from django_dhara.tasks.backends import backend_of
+from django_dhara.tasks.routing import route_input
 
 #: The value of a field whose parameter is not passed, so that the function uses its default.
 OMITTED: Any = Parameter.empty
@@ -228,8 +229,8 @@ class ArgumentsForm(forms.Form):
         if not self.is_valid():
             return None
         try:
-            call = self._choose_form(task)
-            row = build_row(backend_of(task), call)
+            [call] = route_input([self._choose_form(task)])
+            row = build_row(backend_of(call.task), call)
         except Exception as error:  # noqa: BLE001 - hooks, and the keys of limits and unique tasks, are user code
             self.add_error(None, self._describe_error(error))
             return None

@@ -12,6 +12,7 @@ from django_dhara.backend import DharaBackend
 from django_dhara.conf import project
 from django_dhara.tasks import celery_hints, parameters, registry
 from django_dhara.tasks.backends import get_dhara_backend
+from django_dhara.tasks.shards import expand
 
 
 def offered_tasks() -> dict[str, Any]:
@@ -31,7 +32,7 @@ def _is_offered(task: Any, patterns: tuple[str, ...], followers: set[str]) -> bo
     name = task.module_path
     if name in registry.internal or name in celery_hints.BUILT_IN_TASKS or name in followers:
         return False
-    return any(fnmatchcase(name, pattern) for pattern in patterns) and find_backend(task.backend) is not None
+    return any(fnmatchcase(name, pattern) for pattern in patterns) and bool(find_backend(expand(task.backend)[0]))
 
 
 def find_backend(alias: str) -> DharaBackend | None:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from django import forms
+from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_dhara.compat import InvalidTask
@@ -13,6 +14,8 @@ from django_dhara.encoding import payload, rare_options
 from django_dhara.encoding.jsonb import compact
 from django_dhara.errors import DharaError
 from django_dhara.tasks import Task
+from django_dhara.tasks.routing import on_shard
+from django_dhara.tasks.shards import expand, is_sharded
 
 _DEFAULT = gettext_lazy("Leave empty to use the task's default.")
 
@@ -23,12 +26,17 @@ class TaskOptionsForm(forms.Form):
     queue = forms.CharField(label=gettext_lazy("Queue"), required=False, help_text=_DEFAULT)
     priority = forms.IntegerField(label=gettext_lazy("Priority"), required=False, help_text=_DEFAULT)
 
+    def add_shard_field(self, shards: Iterable[str], help_text: str) -> None:
+        choices = [("", "---------"), *((shard, shard) for shard in shards)]
+        self.fields["shard"] = forms.ChoiceField(label=_("Shard"), required=False, choices=choices, help_text=help_text)
+
     def apply_options(self, task: Any, *more: str) -> Any:
         """Return the task with the options that were entered, or None if any of them has an error.
 
         Args:
             more: further fields, each named like an argument of `using()`.
         """
+        task = on_shard(task, self.cleaned_data.get("shard", ""))
         options = {"queue": "queue_name", "priority": "priority", **{name: name for name in more}}
         for field, option in options.items():
             if (value := self.cleaned_data.get(field)) not in (None, ""):
@@ -36,7 +44,7 @@ class TaskOptionsForm(forms.Form):
                     task = task.using(**{option: value})
                 except (DharaError, InvalidTask) as error:
                     self.add_error(field, str(error))
-        return None if options.keys() & self.errors.keys() else task
+        return None if {*options, "shard"} & self.errors.keys() else task
 
 
 class RunOptionsForm(TaskOptionsForm):
@@ -60,6 +68,9 @@ class RunOptionsForm(TaskOptionsForm):
         self.task, self.row = task, row
         if not isinstance(task, Task):  # Django's own task class lacks this option
             del self.fields["max_attempts"]
+        if row is None and is_sharded(task.backend):
+            self.add_shard_field(expand(task.backend), _("Leave empty to choose the shard by the arguments."))
+            self.order_fields(["shard"])
 
     def build_task(self) -> Any:
         """Return the task with all options, or None if the form has errors."""

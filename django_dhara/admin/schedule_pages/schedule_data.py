@@ -25,6 +25,7 @@ from django_dhara.states import State
 from django_dhara.stats.schedules import DUE_SINCE
 from django_dhara.tasks import registry
 from django_dhara.tasks.backends import database_aliases
+from django_dhara.tasks.shards import can_store
 
 #: The "Needs attention" filter imports scheduled functions to check that they exist. This is the maximum number of
 #: functions that it imports.
@@ -139,4 +140,4 @@ def schedulable_functions(only: str = "") -> list[str]:
 
     If `only` is a backend alias, include only the functions that use that backend.
     """
-    return [name for name, task in offered_tasks().items() if only in ("", task.backend)]
+    return [name for name, task in offered_tasks().items() if not only or can_store(only, task.backend)]

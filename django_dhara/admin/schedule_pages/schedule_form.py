@@ -26,6 +26,7 @@ from django_dhara.admin.run_pages.stored_call import StoredCall
 from django_dhara.admin.schedule_pages import schedule_data
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import InvalidTask
+from django_dhara.conf.shards import all_shards
 from django_dhara.encoding import payload
 from django_dhara.encoding.calls import restore_call_if_possible
 from django_dhara.encoding.jsonb import compact
@@ -36,6 +37,8 @@ from django_dhara.schedules.define import MAX_NAME_LENGTH, Definition, build_def
 from django_dhara.schedules.options import MISSED, Recurrence, cron, every, get_time_zone
 from django_dhara.tasks import Call, registry
 from django_dhara.tasks.arguments import bind_arguments
+from django_dhara.tasks.routing import on_shard
+from django_dhara.tasks.shards import is_sharded
 
 UNITS = {
     "days": gettext_lazy("days"),
@@ -189,6 +192,8 @@ class ScheduleForm(TaskOptionsForm):
         super().__init__(data, initial=_initial_data(row) if row else None)
         function_field: Any = self.fields["function"]
         function_field.choices = [("", "---------"), *((path, path) for path in self._function_choices())]
+        if row is None and all_shards():
+            self.add_shard_field(sorted(all_shards()), _("Only a sharded function needs this."))
 
     def _function_choices(self) -> list[str]:
         """Return the functions to choose from. An existing schedule keeps its backend, and may keep its function."""
@@ -200,7 +205,8 @@ class ScheduleForm(TaskOptionsForm):
     def task(self) -> Any:
         """The chosen function, or None."""
         name = self["function"].value()
-        return schedule_data.resolve_task(name) if name in self._function_choices() else None
+        task = schedule_data.resolve_task(name) if name in self._function_choices() else None
+        return task and on_shard(task, self.row.backend if self.row else self.data.get("shard", ""))
 
     @cached_property
     def arguments(self) -> ArgumentsForm | None:
@@ -258,6 +264,9 @@ class ScheduleForm(TaskOptionsForm):
         An error in one field does not keep the others from being checked, so the user sees all errors at once.
         """
         self._build_recurrence()
+        if self.task and is_sharded(self.task.backend):
+            self.add_error(None if self.row else "shard", _("Choose one of this function's shards."))
+            return
         self._check_name()
         if self.task is None:
             return

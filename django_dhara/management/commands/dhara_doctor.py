@@ -92,7 +92,7 @@ def _select_backends(alias: str, database: str) -> list[DharaBackend]:
         CommandError: no backend matches.
     """
     if alias:
-        backends = [flags.get_backend(alias)]
+        backends = flags.get_backends(alias)
     else:
         dhara_aliases = [name for name in task_backends if isinstance(task_backends[name], DharaBackend)]
         backends = [flags.get_backend(name) for name in dhara_aliases]

@@ -64,7 +64,7 @@ class Command(flags.Command):
                 )
             ]
         backends: list[DharaBackend] = (
-            [flags.get_backend(options["backend"])] if options["backend"] else health.get_valid_backends()
+            flags.get_backends(options["backend"]) if options["backend"] else health.get_valid_backends()
         )
         needs_worker = options["worker"] is not None or options["queue"] or options["max_age"] is not None
         worker_filter = (

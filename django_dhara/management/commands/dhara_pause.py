@@ -22,6 +22,7 @@ from django_dhara.operate import fleet, tasks
 from django_dhara.search import times
 from django_dhara.stats import limits
 from django_dhara.tasks import registry
+from django_dhara.tasks.shards import can_store
 
 
 class Command(flags.Command):
@@ -60,7 +61,9 @@ class Command(flags.Command):
 
     def handle(self, *args: Any, **options: Any) -> None:
         _check_options(options)
-        backend = flags.get_backend(options["backend"])
+        self.for_each_backend(options["backend"], lambda backend: self._apply(backend, options))
+
+    def _apply(self, backend: DharaBackend, options: dict[str, Any]) -> None:
         try:
             if options["queues"]:
                 self._change_queues(backend, options["queues"])
@@ -80,7 +83,8 @@ class Command(flags.Command):
 
     def _change_subject(self, name: str, subject: Subject, options: dict[str, Any]) -> None:
         self.stdout.write(f"{escape_invisible(name)} {self.override(subject, options)}")
-        if subject.is_function and (task := registry.known(subject.name)) and task.backend != subject.backend:
+        task = registry.known(subject.name) if subject.is_function else None
+        if task and not can_store(subject.backend, task.backend):
             warning = f"Warning: this applies to backend {subject.backend}. Did you mean --backend {task.backend}?"
             self.stderr.write(warning, self.style.WARNING)
 

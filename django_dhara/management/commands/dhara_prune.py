@@ -7,6 +7,7 @@ from django.core.management.base import CommandParser
 from django.db import transaction
 
 from django_dhara import lifecycle
+from django_dhara.backend import DharaBackend
 from django_dhara.conf import Options
 from django_dhara.database import sql
 from django_dhara.lifecycle import retention
@@ -38,7 +39,9 @@ class Command(flags.Command):
         flags.add_switch(parser, "--dry-run", "DHARA_DRY_RUN", "Count the tasks without deleting anything.")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        backend = flags.get_backend(options["backend"])
+        self.for_each_backend(options["backend"], lambda backend: self._prune(backend, options))
+
+    def _prune(self, backend: DharaBackend, options: dict[str, Any]) -> None:
         backend_options = _with_retention(backend.settings, options)
         execute = sql.on(backend_options.database)
         if options["dry_run"]:

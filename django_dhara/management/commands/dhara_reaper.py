@@ -29,17 +29,22 @@ class Command(flags.Command):
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        backend = flags.get_backend(options["backend"])
-        reaper = Reaper(backend.settings.database, backend.alias, backend.settings, partial(self._report, backend))
         if options["once"]:
-            execute = sql.on(backend.settings.database)
-            reaper.tick(execute)
-            while reaper.is_waiting:
-                sleep(max(reaper.due_at - monotonic(), 0.0))
-                reaper.tick(execute)
-            self.stdout.write(f"{self._rescued} rescued")
+            self.for_each_backend(options["backend"], self._rescue_once)
             return
-        sys.exit(run_services([reaper], backend.settings, "dhara reaper"))
+        backend = flags.get_backend(options["backend"])
+        sys.exit(run_services([self._make_reaper(backend)], backend.settings, "dhara reaper"))
+
+    def _make_reaper(self, backend: DharaBackend) -> Reaper:
+        return Reaper(backend.settings.database, backend.alias, backend.settings, partial(self._report, backend))
+
+    def _rescue_once(self, backend: DharaBackend) -> None:
+        reaper, execute, self._rescued = self._make_reaper(backend), sql.on(backend.settings.database), 0
+        reaper.tick(execute)
+        while reaper.is_waiting:
+            sleep(max(reaper.due_at - monotonic(), 0.0))
+            reaper.tick(execute)
+        self.stdout.write(f"{self._rescued} rescued")
 
     _rescued = 0
 

@@ -8,6 +8,7 @@ from django.core.management.base import CommandParser
 from django.core.serializers.json import DjangoJSONEncoder
 
 from django_dhara import stats
+from django_dhara.backend import DharaBackend
 from django_dhara.management import flags, overview_command, overview_text
 
 
@@ -27,11 +28,15 @@ class Command(flags.Command):
         )  # fmt: skip
 
     def handle(self, *args: Any, **options: Any) -> None:
+        if options["format"] == "text":
+            self.for_each_backend(options["backend"], lambda backend: self._print(backend, options["range"]))
+            return
         backend = flags.get_backend(options["backend"])
         overview = stats.overview(backend.settings.database, backend.alias, options["range"])
-        if options["format"] == "json":
-            self.stdout.write(json.dumps(overview_text.as_json(overview), cls=DjangoJSONEncoder, indent=2))
-            return
+        self.stdout.write(json.dumps(overview_text.as_json(overview), cls=DjangoJSONEncoder, indent=2))
+
+    def _print(self, backend: DharaBackend, range_: stats.Range) -> None:
+        overview = stats.overview(backend.settings.database, backend.alias, range_)
         width, _ = shutil.get_terminal_size((100, 24))
         for line in overview_text.format_overview(
             overview, overview_command.format_title(backend.alias, overview), width=width

@@ -5,8 +5,10 @@ import dataclasses
 import gc
 import os
 import signal
+import socket
 import sys
 from typing import Any, NoReturn
+from urllib.parse import quote
 
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
@@ -14,10 +16,10 @@ from django.core.management.base import CommandError, CommandParser
 from django.db import connections
 
 from django_dhara.conf import Options
-from django_dhara.formatters import FORMATTERS
 from django_dhara.lifecycle import QueueSelection
-from django_dhara.management import console, flags, reload
-from django_dhara.tasks import registry
+from django_dhara.management import console, flags, reload, worker_flags
+from django_dhara.management.supervisor import SupervisedWorker, Supervisor
+from django_dhara.tasks import registry, shards
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.log_lines import Event
 from django_dhara.worker import Worker
@@ -35,89 +37,15 @@ class Command(flags.Command):
         "otherwise."
     )
     _reloads = False
+    #: Whether appending to this process's command line passes options to the command.
+    _owns_command_line = False
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.use_one_line_errors(parser)
-        flags.add(
-            parser, "--queues", "DHARA_QUEUES", "Serve only these queues, comma-separated. Default: all.",
-            read=flags.parse_names, default=(), metavar="NAMES",
-        )  # fmt: skip
-        flags.add(
-            parser, "--exclude-queues", "DHARA_EXCLUDE_QUEUES", "Serve all queues except these, comma-separated.",
-            read=flags.parse_names, default=(), metavar="NAMES",
-        )  # fmt: skip
-        flags.add_backend(parser)
-        self._add_backend_options(parser)
-        flags.add_switch(parser, "--burst", "DHARA_BURST", "Stop when no task is ready.")
-        flags.add(
-            parser, "--max-tasks", "DHARA_MAX_TASKS", "Stop after this many tasks.", read=flags.parse_count, metavar="N"
-        )  # fmt: skip
-        flags.add(
-            parser, "--name", "DHARA_NAME", "Name to display. Default: host and pid.", read=flags.parse_name, default=""
-        )
-        flags.add(
-            parser, "--heartbeat-file", "DHARA_HEARTBEAT_FILE", "Touch this file while the control loop is running.",
-            default="", metavar="PATH",
-        )  # fmt: skip
-        flags.add(
-            parser, "--metrics-port", "DHARA_METRICS_PORT",
-            "Serve /metrics and /livez on this port (0 picks a free port).",
-            read=flags.parse_port, default=None, metavar="PORT",
-        )  # fmt: skip
-        flags.add(
-            parser, "--metrics-host", "DHARA_METRICS_HOST", "Address for --metrics-port. Default: 127.0.0.1.",
-            read=flags.parse_name, default="127.0.0.1", metavar="ADDRESS",
-        )  # fmt: skip
-        flags.add(
-            parser, "--log-format", console.LOG_FORMAT_ENV_VAR, "Format of log records in the terminal: text or json.",
-            read=flags.one_of(*FORMATTERS), default=None, metavar="FORMAT",
-        )  # fmt: skip
-        self._add_switches(parser)
+        worker_flags.add_flags(parser)
 
-    def _add_backend_options(self, parser: CommandParser) -> None:
-        """Add the flags that override the backend's OPTIONS."""
-        flags.add_option(parser, "--concurrency", "concurrency", "Number of threads for synchronous functions.")
-        flags.add_option(
-            parser,
-            "--processes",
-            "processes",
-            "Number of child processes to use instead of threads, or auto to use all cores.",
-        )
-        flags.add_option(
-            parser,
-            "--max-tasks-per-child",
-            "max_tasks_per_child",
-            "Replace a child process after this many tasks (0 means never).",
-        )
-        flags.add_option(
-            parser,
-            "--max-child-memory-mb",
-            "max_child_memory_mb",
-            "Replace a child process that uses more memory than this after a task (0 means never).",
-        )
-        flags.add_option(
-            parser,
-            "--max-memory-mb",
-            "max_memory_mb",
-            "Drain and exit when the worker and its children use more memory than this (0 means never).",
-        )
-        flags.add_option(
-            parser, "--async-concurrency", "async_concurrency", "Number of `async def` functions that can run at once."
-        )
-        flags.add_option(parser, "--poll-interval", "poll_seconds", "Interval between polls of an empty queue.")
-        flags.add_option(
-            parser, "--drain-timeout", "drain_seconds", "How long running functions get to finish after a stop signal."
-        )
-
-    def _add_switches(self, parser: CommandParser) -> None:
-        flags.add_switch(parser, "--reap", "DHARA_REAP", "Also rescue tasks from lost workers.", default=True)
-        flags.add_switch(parser, "--prune", "DHARA_PRUNE", "Also delete old finished tasks.", default=True)
-        flags.add_switch(parser, "--schedule", "DHARA_SCHEDULE", "Also enqueue scheduled tasks.", default=True)
-        flags.add_switch(
-            parser, "--reload", "DHARA_RELOAD",
-            "Restart when code changes. Default: on if DEBUG is set, except with --burst.",
-            default=None,
-        )  # fmt: skip
+    def run_from_argv(self, argv: list[str]) -> None:
+        self._owns_command_line = argv[1:] == sys.argv[1:]
+        super().run_from_argv(argv)
 
     def execute(self, *args: Any, **options: Any) -> str | None:
         console.setup_logging(options.get("log_format"))
@@ -152,12 +80,48 @@ class Command(flags.Command):
             log_lines.CHECK_WARNS.log(check=message.id or "", reason=str(reason), hint=str(message.hint or ""))
 
     def handle(self, *args: Any, **options: Any) -> None:
+        given = options["backend"]
+        names = flags.parse_names(given) if isinstance(given, str) else given
+        aliases = list(dict.fromkeys(alias for name in names for alias in shards.expand(name)))
+        if len(aliases) == 1:
+            sys.exit(self._serve({**options, "backend": aliases[0]}))
+        for alias in aliases:  # report a mistake once, instead of from each worker at each of its starts
+            _select_queues(alias, set(flags.get_backend(alias).queues), options)
+        if self._owns_command_line:
+            sys.exit(self._supervise(aliases, options))
+        if not options["burst"] or options["metrics_port"] or self._called_from_command_line:  # type: ignore[attr-defined]
+            raise CommandError(_SEVERAL_BACKENDS_MESSAGE.format(", ".join(aliases)))
+        sys.exit(max(self._serve({**options, "backend": alias}) for alias in aliases))
+
+    def _supervise(self, aliases: list[str], options: dict[str, Any]) -> int:
+        path, port = options["heartbeat_file"], options["metrics_port"]
+        if port and port + len(aliases) > 65_536:
+            raise CommandError(f"--metrics-port {port}: {len(aliases)} workers need consecutive ports up to 65535.")
+        files = {alias: f"{path}.{quote(alias, safe='')}" for alias in aliases if path}
+        arguments = {
+            alias: [
+                f"--backend={alias}",
+                *([f"--heartbeat-file={files[alias]}"] if path else []),
+                *([f"--metrics-port={port + index}"] if port else []),
+            ]
+            for index, alias in enumerate(aliases)
+        }
+        heartbeat = self._open_heartbeat_file(path)
+        self._report(log_lines.SUPERVISOR_STARTED, backends=", ".join(aliases))
+        self.stdout.flush()
+        connections.close_all()  # a system check may have connected
+        return Supervisor(arguments, burst=options["burst"], heartbeat=heartbeat, worker_heartbeats=files).run()
+
+    def _serve(self, options: dict[str, Any]) -> int:
+        """Run the worker of one backend in this process, and return its exit code."""
         worker = self._build_worker(options)
         if self._called_from_command_line:  # type: ignore[attr-defined]
             # Install the signal handlers before the worker starts, and never remove them. Otherwise a signal during
             # startup would be missed, and a signal during shutdown would change the exit code.
             for signum in (signal.SIGTERM, signal.SIGINT):
                 signal.signal(signum, lambda *_: worker.on_signal())
+        if isinstance(worker, SupervisedWorker):
+            worker.follow(options["supervisor"])
         registry.discover()
         if self._called_from_command_line:  # type: ignore[attr-defined]
             gc.freeze()  # imported objects live forever, so the garbage collector can skip them
@@ -171,7 +135,7 @@ class Command(flags.Command):
         self._report(log_lines.WORKER_STOPPED, worker=worker.registration.name, exit_code=code)
         if self._called_from_command_line:  # type: ignore[attr-defined]
             _end_process(code)
-        sys.exit(code)
+        return code
 
     def _report(self, event: Event, **fields: Any) -> None:
         console.report(event, self.stdout, **fields)
@@ -200,17 +164,17 @@ class Command(flags.Command):
 
     def _build_worker(self, options: dict[str, Any]) -> Worker:
         backend = flags.get_backend(options["backend"])
-        overrides = {name: options[name] for name in _OPTIONS if options[name] is not None}
+        overrides = {name: options[name] for name in worker_flags.OPTIONS if options[name] is not None}
         backend_options: Options = dataclasses.replace(backend.settings, **overrides)
         if connections[backend_options.database].in_atomic_block:
             raise CommandError(_IN_TRANSACTION_MESSAGE)
         selection = _select_queues(backend.alias, set(backend.queues), options)
         try:
-            worker = Worker(
+            worker = (SupervisedWorker if options["supervisor"] else Worker)(
                 backend,
                 backend_options,
                 selection,
-                name=options["name"],
+                name=options["name"] or _default_name(options),
                 burst=options["burst"],
                 max_tasks=options["max_tasks"],
             )
@@ -241,10 +205,15 @@ _IN_TRANSACTION_MESSAGE = (
     "A worker cannot run inside a transaction, such as a TestCase's: its own connections do not see uncommitted rows. "
     "In a TestCase call django_dhara.testing.run_all(), or use a TransactionTestCase."
 )
-_OPTIONS = (
-    "concurrency", "processes", "max_tasks_per_child", "async_concurrency", "poll_seconds", "drain_seconds",
-    "max_child_memory_mb", "max_memory_mb",
-)  # fmt: skip
+_SEVERAL_BACKENDS_MESSAGE = (
+    "Serving several backends ({}) needs a process for each, so run manage.py dhara_worker, or pass a single backend. "
+    "With burst=True and no metrics port, call_command() serves them one after the other."
+)
+
+
+def _default_name(options: dict[str, Any]) -> str:
+    """Return a name with the backend for a supervised worker, because such workers share a log."""
+    return f"{socket.gethostname()}:{os.getpid()}/{options['backend']}" if options["supervisor"] else ""
 
 
 def _select_queues(alias: str, known_queues: set[str], options: dict[str, Any]) -> QueueSelection:

@@ -30,6 +30,7 @@ from django_dhara.schedules.define import Definition, build_definition, define
 from django_dhara.schedules.options import get_time_zone
 from django_dhara.tasks import Call, Task
 from django_dhara.tasks.backends import wake_at_commit
+from django_dhara.tasks.routing import route
 from django_dhara.tasks.rows import new_task
 
 #: The metadata key under which an imported task records its original row.
@@ -83,8 +84,7 @@ class Importer:
         """Translate a row and add it to the report. Returns None if the row is not moved."""
         label = f"{row.id} ({row.name})" if getattr(row, "name", None) else row.id
         try:
-            translation = table.translate(row)
-            self._check_backend(translation.task)
+            translation = self._for_own_backend(table.translate(row))
             return (
                 self._prepare_schedule(row, translation, translation.repeat)
                 if translation.repeat
@@ -101,11 +101,15 @@ class Importer:
             self.report.add("stays", label, reason)
         return None
 
-    def _check_backend(self, task: Task) -> None:
+    def _for_own_backend(self, translation: Translation) -> Translation:
+        """Check that the row belongs in this backend. A sharded function belongs here unless its router disagrees."""
+        call = Call(translation.task, tuple(translation.args), translation.kwargs)
+        task: Any = route([call], shard=self.backend.alias)[0].task
         if task.backend != self.backend.alias:
             raise RowNotMovable(
                 f"{task.module_path} belongs to another backend. Import it with --backend {task.backend}."
             )
+        return replace(translation, task=task)
 
     def _prepare_task(self, table: Table, row: Any, translation: Translation) -> NewTask:
         origin = {ORIGIN_KEY: {"table": table.name, "id": str(row.id)}}

@@ -8,10 +8,11 @@ from datetime import datetime
 from typing import Any
 
 from django_dhara.backend import DharaBackend
+from django_dhara.compat import task_backends
 from django_dhara.errors import UnknownFunction
 from django_dhara.schedules.options import Recurrence
 from django_dhara.tasks import Task, registry
-from django_dhara.tasks.backends import backend_of
+from django_dhara.tasks.shards import any_backend_of, expand
 
 
 class RowNotMovable(Exception):
@@ -68,11 +69,11 @@ def find_task(name: str) -> Task:
         ) from None
     except Exception as error:
         raise RowNotMovable(f"The module of {name} cannot be imported: {type(error).__name__}: {error}") from error
-    if not isinstance(task, Task) or not isinstance(task.get_backend(), DharaBackend):
+    if not isinstance(task, Task) or not isinstance(task_backends[expand(task.backend)[0]], DharaBackend):
         raise RowNotMovable(f"{name} belongs to TASKS[{task.backend!r}]. Change that backend to DharaBackend.")
     return task
 
 
 def get_max_attempts(task: Task) -> int:
     """Return the number of failed runs after which the task is DEAD."""
-    return task.max_attempts or int(backend_of(task).settings.max_attempts)
+    return task.max_attempts or int(any_backend_of(task).settings.max_attempts)

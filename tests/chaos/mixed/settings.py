@@ -9,3 +9,8 @@ INSTALLED_APPS += ["tests.chaos.mixed"]
 MIDDLEWARE, TEMPLATES, ROOT_URLCONF = [], [], None
 TASKS["default"]["OPTIONS"] |= {f"RETAIN_{state}_SECONDS": seconds for state, seconds in RETENTION.items()}
 TASKS["default"]["OPTIONS"] |= {"PRUNE_SECONDS": 1, "BACKOFF_CAP_SECONDS": 0.5}
+# The run has one server, so this backend has one shard. tests/processes/test_shards.py has faults on three servers.
+TASKS["tenants"] = {
+    "BACKEND": "django_dhara.shards.ShardedBackend",
+    "OPTIONS": {"SHARDS": ["default"], "DEFAULT_SHARD": "default"},
+}

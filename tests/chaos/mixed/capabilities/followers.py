@@ -12,7 +12,7 @@ def watched(context, **call):
     return perform(context, call)
 
 
-@step(1, atomic=True, limits=Limit(2, name="watched"))
+@step(1, backend="tenants", atomic=True, limits=Limit(2, name="watched"))
 def watched_atomic(context, **call):
     return perform(context, call)
 
@@ -26,7 +26,7 @@ def report(context, result):
 
 @on(watched, "dead")
 @on(watched_atomic, "dead")
-@function(atomic=True)
+@function(backend="tenants", atomic=True)
 def alert(context, result):
     event("followed", of=result.id, **run_of(context))
 

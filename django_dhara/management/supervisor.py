@@ -1,0 +1,152 @@
+"""Lets one `dhara_worker` command serve several backends, by running a separate worker process for each of them.
+
+The workers share nothing, so a database that is down or frozen cannot delay the workers of the others.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from time import monotonic
+
+from django.utils import autoreload
+
+from django_dhara.telemetry import log_lines
+from django_dhara.worker import Worker
+from django_dhara.worker.heartbeat_file import HeartbeatFile
+
+#: How often the supervisor checks its workers, and how often each worker checks that its supervisor is alive.
+POLL_SECONDS = 0.1
+#: A worker that keeps failing is restarted after a pause that doubles from the first to the second of these values.
+FIRST_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.5, 30.0
+#: A worker whose heartbeat file is older than this counts as hung.
+HUNG_SECONDS = 30.0
+#: The supervisor's way to pass on a second stop signal. Process managers often signal every process of a service, so a
+#: worker may receive the first signal twice, and cannot count the signals itself.
+INTERRUPT = signal.SIGUSR2
+
+
+class SupervisedWorker(Worker):
+    """A worker that a `Supervisor` has started."""
+
+    def on_signal(self) -> None:
+        if not self.was_signaled:
+            super().on_signal()
+
+    def follow(self, supervisor: int) -> None:
+        """Obey the supervisor with this pid, and drain if it dies. Call this on the main thread."""
+        signal.signal(INTERRUPT, lambda *_: self._interrupt())
+        threading.Thread(target=self._watch, args=[supervisor], name="dhara-supervisor", daemon=True).start()
+
+    def _interrupt(self) -> None:
+        self.on_signal()
+        super().on_signal()
+
+    def _watch(self, supervisor: int) -> None:
+        while os.getppid() == supervisor:
+            time.sleep(10 * POLL_SECONDS)
+        self.on_signal()
+
+
+class _WorkerProcess:
+    """The worker of one backend, across its restarts."""
+
+    def __init__(self, backend: str, arguments: Sequence[str]) -> None:
+        self.backend, self._arguments = backend, arguments
+        self.process: subprocess.Popen[bytes] | None = None
+        self.start_at = self._started_at = self._pause = 0.0
+
+    def start(self) -> None:
+        command = [*map(str, autoreload.get_child_arguments()), *self._arguments, f"--supervisor={os.getpid()}"]
+        self.process, self._started_at = subprocess.Popen(command), monotonic()  # noqa: S603 - our own command line
+
+    def plan_restart(self, code: int) -> None:
+        """Restart the worker at once if it has stopped normally or has run for a while, and otherwise after a pause."""
+        is_failing = code != 0 and monotonic() < self._started_at + MAX_PAUSE_SECONDS
+        self._pause = min(max(2 * self._pause, FIRST_PAUSE_SECONDS), MAX_PAUSE_SECONDS) if is_failing else 0.0
+        self.start_at = monotonic() + self._pause
+        if code:
+            log_lines.SUPERVISED_FAILED.log(backend=self.backend, exit_code=code, seconds=self._pause)
+        else:
+            log_lines.SUPERVISED_ENDED.log(backend=self.backend)
+
+
+class Supervisor:
+    """Starts a worker for each backend, replaces those that exit, and passes stop signals on to them.
+
+    Args:
+        arguments: for each backend, the arguments to append to this process's own command line.
+        burst: start each worker only once, and exit when all have exited.
+        heartbeat: the file that is touched while no worker is hung.
+        worker_heartbeats: the heartbeat file of each backend's worker.
+    """
+
+    def __init__(
+        self,
+        arguments: Mapping[str, Sequence[str]],
+        *,
+        burst: bool,
+        heartbeat: HeartbeatFile,
+        worker_heartbeats: Mapping[str, str],
+    ) -> None:
+        self._workers = [_WorkerProcess(backend, words) for backend, words in arguments.items()]
+        self._is_burst, self._heartbeat, self._worker_heartbeats = burst, heartbeat, worker_heartbeats
+        self._signals = self._forwarded_signals = self._exit_code = 0
+
+    def run(self) -> int:
+        """Supervise the workers until all have stopped. Returns 0 if all of them have stopped cleanly, or else 1."""
+        for signum in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(signum, self._count_signal)
+        try:
+            while self._workers:
+                self._forward_signals()
+                self._workers = [worker for worker in self._workers if self._attend(worker)]
+                if not any(map(self._is_hung, self._workers)):
+                    self._heartbeat.beat()
+                time.sleep(POLL_SECONDS)
+        finally:
+            self._heartbeat.end()
+        return self._exit_code
+
+    def _count_signal(self, *_: object) -> None:
+        self._signals += 1
+
+    def _forward_signals(self) -> None:
+        while self._forwarded_signals < self._signals:
+            self._forwarded_signals += 1
+            for worker in self._workers:
+                if worker.process:
+                    worker.process.terminate()  # this comes first, because a worker that is starting has no handlers
+                    if self._forwarded_signals > 1:
+                        worker.process.send_signal(INTERRUPT)
+
+    def _attend(self, worker: _WorkerProcess) -> bool:
+        """Start a worker if it is due, or handle its exit. Returns False if it will not run again."""
+        if worker.process is None:
+            if self._signals:
+                return False
+            if monotonic() >= worker.start_at:
+                worker.start()
+            return True
+        if (code := worker.process.poll()) is None:
+            return True
+        worker.process = None
+        if not (self._signals or self._is_burst):
+            worker.plan_restart(code)
+            return True
+        # A signal kills a worker only while it starts, before it has claimed anything.
+        if code not in (0, -signal.SIGTERM, -signal.SIGINT) or (code and not self._signals):
+            self._exit_code = 1
+        return False
+
+    def _is_hung(self, worker: _WorkerProcess) -> bool:
+        if worker.process and (path := self._worker_heartbeats.get(worker.backend)):
+            with suppress(FileNotFoundError):  # the worker is starting
+                return time.time() - Path(path).stat().st_mtime > HUNG_SECONDS
+        return False

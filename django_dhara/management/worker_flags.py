@@ -1,0 +1,107 @@
+"""The command-line options of `dhara_worker`."""
+
+from __future__ import annotations
+
+from django.core.management.base import CommandParser
+
+from django_dhara.formatters import FORMATTERS
+from django_dhara.management import console, flags
+
+#: The options of a backend that a flag can override.
+OPTIONS = (
+    "concurrency", "processes", "max_tasks_per_child", "async_concurrency", "poll_seconds", "drain_seconds",
+    "max_child_memory_mb", "max_memory_mb",
+)  # fmt: skip
+
+
+def add_flags(parser: CommandParser) -> None:
+    flags.use_one_line_errors(parser)
+    flags.add(
+        parser, "--queues", "DHARA_QUEUES", "Serve only these queues, comma-separated. Default: all.",
+        read=flags.parse_names, default=(), metavar="NAMES",
+    )  # fmt: skip
+    flags.add(
+        parser, "--exclude-queues", "DHARA_EXCLUDE_QUEUES", "Serve all queues except these, comma-separated.",
+        read=flags.parse_names, default=(), metavar="NAMES",
+    )  # fmt: skip
+    flags.add(
+        parser, "--backend", "DHARA_BACKEND",
+        "Aliases in TASKS, comma-separated. Each backend or shard gets a worker process of its own. Default: default.",
+        read=flags.parse_names, default="default", metavar="ALIASES",
+    )  # fmt: skip
+    parser.add_argument(
+        "--supervisor", type=int, metavar="PID", help="Set by this command for the workers that it starts."
+    )
+    _add_backend_options(parser)
+    flags.add_switch(parser, "--burst", "DHARA_BURST", "Stop when no task is ready.")
+    flags.add(
+        parser, "--max-tasks", "DHARA_MAX_TASKS", "Stop after this many tasks.", read=flags.parse_count, metavar="N"
+    )  # fmt: skip
+    flags.add(
+        parser, "--name", "DHARA_NAME", "Name to display. Default: host and pid.", read=flags.parse_name, default=""
+    )
+    flags.add(
+        parser, "--heartbeat-file", "DHARA_HEARTBEAT_FILE", "Touch this file while the control loop is running.",
+        default="", metavar="PATH",
+    )  # fmt: skip
+    flags.add(
+        parser, "--metrics-port", "DHARA_METRICS_PORT",
+        "Serve /metrics and /livez on this port (0 picks a free port).",
+        read=flags.parse_port, default=None, metavar="PORT",
+    )  # fmt: skip
+    flags.add(
+        parser, "--metrics-host", "DHARA_METRICS_HOST", "Address for --metrics-port. Default: 127.0.0.1.",
+        read=flags.parse_name, default="127.0.0.1", metavar="ADDRESS",
+    )  # fmt: skip
+    flags.add(
+        parser, "--log-format", console.LOG_FORMAT_ENV_VAR, "Format of log records in the terminal: text or json.",
+        read=flags.one_of(*FORMATTERS), default=None, metavar="FORMAT",
+    )  # fmt: skip
+    _add_switches(parser)
+
+
+def _add_backend_options(parser: CommandParser) -> None:
+    """Add the flags that override the backend's OPTIONS."""
+    flags.add_option(parser, "--concurrency", "concurrency", "Number of threads for synchronous functions.")
+    flags.add_option(
+        parser,
+        "--processes",
+        "processes",
+        "Number of child processes to use instead of threads, or auto to use all cores.",
+    )
+    flags.add_option(
+        parser,
+        "--max-tasks-per-child",
+        "max_tasks_per_child",
+        "Replace a child process after this many tasks (0 means never).",
+    )
+    flags.add_option(
+        parser,
+        "--max-child-memory-mb",
+        "max_child_memory_mb",
+        "Replace a child process that uses more memory than this after a task (0 means never).",
+    )
+    flags.add_option(
+        parser,
+        "--max-memory-mb",
+        "max_memory_mb",
+        "Drain and exit when the worker and its children use more memory than this (0 means never).",
+    )
+    flags.add_option(
+        parser, "--async-concurrency", "async_concurrency", "Number of `async def` functions that can run at once."
+    )
+    flags.add_option(parser, "--poll-interval", "poll_seconds", "Interval between polls of an empty queue.")
+    flags.add_option(
+        parser, "--drain-timeout", "drain_seconds", "How long running functions get to finish after a stop signal."
+    )
+
+
+def _add_switches(parser: CommandParser) -> None:
+    flags.add_switch(parser, "--reap", "DHARA_REAP", "Also rescue tasks from lost workers.", default=True)
+    flags.add_switch(parser, "--prune", "DHARA_PRUNE", "Also delete old finished tasks.", default=True)
+    flags.add_switch(parser, "--schedule", "DHARA_SCHEDULE", "Also enqueue scheduled tasks.", default=True)
+    flags.add_switch(
+        parser, "--reload", "DHARA_RELOAD",
+        "Restart when code changes. Default: on if DEBUG is set, except with --burst.",
+        default=None,
+    )  # fmt: skip
