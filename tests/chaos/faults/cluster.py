@@ -84,8 +84,8 @@ def kill_leader(arena, draw):
     timeline, began = old.timeline, time()
     with arena.during("killed leader", down=True):
         old.kill()
-        is_gone = not _accepts(old.address, 5432)
         proof = _follow_failover(arena, "killed leader", began, timeline)
+        is_gone = not _accepts(old.address, 5432)
         old.start()
     if is_gone:
         arena.witness("killed leader", **proof)
