@@ -74,6 +74,6 @@ def stored():
 def take_down(shard):
     """End the shard's session, and refuse new ones, for the rest of the test."""
     connections[SHARDS[shard]].ensure_connection()
-    connections.settings[SHARDS[shard]] |= {"NAME": "no such database"}
+    connections.settings[SHARDS[shard]] |= {"PORT": 1}
     with pytest.raises(OperationalError), connections[SHARDS[shard]].cursor() as cursor:
         cursor.execute("SELECT pg_terminate_backend(pg_backend_pid()), pg_sleep(5)")
