@@ -6,6 +6,7 @@ from urllib.parse import urlencode
 import pytest
 from django.contrib import admin
 from django.db import OperationalError
+from django.urls import reverse
 
 from django_dhara import models, schedules, stats, task, testing
 from django_dhara.admin import task_action
@@ -57,8 +58,10 @@ def test_a_shard_that_is_down_leaves_the_pages_of_the_others_working(client):
     assert "eu ! Unavailable" in shown(client.get(OVERVIEW))
     assert "db_eu cannot be queried (OperationalError)" in shown(client.get(OVERVIEW, {"database": "db_eu"}))
     assert result.id in shown(client.get(f"{LIST}{result.id}/change/"))
-    for model in (model for model in admin.site._registry if model._meta.app_label == "dhara"):
-        assert client.get(f"{OVERVIEW}{model._meta.model_name}/", {"database": "db_us"}, follow=True).status_code == 200
+    names = [model._meta.model_name for model in admin.site._registry if model._meta.app_label == "dhara"]
+    for name in set(names) - {"token"}:  # tokens are in one database only
+        page = client.get(reverse(f"admin:dhara_{name}_changelist"), {"database": "db_us"}, follow=True)
+        assert page.status_code == 200, name
     with pytest.raises(OperationalError):  # the task is not reported as deleted
         client.get(f"{LIST}{lost.id}/change/")
 
