@@ -136,3 +136,14 @@ def test_an_action_enqueues_one_batch_in_each_shard_or_nothing(client, monkeypat
     assert ("Show progress" in message) == (len(set(targets)) == 1)
     testing.run_all()
     assert not models.Task.objects.using("db_us").exclude(state="COMPLETED").exists()
+
+
+def test_an_action_enqueues_nothing_if_one_of_its_shards_is_down(monkeypatch):
+    first, _ = Product.objects.bulk_create(Product(name=name, price=1) for name in "ab")
+    monkeypatch.setattr(
+        routing, "load_router", lambda path: lambda _, given: "eu" if first.pk in given.values() else "us"
+    )
+    take_down("us")
+    with pytest.raises(OperationalError):
+        task_action(reprice).row_task.enqueue(None, Product.objects.all())
+    assert not models.Task.objects.using("db_eu").exists()

@@ -1,5 +1,6 @@
 """How a sharded backend chooses a shard, and how the other features work with it."""
 
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from uuid import UUID, uuid4
@@ -9,6 +10,7 @@ from asgiref.sync import async_to_sync
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.db import OperationalError, connections, transaction
+from django.test import TestCase
 from django.test.utils import CaptureQueriesContext
 
 import django_dhara as dhara
@@ -79,6 +81,24 @@ def test_an_open_transaction_chooses_the_shard_unless_there_are_several():
         assert work.enqueue().backend == "us"
         with transaction.atomic(using="db_eu"), pytest.raises(ShardError):
             work.enqueue()
+
+
+def test_the_transactions_of_a_test_case_do_not_choose_a_shard():
+    class Case(TestCase):
+        databases = frozenset(SHARDS.values())
+
+    atomics = Case._enter_atomics()
+    with transaction.atomic(using="db_us"):
+        shard = shard_for(work.bind())
+    Case._rollback_atomics(atomics)
+    assert shard == "us"
+
+
+def test_a_call_cannot_join_calls_in_a_shard_that_its_backend_lacks(settings):
+    tasks = sharded_tasks()
+    settings.TASKS = {**tasks, "europe": {**tasks["default"], "OPTIONS": {"SHARDS": ["eu"]}}}
+    with pytest.raises(ShardError, match="cannot join calls in 'us'"):
+        dhara.enqueue_many([work.bind("us:a"), work.using(backend="europe").bind()])
 
 
 def test_a_model_instance_chooses_the_shard_and_is_loaded_from_it():
@@ -219,10 +239,12 @@ def test_a_task_is_not_reported_as_missing_while_a_shard_is_down(caplog):
 
 def test_a_lookup_does_not_hide_that_the_callers_transaction_has_ended():
     models.Task.objects.using("db_us").create(id=UUID(int=1), backend="us", queue="default", function="f", payload={})
-    with pytest.raises(OperationalError), transaction.atomic(using="db_eu"):
+    with suppress(OperationalError), transaction.atomic(using="db_eu"):  # Django reconnects at the end of the block
         take_down("eu")
-        task_backends["default"].get_result(str(UUID(int=1)))
-        pytest.fail("the error was swallowed")
+        found = []
+        with suppress(OperationalError):
+            found.append(task_backends["default"].get_result(str(UUID(int=1))))
+    assert found == []
 
 
 @pytest.mark.parametrize("given", [lambda result: result, lambda result: result.id], ids=["result", "id"])
