@@ -238,7 +238,8 @@ def test_a_task_is_not_reported_as_missing_while_a_shard_is_down(caplog):
 
 
 def test_a_lookup_does_not_hide_that_the_callers_transaction_has_ended():
-    models.Task.objects.using("db_us").create(id=UUID(int=1), backend="us", queue="default", function="f", payload={})
+    work.enqueue("us:a")
+    models.Task.objects.using("db_us").update(id=UUID(int=1))
     with suppress(OperationalError), transaction.atomic(using="db_eu"):  # Django reconnects at the end of the block
         take_down("eu")
         found = []
