@@ -5,29 +5,32 @@ A fault lasts until every worker has resumed, so that its repair cannot be what 
 
 import json
 import socket
-from contextlib import suppress
 from time import sleep, time
 
 from tests.chaos.cluster.patroni import wait_for
 from tests.chaos.faults.arena import fault
 from tests.chaos.profiles import PROBES
-from tests.support.processes import until
 
 #: The `ttl` in patroni.yml.
 TTL = 20
 #: A fault is repaired after this many seconds, even if some worker has not resumed.
 PROBE_SECONDS = 30
 
-#: Operators cancel and delete tasks at random, so each worker gets several probes.
+#: Adds a probe to each queue that has neither completed one nor has one waiting, since operators cancel and delete
+#: tasks at random. Returns the number of queues that have not completed one.
 _ADD_PROBES = """
-WITH added AS (
+WITH missing AS (
+    SELECT unnest(%(queues)s::text[]) AS queue
+    EXCEPT SELECT queue FROM chaos_version WHERE state = 'COMPLETED' AND payload = %(payload)s
+),
+added AS (
     INSERT INTO dhara_task (id, backend, queue, function, priority, payload)
-    SELECT gen_random_uuid(), 'default', queue, 'tests.chaos.mixed.capabilities.probes.probe', 100, %s
-    FROM unnest(%s::text[]) AS queue, generate_series(1, 3) RETURNING queue
+    SELECT gen_random_uuid(), 'default', queue, 'tests.chaos.mixed.capabilities.probes.probe', 100, %(payload)s
+    FROM missing WHERE queue NOT IN (SELECT queue FROM dhara_task WHERE finished_at IS NULL)
+    RETURNING pg_notify('dhara_default', queue)
 )
-SELECT pg_notify('dhara_default', queue) FROM added
+SELECT count(*) FROM missing
 """
-_PROBES_LEFT = "SELECT count(*) FROM dhara_task WHERE queue = ANY (%s) AND state IN ('PENDING', 'RUNNING')"
 _LISTENERS = "SELECT count(*) FROM pg_stat_activity WHERE application_name LIKE 'dhara listen%'"
 _WAITING_COMMITS = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 _WORKERS = "SELECT count(*) FROM pg_stat_activity WHERE application_name LIKE 'dhara worker%'"
@@ -35,12 +38,13 @@ _WORKERS = "SELECT count(*) FROM pg_stat_activity WHERE application_name LIKE 'd
 
 def warm_up(arena):
     """Wait until every worker runs tasks, so that the start of its child processes does not count as a delay."""
-    _add_probes(arena.server, "warm-up")
-    wait_for(lambda: not arena.server.value(_PROBES_LEFT, list(PROBES)), "every worker to run a task")
+    wait_for(lambda: _has_probed(arena.server, "warm-up"), "every worker to run a task")
 
 
-def _add_probes(cluster, name):
-    cluster.ask(_ADD_PROBES, json.dumps({"args": [], "kwargs": {"fault": name}}), list(PROBES))
+def _has_probed(cluster, name):
+    values = {"queues": list(PROBES), "payload": json.dumps({"args": [], "kwargs": {"fault": name}})}
+    with cluster.connect() as connection:
+        return connection.execute(_ADD_PROBES, values).fetchone() == (0,)
 
 
 def _probe(arena, name, began, since):
@@ -50,12 +54,12 @@ def _probe(arena, name, began, since):
         began: when the fault began, in seconds since 1970.
         since: the time from which the workers' delay is measured.
     """
-    cluster, queues = arena.server, list(PROBES)
-    _add_probes(cluster, name)
+    cluster = arena.server
+    _has_probed(cluster, name)
     arena.ledger.write("probed", fault=name, began=began, since=since, writable=time())
-    with suppress(AssertionError), cluster.connect() as connection:  # the rule `resume` reports what is left
-        until(lambda: connection.execute(_PROBES_LEFT, [queues]).fetchone() == (0,), PROBE_SECONDS)
-    wait_for(lambda: cluster.value(_LISTENERS) >= len(queues), "every worker to listen on the leader")
+    ends = time() + PROBE_SECONDS  # the rule `resume` reports the workers that are still missing then
+    wait_for(lambda: _has_probed(cluster, name) or time() > ends, "the probes")
+    wait_for(lambda: cluster.value(_LISTENERS) >= len(PROBES), "every worker to listen on the leader")
 
 
 def _follow_failover(arena, name, began, timeline):
