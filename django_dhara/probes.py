@@ -21,11 +21,10 @@ from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.http import require_safe
 
 from django_dhara.access import gate
-from django_dhara.conf.shards import all_shards, sharded_backends
+from django_dhara.conf.shards import all_shards
 from django_dhara.database import sql
 from django_dhara.encoding.payload import check_text
 from django_dhara.errors import PayloadError
-from django_dhara.tasks.shards import database_of
 from django_dhara.worker import health
 from django_dhara.worker.health import CheckResult, WorkerFilter
 
@@ -67,6 +66,8 @@ class ProbeCache:
 
 
 _cache = ProbeCache()
+#: This has a lock of its own, so that it never waits for a probe that a frozen shard holds up.
+_cache_without_shards = ProbeCache()
 
 
 @csrf_exempt
@@ -88,23 +89,25 @@ def readyz(request: HttpRequest) -> HttpResponse:
         worker_filter = _parse_probe_target(request)
     except PayloadError as error:
         return gate.problem(400, "Invalid value", str(error))
-    results = _cache.get(
-        worker_filter,
-        lambda: health.run_health_checks(_time_limited_execute, health.get_valid_backends(), worker_filter),
-    )
+    results = _run_checks(worker_filter)
     failures = [result.reason for result in results if not result.is_good]
-    if failures and (worker_filter or not _only_some_shards_fail(results)):
+    if failures:
         checks = [result.as_dict() for result in results]
         return gate.problem(503, "Not ready", "; ".join(failures), checks=checks)
     return gate.success_response("ok", [result.as_dict() for result in results])
 
 
-def _only_some_shards_fail(results: Sequence[CheckResult]) -> bool:
-    """Return whether the process can still serve other shards, so that a load balancer should keep using it."""
-    failed = {result.database for result in results if not result.is_good}
-    needed = {backend.settings.database for backend in health.get_valid_backends() if backend.alias not in all_shards()}
-    groups = [set(map(database_of, options.shards)) for options in sharded_backends().values()]
-    return bool(groups) and not failed & {"", *needed} and all(group - failed for group in groups)
+def _run_checks(worker_filter: WorkerFilter | None) -> list[CheckResult]:
+    """Run the checks, or return their cached results.
+
+    Without a worker filter, shards are left out. A load balancer would otherwise drop the whole site for one of them.
+    """
+    cache, backends = _cache, health.get_valid_backends()
+    if worker_filter is None and all_shards():
+        cache, backends = _cache_without_shards, [backend for backend in backends if backend.alias not in all_shards()]
+        if not backends:
+            return []
+    return cache.get(worker_filter, lambda: health.run_health_checks(_time_limited_execute, backends, worker_filter))
 
 
 def _parse_probe_target(request: HttpRequest) -> WorkerFilter | None:

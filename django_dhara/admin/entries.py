@@ -63,7 +63,8 @@ class OverviewAdmin(EntryAdmin):
         return [path("", self.admin_site.admin_view(self.overview_view), name="dhara_overview_changelist")]
 
     def overview_view(self, request: HttpRequest) -> HttpResponse:
-        return HttpResponseRedirect(reverse("admin:app_list", args=["dhara"], current_app=self.admin_site.name))
+        url = reverse("admin:app_list", args=["dhara"], current_app=self.admin_site.name)
+        return HttpResponseRedirect(f"{url}?{request.GET.urlencode()}" if request.GET else url)
 
 
 _ADMINS: dict[Any, type[EntryAdmin]] = {Overview: OverviewAdmin, DeadLetter: EntryAdmin}

@@ -20,6 +20,7 @@ from django.utils.translation import gettext as _
 
 from django_dhara.admin import databases
 from django_dhara.admin.lists import BoundedChangeList, CappedPaginator
+from django_dhara.admin.overview_page.shard_table import read_shards
 from django_dhara.admin.text import visible
 from django_dhara.tasks import shards
 
@@ -53,7 +54,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     def urls(self) -> list[Any]:
         """The URL patterns, including those added by subclasses.
 
-        Each view is wrapped so that it shows a notice if the database is unsupported.
+        Each view is wrapped so that it shows a notice if the database is unsupported, and avoids a shard that is down.
         """
         patterns = self.get_urls()
         for pattern in patterns:
@@ -66,9 +67,27 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
         @wraps(view)
         def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
-            return notice_view(request) if databases.unsupported(request) else view(request, *args, **kwargs)
+            try:
+                return notice_view(request) if databases.unsupported(request) else view(request, *args, **kwargs)
+            except shards.OUTAGES:
+                if request.method == "GET" and (url := self._url_after_outage(request)):
+                    return HttpResponseRedirect(url)
+                raise
 
         return wrapper
+
+    def _url_after_outage(self, request: HttpRequest) -> str:
+        """If a shard is down, return the URL of this page for another shard, or else that of the overview."""
+        is_up = {shards.database_of(shard): not reading.trouble for shard, reading in read_shards().items()}
+        if all(is_up.values()):
+            return ""
+        names = ", ".join(database for database in is_up if not is_up[database])
+        self.message_user(request, _("These databases are unavailable: %s") % names, messages.WARNING)
+        query = request.GET.copy()
+        if databases.PARAMETER in query or is_up.get(databases.selected_alias(request)) or not any(is_up.values()):
+            return reverse("admin:app_list", args=["dhara"], current_app=self.admin_site.name)
+        query[databases.PARAMETER] = next(database for database in is_up if is_up[database])
+        return f"{request.path}?{query.urlencode()}"
 
     def _unsupported_view(self, request: HttpRequest) -> HttpResponse:
         if not self.has_view_permission(request):

@@ -241,6 +241,8 @@ def check_call(call: Call, raw_payload: dict[str, Any]) -> None:
     """Raise `Problem` if the call cannot be enqueued. This check runs no SQL."""
     try:
         build_row(shards.any_backend_of(call.task), call)
+    except ShardError as error:
+        raise Problem("invalid", str(error), field="backend") from None
     except (ArgumentsError, PayloadError) as error:
         raise payload_problem(error, raw_payload) from None
     except InvalidTask as error:

@@ -40,7 +40,9 @@ def publish_event(request: HttpRequest, item: event_schemas.NewEvent) -> Status[
     """
     caller, declared_topic = get_caller(request), topics.get_declared_topic(item.topic)
     backend, keep = _event_backend(item, declared_topic), _retention(item, declared_topic)
-    subscribers = [routing.on_shard(subscriber, backend.alias) for subscriber in topics.subscribers(item.topic)]
+    subscribers = topics.subscribers(item.topic)
+    if item.backend or shards.is_sharded(declared_topic.backend if declared_topic else "default"):
+        subscribers = [routing.on_shard(subscriber, backend.alias) for subscriber in subscribers]
     forbidden_error = Problem(
         "forbidden", "This token cannot access the queue of one of the subscribers.", field="topic"
     )
@@ -48,7 +50,7 @@ def publish_event(request: HttpRequest, item: event_schemas.NewEvent) -> Status[
         decision.require(caller, subscriber.queue_name, forbidden_error)
     calls = [_build_call(subscriber, item) for subscriber in subscribers]
     try:
-        calls = enqueue.route(calls, "topic")
+        calls = [enqueue.route([call], "topic")[0] for call in calls]
         with _open_transactions(backend, [call.task for call in calls]):
             results = topics.write_event(
                 item.topic, calls, item.payload, alias=backend.alias, keep=keep, is_json=item.typed

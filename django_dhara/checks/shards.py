@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from inspect import isclass
 from typing import Any
 
+from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
 from django.core.exceptions import ImproperlyConfigured
 
@@ -25,11 +27,13 @@ def check_sharded_backend(backend: Any) -> Iterator[CheckMessage]:
     if options.router:
         yield from _check_router(backend.alias, options.router)
     yield from _check_shards_agree(backend.alias, options.shards)
+    yield from _check_databases(options.shards)
 
 
 def _check_router(alias: str, path: str) -> Iterator[CheckMessage]:
     try:
-        reason = "" if is_callable(load_router(path)) else "it is not a function"
+        router = load_router(path)
+        reason = "" if is_callable(router) and not isclass(router) else "it is not a function"
     except ImportError as error:
         reason = str(error)
     if reason:
@@ -54,3 +58,21 @@ def _shared_settings(shard: str) -> dict[str, object]:
     backend = task_backends[shard]
     options = conf.read_with_fallbacks(shard, backend.options)
     return {"QUEUES": backend.queues, "ROUTES": options.routes, "MAX_ATTEMPTS": options.max_attempts}
+
+
+def _check_databases(aliases: tuple[str, ...]) -> Iterator[CheckMessage]:
+    first_users: dict[str, str] = {}
+    for shard in aliases:
+        database = conf.read_with_fallbacks(shard, task_backends[shard].options).database
+        if first_users.setdefault(database, shard) != shard:
+            yield Warning(
+                f"The shards {first_users[database]!r} and {shard!r} both use DATABASES[{database!r}].",
+                hint="Set the option DATABASE of each shard to a database of its own.",
+                id="dhara.W023",
+            )
+        elif database != "default" and settings.DATABASES.get(database, {}).get("ATOMIC_REQUESTS"):
+            yield Warning(
+                f"DATABASES[{database!r}] is a shard with ATOMIC_REQUESTS, so every request fails while it is down.",
+                hint="Remove ATOMIC_REQUESTS, and use atomic(using=...) for the current tenant's database.",
+                id="dhara.W023",
+            )

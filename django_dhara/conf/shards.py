@@ -13,7 +13,7 @@ from django.core.signals import setting_changed
 from django.dispatch import receiver
 from django.utils.module_loading import import_string
 
-from django_dhara.conf.options import short_repr
+from django_dhara.conf.options import read_with_fallbacks, short_repr
 
 
 class ShardOptions(NamedTuple):
@@ -88,8 +88,16 @@ def all_shards() -> frozenset[str]:
     return frozenset(shard for options in sharded_backends().values() for shard in options.shards)
 
 
+@cache
+def shard_databases() -> frozenset[str]:
+    """Return the aliases in DATABASES that the shards use."""
+    entries: Mapping[str, Any] = settings.TASKS if all_shards() else {}
+    return frozenset(read_with_fallbacks(shard, entries[shard].get("OPTIONS", {})).database for shard in all_shards())
+
+
 @receiver(setting_changed)
 def _clear_on_setting_change(*, setting: str, **kwargs: Any) -> None:
     if setting == "TASKS":
         sharded_backends.cache_clear()
         all_shards.cache_clear()
+        shard_databases.cache_clear()

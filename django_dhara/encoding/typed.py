@@ -287,11 +287,19 @@ class _Converter:
         keys = [_plain_key(value, field) for field in meta.pk_fields]
         if None in keys or value._state.adding:  # noqa: SLF001
             raise Refused(f"this {meta.label} is not in the database, so the task could not load it; save it first")
-        database = router.db_for_write(cls, instance=value)
+        database = instance_database(value)
         label = meta.label_lower if allowed == [cls] else ONE_OF_SEVERAL + meta.label_lower
         # A router's answer may depend on the current tenant, which the worker does not know.
         note = ["model", label, database if router.routers or database != DEFAULT_DB_ALIAS else None]
         return (keys if len(keys) > 1 else keys[0]), note
+
+
+def instance_database(instance: Model) -> str:
+    """Return the database to load an instance from: the one for writing it, which is never another shard's."""
+    from django_dhara.conf.shards import shard_databases
+
+    source = instance._state.db  # noqa: SLF001
+    return source if source in shard_databases() else router.db_for_write(instance.__class__, instance=instance)
 
 
 def _plain_key(instance: Model, field: Any) -> Any:

@@ -25,6 +25,7 @@ from django_dhara.results import TaskResult, new_task_result
 from django_dhara.signals import current_task, has_active_receivers, send_signal, task_committed
 from django_dhara.tasks import Task
 from django_dhara.tasks.arguments import bind_arguments
+from django_dhara.tasks.instances import check_instances
 from django_dhara.tasks.options import NoDelay
 from django_dhara.tasks.shards import new_task_id
 from django_dhara.telemetry import counters, tracing
@@ -52,6 +53,8 @@ def enqueue_plain(
         encoded = encode_call(task, args, kwargs, max_bytes=options.max_payload_bytes, strict=options.strict_json)
     except PayloadError:  # the arguments may include results of other tasks, which `general.py` handles
         return None
+    if encoded.types:
+        check_instances(encoded.types, backend.alias)
     id_, function, connection = new_task_id(backend.alias), task.module_path, connections[options.database]
     values = {
         "id": id_,

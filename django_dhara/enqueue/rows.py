@@ -12,6 +12,7 @@ from django_dhara.errors import PayloadError
 from django_dhara.flows import inputs
 from django_dhara.tasks import Call
 from django_dhara.tasks.arguments import bind_arguments
+from django_dhara.tasks.instances import check_instances
 from django_dhara.tasks.rows import Row, RowBuilder
 
 if TYPE_CHECKING:
@@ -46,4 +47,6 @@ def _encode_and_build(call: Call, builder: RowBuilder, options: Options) -> Row:
     except PayloadError as error:
         error.add_note(f"This call of {call.task.module_path} was not enqueued.")
         raise
+    if encoded.types:
+        check_instances(encoded.types, call.task.backend)
     return builder.build(private.add(encoded, call.private) if call.private else encoded, input_ids)

@@ -172,10 +172,10 @@ def publish(topic: str | Topic, /, **arguments: Any) -> Sequence[TaskResult]:
     receivers = subscribers(topic)  # call this first, because it imports the modules that declare topics
     topic = _resolve_topic(topic)
     alias = routing.route_event(topic, arguments, topic.backend)
-    backend, receivers = task_backends[alias], [routing.on_shard(receiver, alias) for receiver in receivers]
+    backend = task_backends[alias]
+    calls = routing.route_subscribers((receiver.bind(**arguments) for receiver in receivers), topic.backend, alias)
     if hasattr(backend, "publish"):  # a test backend, which has no tables
-        return list(backend.publish(topic.name, receivers, arguments))
-    calls = [receiver.bind(**arguments) for receiver in receivers]
+        return list(backend.publish(topic.name, [call.task for call in calls], arguments))
     return write_event(topic.name, calls, arguments, alias=alias, keep=topic.keep)
 
 
@@ -272,7 +272,7 @@ def replay(
 def _replay(topic: Topic, subscriber: Task, since: datetime | timedelta | float, seconds: float, alias: str) -> int:
     from django_dhara.models import Event
 
-    database, subscriber = get_dhara_backend(alias).settings.database, routing.on_shard(subscriber, alias)
+    database = get_dhara_backend(alias).settings.database
     if connections[database].in_atomic_block:
         raise TransactionManagementError(
             "replay() cannot run inside a transaction, because it waits for other transactions to end."
@@ -286,7 +286,7 @@ def _replay(topic: Topic, subscriber: Task, since: datetime | timedelta | float,
     count = 0
     # Do not stop at an empty batch: a concurrent replay may have just enqueued those events, and more may remain.
     while missed_events.exists():
-        count += _replay_batch(missed_events, subscriber)
+        count += _replay_batch(missed_events, subscriber, topic.backend, alias)
     return count
 
 
@@ -298,14 +298,17 @@ def _wait_for_open_transactions(execute: sql.Execute, until: float) -> None:
         sleep(POLL_SECONDS)
 
 
-def _replay_batch(missed_events: QuerySet[Event], subscriber: Task) -> int:
+def _replay_batch(missed_events: QuerySet[Event], subscriber: Task, declared: str, alias: str) -> int:
     with transaction.atomic(using=missed_events.db):
         # A concurrent replay waits for this lock, and then sees that the event has already been delivered.
         events = list(missed_events.select_for_update(no_key=True).order_by("published_at", "id")[:BATCH])
-        results = enqueue_many(subscriber.bind(**_restore_arguments(event, subscriber)) for event in events)
-        for event, result in zip(events, results, strict=True):
-            event.tasks[subscriber.module_path] = result.id
-            event.save(update_fields=["tasks"])
+        unrouted = [subscriber.bind(**_restore_arguments(event, subscriber)) for event in events]
+        pairs = list(zip(events, routing.route_subscribers(unrouted, declared, alias), strict=True))
+        for backend in dict.fromkeys(call.task.backend for _, call in pairs):
+            own_pairs = [(event, call) for event, call in pairs if call.task.backend == backend]
+            for (event, _), result in zip(own_pairs, enqueue_many(call for _, call in own_pairs), strict=True):
+                event.tasks[subscriber.module_path] = result.id
+                event.save(update_fields=["tasks"])
     return len(events)
 
 

@@ -63,7 +63,7 @@ def link_new_tasks(database: str, rows: Sequence[Row | Waiter]) -> None:
         for (missing_id,) in execute(_MISSING, {"id": sql.array(chunk)}):
             raise TaskResultDoesNotExist(
                 f"Cannot wait for task {missing_id}, because it is not in the database {database!r}. It was rolled "
-                "back or pruned, or is not committed yet. Nothing was enqueued."
+                "back or pruned, is not committed yet, or is in another database. Nothing was enqueued."
             )
     links.insert(execute, new_links)
     owners = {link.owner for link in new_links}

@@ -21,7 +21,7 @@ from django_dhara.telemetry import log_lines
 from django_dhara.worker import Worker
 from django_dhara.worker.heartbeat_file import HeartbeatFile
 
-#: How often the supervisor checks its workers, and how often each worker checks that its supervisor is alive.
+#: How often the supervisor checks its workers.
 POLL_SECONDS = 0.1
 #: A worker that keeps failing is restarted after a pause that doubles from the first to the second of these values.
 FIRST_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.5, 30.0
@@ -39,19 +39,21 @@ class SupervisedWorker(Worker):
         if not self.was_signaled:
             super().on_signal()
 
-    def follow(self, supervisor: int) -> None:
-        """Obey the supervisor with this pid, and drain if it dies. Call this on the main thread."""
-        signal.signal(INTERRUPT, lambda *_: self._interrupt())
-        threading.Thread(target=self._watch, args=[supervisor], name="dhara-supervisor", daemon=True).start()
-
-    def _interrupt(self) -> None:
+    def interrupt(self, *_: object) -> None:
+        """Handle the signal `INTERRUPT`."""
         self.on_signal()
         super().on_signal()
 
-    def _watch(self, supervisor: int) -> None:
+
+def stop_with(supervisor: int) -> None:
+    """Send SIGTERM to this process when its supervisor, which has this pid, has died."""
+
+    def watch() -> None:
         while os.getppid() == supervisor:
-            time.sleep(10 * POLL_SECONDS)
-        self.on_signal()
+            time.sleep(1)
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    threading.Thread(target=watch, name="dhara-supervisor", daemon=True).start()
 
 
 class _WorkerProcess:

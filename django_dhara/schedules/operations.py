@@ -8,6 +8,7 @@ All changes take effect when the caller's transaction commits.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -15,12 +16,11 @@ from django.db import transaction
 
 from django_dhara.database import sql
 from django_dhara.database.blocking import blocking
-from django_dhara.errors import ScheduleError
-from django_dhara.schedules.define import build_definition, define
+from django_dhara.errors import ScheduleError, ShardError
+from django_dhara.schedules.define import build_definition, define, is_declared
 from django_dhara.schedules.options import Times, cron, every, to_recurrence
-from django_dhara.tasks import Call, shards
+from django_dhara.tasks import Call, registry, routing, shards
 from django_dhara.tasks.backends import backend_of, get_dhara_backend, wake_at_commit
-from django_dhara.tasks.routing import route
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
@@ -49,7 +49,8 @@ def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - 
     when = to_recurrence(when)
     if not isinstance(call, Call):
         raise ScheduleError(f"schedule {name!r}: `call` must be created with task.bind(...), not {call!r}.")
-    [call] = route([call])
+    [call] = routing.route([call])
+    routing.check_call_instances(call)
     backend: DharaBackend = backend_of(call.task)
     backend.validate_task(call.task)
     definition = build_definition(name, "PROGRAM", when, call, max_bytes=backend.settings.max_payload_bytes)
@@ -76,7 +77,7 @@ def get(name: str, *, backend: str = "default") -> models.Schedule:
             Schedule.objects.using(get_dhara_backend(alias).settings.database).filter(backend=alias, name=name).first()
         )
 
-    if schedule := shards.search(shards.expand(backend), look, shards.database_of):
+    if schedule := shards.search(_backends_with(name, backend), look, shards.database_of):
         return schedule
     raise Schedule.DoesNotExist(f"TASKS[{backend!r}] has no schedule named {name!r}.")
 
@@ -105,10 +106,10 @@ def run_now(name: str, *, backend: str = "default") -> str | None:
 
     Returns:
         The id of the task, or None if there is no such schedule. If the function is unique and an equal task is
-        waiting, no task is added, and the waiting task's id is returned. If several shards have the
-        schedule, each runs it, and the first id is returned.
+        waiting, no task is added, and the waiting task's id is returned. A schedule in code runs in every shard,
+        and the first id is returned.
     """
-    return next(filter(None, shards.on_each(shards.expand(backend), partial(_run_now, name))), None)
+    return next(filter(None, shards.on_each(_backends_with(name, backend), partial(_run_now, name))), None)
 
 
 def _run_now(name: str, backend: str) -> str | None:
@@ -131,7 +132,28 @@ def _apply_change(verb: str, name: str, alias: str) -> bool:
         backend = get_dhara_backend(shard)
         return bool(getattr(change, verb)(sql.on(backend.settings.database), _get_schedule_id(name, backend)))
 
-    return any(shards.on_each(shards.expand(alias), apply))
+    return any(shards.on_each(_backends_with(name, alias), apply))
+
+
+def _backends_with(name: str, alias: str) -> Sequence[str]:
+    """Return the backends whose schedule with this name is meant.
+
+    A schedule in code is in every shard. Any other belongs to one shard, and another shard may use its name too.
+
+    Raises:
+        ShardError: several shards have such a schedule, and none of them is the current one.
+    """
+    if not shards.is_sharded(alias):
+        return [alias]
+    registry.discover()
+    if any(is_declared(shard, name) for shard in shards.expand(alias)):
+        return shards.expand(alias)
+    if shard := routing.current_shard(alias):
+        return [shard]
+    found = [shard for shard in shards.expand(alias) if _get_schedule_id(name, get_dhara_backend(shard))]
+    if len(found) > 1:
+        raise ShardError(f"The shards {', '.join(found)} each have a schedule {name!r}. Name one with backend=...")
+    return found
 
 
 def _get_schedule_id(name: str, backend: DharaBackend) -> int:

@@ -13,6 +13,7 @@ discovery.py     imports the modules that declare tasks
 backends.py      the backends in TASKS
 shards.py        the shards of a sharded backend, and which of them has a task
 routing.py       chooses the shard of a new task
+instances.py     keeps the rows of one shard out of the tasks of another
 celery_hints.py  error messages that explain what to use instead of Celery's names
 """
 

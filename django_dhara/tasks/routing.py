@@ -10,25 +10,30 @@ from inspect import Parameter
 from itertools import islice
 from typing import Any
 
-from django.db import DEFAULT_DB_ALIAS, DatabaseError, InterfaceError, connections, router
+from django.db import DatabaseError, InterfaceError, connections
 from django.utils.module_loading import import_string
 
 from django_dhara.compat import DjangoTask, TaskResult, TaskResultDoesNotExist
 from django_dhara.conf import short_repr
 from django_dhara.conf.shards import all_shards, sharded_backends
 from django_dhara.encoding.calls import encode_call
-from django_dhara.encoding.typed import ONE_OF_SEVERAL
+from django_dhara.encoding.typed import instance_database
 from django_dhara.errors import DharaError, PayloadError, ShardError
 from django_dhara.signals import current_run
 from django_dhara.tasks import shards
 from django_dhara.tasks.arguments import bind_arguments
 from django_dhara.tasks.definition import Call, copy_task
+from django_dhara.tasks.instances import check_instances
 from django_dhara.tasks.parameters import parameters_of, positional_names
 
 _ONE_SHARD = (
     "They cannot commit together, because each shard is a database of its own. Group the calls by "
     "django_dhara.shards.shard_for(call), and enqueue each group separately."
 )
+
+
+class _UndecidedError(ShardError):
+    """No rule applies. The message is meant for a programmer."""
 
 
 def route(calls: Sequence[Call], *, shard: str = "") -> list[Call]:
@@ -62,17 +67,22 @@ def route(calls: Sequence[Call], *, shard: str = "") -> list[Call]:
 def route_input(calls: Sequence[Call]) -> list[Call]:
     """Like `route()`, for calls whose arguments come from a form or a request.
 
-    Such input gives a model instance only as its primary key, and other shards may use that key for other rows.
-
     Raises:
-        ShardError: the router has failed, or an instance would be loaded from another shard's database.
+        ShardError: the router has failed, or it is not certain that a model instance is from the task's shard.
     """
     with input_errors():
         calls = route(calls)
     for call in calls:
-        if call.task.backend in all_shards():
-            _check_instances(call)
+        check_call_instances(call, is_input=True)
     return calls
+
+
+def check_call_instances(call: Call, *, is_input: bool = False) -> None:
+    """Apply `check_instances()` to a call that has not been encoded yet."""
+    if call.task.backend in all_shards():
+        with suppress(PayloadError):  # this is reported when the call is stored
+            types = encode_call(call.task, call.args, call.kwargs, max_bytes=2**31).types
+            check_instances(types, call.task.backend, is_input=is_input)
 
 
 @contextmanager
@@ -80,32 +90,12 @@ def input_errors() -> Iterator[None]:
     """Raise `ShardError` if the project's router fails, as it may for arguments that no program would pass."""
     try:
         yield
+    except _UndecidedError:
+        raise ShardError("These arguments do not determine a shard. Choose one.") from None
     except (DharaError, DatabaseError, InterfaceError, TaskResultDoesNotExist):
         raise
     except Exception as error:
         raise ShardError(f"Cannot choose a shard for these arguments ({type(error).__name__}). Check them.") from error
-
-
-def _check_instances(call: Call) -> None:
-    shard = call.task.backend
-    foreign = set(map(shards.database_of, all_shards())) - {shards.database_of(shard)}
-    with suppress(PayloadError):  # the enqueue reports this
-        for label, database in _instances_in(encode_call(call.task, call.args, call.kwargs, max_bytes=2**31).types):
-            if database in foreign:
-                raise ShardError(
-                    f"This task belongs to the shard {shard!r}, but the database routers look for its {label} in "
-                    f"{database!r}. Give the function a primary key instead of a model instance."
-                )
-
-
-def _instances_in(note: object) -> Iterator[tuple[str, str]]:
-    """Yield the model and the database of each instance in a type note; see `encoding/typed.py`."""
-    match note:
-        case ["model", str(label), str() | None as database]:
-            yield label.removeprefix(ONE_OF_SEVERAL), database or DEFAULT_DB_ALIAS
-        case list() | tuple() | dict():
-            for item in note.values() if isinstance(note, dict) else note:
-                yield from _instances_in(item)
 
 
 def assign(calls: Sequence[Call], shard: str) -> list[Call]:
@@ -130,6 +120,18 @@ def route_event(topic: Any, arguments: Mapping[str, Any], alias: str) -> str:
     return _ask_router(alias, topic, dict(arguments)) or infer_shard(
         alias, f"the event {topic.name!r}", arguments.values()
     )
+
+
+def route_subscribers(calls: Iterable[Call], declared: str, alias: str) -> list[Call]:
+    """Assign the calls of an event's sharded subscribers to shards.
+
+    Args:
+        declared, alias: the backend of the topic, and the one that stores the event. If the topic is sharded, the
+            calls join the event. Otherwise, each is routed like any other call.
+    """
+    if shards.is_sharded(declared):
+        calls = [replace(call, task=on_shard(call.task, alias)) for call in calls]
+    return [route([call], shard="" if declared == "default" else alias)[0] for call in calls]
 
 
 def _arguments_by_name(call: Call) -> dict[str, Any]:
@@ -187,19 +189,30 @@ def infer_shard(alias: str, subject: str, values: Iterable[Any] = ()) -> str:
     """
     if not shards.is_sharded(alias):
         return alias
-    options, run = sharded_backends()[alias], current_run.get()
+    options = sharded_backends()[alias]
     shard = (
         _shard_in_transaction(alias)
         or _shard_of_instances(alias, values)
-        or (run.alias if run and run.alias in options.shards else options.default_shard)
+        or _running_shard(alias)
+        or options.default_shard
     )
     if not shard:
-        raise ShardError(
+        raise _UndecidedError(
             f"Cannot tell which shard of TASKS[{alias!r}] is meant for {subject}. Call this inside "
             f"atomic(using=...) of the shard's database, name one of the shards ({', '.join(options.shards)}) with "
             "backend=..., or set ROUTER or DEFAULT_SHARD in the backend's OPTIONS."
         )
     return shard
+
+
+def current_shard(alias: str) -> str:
+    """Return the shard of the open transaction or of the running task, or "" if there is none."""
+    return _shard_in_transaction(alias) or _running_shard(alias)
+
+
+def _running_shard(alias: str) -> str:
+    run = current_run.get()
+    return run.alias if run and run.alias in shards.expand(alias) else ""
 
 
 def _shard_in_transaction(alias: str) -> str:
@@ -217,7 +230,7 @@ def _shard_of_instances(alias: str, values: Iterable[Any]) -> str:
     from django.db.models import Model
 
     for instance in (value for value in _unpacked(values) if isinstance(value, Model)):
-        if shard := _shard_in_database(alias, router.db_for_write(instance.__class__, instance=instance)):
+        if shard := _shard_in_database(alias, instance_database(instance)):
             return shard
     return ""
 

@@ -42,7 +42,7 @@ from django_dhara.states import FINAL, NOT_NEEDED, State, StepKind
 from django_dhara.steps.explain import describe_wait
 from django_dhara.tasks import Call, registry
 from django_dhara.tasks.backends import backend_of
-from django_dhara.tasks.routing import on_shard, route
+from django_dhara.tasks.routing import on_shard
 from django_dhara.testing import graph, memory_steps
 from django_dhara.testing.erasing import erase_unneeded
 from django_dhara.testing.memory import Entry, Memory, mark_running
@@ -129,7 +129,7 @@ class MemoryBackend(QueueBackend):
 
     def publish(self, topic: str, receivers: Iterable[Task], arguments: dict[str, Any]) -> list[TaskResult]:
         """Record an event and enqueue a task for each subscriber. If a subscriber rejects the arguments, do neither."""
-        calls = route([receiver.bind(**arguments) for receiver in receivers])
+        calls = [receiver.bind(**arguments) for receiver in receivers]
         for call in calls:
             build_row(backend_of(call.task), call)
         encoded = encode_call(None, (), arguments, max_bytes=self.settings.max_payload_bytes)

@@ -26,8 +26,6 @@ class CheckResult(NamedTuple):
     name: str
     is_good: bool
     reason: str
-    #: The alias of the database, if this is the result of checking whether it is reachable and writable.
-    database: str = ""
 
     def as_dict(self) -> dict[str, Any]:
         return {"name": self.name, "status": "ok" if self.is_good else "failed", "reason": self.reason}
@@ -56,7 +54,7 @@ def database(execute: Execute, alias: str) -> Iterator[CheckResult]:
     """
     [(is_standby,)] = execute(_IS_IN_RECOVERY, {})
     reason = f"database '{alias}' is a read-only standby" if is_standby else f"database '{alias}' is reachable"
-    yield CheckResult("database", not is_standby, reason, alias)
+    yield CheckResult("database", not is_standby, reason)
     missing_names = registration.missing_migrations(execute)
     reason = f"missing: {', '.join(missing_names)}" if missing_names else "all required migrations are applied"
     yield CheckResult("migrations", not missing_names, f"migrations of database '{alias}': {reason}")
@@ -64,7 +62,7 @@ def database(execute: Execute, alias: str) -> Iterator[CheckResult]:
 
 def unreachable_result(alias: str, error: BaseException) -> CheckResult:
     """Return the failed check result for a database that did not respond."""
-    return CheckResult("database", False, f"database '{alias}' is not responding: {one_line(error)}", alias)
+    return CheckResult("database", False, f"database '{alias}' is not responding: {one_line(error)}")
 
 
 #: Selects the healthiest matching worker. Workers that can run functions are sorted first. By default, a heartbeat is

@@ -62,8 +62,15 @@ def test_a_shard_that_is_down_leaves_the_pages_of_the_others_working(client):
     for name in set(names) - {"token"}:  # tokens are in one database only
         page = client.get(reverse(f"admin:dhara_{name}_changelist"), {"database": "db_us"}, follow=True)
         assert page.status_code == 200, name
-    with pytest.raises(OperationalError):  # the task is not reported as deleted
-        client.get(f"{LIST}{lost.id}/change/")
+    page = client.get(f"{LIST}{lost.id}/change/", follow=True)  # the task is not reported as deleted
+    assert (page.redirect_chain, messages(page)) == ([(OVERVIEW, 302)], ["These databases are unavailable: db_eu"])
+
+
+def test_a_list_moves_on_to_another_shard_unless_its_url_names_the_one_that_is_down(client, settings):
+    settings.TASKS = {"eu": settings.TASKS["eu"], **settings.TASKS}
+    take_down("eu")
+    assert client.get(LIST, {"q": "work"}).url == f"{LIST}?q=work&database=default"
+    assert client.get(LIST, {"database": "db_eu"}).url == OVERVIEW
 
 
 def test_a_frozen_shard_holds_one_thread_and_no_page(client, monkeypatch):
@@ -87,7 +94,7 @@ def test_a_frozen_shard_holds_one_thread_and_no_page(client, monkeypatch):
 def test_a_task_that_is_run_by_hand_goes_to_the_routed_or_chosen_shard(client):
     run_by_hand(client, work, **{"argument-tenant": "us:a"})
     run_by_hand(client, work, shard="eu")
-    assert "Cannot tell which shard" in shown(run_by_hand(client, work))
+    assert "These arguments do not determine a shard." in shown(run_by_hand(client, work))
     assert "Cannot choose a shard for these arguments" in shown(run_by_hand(client, work, **{"argument-tenant": "7"}))
     assert "Select a valid choice" in shown(run_by_hand(client, work, shard="asia", **{"argument-tenant": "us:a"}))
     assert stored() == [("us", "work"), ("eu", "work")]
@@ -96,7 +103,7 @@ def test_a_task_that_is_run_by_hand_goes_to_the_routed_or_chosen_shard(client):
 def test_a_form_cannot_give_a_task_the_row_of_another_shard(client):
     note = Note.objects.create()
     page = run_by_hand(client, sharded.read_note, shard="eu", **{"argument-note": note.pk})
-    assert "the database routers look for its app.note in 'default'" in shown(page)
+    assert "its Note is from the database 'default'" in shown(page)
     assert stored() == []
 
 

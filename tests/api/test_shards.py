@@ -83,18 +83,19 @@ def test_a_keyed_message_needs_a_shard_only_if_several_have_the_key(api):
     assert api.post("/messages", {**body, "backend": "eu"}).json()["id"] == second.id
 
 
-def test_the_web_process_is_ready_while_any_shard_is_up(shards, settings, monkeypatch):
+def test_the_web_process_stays_ready_while_a_shard_is_down_or_frozen(shards, settings, monkeypatch):
     def probe(**query):
-        monkeypatch.setattr(probes, "_cache", probes.ProbeCache())
-        return probes.readyz(RequestFactory().get("/readyz", query))
+        return probes.readyz(RequestFactory().get("/readyz", query)).status_code
 
     settings.DHARA = {"OBSERVE_NETWORKS": "127.0.0.1"}
+    monkeypatch.setattr(probes, "CACHE_SECONDS", -1)
+    monkeypatch.setattr(probes, "_cache", probes.ProbeCache())
+    monkeypatch.setattr(probes, "_cache_without_shards", probes.ProbeCache())
     take_down("eu")
-    assert probe().status_code == 200
-    assert b"database 'db_eu' is not responding" in probe().content
-    assert probe(worker="any").status_code == 503
+    assert (probe(), probe(worker="any")) == (200, 503)
     tasks = settings.TASKS
     settings.TASKS = {**tasks, "reports": tasks["eu"]}  # a backend that is not a shard needs its database
-    assert probe().status_code == 503
-    settings.TASKS = {**tasks, "default": {**tasks["default"], "OPTIONS": {"SHARDS": ["eu"]}}}
-    assert probe().status_code == 503
+    assert probe() == 503
+    settings.TASKS = {**tasks, "reports": tasks["us"]}
+    with probes._cache._lock:  # another probe is waiting for a frozen shard
+        assert probe() == 200

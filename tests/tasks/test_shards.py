@@ -3,6 +3,7 @@
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
+from types import SimpleNamespace
 from uuid import UUID, uuid4
 
 import pytest
@@ -121,6 +122,32 @@ def test_an_instance_is_loaded_from_its_own_database_although_the_worker_has_no_
     sharded.read_note.enqueue(Note.objects.create(pk=1, text="own"))
     router.database = None
     assert [result.return_value for result in testing.run_all()] == ["own"]
+
+
+def test_a_router_for_the_current_tenant_does_not_move_an_instance_to_another_shard(settings):
+    eu, us = (Note.objects.using(alias).create(pk=1, text=alias) for alias in ("db_eu", "db_us"))
+    settings.DATABASE_ROUTERS = [router := CurrentTenantRouter()]
+    router.database = "db_eu"
+    assert [sharded.read_note.enqueue(note).backend for note in (eu, us)] == ["eu", "us"]
+    assert [result.return_value for result in testing.run_all()] == ["db_eu", "db_us"]
+
+
+@pytest.mark.parametrize(
+    "enqueue",
+    [
+        lambda own, other: dhara.enqueue_many([sharded.read_note.bind(own), sharded.read_note.bind(other)]),
+        lambda own, other: sharded.read_note.using(backend="eu").enqueue(other),
+        lambda own, other: schedules.set("read", 60, sharded.read_note.using(backend="eu").bind(other)),
+    ],
+    ids=["bulk", "plain", "schedule"],
+)
+def test_a_task_gets_no_row_of_another_shard_unless_the_model_is_not_sharded(settings, enqueue):
+    notes = [Note.objects.using(alias).create(pk=1) for alias in ("db_eu", "db_us")]
+    with pytest.raises(ShardError, match="shard 'eu', but its Note is from the database 'db_us'"):
+        enqueue(*notes)
+    assert stored() == shards_with(models.Schedule) == []
+    settings.DATABASE_ROUTERS = [SimpleNamespace(allow_migrate=lambda db, app_label, **hints: db == "db_us")]
+    assert enqueue(*notes)
 
 
 def test_using_names_a_shard_without_asking_the_router():
@@ -323,6 +350,18 @@ def test_an_event_and_its_subscribers_share_a_shard(each_backend, subscriptions)
         dhara.publish("signed.up")
 
 
+@pytest.mark.filterwarnings("ignore::django_dhara.enqueue.general.AliasWarning")
+def test_the_sharded_subscribers_of_a_topic_in_one_shard_are_routed(subscriptions):
+    topic = dhara.Topic("signed.up", keep=60, backend="home")
+    for tenant in ("us:a", "eu:a", None):
+        dhara.publish(topic, tenant=tenant)
+    assert topics.replay(topic, work, since=60) == 3
+    dhara.on(topic)(work)
+    dhara.publish(topic, tenant="us:b")
+    assert [shard for shard, _ in stored()] == ["us", "eu", "home", "us"]
+    assert shards_with(models.Event) == ["home"]
+
+
 def test_a_replay_delivers_each_event_in_its_own_shard(subscriptions):
     topic = dhara.Topic("signed.up", keep=timedelta(days=1))
     for shard in ("eu", "us"):
@@ -353,6 +392,9 @@ def test_a_schedule_in_code_runs_once_in_each_shard(each_backend, monkeypatch):
     assert [result.return_value for result in testing.run_all()] == list(SHARDS.values())
     with pytest.raises(dhara.errors.ScheduleError, match="several shards have the schedule"):
         testing.fire(function)
+    if shards_with(models.Schedule):
+        assert schedules.pause(work.module_path)
+        assert shards_with(models.Schedule, name=work.module_path, paused_at=None) == []
 
 
 def test_a_schedule_from_a_program_is_stored_in_the_shard_of_its_call():
@@ -361,6 +403,16 @@ def test_a_schedule_from_a_program_is_stored_in_the_shard_of_its_call():
     assert [schedules.pause("report"), schedules.resume("report"), schedules.remove("report")] == [True] * 3
     with pytest.raises(models.Schedule.DoesNotExist):
         schedules.get("report")
+
+
+def test_removing_a_schedule_leaves_another_shards_schedule_with_that_name():
+    for tenant in ("eu:a", "us:a"):
+        schedules.set("statement-1", 60, work.bind(tenant))
+    with pytest.raises(ShardError, match="eu, us each have a schedule 'statement-1'"):
+        schedules.remove("statement-1")
+    with transaction.atomic(using="db_eu"):
+        assert [schedules.remove("statement-1"), schedules.remove("statement-1")] == [True, False]
+    assert shards_with(models.Schedule) == ["us"]
 
 
 def test_the_test_helpers_cover_all_shards(each_backend):
@@ -418,7 +470,17 @@ def test_invalid_options_are_reported_by_the_checks_and_at_an_enqueue(settings, 
         dhara.enqueue_many([work.bind("eu:a")])
 
 
-@pytest.mark.parametrize("path", ["shop.missing", "tests.support.shards.SHARDS"])
+@pytest.mark.parametrize("path", ["shop.missing", "tests.support.shards.SHARDS", "tests.app.models.Note"])
 def test_an_unusable_router_is_reported(settings, path):
     settings.TASKS = sharded_tasks(ROUTER=path)
     assert "cannot be used" in dict(errors())["dhara.E023"]
+
+
+def test_shards_in_one_database_and_atomic_requests_are_reported(settings):
+    tasks = sharded_tasks()
+    settings.TASKS = {**tasks, "us": tasks["home"]}
+    connections.settings["db_eu"]["ATOMIC_REQUESTS"] = True
+    assert sorted(message for id_, message in errors() if id_ == "dhara.W023") == [
+        "DATABASES['db_eu'] is a shard with ATOMIC_REQUESTS, so every request fails while it is down.",
+        "The shards 'home' and 'us' both use DATABASES['default'].",
+    ]

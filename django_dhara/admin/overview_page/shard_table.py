@@ -43,32 +43,40 @@ class Reading(NamedTuple):
     trouble: str = ""
 
 
+class _Read(Future[Reading]):
+    def __init__(self) -> None:
+        super().__init__()
+        self.started_at = monotonic()
+
+
 _lock = threading.Lock()
 #: The latest read of each shard. No second one starts while it runs, so a frozen server holds only one thread.
-_reads: dict[str, Future[Reading]] = {}
+_reads: dict[str, _Read] = {}
 
 
 def read_shards() -> dict[str, Reading]:
     """Return the state of each shard that uses a database. A project without shards gets an empty dict."""
     shards = dict.fromkeys(shard for options in sharded_backends().values() for shard in options.shards)
     reads = {shard: _start_reading(shard) for shard in shards if database_of(shard) in databases.database_aliases()}
-    wait(reads.values(), WAIT_SECONDS)
+    # A read that is overdue already does not make each further page wait again.
+    for read in reads.values():
+        wait([read], max(read.started_at + WAIT_SECONDS - monotonic(), 0))
     return {
         shard: read.result() if read.done() else Reading(0, trouble="TimeoutError") for shard, read in reads.items()
     }
 
 
-def _start_reading(shard: str) -> Future[Reading]:
+def _start_reading(shard: str) -> _Read:
     with _lock:
         read = _reads.get(shard)
         if read is None or (read.done() and (read.exception() or monotonic() > read.result().at + REUSE_SECONDS)):
-            read = _reads[shard] = Future()
+            read = _reads[shard] = _Read()
             arguments = (read, shard, database_of(shard))
             threading.Thread(target=_read, args=arguments, name="dhara-overview", daemon=True).start()
         return read
 
 
-def _read(read: Future[Reading], shard: str, database: str) -> None:
+def _read(read: _Read, shard: str, database: str) -> None:
     try:
         try:
             overview = stats.overview(database, shard, stats.RANGES["5m"])

@@ -18,7 +18,7 @@ from django.db import connections
 from django_dhara.conf import Options
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.management import console, flags, reload, worker_flags
-from django_dhara.management.supervisor import SupervisedWorker, Supervisor
+from django_dhara.management.supervisor import INTERRUPT, SupervisedWorker, Supervisor, stop_with
 from django_dhara.tasks import registry, shards
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.log_lines import Event
@@ -49,6 +49,8 @@ class Command(flags.Command):
 
     def execute(self, *args: Any, **options: Any) -> str | None:
         console.setup_logging(options.get("log_format"))
+        if options.get("supervisor"):
+            stop_with(options["supervisor"])
         self._reloads = reload.is_wanted(reload=options.get("reload"), burst=options.get("burst", False))
         return super().execute(*args, **options)
 
@@ -121,7 +123,7 @@ class Command(flags.Command):
             for signum in (signal.SIGTERM, signal.SIGINT):
                 signal.signal(signum, lambda *_: worker.on_signal())
         if isinstance(worker, SupervisedWorker):
-            worker.follow(options["supervisor"])
+            signal.signal(INTERRUPT, worker.interrupt)
         registry.discover()
         if self._called_from_command_line:  # type: ignore[attr-defined]
             gc.freeze()  # imported objects live forever, so the garbage collector can skip them
