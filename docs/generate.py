@@ -36,6 +36,7 @@ if __name__ == "__main__":
 from django.core.management.base import CommandParser
 
 import django_dhara
+from benchmarks import estimate
 from django_dhara import conf, doctor, errors, results, retry, signals, states, tasks
 from django_dhara.api import openapi, problems, urls  # noqa: F401 - the addresses declare all calls
 from django_dhara.conf import project
@@ -421,6 +422,8 @@ PARTS = (
     ("guarantees.md", "arrows", arrows_table),
     ("benchmarks.md", "real", real_tasks_table),
     ("benchmarks.md", "comparison", comparison_table),
+    ("scaling.md", "costs", estimate.costs_table),
+    ("scaling.md", "estimate", estimate.estimate_table),
 )
 
 

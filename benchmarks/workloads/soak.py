@@ -56,6 +56,8 @@ ALLOWANCES = {
     "table": Allowance(0.1, 64),
     "index": Allowance(0.1, 64),
 }
+#: The process that renews leases for a stalled worker imports psycopg when it is first needed, which may be at any time.
+_BACKUP, _BACKUP_MEMORY = "lease backup", Allowance(0, 30)
 
 #: The size of a table includes its TOAST table, and that table's index.
 _SIZES = r"""
@@ -134,7 +136,8 @@ class W25(Workload):
 
 def judge(name: str, samples: Sequence[float]) -> flat.Trend:
     """Judge a series with the allowance for its kind."""
-    return flat.judge(samples, ALLOWANCES[name.split(maxsplit=1)[0]])
+    kind = name.split(maxsplit=1)[0]
+    return flat.judge(samples, _BACKUP_MEMORY if kind == "memory" and name.endswith(_BACKUP) else ALLOWANCES[kind])
 
 
 def condense(series: Series, minutes: float) -> dict[str, list[float]]:
@@ -196,11 +199,13 @@ def _watch(
 
 
 def _name_processes(workers: Mapping[str, Process]) -> dict[str, int]:
-    return {
-        f"{name}, child {number}" if number else name: pid
-        for name, worker in workers.items()
-        for number, pid in enumerate(family([worker.pid]))
-    }
+    named = {}
+    for name, worker in workers.items():
+        named[name] = worker.pid
+        for number, pid in enumerate(family([worker.pid])[1:], 1):
+            is_backup = b"lease_backup_process" in Path(f"/proc/{pid}/cmdline").read_bytes()
+            named[f"{name}, {_BACKUP}" if is_backup else f"{name}, child {number}"] = pid
+    return named
 
 
 def _sample_processes(processes: Mapping[str, int]) -> Iterator[tuple[str, float]]:

@@ -99,8 +99,7 @@ BACKLOG = ProblemType(
     "dhara.D083", Severity.ERROR,
     "Ready tasks have been waiting for a long time",
     "Tasks are arriving faster than this queue's workers can finish them, or some functions take too long.",
-    "Start more workers for the queue, or give slow functions a queue of their own (docs/workers.md, How many "
-    "workers).",
+    "Start more workers for the queue, or give slow functions a queue of their own (docs/scaling.md, Workers).",
 )  # fmt: skip
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import arguments, pairs, plots, results, table
+from benchmarks import arguments, estimate, pairs, plots, results, table
 from benchmarks.measure import medians, percentile, rare_pause, rate
 from benchmarks.ours.done import exact_rate
 from benchmarks.process import DriverFailed, Process, family_cpu_seconds
@@ -191,6 +191,8 @@ def an_hour(level):
         pytest.param("memory threads", lambda minute: 90 + minute / 20 + minute * 6 % 3, False, id="3 MB an hour"),
         pytest.param("memory threads", lambda minute: 90 if minute < 40 else 97, False, id="one jump"),
         pytest.param("memory threads", lambda minute: 300 if minute > 59 else 90, True, id="a peak at the end"),
+        pytest.param("memory threads, lease backup", lambda minute: 12 if minute < 50 else 35, True, id="an import"),
+        pytest.param("memory threads, lease backup", lambda minute: 12 + minute / 3, False, id="a leaking backup"),
         pytest.param("files threads", lambda minute: 14 + minute // 7, False, id="a file every 7 minutes"),
         pytest.param("connections", lambda minute: 9 if minute < 30 else 10, True, id="one more connection"),
         pytest.param("table dhara_task", lambda minute: 5000 + minute % 2 * 1000, True, id="sawtooth"),
@@ -200,6 +202,15 @@ def an_hour(level):
 )
 def test_the_soak_test_tells_leaks_from_noise(name, level, is_flat):
     assert soak.judge(name, an_hour(level)).is_flat is is_flat
+
+
+@pytest.mark.parametrize(("microseconds", "shards"), [(100, 4), (1000, 4), (2000, 6)])
+def test_the_estimate_has_enough_shards_for_the_rows_and_for_the_cores(microseconds, shards):
+    found = estimate.estimate({"cpu": microseconds, "wal": 2000, "table": 700, "indexes": 100, "transaction_ids": 2})
+    assert found["**shards**"] == shards
+    assert found["WAL at the peak, MB per second"] == pytest.approx(46.3, abs=0.1)
+    assert found["disk for each day of retention, GB"] == 800
+    assert found["for each shard: days between forced vacuums"] == pytest.approx(shards / 10)
 
 
 # --------------------------------------------------------------------------------------------------------- targets
