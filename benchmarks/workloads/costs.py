@@ -19,6 +19,8 @@ _CASES = {
     "a limit with 100 keys": ("limited", 1),
     "1 kB of arguments": ("large", 1),
 }
+#: On a busy machine, the enqueues fall behind. The CPU time per task then differs, too.
+_RATE = "SELECT count(*) / extract(epoch FROM max(finished_at) - min(enqueued_at)) FROM dhara_task"
 _COUNTERS = """
     SELECT (pg_current_wal_insert_lsn() - '0/0')::float8, pg_snapshot_xmax(pg_current_snapshot())::text::float8,
            pg_table_size('dhara_task')::float8, pg_indexes_size('dhara_task')::float8
@@ -56,6 +58,7 @@ class W26(Workload):
     )
     predicted: ClassVar[dict[str, float]] = {}
     metrics = (
+        Metric("rate", "tasks/s"),
         Metric("cpu", "server CPU µs"),
         Metric("cpu_running", "running"),
         Metric("wal", "WAL bytes"),
@@ -88,10 +91,11 @@ class W26(Workload):
                 running = _checkpoint(trial).per_task_since(before, count)
             if trial.done() != count:
                 raise DriverFailed(f"{trial.done()} of {count} tasks have completed")
+            rate = trial.number(_RATE)
             _vacuum_and_prune(trial)
             life = _checkpoint(trial).per_task_since(before, count)
         figures = life._asdict() | {"table": running.table, "indexes": running.indexes}
-        figures |= {"cpu_running": running.cpu, "wal_running": running.wal}
+        figures |= {"cpu_running": running.cpu, "wal_running": running.wal, "rate": rate}
         return Outcome({name: value for name, value in figures.items() if lane.server.data or "cpu" not in name})
 
 

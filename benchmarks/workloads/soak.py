@@ -22,7 +22,7 @@ from benchmarks.workloads.workload import US, Metric, Outcome, Scale, Workload
 _RETAIN_SECONDS = 120
 #: The most samples that are taken of a series, and the number of points to which they are reduced for the record.
 _SAMPLES, _POINTS = 360, 40
-_WORKERS = {"threads": {"BENCH_CONN_MAX_AGE": "0"}, "processes": {"BENCH_PROCESSES": "2"}}
+_WORKERS = {"thread worker": {"BENCH_CONN_MAX_AGE": "0"}, "process worker": {"BENCH_PROCESSES": "2"}}
 _RETENTION = {
     f"DHARA_RETAIN_{kind}_SECONDS": str(_RETAIN_SECONDS) for kind in ("COMPLETED", "CANCELED", "DEAD", "KEYED")
 }
@@ -211,9 +211,9 @@ def _name_processes(workers: Mapping[str, Process]) -> dict[str, int]:
 def _sample_processes(processes: Mapping[str, int]) -> Iterator[tuple[str, float]]:
     for name, pid in processes.items():
         try:
-            yield f"memory {name}", round(_status(pid, "VmRSS") / 1024, 2)
-            yield f"threads {name}", _status(pid, "Threads")
-            yield f"files {name}", len(list(Path(f"/proc/{pid}/fd").iterdir()))
+            yield f"memory of {name}", round(_status(pid, "VmRSS") / 1024, 2)
+            yield f"threads of {name}", _status(pid, "Threads")
+            yield f"files of {name}", len(list(Path(f"/proc/{pid}/fd").iterdir()))
         except OSError:
             raise DriverFailed(f"the process {name!r} has ended") from None
 
