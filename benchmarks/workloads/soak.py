@@ -56,7 +56,7 @@ ALLOWANCES = {
     "table": Allowance(0.1, 64),
     "index": Allowance(0.1, 64),
 }
-#: The process that renews leases for a stalled worker imports psycopg when it is first needed, which may be at any time.
+#: The process that renews leases for a stalled worker imports psycopg when it is first needed, however late.
 _BACKUP, _BACKUP_MEMORY = "lease backup", Allowance(0, 30)
 
 #: The size of a table includes its TOAST table, and that table's index.
