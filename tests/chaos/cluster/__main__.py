@@ -15,6 +15,8 @@ from tests.chaos.cluster.network import NoNamespace, isolated
 from tests.chaos.profiles import PROFILES
 from tests.chaos.run import NotInstalled, run
 
+#: If the cluster is left without a standby, a commit of the drill itself would wait forever.
+MAX_SECONDS = 900
 _IS_ISOLATED = "CHAOS_IS_ISOLATED"
 
 
@@ -46,6 +48,8 @@ def _enter_namespace():
 
 def _drill(name, given):
     print(f"{name}: {PROFILES[name].title}; seed {given.seed}", flush=True)
+    signal.signal(signal.SIGALRM, lambda *_: sys.exit(f"{name} is stuck: it has not ended within {MAX_SECONDS} s"))
+    signal.alarm(MAX_SECONDS)
     result = run(PROFILES[name], seed=given.seed, minutes=0, keep=given.keep)
     print(report.text(result), flush=True)
     return result

@@ -11,6 +11,7 @@ from tests.chaos.server import DATABASE, ROLE, ChaosServer
 
 #: The longest wait for the cluster to reach a state, in seconds. It only ends a run that is stuck.
 TIMEOUT = 120
+_STREAMED = "SELECT (SELECT received_tli FROM pg_stat_wal_receiver WHERE status = 'streaming')"
 
 
 def wait_for(condition, what):
@@ -96,8 +97,9 @@ class Cluster(ChaosServer):
 
     def _is_healthy(self):
         self.leader = next((node for node in self.nodes if node.request("/primary")[0] == 200), self.leader)
-        streaming = self.leader.ask("SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'")
-        return streaming == len(self.standbys) and self.successor()
+        # A former leader may stream its old timeline for a moment, before Patroni stops it for a rewind.
+        timeline = self.leader.timeline
+        return timeline and all(node.ask(_STREAMED) == timeline for node in self.standbys) and self.successor()
 
     def successor(self):
         """The name of a standby that Patroni may promote, or None."""
