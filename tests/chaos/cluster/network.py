@@ -98,10 +98,10 @@ class Namespaces(Loopback):
         return "TimeoutError" in subprocess.run(words, check=False, capture_output=True, text=True).stderr
 
     def close(self):
-        for holder in self._holders.values():
+        """Delete the links first, because sockets that are still closing can keep a namespace alive for minutes."""
+        for number, holder in self._holders.items():
+            _ip(f"link delete node{number}")
             holder.communicate()
-        if self._holders:  # the kernel removes a namespace, and the link to it, in the background
-            until(lambda: len(socket.if_nameindex()) == 1, 30)
 
 
 def _ip(*commands, prefix=()):
