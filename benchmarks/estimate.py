@@ -14,6 +14,7 @@ CORES_PER_SHARD, ROWS_PER_SHARD = 8, 250e6
 _FREEZE_AGE, _WRAPAROUND_AGE = 200e6, 2.1e9
 _ESTIMATED = ("batches of 100", "single enqueues", "single enqueues, 4 workers")
 _COSTS = {
+    "rate": ("at tasks/s", 0),
     "cpu": ("server CPU, µs", 0),
     "wal": ("WAL, bytes", 0),
     "table": ("table, bytes", 0),
