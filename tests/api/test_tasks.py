@@ -213,11 +213,11 @@ def redact(function, payload):
 
 def test_payloads_are_shown_as_the_project_redacts_them(api, settings):
     settings.DHARA = {"REDACT": f"{__name__}.redact"}
-    made = api.post("/tasks", {"type": "tests.app.tasks.add", "payload": {"a": 4711}, "idempotency_key": "k"})
+    made = api.post("/tasks", {"type": "tests.app.tasks.add", "payload": {"a": "secret 1"}, "idempotency_key": "k"})
     shown = api.get(f"/tasks/{made.json()['id']}")
-    conflict = api.post("/tasks", {"type": "tests.app.tasks.add", "payload": {"a": 4712}, "idempotency_key": "k"})
+    conflict = api.post("/tasks", {"type": "tests.app.tasks.add", "payload": {"a": "secret 2"}, "idempotency_key": "k"})
     for response in (made, shown, conflict):
-        assert "471" not in response.content.decode().replace(made.json()["id"], "")
+        assert b"secret" not in response.content
     assert shown.json()["payload"]["args"] == ["***"]
 
 
