@@ -27,7 +27,7 @@ def add_flags(parser: CommandParser) -> None:
     flags.add(
         parser, "--backend", "DHARA_BACKEND",
         "Aliases in TASKS, comma-separated. Each backend or shard gets a worker process of its own. Default: default.",
-        read=flags.parse_names, default="default", metavar="ALIASES",
+        default="default", metavar="ALIASES",
     )  # fmt: skip
     parser.add_argument(
         "--supervisor", type=int, metavar="PID", help="Set by this command for the workers that it starts."

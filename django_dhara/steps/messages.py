@@ -86,10 +86,7 @@ def _find_task(task: Any, key: object, alias: str) -> tuple[Any, UUID]:
         raise TypeError("send() takes either a task's id or result, or a task function and an idempotency key=.")
     if key is None:
         return _find_by_id(task, getattr(task, "backend", alias))
-    found = find_by_key(
-        task,
-        str(key),
-    )
+    found = _find_by_key(task, str(key))
     if found is None:
         raise TaskResultDoesNotExist(f"No task of {task.module_path} has the idempotency key {str(key)!r}.")
     return found
@@ -108,7 +105,7 @@ def _find_by_id(task: Any, alias: str) -> tuple[Any, UUID]:
     return task_backends[shards.locate(task_id, alias)], task_id
 
 
-def find_by_key(task: DjangoTask, key: str) -> tuple[Any, UUID] | None:
+def _find_by_key(task: DjangoTask, key: str) -> tuple[Any, UUID] | None:
     """Return the backend and the id of the function's task that has this idempotency key.
 
     Keys are unique only within a shard, so every shard must answer. Otherwise, a message could reach another tenant.

@@ -15,6 +15,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, CommandParser
 from django.db import connections
 
+from django_dhara.compat import task_backends
 from django_dhara.conf import Options
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.management import console, flags, reload, worker_flags
@@ -83,7 +84,7 @@ class Command(flags.Command):
 
     def handle(self, *args: Any, **options: Any) -> None:
         given = options["backend"]
-        names = flags.parse_names(given) if isinstance(given, str) else given
+        names = [given] if given in task_backends.settings else [name.strip() for name in given.split(",")]
         aliases = list(dict.fromkeys(alias for name in names for alias in shards.expand(name)))
         if len(aliases) == 1:
             sys.exit(self._serve({**options, "backend": aliases[0]}))
