@@ -11,8 +11,11 @@ bootstrap:
     loop_wait: 1
     # A leader that is cut off tries etcd for this long before it steps down. Keep it well below half of `ttl`.
     retry_timeout: 6
-    # Every commit waits for one standby, and only that standby may be promoted. So no commit is lost.
+    # Every commit waits for the synchronous standbys, and only those may be promoted. So no commit is lost.
     synchronous_mode: true
+    # Use both standbys while both are up, so that the one that is further ahead is promoted. With only one, the other
+    # may be ahead of the new leader, and commits then wait several seconds more while it is rewound.
+    synchronous_node_count: 2
     # If no standby is left, commits wait. Without this, the leader would go on alone, and could lose them.
     synchronous_mode_strict: true
     # If etcd is down, the leader keeps its role for as long as it can reach both other nodes.

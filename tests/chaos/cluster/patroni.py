@@ -92,21 +92,25 @@ class Cluster(ChaosServer):
         self.ask(f"CREATE ROLE {ROLE} LOGIN PASSWORD '{self._password}'")
 
     def wait_until_healthy(self):
-        """Wait until there is a leader with two standbys, one of which may be promoted."""
+        """Wait until there is a leader with two standbys, both of which may be promoted."""
         wait_for(self._is_healthy, "a leader with two standbys")
 
     def _is_healthy(self):
         self.leader = next((node for node in self.nodes if node.request("/primary")[0] == 200), self.leader)
         # A former leader may stream its old timeline for a moment, before Patroni stops it for a rewind.
         timeline = self.leader.timeline
-        return timeline and all(node.ask(_STREAMED) == timeline for node in self.standbys) and self.successor()
+        is_streaming = timeline and all(node.ask(_STREAMED) == timeline for node in self.standbys)
+        return is_streaming and len(self._candidates()) == len(self.standbys)
 
     def successor(self):
         """The name of a standby that Patroni may promote, or None."""
+        return next(iter(self._candidates()), None)
+
+    def _candidates(self):
         status, text = self.leader.request("/cluster")
         members = json.loads(text)["members"] if status == 200 else ()
         role = "sync_standby" if self._is_synchronous else "replica"
-        return next((member["name"] for member in members if member["role"] == role), None)
+        return [member["name"] for member in members if member["role"] == role]
 
     def wait_for_promotion(self, timeline):
         """Wait until a standby has left this timeline. Make it `leader`, and return the time of its promotion."""
