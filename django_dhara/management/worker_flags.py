@@ -16,22 +16,7 @@ OPTIONS = (
 
 def add_flags(parser: CommandParser) -> None:
     flags.use_one_line_errors(parser)
-    flags.add(
-        parser, "--queues", "DHARA_QUEUES", "Serve only these queues, comma-separated. Default: all.",
-        read=flags.parse_names, default=(), metavar="NAMES",
-    )  # fmt: skip
-    flags.add(
-        parser, "--exclude-queues", "DHARA_EXCLUDE_QUEUES", "Serve all queues except these, comma-separated.",
-        read=flags.parse_names, default=(), metavar="NAMES",
-    )  # fmt: skip
-    flags.add(
-        parser, "--backend", "DHARA_BACKEND",
-        "Aliases in TASKS, comma-separated. Each backend or shard gets a worker process of its own. Default: default.",
-        default="default", metavar="ALIASES",
-    )  # fmt: skip
-    parser.add_argument(
-        "--supervisor", type=int, metavar="PID", help="Set by this command for the workers that it starts."
-    )
+    _add_selection(parser)
     _add_backend_options(parser)
     flags.add_switch(parser, "--burst", "DHARA_BURST", "Stop when no task is ready.")
     flags.add(
@@ -58,6 +43,26 @@ def add_flags(parser: CommandParser) -> None:
         read=flags.one_of(*FORMATTERS), default=None, metavar="FORMAT",
     )  # fmt: skip
     _add_switches(parser)
+
+
+def _add_selection(parser: CommandParser) -> None:
+    """Add the flags that select the queues and backends to serve."""
+    flags.add(
+        parser, "--queues", "DHARA_QUEUES", "Serve only these queues, comma-separated. Default: all.",
+        read=flags.parse_names, default=(), metavar="NAMES",
+    )  # fmt: skip
+    flags.add(
+        parser, "--exclude-queues", "DHARA_EXCLUDE_QUEUES", "Serve all queues except these, comma-separated.",
+        read=flags.parse_names, default=(), metavar="NAMES",
+    )  # fmt: skip
+    flags.add(
+        parser, "--backend", "DHARA_BACKEND",
+        "Aliases in TASKS, comma-separated. Each backend or shard gets a worker process of its own. Default: default.",
+        default="default", metavar="ALIASES",
+    )  # fmt: skip
+    parser.add_argument(
+        "--supervisor", type=int, metavar="PID", help="Set by this command for the workers that it starts."
+    )
 
 
 def _add_backend_options(parser: CommandParser) -> None:
