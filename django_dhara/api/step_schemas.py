@@ -45,8 +45,8 @@ class Sent(BaseModel):
     name: str
     answer: SendResult = Field(
         description="sent: the task will receive the message. duplicate: a message with this name was sent before, and "
-        "the first one counts. late: the wait has timed out. finished: the task has ended; a DEAD task keeps the "
-        "message, and receives it if it is retried."
+        "the first one counts. late: the wait has timed out. finished: the task has ended; a DEAD or CANCELED task "
+        "keeps the message, and receives it if it is retried."
     )
 
 

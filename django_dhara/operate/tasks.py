@@ -11,12 +11,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, overload
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, overload
 from uuid import UUID
 
 from django.db import transaction
 
-from django_dhara.compat import TaskResult, TaskResultDoesNotExist, task_enqueued
+from django_dhara.compat import DjangoTask, TaskResult, TaskResultDoesNotExist, task_enqueued
 from django_dhara.database import sql
 from django_dhara.database.blocking import blocking
 from django_dhara.database.locking import lock_tasks
@@ -25,7 +25,7 @@ from django_dhara.encoding.ids import new_id
 from django_dhara.signals import has_active_receivers, task_committed
 from django_dhara.tasks import shards
 from django_dhara.tasks.backends import dhara_backends, get_dhara_backend, wake_at_commit
-from django_dhara.tasks.calls import to_task_id
+from django_dhara.tasks.calls import resolve_key, to_task_id
 from django_dhara.tasks.options import check_queue
 
 if TYPE_CHECKING:
@@ -37,12 +37,15 @@ if TYPE_CHECKING:
 #: The operations that can be applied to tasks. `copy` reruns a task as a new one, and `snooze` delays a task.
 Verb = Literal["cancel", "revive", "run_now", "copy", "change_queue", "change_priority", "snooze", "delete"]
 
+#: A task's result, row or id. Together with an idempotency key, it is the task's function.
+Target: TypeAlias = "TaskResult | models.Task | DjangoTask | str | UUID"
+
 #: The longest delay for `snooze`: ten years, in seconds.
 MAX_SNOOZE = 10 * 365 * 86_400.0
 
 
 @overload
-def cancel(task: TaskResult | models.Task | str | UUID, *, backend: str = "default") -> CancelAnswer: ...  # type: ignore[overload-overlap]
+def cancel(task: Target, *, key: str | int | UUID | None = None, backend: str = "default") -> CancelAnswer: ...  # type: ignore[overload-overlap]
 
 
 @overload
@@ -52,12 +55,15 @@ def cancel(
 
 
 @blocking()
-def cancel(task: Any, *, backend: str = "default") -> CancelAnswer | list[CancelAnswer]:
+def cancel(
+    task: Any, *, key: str | int | UUID | None = None, backend: str = "default"
+) -> CancelAnswer | list[CancelAnswer]:
     """Cancel one or more tasks. Dependent tasks that require their success are canceled too.
 
     Args:
         task: the task's id, or the result of `enqueue`. If you pass a list, you get a list of outcomes, and deleted
-            tasks are reported as "finished".
+            tasks are reported as "finished". With `key`, the task function instead.
+        key: the idempotency key with which the task was enqueued.
 
     Returns:
         "canceled": the task was waiting and will not run. "requested": it is running, and is notified within a second.
@@ -66,6 +72,7 @@ def cancel(task: Any, *, backend: str = "default") -> CancelAnswer | list[Cancel
     Raises:
         TaskResultDoesNotExist: there is no such task (the exception is defined by Django).
     """
+    task, backend = resolve_key(task, key, backend, "cancel")
     if isinstance(task, Iterable) and not isinstance(task, (str, bytes)):
         return _cancel_all(list(task), backend)
     outcome: CancelAnswer = next(iter(_change_one("cancel", task, backend)), "finished")
@@ -90,11 +97,12 @@ def _cancel_all(tasks: list[Any], alias: str) -> list[CancelAnswer]:
 
 
 @blocking()
-def revive(task: TaskResult | models.Task | str | UUID, *, backend: str = "default") -> bool:
+def revive(task: Target, *, key: str | int | UUID | None = None, backend: str = "default") -> bool:
     """Put a DEAD or CANCELED task back into its queue, and reset its attempt count. Its history is kept.
 
     Args:
-        task: the task's id, or the result of `enqueue`.
+        task: the task's id, or the result of `enqueue`. With `key`, the task function instead.
+        key: the idempotency key with which the task was enqueued.
 
     Returns:
         False if the task is in another state, in which case nothing is changed.
@@ -102,17 +110,20 @@ def revive(task: TaskResult | models.Task | str | UUID, *, backend: str = "defau
     Raises:
         TaskResultDoesNotExist: there is no such task (the exception is defined by Django).
     """
+    task, backend = resolve_key(task, key, backend, "revive")
     return bool(_change_one("revive", task, backend))
 
 
 @blocking()
-def run_now(task: TaskResult | models.Task | str | UUID, *, backend: str = "default") -> bool:
+def run_now(task: Target, *, key: str | int | UUID | None = None, backend: str = "default") -> bool:
     """Run a task as soon as possible if it is scheduled for later or waiting for a retry.
 
-    If the task is already due or running, the delay of its next snooze or retry is skipped instead.
+    If the task is already due or running, the delay of its next snooze or retry is skipped instead. A durable task
+    that is in a sleep or another wait is replayed, and goes on waiting.
 
     Args:
-        task: the task's id, or the result of `enqueue`.
+        task: the task's id, or the result of `enqueue`. With `key`, the task function instead.
+        key: the idempotency key with which the task was enqueued.
 
     Returns:
         Whether the task was scheduled for a later time.
@@ -122,13 +133,14 @@ def run_now(task: TaskResult | models.Task | str | UUID, *, backend: str = "defa
     """
     from django_dhara.lifecycle import wake
 
+    task, backend = resolve_key(task, key, backend, "run_now")
     task_id = to_task_id(task)
     backend = shards.locate(task, backend)
     wake.set_run_now_flag(sql.on(get_dhara_backend(backend).settings.database), task_id)
     return bool(_change_one("run_now", task_id, backend))
 
 
-def _change_one(verb: Verb, task: TaskResult | models.Task | str | UUID, alias: str) -> Any:
+def _change_one(verb: Verb, task: Target, alias: str) -> Any:
     task_id = to_task_id(task)
     tally = change(verb, [task_id], database=get_dhara_backend(shards.locate(task, alias)).settings.database, wait=True)
     if tally.missing:
@@ -173,7 +185,7 @@ def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False
     verbs: Mapping[Verb, Callable[..., Tally]] = {
         "cancel": lifecycle.cancel_all,
         "revive": lifecycle.revive_all,
-        "run_now": lifecycle.run_now_all,
+        "run_now": _run_now_all,
         "copy": _copy_all,
         "change_queue": lifecycle.change_queue_all,
         "change_priority": lifecycle.change_priority_all,
@@ -261,6 +273,18 @@ def _as_number(value: object) -> float:
         return float(value)
     except (ValueError, OverflowError):
         return math.nan
+
+
+def _run_now_all(execute: Any, ids: Sequence[UUID], *, wait: bool) -> Tally:
+    """Make tasks due. Those whose wait is not over are counted as "woken", because they will go back to sleep."""
+    from django_dhara import lifecycle
+    from django_dhara.steps.waiting import current_waits
+
+    waiting_ids = {id_ for id_, found in current_waits(execute, ids).items() if found.record.state == "OPEN"}
+    tally = lifecycle.run_now_all(execute, ids, wait=wait)
+    for id_ in tally.changed.pop("hastened", ()):
+        tally.changed.setdefault("woken" if id_ in waiting_ids else "hastened", []).append(id_)
+    return tally
 
 
 def _copy_all(execute: Any, ids: Sequence[UUID], *, wait: bool) -> Tally:

@@ -13,14 +13,13 @@ from django_dhara.compat import DjangoTask, TaskResultDoesNotExist, task_backend
 from django_dhara.database import sql
 from django_dhara.database.blocking import blocking
 from django_dhara.encoding.annotations import ANY_CLASS
-from django_dhara.encoding.payload import check_text
-from django_dhara.errors import PayloadTooLarge, ShardError, StepError
+from django_dhara.errors import PayloadTooLarge, StepError
+from django_dhara.states import REVIVABLE
 from django_dhara.steps import values
 from django_dhara.steps.records import MAX_STEPS, check_name
-from django_dhara.tasks import registry, shards
-from django_dhara.tasks.backends import backend_of, wake
-from django_dhara.tasks.calls import to_task_id
-from django_dhara.tasks.routing import on_shard
+from django_dhara.tasks import shards
+from django_dhara.tasks.backends import wake
+from django_dhara.tasks.calls import resolve_key, to_task_id
 
 if TYPE_CHECKING:
     from django_dhara.results import TaskResult
@@ -50,8 +49,8 @@ def send(
 
     Returns:
         "sent" if the task will receive the message. Otherwise "duplicate" if a message with this name was sent before,
-        "late" if the wait has timed out, or "finished" if the task has ended. A DEAD task keeps the message, and
-        receives it if it is retried.
+        "late" if the wait has timed out, or "finished" if the task has ended. A DEAD or CANCELED task keeps the
+        message, and receives it if it is retried.
 
     Raises:
         TaskResultDoesNotExist: there is no such task (the exception is defined by Django).
@@ -62,7 +61,8 @@ def send(
         name = check_name(name)
     except StepError as error:
         raise ValueError(str(error)) from None
-    task_backend, task_id = _find_task(task, key, backend)
+    task, backend = resolve_key(task, key, backend, "send")
+    task_backend, task_id = _find_by_id(task, getattr(task, "backend", backend))
     text, types = values.encode(value, lambda: ANY_CLASS, max_bytes=task_backend.settings.max_result_bytes)
     result: SendResult = task_backend.send_message(task_id, name, text, types)
     return result
@@ -80,18 +80,6 @@ async def asend(
     return await sync_to_async(send)(task, name, value, key=key, backend=backend)
 
 
-def _find_task(task: Any, key: object, alias: str) -> tuple[Any, UUID]:
-    is_function = isinstance(task, DjangoTask)  # type: ignore[misc]  # a plain class at run time
-    if is_function != (key is not None):
-        raise TypeError("send() takes either a task's id or result, or a task function and an idempotency key=.")
-    if key is None:
-        return _find_by_id(task, getattr(task, "backend", alias))
-    found = _find_by_key(task, str(key))
-    if found is None:
-        raise TaskResultDoesNotExist(f"No task of {task.module_path} has the idempotency key {str(key)!r}.")
-    return found
-
-
 def _find_by_id(task: Any, alias: str) -> tuple[Any, UUID]:
     backend = task_backends[shards.expand(alias)[0]]
     if not hasattr(backend, "send_message"):
@@ -105,37 +93,11 @@ def _find_by_id(task: Any, alias: str) -> tuple[Any, UUID]:
     return task_backends[shards.locate(task_id, alias)], task_id
 
 
-def _find_by_key(task: DjangoTask, key: str) -> tuple[Any, UUID] | None:
-    """Return the backend and the id of the function's task that has this idempotency key.
-
-    Keys are unique only within a shard, so every shard must answer. Otherwise, a message could reach another tenant.
-
-    Raises:
-        ShardError: several shards have a task with this key.
-    """
-    backends = [backend_of(on_shard(task, shard)) for shard in shards.expand(task.backend)] if _is_storable(key) else []
-    found = [(backend, id_) for backend in backends if (id_ := backend.find_by_key(registry.names_of(task), key))]
-    if len({id_ for _, id_ in found}) > 1:
-        raise ShardError(
-            f"Tasks of {task.module_path} have the idempotency key {key!r} in several shards: "
-            f"{', '.join(backend.alias for backend, _ in found)}. Name the shard with using(backend=...)."
-        )
-    return found[0] if found else None
-
-
-def _is_storable(key: str) -> bool:
-    try:
-        check_text(key, "key", max_length=len(key))
-    except ValueError:
-        return False
-    return True
-
-
 #: The task's row is not locked, because the sender's transaction may be long, and would delay the renewal of a lease.
 #: An existing message is not locked either, so that a duplicate cannot delay the task.
 _SEND = f"""/* dhara:send */
 WITH task AS MATERIALIZED (SELECT id, state FROM dhara_task WHERE id = %(task)s),
-receiver AS MATERIALIZED (SELECT id FROM task WHERE state NOT IN ('COMPLETED', 'CANCELED')),
+receiver AS MATERIALIZED (SELECT id FROM task WHERE state <> 'COMPLETED'),
 known AS MATERIALIZED (
     SELECT state FROM dhara_step WHERE task_id = %(task)s AND kind = 'MESSAGE' AND name = %(name)s::text
 ),
@@ -166,14 +128,14 @@ def store_message(database: str, task: UUID, name: str, value: str, types: str |
     parameters = {"task": task, "name": name, "value": value, "types": types}
     while rows := sql.on(database)(_SEND, parameters):
         [[task_state, known_state, is_answered, is_early, is_full]] = rows
-        if task_state in ("COMPLETED", "CANCELED"):
+        if task_state == "COMPLETED":
             return "finished"
         if is_full:
             raise PayloadTooLarge(f"Task {task} already has {MAX_STEPS:,} steps and messages, which is the maximum.")
         if is_answered:
             transaction.on_commit(partial(_wake, database, task), using=database, robust=True)
         if is_answered or is_early:
-            return "finished" if task_state == "DEAD" else "sent"
+            return "finished" if task_state in REVIVABLE else "sent"
         if known_state not in (None, "OPEN"):
             return "late" if known_state == "TIMED_OUT" else "duplicate"
         # Another transaction has just created or changed the row. The next statement sees that change.

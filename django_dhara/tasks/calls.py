@@ -1,4 +1,4 @@
-"""Provides `enqueue_many()`, and functions that validate the calls and task ids passed by user code."""
+"""Provides `enqueue_many()`, and functions that validate the calls, task ids and keys passed by user code."""
 
 from __future__ import annotations
 
@@ -6,12 +6,15 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
-from django_dhara.compat import TaskResultDoesNotExist
+from django_dhara.compat import DjangoTask, TaskResultDoesNotExist
 from django_dhara.database.blocking import blocking
+from django_dhara.encoding.payload import check_text
+from django_dhara.errors import ShardError
+from django_dhara.tasks import registry, shards
 from django_dhara.tasks.after import After, EmptyStage, When, to_after
 from django_dhara.tasks.backends import backend_of
 from django_dhara.tasks.definition import Call, Task
-from django_dhara.tasks.routing import route
+from django_dhara.tasks.routing import on_shard, route
 from django_dhara.tasks.static_types import R
 
 if TYPE_CHECKING:
@@ -86,3 +89,44 @@ def to_task_id(task: object) -> UUID:
         return UUID(task_id)
     except ValueError:
         raise TaskResultDoesNotExist(task_id) from None
+
+
+def resolve_key(task: Any, key: object, alias: str, place: str) -> tuple[Any, str]:
+    """Given a function and an idempotency key, return the task's id and backend. Otherwise, return `task` and `alias`.
+
+    `place` is the name of the calling function, for the error message.
+    """
+    is_function = isinstance(task, DjangoTask)  # type: ignore[misc]  # a plain class at run time
+    if is_function != (key is not None):
+        raise TypeError(f"{place}() takes either a task's id or result, or a task function and an idempotency key=.")
+    if key is None:
+        return task, alias
+    if (found := _find_by_key(task, str(key))) is None:
+        raise TaskResultDoesNotExist(f"No task of {task.module_path} has the idempotency key {str(key)!r}.")
+    return found[1], found[0].alias
+
+
+def _find_by_key(task: DjangoTask, key: str) -> tuple[Any, UUID] | None:
+    """Return the backend and the id of the function's task that has this idempotency key.
+
+    Keys are unique only within a shard, so every shard must answer. Otherwise, a message could reach another tenant.
+
+    Raises:
+        ShardError: several shards have a task with this key.
+    """
+    backends = [backend_of(on_shard(task, shard)) for shard in shards.expand(task.backend)] if _is_storable(key) else []
+    found = [(backend, id_) for backend in backends if (id_ := backend.find_by_key(registry.names_of(task), key))]
+    if len({id_ for _, id_ in found}) > 1:
+        raise ShardError(
+            f"Tasks of {task.module_path} have the idempotency key {key!r} in several shards: "
+            f"{', '.join(backend.alias for backend, _ in found)}. Name the shard with using(backend=...)."
+        )
+    return found[0] if found else None
+
+
+def _is_storable(key: str) -> bool:
+    try:
+        check_text(key, "key", max_length=len(key))
+    except ValueError:
+        return False
+    return True

@@ -176,7 +176,7 @@ class EntrySteps(MemorySteps):
 def store_message(entry: Entry, name: str, value: str, types: str | None) -> SendResult:
     """Store an encoded message; see `send()`."""
     known = entry.steps.get((StepKind.MESSAGE, name))
-    if entry.state in (State.COMPLETED, State.CANCELED):
+    if entry.state is State.COMPLETED:
         return "finished"
     if known is None:
         if len(entry.steps) >= MAX_STEPS:
@@ -188,7 +188,7 @@ def store_message(entry: Entry, name: str, value: str, types: str | None) -> Sen
         entry.steps.put(replace(known.changed(StepState.SENT, value, types), wakes=True))
     else:
         return "late" if known.record.state is StepState.TIMED_OUT else "duplicate"
-    return "finished" if entry.state is State.DEAD else "sent"
+    return "finished" if entry.state in FINAL else "sent"
 
 
 def wake_answered(entries: list[Entry]) -> list[Entry]:

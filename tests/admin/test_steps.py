@@ -168,18 +168,20 @@ def test_sending_needs_its_own_permission(db):
 
 
 def test_each_result_of_sending_has_its_answer_and_only_changes_are_logged(client):
-    row, dead = a_waiting_task(), a_task("DEAD")
+    row, dead, canceled = a_waiting_task(), a_task("DEAD"), a_task("CANCELED")
     a_step(row, "slow", "MESSAGE", "TIMED_OUT")
     assert "was sent" in messages(send(client, row, value='{"card": 4242}'))[0]
     assert "already has a message" in messages(send(client, row, value="2"))[0]
     assert "has timed out" in messages(send(client, row, "slow"))[0]
     assert "has ended" in messages(send(client, a_task("COMPLETED")))[0]
-    assert "if you retry it" in messages(send(client, dead))[0]
+    for ended in (dead, canceled):
+        assert "if you retry it" in messages(send(client, ended))[0]
+        assert "Send message" in shown(client.get(page_of(ended)))
     assert "not in this project's TASKS" in messages(send(client, a_task(backend="gone")))[0]
     assert "does not exist" in messages(send(client, Task(id=uuid4())))[0]
     assert Step.objects.get(task_id=row.id, name="paid").value == '{"card":4242}'
     entries = set(LogEntry.objects.values_list("object_id", "change_message"))
-    assert entries == {(str(each.id), "Sent the message “paid”.") for each in (row, dead)}
+    assert entries == {(str(each.id), "Sent the message “paid”.") for each in (row, dead, canceled)}
 
 
 def test_a_bad_message_stays_in_the_form(client):
@@ -198,3 +200,12 @@ def test_everything_works_before_the_table_of_steps_exists(client):
     assert (found("is:waiting"), found("waits:x"), len(found("-is:waiting"))) == (set(), set(), 2)
     assert waits_for(rows[0]) is None
     assert "manage.py migrate" in messages(send(client, rows[0]))[0]
+
+
+def test_run_now_says_that_a_waiting_task_goes_on_waiting(client):
+    sleeping, later = a_waiting_task("pause", "SLEEP", DAY), a_task(run_at=ahead(300))
+    data = {"action": "run_now", "confirmed": "yes", "_selected_action": [sleeping.id, later.id]}
+    [message] = client.post(LIST, data, follow=True).context["messages"]
+    assert message.message.startswith("1 task due now, 1 task was woken but will go on waiting (")
+    assert (message.level_tag, "“Skip sleep”" in message.message) == ("warning", True)
+    assert LogEntry.objects.get(object_id=sleeping.id).change_message == "Woken, without ending its wait."

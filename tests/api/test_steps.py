@@ -31,7 +31,7 @@ def test_each_result_of_sending_is_a_200_with_its_answer(api, caplog):
     assert (sent.status_code, sent.json()) == (200, {"id": str(task.id), "name": "paid", "answer": "sent"})
     answers = [answer(task, "paid"), answer(task, "slow"), answer(a_task("CANCELED"), "paid")]
     assert answers == ["duplicate", "late", "finished"]
-    assert Step.objects.get(name="paid").value == '{"fee":"0.30"}'
+    assert Step.objects.get(task_id=task.id, name="paid").value == '{"fee":"0.30"}'
     assert [record.dhara_answer for record in caplog.records] == ["sent", *answers]
     assert "0.30" not in caplog.text
     assert answer(a_task(backend="of another project"), "paid") == "sent"

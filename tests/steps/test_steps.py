@@ -12,7 +12,7 @@ import pytest
 from django.db import transaction
 from django.utils import timezone
 
-from django_dhara import cancel, revive, send, task
+from django_dhara import cancel, revive, run_now, send, task
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.errors import Discard, PayloadError, PayloadTooLarge, WaitTimeout
 from django_dhara.models import Step, Task
@@ -348,14 +348,22 @@ def test_a_message_counts_if_it_arrives_after_the_deadline_but_before_the_run():
     assert (send(result, "paid", 1), len(work()), outcome(result)) == ("sent", 1, 1)
 
 
-@pytest.mark.parametrize(("state", "final"), [("DEAD", 1), ("CANCELED", "PENDING")])
-def test_only_a_dead_task_keeps_a_message_for_its_retry(state, final):
+@pytest.mark.parametrize("state", ["DEAD", "CANCELED"])
+@pytest.mark.parametrize("is_waiting", [True, False])
+def test_a_dead_or_canceled_task_keeps_a_message_for_its_retry(state, is_waiting):
     result = enqueue(receive)
-    work()
+    if is_waiting:
+        work()
     Task.objects.update(state=state, finished_at=timezone.now())
-    assert send(result, "paid", 1) == "finished"
+    assert [send(result, "paid", 1), send(result, "paid", 2)] == ["finished", "duplicate"]
     revive(result), work()
-    assert outcome(result) == final
+    assert outcome(result) == 1
+
+
+def test_a_completed_task_keeps_no_message():
+    result = enqueue(lambda context: None)
+    work()
+    assert (send(result, "paid", 1), steps(result)) == ("finished", {})
 
 
 @task(takes_context=True, aliases=["tests.steps.old_name"])
@@ -371,6 +379,22 @@ def test_a_task_is_addressed_by_its_function_and_key(key, function):
     result = renamed.using(idempotency_key=key).enqueue()
     Task.objects.update(function=function)
     assert (send(renamed, "paid", 1, key=key), len(work()), outcome(result)) == ("sent", 1, 1)
+
+
+def test_operators_address_a_task_by_its_function_and_key():
+    result, other = (renamed.using(idempotency_key=key, run_after=HOUR).enqueue() for key in (7, 8))
+    assert (run_now(renamed, key=7), cancel(renamed, key=7), outcome(result)) == (True, "canceled", "CANCELED")
+    assert (revive(renamed, key=7), outcome(result), row(other).run_at > timezone.now()) == (True, "PENDING", True)
+
+
+@pytest.mark.parametrize("change", [cancel, revive, run_now])
+def test_an_operator_needs_both_a_function_and_a_key(change):
+    result = renamed.using(idempotency_key=7).enqueue()
+    for target, key in ((renamed, None), (result, 7), ([result], 7)):
+        with pytest.raises(TypeError, match=rf"{change.__name__}\(\) takes .* function and an idempotency key="):
+            change(target, key=key)
+    with pytest.raises(TaskResultDoesNotExist, match="has the idempotency key '8'"):
+        change(renamed, key=8)
 
 
 @pytest.mark.parametrize(

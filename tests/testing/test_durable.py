@@ -16,7 +16,7 @@ from django.db import DatabaseError, connection, transaction
 
 from django_dhara import Discard, Limit, send, task
 from django_dhara.compat import TaskResultDoesNotExist
-from django_dhara.errors import ArgumentsError, Suspended, TaskCanceled, TaskFailed, WaitTimeout
+from django_dhara.errors import ArgumentsError, Cancel, Suspended, TaskCanceled, TaskFailed, WaitTimeout
 from django_dhara.testing import (
     arun_all,
     enqueued,
@@ -126,6 +126,12 @@ def test_a_task_waits_until_the_test_sends_its_message(backend):
     run_all()
     assert (result.wait(), charge.call_count) == (["ch_1", "0.30"], 1)
     assert send(result, "other") == "finished"
+
+
+def test_a_canceled_task_keeps_a_message(backend):
+    result = start(lambda context: Mock(side_effect=Cancel)())
+    run_all()
+    assert (state(result), send(result, "paid"), send(result, "paid")) == ("CANCELED", "finished", "duplicate")
 
 
 def test_a_result_says_what_its_task_waits_for(backend):

@@ -104,9 +104,20 @@ RUN_NOW = TaskAction(
     change="run_now",
     answers={
         "hastened": (ngettext_lazy("%(count)s task due now", "%(count)s tasks due now", "count"), "Set to run now."),
+        "woken": (
+            ngettext_lazy(
+                "%(count)s task was woken but will go on waiting (to end a wait, use “Skip sleep” or “Send message”)",
+                "%(count)s tasks were woken but will go on waiting (to end a wait, use “Skip sleep” or “Send message”)",
+                "count",
+            ),
+            "Woken, without ending its wait.",
+        ),
     },
     refused=ngettext_lazy("%(count)s was not scheduled for later", "%(count)s were not scheduled for later", "count"),
-    explanation=_("Tasks that are scheduled for later or waiting for a retry become due now."),
+    explanation=_(
+        "Tasks that are scheduled for later or waiting for a retry become due now. A durable task that is in a sleep "
+        "or another wait goes on waiting, unless the wait has been removed from its code."
+    ),
 )
 COPY = TaskAction(
     name="copy",
@@ -264,7 +275,7 @@ def apply_change(wish: RequestedChange, alias: str, ids: Sequence[UUID], *, miss
         wish.verb,
         {result: len(changed_ids) for result, changed_ids in total.changed.items()} | _unchanged_counts(total),
     )
-    is_complete = not (total.refused or total.busy or total.missing)
+    is_complete = not (total.refused or total.busy or total.missing or "woken" in total.changed)
     return Outcome(summary_text, is_complete, total.copies, total.refused, "discarded" in total.changed)
 
 

@@ -24,7 +24,7 @@ from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import sql
 from django_dhara.errors import PayloadError
 from django_dhara.lifecycle.waits import has_table
-from django_dhara.states import State, StepKind
+from django_dhara.states import REVIVABLE, StepKind
 from django_dhara.steps import waiting
 from django_dhara.steps.messages import SendResult, send
 from django_dhara.steps.records import MAX_NAME_LENGTH
@@ -35,7 +35,7 @@ _ANSWERS = {
     "late": gettext_lazy("Nothing was sent, because the wait for the message “%s” has timed out."),
     "finished": gettext_lazy("The message “%s” was not delivered, because the task has ended."),
 }
-_KEPT = gettext_lazy("The task is dead. It keeps the message “%s”, and receives it if you retry it.")
+_KEPT = gettext_lazy("The task has ended. It keeps the message “%s”, and receives it if you retry it.")
 
 
 class MessageForm(forms.Form):
@@ -109,7 +109,7 @@ class SendAdmin(ReadOnlyAdmin):
         except databases.TooSlow:
             form.add_error(None, _("Nothing was sent, because another transaction is using this message. Try again."))
             return None
-        text = _KEPT if answer == "finished" and task.state == State.DEAD else _ANSWERS[answer]
+        text = _KEPT if answer == "finished" and task.state in REVIVABLE else _ANSWERS[answer]
         self.message_user(request, text % name, messages.SUCCESS if answer == "sent" else messages.WARNING)
         return HttpResponseRedirect(self.object_url(task.pk))
 
@@ -135,6 +135,6 @@ def _send_and_log(user: Any, task: Any, name: str, value: object) -> SendResult:
     """Send a message. The log entry leaves out the value, because the log is neither redacted nor pruned."""
     with databases.time_limit(task.database, TIMEOUT_SECONDS):
         answer = send(task.pk, name, value, backend=task.backend)
-        if answer == "sent" or (answer == "finished" and task.state == State.DEAD):
+        if answer == "sent" or (answer == "finished" and task.state in REVIVABLE):
             LogEntry.objects.log_actions(user.pk, [task], CHANGE, f"Sent the message “{name}”.")
     return answer

@@ -71,9 +71,7 @@ class TaskAdmin(RunLogAdmin, SendAdmin, RunAdmin, FlowAdmin, ProgressAdmin, Dead
         data = task_data.load_page_data(task.database, full_task, self.admin_site.name)
         data.forbidden = task_data.forbidden_models(request.user)
         handlers = failure_handlers(task.database, [task.pk] if full_task.state in REVIVABLE else [])
-        may_send = (
-            data.step_count and full_task.state not in (State.COMPLETED, State.CANCELED) and self.may_send(request)
-        )
+        may_send = data.step_count and full_task.state != State.COMPLETED and self.may_send(request)
         context = {
             "title": str(data.calls[task.pk]),
             "edit": self.edit_url(request, full_task),

@@ -126,7 +126,7 @@ def calls_are_enqueued_once(e):
 
 @rule("message")
 def sender_and_task_agree(e):
-    """A task that was DEAD may also receive a message to which the answer was "finished"."""
+    """A task that was DEAD or CANCELED may also receive a message to which the answer was "finished"."""
     messages = grouped(e.noted("message"), lambda each: each["id"])
     for close in (each for each in e.noted("step") if each["name"] == "close"):
         answers = grouped(messages.get(close["id"], ()), lambda each: each["answer"])
