@@ -171,7 +171,7 @@ class Discard(DharaError):
 
 
 class StepError(Discard):
-    """A step or a wait is used wrongly. The task becomes DEAD, and keeps its steps, so you can retry it after a fix."""
+    """A step or a wait is used wrongly. The task becomes DEAD even if you catch this. It keeps its steps."""
 
 
 class Suspended(BaseException):

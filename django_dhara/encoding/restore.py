@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import MISSING, fields
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from functools import lru_cache
+from functools import lru_cache, partial
 from inspect import signature
 from itertools import repeat
 from typing import Any
@@ -23,6 +23,7 @@ from django.db.models import Model
 from django.utils.dateparse import parse_duration
 
 from django_dhara.encoding.annotations import Annotation
+from django_dhara.encoding.ordered import SortedSet, restore_set
 from django_dhara.encoding.typed import ONE_OF_SEVERAL, Note, field_adapter, kind_of
 from django_dhara.errors import InstanceMissing, PayloadError, SoftTimeout, TaskTimeout
 
@@ -159,7 +160,7 @@ def _is_created_from_fields(cls: Any) -> bool:
 
 def _shallow_copy(value: Any) -> Any:
     """Copy a list, dict or set, so that a constructor cannot modify the original in place."""
-    return value.copy() if type(value) in (list, dict, set) else value
+    return value.copy() if type(value) in (list, dict, set, SortedSet) else value
 
 
 def _with_defaults(cls: Any, values: dict[str, Any]) -> dict[str, Any]:
@@ -310,5 +311,10 @@ _SCALARS: dict[str, Callable[..., Any]] = {
     "float": float,
     "bytes": b64decode,
 }
-_COLLECTIONS: dict[str, Callable[[list[Any]], Any]] = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
+_COLLECTIONS: dict[str, Callable[[list[Any]], Any]] = {
+    "list": list,
+    "tuple": tuple,
+    "set": partial(restore_set, set),
+    "frozenset": partial(restore_set, frozenset),
+}
 _OTHER_KINDS = ("dict", "json", "enum", "member", "dataclass", "namedtuple", "pydantic", "model")

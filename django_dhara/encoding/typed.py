@@ -153,7 +153,7 @@ class _Converter:
         cls = type(value)
         if issubclass(cls, (str, bytes)) or not issubclass(cls, (Mapping, Sequence, set, frozenset)):
             return normalise_leaf(value, self._walk, depth), None
-        if cls not in (dict, list, tuple, set, frozenset):
+        if getattr(cls, "stands_for", cls) not in (dict, list, tuple, set, frozenset):  # see `ordered.py`
             self._walk.converts(f"{class_name(cls)} would be stored as a plain JSON type")
         limit = max(self._walk.left, 0) + 1
         if issubclass(cls, Mapping):

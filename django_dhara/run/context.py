@@ -29,7 +29,7 @@ from django_dhara.tasks.routing import route
 from django_dhara.telemetry import tracing
 
 if TYPE_CHECKING:
-    from django_dhara.run.state import Run
+    from django_dhara.run.state import Attempt, Run
 
 
 class Context(TaskContext, StepMethods):
@@ -50,17 +50,23 @@ class Context(TaskContext, StepMethods):
     @property
     def attempt(self) -> int:
         """The attempt number, starting at 1. Failed and lost runs count; snoozed and interrupted ones do not."""
-        return self._run.claim.attempt
+        return self._attempt().number
 
     @property
     def failures(self) -> int:
         """The number of earlier runs that failed or timed out."""
-        return self._run.claim.failures
+        return self._attempt().failures
 
     @property
     def is_last_attempt(self) -> bool:
         """True if this is the last attempt, so the task becomes DEAD if this run fails."""
-        return self.failures + 1 >= self._run.claim.max_attempts
+        return self._attempt(promises=True).is_last
+
+    def _attempt(self, *, promises: bool = False) -> Attempt:
+        """The code between steps is replayed, so it may have to see an earlier attempt."""
+        run, attempt = self._run, self._run.attempt
+        has_history = run.steps is not None or (promises and attempt.is_last)
+        return self._steps.failures.attempt(promises=promises) if has_history and not self._steps.active else attempt
 
     @property
     def lease(self) -> int:

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from contextlib import nullcontext
 from dataclasses import replace
 from inspect import iscoroutine
 from operator import contains
@@ -59,6 +58,11 @@ def _check_queryset(name: str, rows: object, atomic_database: str | None) -> Any
         raise StepError(
             f"{name!r} goes through its rows in order of their primary key, so the queryset cannot be sliced, "
             "combined, ordered in another way or use distinct(*fields). Use filter(pk__in=...) instead."
+        )
+    if query.where.contains_over_clause or any(value.contains_over_clause for value in query.annotations.values()):
+        raise StepError(
+            f"{name!r} loads its rows in batches, and a window function would start again in each batch. Compute it in "
+            "an earlier step, or filter with pk__in= on a subquery."
         )
     queryset = queryset.order_by(*_key_names(queryset.model))
     if atomic_database is None:
@@ -133,7 +137,7 @@ class _Pager:
         while self._record.state is StepState.OPEN:
             self._steps.stop_if_needed()
             self._steps.check_unchanged(StepKind.EACH, self._record.name)
-            with self._steps.store.atomic() if self._is_atomic else nullcontext():
+            with self._steps.transaction(self._record.name, is_atomic=self._is_atomic):
                 record = self._process_page(size)
             self._record, self._position = record, json.loads(record.value or "{}")
             run.last_progress = compact({name: self._position[name] for name in ("done", "of")})
@@ -172,7 +176,7 @@ class _Pager:
             if self._count and (monotonic() > end_at or steps.should_stop):
                 return False
             try:
-                value = function(row)
+                value = steps.call_function(self._record.name, function, row)
             except StepError:
                 raise
             except Exception as error:

@@ -15,7 +15,7 @@ from contextlib import AsyncExitStack, ExitStack
 from dataclasses import replace
 from functools import partial
 from types import CoroutineType, TracebackType
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.db import transaction
@@ -24,6 +24,7 @@ from django_dhara import hooks, lifecycle
 from django_dhara.compat import task_backends, task_started
 from django_dhara.database import sql
 from django_dhara.encoding import calls, payload, rare_options
+from django_dhara.encoding.ordered import keeps_order
 from django_dhara.encoding.tracebacks import TRACEBACK
 from django_dhara.errors import (
     Cancel,
@@ -32,7 +33,6 @@ from django_dhara.errors import (
     InstanceMissing,
     PayloadError,
     Snooze,
-    StepError,
     Suspended,
     TaskCanceled,
     TaskInterrupted,
@@ -65,6 +65,9 @@ from django_dhara.states import (
 from django_dhara.tasks import Task, registry
 from django_dhara.telemetry import log_lines, tracing
 
+if TYPE_CHECKING:
+    from django_dhara.run.steps import Steps
+
 #: The return type of the `call` argument of `run_task`: an outcome, or a coroutine that returns an outcome.
 Ended = TypeVar("Ended")
 
@@ -73,13 +76,9 @@ Ended = TypeVar("Ended")
 UNKNOWN_DELAY_SECONDS = 15.0
 
 _COMPLETED_WITH_NONE = Completed("null")
-_REPLACED = (
-    "This exception has replaced the one that makes the task wait at {!r}. If a bare `except:` raised it, catch "
-    "Exception instead."
-)
-_SWALLOWED = (
-    "The function returned although it had to wait at {!r}. Let the exception Suspended pass: catch Exception instead "
-    "of BaseException, and do not return from a `finally` block."
+_DELETED_BY_STEP = (
+    " Each run loads the arguments again. If the task deletes the row in a step, or must go on without it, make the "
+    "parameter a primary key, and then correct the arguments of this task."
 )
 
 
@@ -190,6 +189,9 @@ def _execute_atomic(run: Run) -> Outcome:
     alias = run.options.database
     with transaction.atomic(using=alias):
         outcome = _execute_plain(run)
+        if not isinstance(outcome, Completed):  # the function has swallowed the refusal of a step
+            transaction.set_rollback(True, using=alias)
+            return outcome
         ending = Ending(*run.key, outcome, run.seconds)
         state = lifecycle.settle_in_transaction(sql.on(alias), run.worker, ending)
         transaction.on_commit(lambda: setattr(run, "settled", state), using=alias)
@@ -265,7 +267,8 @@ def _restore_arguments(run: Run) -> None:
     try:
         run.args, run.kwargs = calls.restore_call(run.task, run.args, run.kwargs, run.types, load=True)
     except InstanceMissing as error:
-        raise Discard(f"An argument of this task is unavailable. {error}") from None
+        advice = _DELETED_BY_STEP if run.claim.lease > 1 and run.task and run.task.takes_context else ""
+        raise Discard(f"An argument of this task is unavailable. {error}{advice}") from None
     run.types = None
 
 
@@ -304,6 +307,7 @@ def _send_task_started(run: Run) -> None:
     """Send `task_started`. Call this outside an atomic run's transaction, so that a failing receiver can't abort it."""
     current_task.set(run.claim.id)
     current_run.set(run)
+    keeps_order.set(bool(run.task and run.task.takes_context))
     try:
         if has_active_receivers(task_started, logging.INFO):
             send_signal(task_started, run.backend, task_result=build_run_result(run, State.RUNNING))
@@ -316,8 +320,8 @@ def complete(run: Run, value: Any) -> Outcome:
 
     Any part of the value that cannot be stored is changed or left out, with a warning.
     """
-    if run.steps is not None and run.steps.suspension is not None:
-        return outcome_for_exception(run, StepError(_SWALLOWED.format(run.steps.suspension.step)))
+    if run.steps is not None and (decided := _outcome_of_steps(run, run.steps, None)):
+        return decided
     if value is None:
         return _COMPLETED_WITH_NONE
     if type(value) is CoroutineType:  # isinstance() would evaluate a lazy object
@@ -331,11 +335,11 @@ def complete(run: Run, value: Any) -> Outcome:
 
 def outcome_for_exception(run: Run, error: BaseException) -> Outcome:
     """Return a storable outcome for a function that raised `error`. This never raises an exception."""
+    return (run.steps and _outcome_of_steps(run, run.steps, error)) or _outcome_of_error(run, error)
+
+
+def _outcome_of_error(run: Run, error: BaseException) -> Outcome:
     run.exception = error
-    if suspension := run.steps and _find_suspension(error):
-        return Snoozed(suspension.delay, suspension.step)
-    if run.steps is not None and run.steps.suspension is not None and error.__context__ is run.steps.suspension:
-        error.add_note(_REPLACED.format(run.steps.suspension.step))
     if isinstance(error, Snooze):
         checkpoints.warn_if_all_rolled_back(run)
         return Snoozed(backoff.get_requested_delay(error))
@@ -352,11 +356,21 @@ def outcome_for_exception(run: Run, error: BaseException) -> Outcome:
     return Discarded(error_info) if delay is None else Failed(error_info, delay)
 
 
-def _find_suspension(error: BaseException) -> Suspended | None:
-    """Return the error if it is a suspension, or a group that has nothing else, as `asyncio.TaskGroup` raises it."""
-    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
-        error = error.exceptions[0]
-    return error if isinstance(error, Suspended) else None
+def _outcome_of_steps(run: Run, steps: Steps, error: BaseException | None) -> Outcome | None:
+    """Return the outcome if the run's steps decide it. `error` is what the function raised, or None if it returned."""
+    refusal = steps.refusal_at_return() if error is None else steps.decision.refusal()
+    if isinstance(refusal, Suspended):
+        if not isinstance(error, Suspended | CancelledError | BaseExceptionGroup):
+            fields = {"task_id": run.claim.id, "function": run.claim.function, "step": refusal.step}
+            log_lines.WAIT_CAUGHT.log_throttled(run.claim.function, exc_info=error, **fields)
+        run.exception = refusal
+        return Snoozed(refusal.delay, refusal.step)
+    if refusal is not None:
+        return _outcome_of_error(run, refusal)
+    if error is not None and not isinstance(error, Cancel) and steps.failures.explain_if_final(error):
+        run.exception = error
+        return Discarded(describe(run, error))
+    return None
 
 
 def time_out(run: Run, place: TracebackType | None = None) -> tuple[Outcome, TaskTimeout]:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from uuid import UUID
 
 from django_dhara.compat import DjangoTask, TaskResult
@@ -43,6 +44,14 @@ class Reporter(Protocol):
         Raises:
             LeaseLost: the run has lost its lease.
         """
+
+
+class Attempt(NamedTuple):
+    """The values of `context.attempt`, `context.failures` and `context.is_last_attempt`."""
+
+    number: int
+    failures: int
+    is_last: bool
 
 
 @dataclass(slots=True, eq=False)
@@ -125,10 +134,17 @@ class Run:
     steps: Steps | None = None
     #: The run's log, once the function has logged something.
     log: LogBuffer | None = None
+    #: The exception that was being handled outside the function, as when `InlineBackend` runs it in an `except` block.
+    outer_error: BaseException | None = field(default_factory=sys.exception)
 
     @property
     def key(self) -> tuple[UUID, int]:
         return self.claim.id, self.claim.lease
+
+    @property
+    def attempt(self) -> Attempt:
+        claim = self.claim
+        return Attempt(claim.attempt, claim.failures, claim.failures + 1 >= claim.max_attempts)
 
     @property
     def is_async(self) -> bool:

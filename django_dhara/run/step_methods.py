@@ -11,9 +11,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import datetime, timedelta
-from functools import partial
-from inspect import isawaitable
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from functools import partial, wraps
+from inspect import isawaitable, iscoroutinefunction
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 
 from asgiref.sync import async_to_sync, sync_to_async
 from django.utils import timezone
@@ -34,11 +34,27 @@ if TYPE_CHECKING:
     from django_dhara.run.steps import Steps
 
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
 M = TypeVar("M", bound="Model")
 #: A number of seconds or a timedelta from now, or a point in time.
 When = float | timedelta | datetime
+Calls = Call[Any] | Iterable[Call[Any]]
 
 BATCH_SIZE = 500
+
+
+def _guarded(method: F) -> F:
+    """Decorate each method that starts a step or a wait; see `Steps.guarded`."""
+
+    def call(self: Any, *args: Any, **kwargs: Any) -> Any:
+        with self._steps.guarded():
+            return method(self, *args, **kwargs)
+
+    async def acall(self: Any, *args: Any, **kwargs: Any) -> Any:
+        with self._steps.guarded():
+            return await method(self, *args, **kwargs)
+
+    return cast("F", wraps(method)(acall if iscoroutinefunction(method) else call))
 
 
 class StepMethods:
@@ -63,18 +79,21 @@ class StepMethods:
         The call gets an asyncio task of its own. A soft timeout then reaches it as a real cancellation, which is the
         only exception that asgiref passes on to the step's function.
         """
-        with self._steps.awaited(name):
-            return await asyncio.ensure_future(sync_to_async(method)())
+        steps = self._steps
+        with steps.awaited(name):  # the call has its own guard, in case a cancellation hides its exception
+            return await asyncio.ensure_future(sync_to_async(steps.guarded()(method))())
 
     def token(self, name: str) -> str:
         """Return a text that is the same in every run of this task, to pass to another system as an idempotency key."""
         return f"{self._run.claim.id}:{name}"
 
+    @_guarded
     @blocking("astep")
     def step(self, name: str, function: Callable[[], T], *, atomic: bool = False, returns: Any = None) -> T:
         """Call the function and store its value. Later runs get the stored value, and do not call the function.
 
-        An exception is not stored, so a later run calls the function again.
+        If the function raises an exception, a retry calls it again. But once another step has followed, the exception
+        is stored too, and later runs raise it again.
 
         Args:
             name: identifies the step within this task.
@@ -90,6 +109,7 @@ class StepMethods:
         value: T = self._steps.step(check_name(name), function, atomic=atomic, returns=returns, origin=function)
         return value
 
+    @_guarded
     async def astep(self, name: str, function: Callable[[], Awaitable[T]], *, returns: Any = None) -> T:
         """Asynchronous version of `step()`, for a function that returns an awaitable. It cannot be atomic."""
         _check_callable(name, function)
@@ -98,6 +118,7 @@ class StepMethods:
             value: T = await self._in_thread(name, step)
         return value
 
+    @_guarded
     @blocking("aeach")
     def each(
         self,
@@ -123,6 +144,7 @@ class StepMethods:
         _check_callable(name, function)
         return each(self._steps, check_name(name), queryset, function, atomic=atomic, batch_size=batch_size)
 
+    @_guarded
     async def aeach(
         self,
         name: str,
@@ -136,11 +158,13 @@ class StepMethods:
         with _as_sync(function) as call:
             return await self._in_thread(name, partial(self.each, name, queryset, call, batch_size=batch_size))
 
+    @_guarded
     @blocking("asleep")
     def sleep(self, name: str, until: When) -> None:
         """End this run, and continue in a new one after some seconds, after a timedelta, or at a datetime."""
         self._steps.sleep(check_name(name), _seconds_until(name, until))
 
+    @_guarded
     async def asleep(self, name: str, until: When) -> None:
         """Asynchronous version of `sleep()`."""
         await self._in_thread(name, partial(self.sleep, name, until))
@@ -150,6 +174,7 @@ class StepMethods:
     @overload
     def receive(self, name: str, *, timeout: When | None = None, returns: Any = None) -> Any: ...
 
+    @_guarded
     @blocking("areceive")
     def receive(self, name: str, *, timeout: When | None = None, returns: Any = None) -> Any:
         """Return the value of the message `name`; see `send()`. Until it arrives, the task waits without a thread.
@@ -169,43 +194,56 @@ class StepMethods:
     @overload
     async def areceive(self, name: str, *, timeout: When | None = None, returns: Any = None) -> Any: ...
 
+    @_guarded
     async def areceive(self, name: str, *, timeout: When | None = None, returns: Any = None) -> Any:
         """Asynchronous version of `receive()`."""
         return await self._in_thread(name, partial(self.receive, name, timeout=timeout, returns=returns))
 
     @overload
+    def run(self, name: str, calls: Calls, *, timeout: When | None = None, ignore_result: Literal[True]) -> None: ...
+    @overload
     def run(self, name: str, calls: Call[T], *, timeout: When | None = None) -> T: ...
     @overload
     def run(self, name: str, calls: Iterable[Call[T]], *, timeout: When | None = None) -> list[T]: ...
 
+    @_guarded
     @blocking("arun")
-    def run(self, name: str, calls: Call[Any] | Iterable[Call[Any]], *, timeout: When | None = None) -> Any:
+    def run(self, name: str, calls: Calls, *, timeout: When | None = None, ignore_result: bool = False) -> Any:
         """Enqueue a call once, wait without a thread until its task has ended, and return the task's return value.
 
         Args:
             calls: created with `task.bind(...)`. The calls of a list run in parallel, and their values form a list.
             timeout: seconds, a timedelta or a datetime. None waits without a limit.
+            ignore_result: return None, and do not copy the values into the step.
 
         Raises:
             TaskFailed: all the tasks have ended, and one of them is DEAD or CANCELED.
             WaitTimeout: the tasks have not ended in time. They are not canceled.
+            StepError: a task has completed, but its value could not be stored. This task becomes DEAD.
         """
         call_list = _as_calls(calls, self._run.alias)
         _check_calls(self._run, name, call_list)
-        values = self._steps.call(check_name(name), call_list, _timeout_seconds(name, timeout))
-        if isinstance(calls, Call) and len(values) != 1:
-            raise StepError(f"In an earlier run, {name!r} was a list of {len(values)} calls. Give it a new name.")
+        seconds = _timeout_seconds(name, timeout)
+        values = self._steps.call(check_name(name), call_list, seconds, ignore_result=ignore_result)
+        return self._value_of_calls(calls, values) if not ignore_result else None
+
+    def _value_of_calls(self, calls: Calls, values: list[Any]) -> Any:
         return values[0] if isinstance(calls, Call) else values
 
+    @overload
+    async def arun(
+        self, name: str, calls: Calls, *, timeout: When | None = None, ignore_result: Literal[True]
+    ) -> None: ...
     @overload
     async def arun(self, name: str, calls: Call[T], *, timeout: When | None = None) -> T: ...
     @overload
     async def arun(self, name: str, calls: Iterable[Call[T]], *, timeout: When | None = None) -> list[T]: ...
 
-    async def arun(self, name: str, calls: Call[Any] | Iterable[Call[Any]], *, timeout: When | None = None) -> Any:
+    @_guarded
+    async def arun(self, name: str, calls: Calls, *, timeout: When | None = None, ignore_result: bool = False) -> Any:
         """Asynchronous version of `run()`."""
         run: Any = self.run
-        return await self._in_thread(name, partial(run, name, calls, timeout=timeout))
+        return await self._in_thread(name, partial(run, name, calls, timeout=timeout, ignore_result=ignore_result))
 
 
 def _check_callable(name: object, function: object) -> None:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+from asyncio import CancelledError
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from inspect import iscoroutine
@@ -12,28 +13,46 @@ from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from django.db import connections
+from django.db import IntegrityError, connections
 from django.utils.asyncio import async_unsafe
 
-from django_dhara.encoding.calls import TypedResult
 from django_dhara.encoding.jsonb import compact
-from django_dhara.errors import LeaseLost, PayloadError, StepError, Suspended, TaskCanceled, TaskFailed, WaitTimeout
+from django_dhara.errors import (
+    DharaError,
+    InstanceMissing,
+    LeaseLost,
+    PayloadError,
+    SoftTimeout,
+    StepError,
+    Suspended,
+    TaskCanceled,
+    TaskFailed,
+    WaitTimeout,
+)
 from django_dhara.run import soft_timeout
+from django_dhara.run.decision import Decision
+from django_dhara.run.step_failures import Failures
 from django_dhara.states import StepKind, StepState
-from django_dhara.steps import values
+from django_dhara.steps import failures, values
 from django_dhara.steps.records import MAX_BYTES, MAX_STEPS, Record, StepStore
 from django_dhara.steps.store import is_test
-from django_dhara.tasks import registry
 
 if TYPE_CHECKING:
-    from django_dhara.results import TaskResult
     from django_dhara.run.state import Run
     from django_dhara.tasks import Call
 
 #: How long a task snoozes if its wait has no timeout: ten years, in seconds.
 FOREVER = 10 * 365 * 86_400.0
-#: Once a run has used this fraction of its timeout, it ends at the next step, and a new run continues from there.
-TIMEOUT_FRACTION = 0.75
+#: A run starts new steps for this fraction of its timeout, and then a new run continues. So each step has the rest.
+TIMEOUT_FRACTION = 0.1
+
+_METHODS = {
+    StepKind.STEP: "step()",
+    StepKind.EACH: "each()",
+    StepKind.SLEEP: "sleep()",
+    StepKind.MESSAGE: "receive()",
+    StepKind.CALL: "run()",
+}
 
 
 class Steps:
@@ -45,22 +64,68 @@ class Steps:
 
     def __init__(self, run: Run, store: StepStore, *, interrupts: bool = False) -> None:
         self.run, self.store, self._interrupts = run, store, interrupts
+        self.decision, self.failures = Decision(), Failures(self)
         self._records: dict[tuple[StepKind, str], Record] | None = None
         self._size = 0
         #: The names of the steps that have ended in this run, and the name of the one that is in progress.
         self._used_names: set[str] = set()
-        self._active: str | None = None
-        #: The names of the steps that have raised an exception. They may have been stored nevertheless.
-        self._raised_names: set[str] = set()
+        self.active: str | None = None
         #: The name of the step that an `async def` function is awaiting.
         self._awaited: str | None = None
-        self._lease_error: LeaseLost | None = None
-        #: The exception that is ending this run, once a step has raised it.
-        self.suspension: Suspended | None = None
         self._has_progressed = False
-        #: Stores the failure of a called task. See `_raise_failure`.
-        self._store_failure: Callable[[], object] | None = None
+        #: How far into the run its first new step began, in seconds.
+        self._replay_seconds: float | None = None
         self._loaded_at = monotonic()
+
+    # ----------------------------------------------------------------------------------------------------- deciding
+
+    @contextmanager
+    def guarded(self) -> Iterator[None]:
+        """Wrap a call of the function to one of the step methods.
+
+        The function may handle the result of a step, including its failure. Any other exception decides the run.
+        """
+        if self._awaited is None:  # otherwise, the async form has done this on the function's own thread
+            self.decision.stop_if_ignored()
+            self.failures.look_at_caller()
+        try:
+            yield
+        except (SoftTimeout, CancelledError) as error:  # these are meant to be caught
+            if not self.failures.is_result(error):
+                self.failures.interruption = error
+            raise
+        except BaseException as error:
+            if not self.failures.is_result(error):
+                self.decision.refuse(error)
+            raise
+
+    def refusal_at_return(self) -> BaseException | None:
+        """Return the exception that decides the run, although the function has returned."""
+        if self._awaited is not None:
+            self.decision.refuse(StepError(f"The function returned while {self._awaited!r} was in progress. Await it."))
+        return self.decision.refusal() or self.failures.divergence("returns")
+
+    def call_function(self, name: str, function: Callable[..., Any], *args: Any) -> Any:
+        """Call the function of a step. Its value does not count if it has swallowed a refusal."""
+        try:
+            value = function(*args)
+        except BaseException as error:
+            self.failures.catch(name, error)
+            raise
+        self.decision.raise_if_decided()
+        return value
+
+    def transaction(self, name: str, *, is_atomic: bool) -> AbstractContextManager[object]:
+        return self._atomic(name, IntegrityError) if is_atomic else nullcontext()  # a deferred constraint may fail
+
+    @contextmanager
+    def _atomic(self, name: str, failure: type[Exception]) -> Iterator[None]:
+        try:
+            with self.store.atomic():
+                yield
+        except failure as error:
+            self.failures.catch(name, error)
+            raise
 
     # ----------------------------------------------------------------------------------------------- steps and waits
 
@@ -72,10 +137,10 @@ class Steps:
                 with _explained(name, "cannot be restored"):
                     return values.decode(stored.value, stored.types, annotation)
             self.stop_if_needed()
-            self.check_unchanged(StepKind.STEP, name)
+            self.check_unchanged(StepKind.STEP, self.failures.row_name(name))
             started_at = monotonic()
-            with self.store.atomic() if atomic else nullcontext():
-                record, value = self._encode(name, function(), annotation)
+            with self.transaction(name, is_atomic=atomic):
+                record, value = self._encode(name, self.call_function(name, function), annotation)
                 self._check_no_transaction(name, own_blocks=atomic)
                 self.insert(record, seconds=monotonic() - started_at)
             self.committed(record)
@@ -88,7 +153,8 @@ class Steps:
             raise StepError(f"The function of {name!r} is async. Use `await context.astep(...)` instead.")
         with _explained(name, "cannot be stored"):
             text, types = values.encode(value, annotation, max_bytes=self.run.options.max_result_bytes)
-            return Record(StepKind.STEP, name, StepState.DONE, text, types), values.decode(text, types, annotation)
+            record = Record(StepKind.STEP, self.failures.row_name(name), StepState.DONE, text, types)
+            return record, values.decode(text, types, annotation)
 
     def sleep(self, name: str, seconds: float) -> None:
         """See `Context.sleep`."""
@@ -109,30 +175,48 @@ class Steps:
                 record = self.change(record, state=StepState.DONE)
             self._used_names.add(name)
             if record.state is StepState.TIMED_OUT:
-                raise WaitTimeout(f"The message {name!r} did not arrive in time.")
-            annotation = partial(values.annotation_for, name, returns, getattr(self.run.task, "func", None))
-            try:
-                return values.decode_message(record.value, record.types, returns, annotation)
-            except PayloadError as error:
-                raise type(error)(f"The message {name!r} does not fit its `returns=`. {error}") from error
+                raise self.failures.raised(WaitTimeout(f"The message {name!r} did not arrive in time."))
+            return self._decode_message(record, returns)
 
-    def call(self, name: str, calls: Sequence[Call], timeout: float | None) -> list[Any]:
-        """See `Context.run`."""
+    def _decode_message(self, record: Record, returns: object) -> Any:
+        name = record.name
+        annotation = partial(values.annotation_for, name, returns, getattr(self.run.task, "func", None))
+        try:
+            return values.decode_message(record.value, record.types, returns, annotation)
+        except PayloadError as error:
+            if isinstance(error, InstanceMissing) and self._has_steps_to_replay:  # they have relied on the message
+                raise StepError(f"The message {name!r} cannot be restored. {error}") from error
+            explained = type(error)(f"The message {name!r} does not fit its `returns=`. {error}")
+            self.failures.catch(name, explained)
+            raise explained from error
+
+    @property
+    def _has_steps_to_replay(self) -> bool:
+        records = (self._records or {}).values()
+        return any(failures.step_name(r.name) not in self._used_names and not failures.is_failure(r) for r in records)
+
+    def call(self, name: str, calls: Sequence[Call], timeout: float | None, *, ignore_result: bool = False) -> Any:
+        """See `Context.run`. Return a list of values, or None if they are ignored."""
         with self.entered(StepKind.CALL, name) as stored:
             record = stored or self._start_calls(name, calls, timeout)
+            if (count := len(json.loads(record.tasks or "[]"))) != len(calls):
+                raise StepError(
+                    f"{name!r} was given {len(calls)} calls, but had {count} in an earlier run. Choose the calls in a "
+                    "step, so that each run gets the same ones."
+                )
             if record.state in (StepState.OPEN, StepState.SENT):
-                record = self._finish_calls(record)
+                record = self._finish_calls(record, ignore_result=ignore_result)
             self._used_names.add(name)
             if record.state is StepState.TIMED_OUT:
-                raise WaitTimeout(f"The tasks of {name!r} did not end in time.")
+                raise self.failures.raised(WaitTimeout(f"The tasks of {name!r} did not end in time."))
             if record.state is StepState.FAILED:
-                raise TaskFailed(json.loads(record.value or "null"))
+                raise self.failures.replay(record, name, TaskFailed(json.loads(record.value or "null")))
             with _explained(name, "cannot be restored"):
-                return _restore_results(record)
+                return None if ignore_result else values.decode_results(record.value, record.types, calls)
 
     def _start_calls(self, name: str, calls: Sequence[Call], timeout: float | None) -> Record:
         self.stop_if_needed()
-        with self.store.atomic():
+        with self._atomic(name, DharaError):  # such as IdempotencyConflict
             tasks = compact(self.store.start_calls(name, calls))
             record = Record(StepKind.CALL, name, StepState.OPEN, tasks=tasks, seconds_left=timeout)
             self.insert(record)
@@ -141,27 +225,27 @@ class Steps:
             self.suspend(FOREVER if timeout is None else timeout, name)
         return record
 
-    def _finish_calls(self, record: Record) -> Record:
+    def _finish_calls(self, record: Record, *, ignore_result: bool) -> Record:
         results = self.store.read_calls(record.name, json.loads(record.tasks or "[]"))
         if results is None:
             if record.state is StepState.SENT:  # a called task has been retried
                 record = self._try_change(record, state=StepState.OPEN)
             self._suspend_until_due(record)
             return self._end_calls(record, state=StepState.TIMED_OUT)
-        if failure := next(filter(None, map(_describe_missing_value, results)), None):
+        if failure := next((result for result in results if isinstance(result, str)), None):
             self._raise_failure(record, failure)
-        value, types = _encode_results(results)
+        with _explained(record.name, "is missing"):
+            value, types = (None, None) if ignore_result else values.encode_results(results)
         return self._end_calls(record, state=StepState.DONE, value=value, types=types)
 
     def _raise_failure(self, record: Record, failure: str) -> NoReturn:
-        """Raise TaskFailed, but store the failure only if the function goes on to another step.
+        """Raise TaskFailed. Until a step follows, each run checks again, so retrying the called task repairs this."""
 
-        A function that has acted on the failure must get the same answer in every later run. But if the exception ends
-        the run, the next run checks again, so that retrying the called task repairs the flow.
-        """
-        self._store_failure = partial(self._end_calls, record, state=StepState.FAILED, value=compact(failure))
+        def store(error: BaseException, details: dict[str, Any]) -> None:
+            self._end_calls(record, state=StepState.FAILED, value=compact(failure), types=failures.to_note(details))
+
         self._used_names.add(record.name)
-        raise TaskFailed(failure)
+        raise self.failures.raised(TaskFailed(failure), store)
 
     def _end_calls(self, record: Record, **changes: Any) -> Record:
         new_record = replace(record, **changes)
@@ -178,41 +262,51 @@ class Steps:
 
     @async_unsafe
     def _begin(self, kind: StepKind, name: str) -> Record | None:
-        if self.suspension is not None:
-            raise self.suspension  # a `finally` block or a bare `except` must not run steps while the run is ending
-        if self._lease_error is not None:
-            raise self._lease_error  # an `except` block must not compensate for a step that another run will repeat
-        _check_not_overlapping(name, self._active)
+        self.decision.raise_if_decided()
+        _check_not_overlapping(name, self.active)
         if name in self._used_names:
             raise StepError(f"The name {name!r} is used twice. In a loop, add an index or an id to the name.")
         self._check_no_transaction(name)
-        if self._records is None or name in self._raised_names:
+        if self._records is None:
             self._records = {(record.kind, record.name): record for record in self.store.load()}
             self._size, self._loaded_at = sum(record.size for record in self._records.values()), monotonic()
-        if self._store_failure is not None:
-            self._store_failure()
-            self._store_failure = None
-        if (kind, name) not in self._records and len(self._records) >= MAX_STEPS:
+            self.failures.load(self._records.values())
+        self.failures.before_step(name, partial(self._find, kind, name))
+        if (record := self._find(kind, name)) is None:
+            self._check_new(kind, name)
+        return record
+
+    def _find(self, kind: StepKind, name: str) -> Record | None:
+        return self.stored(kind, self.failures.row_name(name) if kind is StepKind.STEP else name)
+
+    def stored(self, kind: StepKind, row_name: str) -> Record | None:
+        assert self._records is not None
+        return self._records.get((kind, row_name))
+
+    def _check_new(self, kind: StepKind, name: str) -> None:
+        assert self._records is not None
+        for other_kind, method in _METHODS.items():
+            if self._find(other_kind, name) is not None:
+                raise StepError(
+                    f"{name!r} is {_METHODS[kind]} now, but this task has stored it as {method}. Keep {method} for the "
+                    "tasks that have started, or use a new name if it is safe to do the work again."
+                )
+        if len(self._records) >= MAX_STEPS:
             raise StepError(
                 f"{name!r} exceeds the maximum of {MAX_STEPS:,} steps. Use context.each() for the rows of a table, "
                 "or continue in a new task."
             )
-        return self._records.get((kind, name))
 
     @contextmanager
     def entered(self, kind: StepKind, name: str) -> Iterator[Record | None]:
         """Check that a step may begin, and yield its record, if any. A step that raises may be tried again."""
         record = self._begin(kind, name)
-        self._active = name
+        self.active = name
         try:
             yield record
             self._used_names.add(name)
-        except BaseException as error:
-            self._raised_names.add(name)
-            self._lease_error = error if isinstance(error, LeaseLost) else None
-            raise
         finally:
-            self._active = None
+            self.active = None
         soft_timeout.raise_if_due()
 
     @contextmanager
@@ -306,10 +400,10 @@ class Steps:
         self._size, self._records[record.kind, record.name] = self._size_with(record), record
         self._has_progressed, claim = True, self.run.claim
         is_counted = claim.failures or claim.lost or claim.interrupted
-        if is_counted and self._may_repeat and self.store.reset_budgets():
+        if is_counted and self._may_repeat and not self.failures.has_promised_end and self.store.reset_budgets():
             claim.failures = claim.lost = claim.interrupted = 0
         if self._interrupts and may_interrupt:
-            self.suspend(0.0, record.name)
+            self.suspend(0.0, failures.step_name(record.name))
 
     # ---------------------------------------------------------------------------------------------------- suspending
 
@@ -321,7 +415,8 @@ class Steps:
     def seconds_left(self) -> float:
         """How long the run may go on starting new work before it should make way for a new run."""
         limit = min(self.run.timeout, self.run.soft_timeout or inf)
-        return limit * TIMEOUT_FRACTION - (self.run.seconds or 0.0) if self.run.survives_loss else inf
+        used = (self.run.seconds or 0.0) - (self._replay_seconds or 0.0)
+        return limit * TIMEOUT_FRACTION - used if self.run.survives_loss else inf
 
     @property
     def should_stop(self) -> bool:
@@ -330,10 +425,15 @@ class Steps:
 
     def stop_if_needed(self) -> None:
         """End the run before it starts new work if it was canceled, its worker is stopping, or its timeout is near."""
-        if self.run.canceled or self.run.abandoned:
-            raise TaskCanceled(f"the run was stopped before {self._active!r}")
+        self.stop_if_canceled()
+        if self._replay_seconds is None:
+            self._replay_seconds = self.run.seconds or 0.0
         if self.should_stop or (self._has_progressed and self.seconds_left <= 0):
-            self.suspend(0.0, self._active or "")
+            self.suspend(0.0, self.active or "")
+
+    def stop_if_canceled(self) -> None:
+        if self.run.canceled or self.run.abandoned:
+            raise TaskCanceled(f"the run was stopped before {repr(self.active) if self.active else 'its next step'}")
 
     def _suspend_until_due(self, record: Record) -> None:
         if record.seconds_left is None:
@@ -343,8 +443,7 @@ class Steps:
 
     def suspend(self, seconds: float, name: str) -> NoReturn:
         """End the run. The next one starts after this many seconds, unless the task is woken earlier."""
-        self.suspension = Suspended(seconds, name)
-        raise self.suspension
+        raise Suspended(seconds, name)
 
 
 def _check_not_overlapping(name: str, other_name: str | None) -> None:
@@ -362,28 +461,3 @@ def _explained(name: str, problem: str) -> Iterator[None]:
         yield
     except PayloadError as error:
         raise StepError(f"The value of {name!r} {problem}. {error}") from error
-
-
-def _describe_missing_value(result: TaskResult | str) -> str | None:
-    if isinstance(result, str):
-        return result
-    return result.reason and f"Task {result.id} of {result.task.module_path} has completed. {result.reason}"
-
-
-def _encode_results(results: Sequence[Any]) -> tuple[str, str | None]:
-    """Return the return values of called tasks as JSON, and their type notes with their functions, by position."""
-    stored = [result._return_value for result in results]  # noqa: SLF001 - the value as it is stored
-    notes = {
-        position: [result.task.module_path, value.note]
-        for position, (result, value) in enumerate(zip(results, stored, strict=True))
-        if isinstance(value, TypedResult)
-    }
-    plain = [value.plain if isinstance(value, TypedResult) else value for value in stored]
-    return compact(plain), compact(notes) if notes else None
-
-
-def _restore_results(record: Record) -> list[Any]:
-    results: list[Any] = json.loads(record.value or "[]")
-    for position, (function, note) in json.loads(record.types or "{}").items():
-        results[int(position)] = TypedResult(results[int(position)], note).restore(registry.resolve(function))
-    return results

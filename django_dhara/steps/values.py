@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from inspect import Signature, signature, unwrap
 from typing import Any
@@ -14,10 +14,12 @@ from django.db.models import Model
 from django_dhara.compat import TaskResult
 from django_dhara.encoding import payload, typed
 from django_dhara.encoding.annotations import Annotation
+from django_dhara.encoding.calls import TypedResult
 from django_dhara.encoding.json_reader import convert_value
-from django_dhara.encoding.jsonb import Walk
+from django_dhara.encoding.jsonb import Walk, compact
 from django_dhara.encoding.restore import restore
-from django_dhara.errors import PayloadError
+from django_dhara.errors import PayloadError, ResultMissing, UnknownFunction
+from django_dhara.tasks import Call, registry
 
 #: Returns the annotation that lists the classes of a value. It is only called for values that are not plain JSON.
 GetAnnotation = Callable[[], Annotation]
@@ -68,6 +70,41 @@ def convert(plain: Any, annotation: Annotation) -> Any:
     """Convert plain JSON, as the admin and the HTTP API send it, to the annotated type. Model instances are loaded."""
     converted = typed.convert(value := convert_value(plain, annotation, "value"), annotation, "value", Walk(2**31))
     return restore(*converted, annotation, load=True) if converted else value
+
+
+def encode_results(results: Sequence[Any]) -> tuple[str, str | None]:
+    """Return the return values of called tasks as JSON, and their type notes with their functions, by position.
+
+    Raises:
+        ResultMissing: a task has completed, but its value could not be stored.
+    """
+    if missing := next((result for result in results if result.reason), None):
+        raise ResultMissing(
+            f"Task {missing.id} of {missing.task.module_path} has completed. {missing.reason.rstrip('.')}. To go on "
+            "without the value, pass ignore_result=True to context.run(), and retry this task."
+        )
+    stored = [result._return_value for result in results]  # noqa: SLF001 - the value as it is stored
+    notes = {
+        position: [result.task.module_path, value.note]
+        for position, (result, value) in enumerate(zip(results, stored, strict=True))
+        if isinstance(value, TypedResult)
+    }
+    plain = [value.plain if isinstance(value, TypedResult) else value for value in stored]
+    return compact(plain), compact(notes) if notes else None
+
+
+def decode_results(text: str | None, types: str | None, calls: Sequence[Call]) -> list[Any]:
+    """Undo `encode_results()`. If a function has been renamed since, the annotation of today's call applies."""
+    if text is None:
+        raise ResultMissing("An earlier run has passed ignore_result=True.")
+    results: list[Any] = json.loads(text)
+    for position, (function, note) in json.loads(types or "{}").items():
+        try:
+            task = registry.resolve(function)
+        except UnknownFunction:
+            task = calls[int(position)].task
+        results[int(position)] = TypedResult(results[int(position)], note).restore(task)
+    return results
 
 
 def annotation_for(name: str, returns: object, function: Any) -> Annotation:

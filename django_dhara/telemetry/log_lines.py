@@ -243,6 +243,12 @@ CHECKPOINTS_LOST = _worker_event(
     "Task %(task_id)s (%(function)s) snoozed, and all checkpoints of this run were rolled back, so it will repeat its "
     "work. Save each checkpoint in a transaction that commits before the snooze, and do not use atomic=True",
 )
+WAIT_CAUGHT = _worker_event(
+    "run.wait_caught",
+    WARNING,
+    "Task %(task_id)s (%(function)s) had to wait at %(step)r, so what its function returned or raised afterward is "
+    "ignored. Catch Exception instead of BaseException, and do not return or raise in a finally block",
+)
 CONNECTION_LEFT = _worker_event(
     "run.left_connection",
     WARNING,

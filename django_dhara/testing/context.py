@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
@@ -25,6 +25,7 @@ from django_dhara.lifecycle import Claim
 from django_dhara.limits.rate_tokens import throttle_seconds
 from django_dhara.run.checkpoints import lease_lost_error
 from django_dhara.run.context import Context
+from django_dhara.run.decision import Decision
 from django_dhara.run.execution import decode
 from django_dhara.run.state import Run
 from django_dhara.schedules.slots import TaskSlot, as_metadata
@@ -118,8 +119,8 @@ class RecordingContext(Context):
     def steps(self) -> dict[str, Any]:
         """The stored values of the finished steps and waits by name, as `steps_of()` returns them, except for calls."""
         steps = self._direct_steps
-        records = {step.record.name: step.record for step in steps.table.values()}
-        return finished_values([records[name] for name in steps.requested if name in records])
+        values = finished_values([step.record for step in steps.table.values()])
+        return {name: values[name] for name in steps.requested if name in values}
 
     @property
     def sleeps(self) -> dict[str, float]:
@@ -136,9 +137,9 @@ class RecordingContext(Context):
         assert isinstance(self._run.steps, _DirectSteps)
         return self._run.steps
 
-    def run(self, name: str, calls: Call[Any] | Iterable[Call[Any]], *, timeout: Any = None) -> Any:
+    def _value_of_calls(self, calls: object, values: list[Any]) -> Any:
         """Return the value that `make_context()` was given for this name."""
-        return super().run(name, [calls] if isinstance(calls, Call) else calls, timeout=timeout)[0]
+        return values[0]
 
     @property
     def checkpoint(self) -> Any:
@@ -163,6 +164,13 @@ class RecordingContext(Context):
         record_throttle(keys, seconds)
 
 
+class _DirectDecision(Decision):
+    """A direct call has no outcome to decide, and a test may go on to use its context after an error."""
+
+    def refuse(self, error: BaseException, **options: Any) -> BaseException:
+        return super().refuse(error, **options) if isinstance(error, Suspended) else error
+
+
 class _DirectSteps(SimulatedSteps):
     """The steps of a direct call. There is no later run, so the test supplies the answers to its waits in advance."""
 
@@ -171,6 +179,7 @@ class _DirectSteps(SimulatedSteps):
         self.sleeps: dict[str, float] = {}
         self.called: dict[str, list[Call]] = {}
         super().__init__(run, MemorySteps(self.table, run.options.database))
+        self.decision = _DirectDecision()
         for name, value in messages.items():
             record = Record(StepKind.MESSAGE, name, StepState.TIMED_OUT)
             if not is_timeout(value):
@@ -182,7 +191,7 @@ class _DirectSteps(SimulatedSteps):
         super().sleep(name, 0.0)
         self.sleeps[name] = seconds
 
-    def call(self, name: str, calls: Sequence[Call], timeout: float | None) -> list[Any]:
+    def call(self, name: str, calls: Sequence[Call], timeout: float | None, *, ignore_result: bool = False) -> Any:
         """Return a list with one item: the value of the whole step."""
         with self.entered(StepKind.CALL, name):
             self.stop_if_needed()
@@ -193,7 +202,7 @@ class _DirectSteps(SimulatedSteps):
                 self.suspend(inf, name)
         result = self._results.get(name, [])
         if result is TaskFailed or result is WaitTimeout or isinstance(result, TaskFailed | WaitTimeout):
-            raise result
+            raise self.failures.raised(result() if isinstance(result, type) else result)
         return [result]
 
     def suspend(self, seconds: float, name: str) -> NoReturn:

@@ -14,6 +14,7 @@ from django_dhara.models import Step
 from django_dhara.results import TaskResult
 from django_dhara.run.steps import Steps
 from django_dhara.states import StepKind, StepState
+from django_dhara.steps.failures import is_failure, step_name
 from django_dhara.steps.messages import send
 from django_dhara.steps.records import Record, check_name
 from django_dhara.testing.backends import MemoryBackend
@@ -29,7 +30,7 @@ def steps_of(result: TaskResult, /) -> dict[str, Any]:
 
     The values are in their stored form, in which a UUID is text and a model instance is its primary key. A sleep has
     None, `each()` has its number of rows, and `run()` always has a list. A wait that timed out has the class
-    `WaitTimeout`, and a failed `run()` has `TaskFailed`.
+    `WaitTimeout`, and a failed `run()` has `TaskFailed`. A step whose function has raised an exception is left out.
     """
     if not isinstance(result, TaskResult):
         raise TypeError(f"steps_of() takes the result of a task, not {result!r}.")
@@ -41,7 +42,8 @@ def steps_of(result: TaskResult, /) -> dict[str, Any]:
 
 
 def finished_values(records: list[Record]) -> dict[str, Any]:
-    return {record.name: _value(record) for record in records if record.state not in (StepState.OPEN, StepState.SENT)}
+    finished = (record for record in records if record.state not in (StepState.OPEN, StepState.SENT))
+    return {step_name(record.name): _value(record) for record in finished if not is_failure(record)}
 
 
 def _value(record: Record) -> Any:

@@ -47,11 +47,10 @@ def test_a_synchronous_form_names_its_async_form():
 
 def test_steps_cannot_run_in_parallel():
     async def body(context):
-        values = await asyncio.gather(context.astep("a", write), context.astep("b", write), return_exceptions=True)
-        raise values[1]
+        await asyncio.gather(*(context.astep(name, write) for name in "abc"), return_exceptions=True)
 
     assert "'b' was started while 'a' was in progress" in finish(body, ascripted)
-    assert notes() == ["written"]
+    assert notes() == []
 
 
 def test_a_wait_may_be_inside_a_task_group():

@@ -2,8 +2,11 @@
 
 from contextlib import suppress
 from datetime import timedelta
+from decimal import Decimal
 
 import pytest
+from django.db.models import Value
+from django.db.models.functions import Replace
 from django.utils import timezone, translation
 
 from django_dhara import (
@@ -29,7 +32,7 @@ from django_dhara.models import Link, Step, Task
 from django_dhara.tasks import registry
 from django_dhara.testing import run_all
 from tests.app.tasks import add
-from tests.app.typed import untyped
+from tests.app.typed import echo, untyped
 from tests.support import durable_runs as runs
 from tests.support.durable_runs import (
     bind,
@@ -170,9 +173,43 @@ def test_a_task_cannot_call_itself():
     assert "'me' calls this task itself" in outcome(result)
 
 
-def test_a_result_that_could_not_be_stored_is_a_failure():
-    call = bind(lambda context: object())
-    assert "TaskFailed" in finish(lambda context: context.run("odd", call), max_attempts=1)
+def test_a_result_that_could_not_be_stored_is_no_failure_of_the_called_task():
+    def body(context, **options):
+        try:
+            return [context.run("ship", call, **options), context.sleep("pause", 3600)]
+        except Exception:
+            return context.step("refund", note("refunded"))
+
+    call = bind(lambda context: note("shipped")() and object())
+    result = enqueue(body)
+    work()
+    assert "StepError: The value of 'ship' is missing" in outcome(result)
+    runs.deploy(result, lambda context: body(context, ignore_result=True))
+    revive(result), work(), resume()
+    assert (outcome(result), notes()) == ([None, None], ["shipped"])
+
+
+@pytest.mark.parametrize("have_ended", [False, True])
+@pytest.mark.parametrize("count", [2, 4])
+def test_a_replay_cannot_pass_another_number_of_calls(count, have_ended):
+    def body(context):
+        return [context.run("all", [add.bind(number) for number in range(counts[0])]), context.sleep("pause", 3600)]
+
+    counts = [3]
+    result = enqueue(body)
+    work() if have_ended else run_next()
+    counts[0] = count
+    resume()
+    assert f"'all' was given {count} calls, but had 3" in outcome(result)
+
+
+def test_a_called_function_may_be_renamed_after_its_task_was_pruned():
+    result = enqueue(lambda context: [context.run("price", echo.bind(Decimal(3))) == 3, context.sleep("pause", 3600)])
+    work()
+    assert prune_completed() == 1
+    assert Step.objects.filter(types__contains=".echo").update(types=Replace("types", Value(".echo"), Value(".gone")))
+    resume()
+    assert outcome(result) == [True, None]
 
 
 def test_a_caller_is_an_upstream_until_it_has_ended_and_the_failures_it_handles_do_not_count(commits):

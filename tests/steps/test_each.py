@@ -6,6 +6,9 @@ from uuid import uuid4
 
 import pytest
 from django.db import connection
+from django.db.models import Window
+from django.db.models.functions import RowNumber
+from django.db.models.lookups import LessThan
 from django.db.models.signals import post_init
 from django.test.utils import CaptureQueriesContext
 
@@ -166,6 +169,7 @@ async def coroutine(book):
     pass
 
 
+PLACE = Window(RowNumber(), order_by="pk")
 MISTAKES = {
     "values": ({"queryset": Book.objects.values("id")}, "needs a queryset of model instances"),
     "list": ({"queryset": [1]}, "needs a queryset of model instances"),
@@ -173,6 +177,9 @@ MISTAKES = {
     "order": ({"queryset": Book.objects.order_by("-pk")}, "ordered in another way"),
     "reverse": ({"queryset": Book.objects.order_by("pk").reverse()}, "ordered in another way"),
     "union": ({"queryset": Book.objects.union(Book.objects.all())}, "combined"),
+    "window": ({"queryset": Book.objects.annotate(place=PLACE)}, "window function"),
+    "window in a filter": ({"queryset": Book.objects.filter(LessThan(PLACE, 3))}, "window function"),
+    "window in an alias": ({"queryset": Book.objects.alias(place=PLACE + 1).filter(place=2)}, "window function"),
     "lock": ({"queryset": Book.objects.select_for_update()}, "needs atomic=True"),
     "database": ({"queryset": Book.objects.using("other"), "atomic": True}, "in the database 'other'"),
     "batch_size": ({"batch_size": 0}, "not 0"),

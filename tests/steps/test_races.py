@@ -9,11 +9,12 @@ from django.db import OperationalError, connection, transaction
 
 from django_dhara import Unique, lifecycle, run_now, send, task
 from django_dhara.database import sql
-from django_dhara.errors import LeaseLost, Suspended, WaitTimeout
+from django_dhara.errors import LeaseLost, WaitTimeout
 from django_dhara.flows.sweep import sweep_all
 from django_dhara.lifecycle import waits
 from django_dhara.lifecycle.cleanup import STEPS, Orphans
 from django_dhara.models import Step
+from django_dhara.run.decision import Decision
 from django_dhara.run.steps import Steps
 from tests.app.models import Book
 from tests.app.tasks import add
@@ -140,7 +141,7 @@ def test_a_run_that_has_lost_its_task_does_not_compensate(guard, other):
 
     enqueue(body)
     run = claim()
-    with guard.in_python(Steps, "_lease_error", property(lambda self: None, lambda self, error: None)):
+    with guard.in_python(Decision, "refuse", lambda self, error: error):
         call(run)
         assert notes() == []
 
@@ -433,16 +434,13 @@ def test_a_wake_up_without_a_cause_does_not_end_a_wait(guard, wait_for):
 
 
 def test_a_function_that_swallows_its_suspension_does_not_complete(guard):
-    def suspend_without_flag(self, seconds, name):
-        raise Suspended(seconds, name)
-
     def body(context):
         with suppress(BaseException):
             context.receive("paid")
         return "shipped"
 
-    with guard.in_python(Steps, "suspend", suspend_without_flag):
-        assert "returned although it had to wait at 'paid'" in runs.finish(body)
+    with guard.in_python(Decision, "refuse", lambda self, error: error):
+        assert runs.finish(body) == "PENDING"
 
 
 @task(takes_context=True, unique=Unique())

@@ -4,7 +4,9 @@ from contextlib import suppress
 from datetime import UTC, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
+from itertools import permutations
 from typing import TypedDict
+from unittest.mock import patch
 from uuid import uuid4
 from zoneinfo import ZoneInfo
 
@@ -18,6 +20,8 @@ from django_dhara.errors import Discard, PayloadError, PayloadTooLarge, WaitTime
 from django_dhara.models import Step, Task
 from django_dhara.results import describe_failure
 from django_dhara.run import steps as steps_module
+from django_dhara.run.state import Run
+from django_dhara.states import StepKind
 from django_dhara.steps.records import MAX_STEPS
 from tests.app.models import Note, Parcel, Seat
 from tests.app.tasks import add, count
@@ -71,7 +75,7 @@ def test_a_stored_step_returns_its_value_and_the_code_between_steps_repeats():
 
 
 @pytest.mark.parametrize(("atomic", "written"), [(False, ["try", "try"]), (True, ["try"])])
-def test_an_exception_is_not_stored_and_the_retry_continues_at_that_step(atomic, written):
+def test_a_failed_step_that_nothing_follows_is_retried(atomic, written):
     def body(context):
         context.step("first", note("first"))
         context.step(
@@ -156,6 +160,20 @@ def test_a_task_continues_in_a_new_run_at_a_shutdown_and_near_its_timeout(reason
     assert outcome(result) == [None, 0]
 
 
+@pytest.mark.parametrize(("seconds", "runs_needed"), [([3, 3, 3, 3], 4), ([1, 4.4], 2), ([0.1, 0.1, 4], 1)])
+def test_the_timeout_only_has_to_cover_one_step(seconds, runs_needed):
+    def take(duration):
+        used[run] = run.seconds + duration
+        assert run.seconds < 5
+
+    used = {}
+    result = enqueue(lambda c: [c.step(str(n), partial(take, s)) for n, s in enumerate(seconds)] and None, timeout=5)
+    while run := claim():
+        with patch.object(Run, "seconds", property(lambda run: used.get(run, 0))):
+            settle(call(run))
+    assert (outcome(result), row(result).lease, result.errors) == (None, runs_needed, [])
+
+
 def test_a_slow_replay_still_makes_progress():
     def body(context):
         run.started -= 90
@@ -195,6 +213,38 @@ def test_a_deploy_may_add_remove_reorder_and_rename_steps():
     assert (len(work()), outcome(result)) == (1, "PENDING")  # the sleep keeps its deadline
     resume()
     assert outcome(result) == ["new added", "b", "a", "new new name"]
+
+
+KINDS = {
+    "step()": lambda context: context.step("charge", note("charged")),
+    "each()": lambda context: context.each("charge", Task.objects, lambda task: note("charged")()),
+    "sleep()": lambda context: context.sleep("charge", 0),
+    "receive()": lambda context: context.receive("charge", timeout=HOUR),
+    "run()": lambda context: context.run("charge", add.bind(1)),
+}
+
+
+@pytest.mark.parametrize(("old", "new"), [*permutations(KINDS, 2)])
+def test_a_deploy_cannot_change_the_kind_of_a_stored_step(old, new):
+    assert len(KINDS) == len(StepKind)
+    result = enqueue(lambda context: [KINDS[old](context), context.sleep("pause", HOUR)])
+    work(), runs.deploy(result, KINDS[new])
+    before = notes(), Task.objects.count()
+    resume()
+    assert f"'charge' is {new} now, but this task has stored it as {old}" in outcome(result)
+    assert (notes(), Task.objects.count()) == before
+
+
+@task(takes_context=True)
+def discard_parcel(context, parcel: Parcel):
+    context.step("delete", lambda: parcel.delete()[0], atomic=True)
+    context.sleep("pause", HOUR)
+
+
+def test_a_task_that_deletes_its_own_argument_is_told_what_to_do():
+    result = discard_parcel.enqueue(Parcel.objects.create())
+    work(), resume()
+    assert "If the task deletes the row in a step" in outcome(result)
 
 
 def test_a_step_in_a_finally_block_waits_for_the_last_run():
@@ -457,11 +507,6 @@ def in_transaction(context):
         context.sleep("pause", 1)
 
 
-def returns_from_finally(context):
-    with suppress(BaseException):
-        context.sleep("pause", 1)
-
-
 async def coroutine():
     pass
 
@@ -477,7 +522,6 @@ MISTAKES = {
     "'c' was started while 'a'": lambda context: context.step("a", lambda: context.receive("c"), atomic=True),
     "'d' was started while 'a'": lambda c: c.each("a", Task.objects, lambda _: c.each("d", Task.objects, id)),
     "'pause' is inside a transaction": in_transaction,
-    "had to wait at 'pause'": returns_from_finally,
     "'a' cannot be stored": lambda context: context.step("a", lambda: [note("lost")(), object()], atomic=True),
     "'b' cannot be stored": lambda context: context.step("b", lambda: "x" * 2_000_000),
     "returns=": lambda context: context.step("c", lambda: make_line()),
@@ -540,18 +584,6 @@ def test_a_step_does_not_leave_a_timeout_in_the_transaction_of_a_test():
     finish(lambda context: context.step("a", int, atomic=True))
     assert here("SHOW idle_in_transaction_session_timeout", {}) == [("0",)]
     assert Step.objects.count() == 1
-
-
-def test_an_exception_that_replaces_a_wait_says_so():
-    def body(context):
-        try:
-            context.receive("paid")
-        except BaseException:
-            raise Discard("payment failed")  # noqa: B904
-
-    result = enqueue(body)
-    work(), result.refresh()
-    assert "makes the task wait at 'paid'" in result.errors[0].traceback
 
 
 def test_an_exception_in_each_names_its_row():

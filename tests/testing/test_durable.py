@@ -1,10 +1,12 @@
 """Durable tasks in `django_dhara.testing`. Every backend passes the same scenarios."""
 
 import asyncio
+import linecache
 import re
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from functools import partial  # noqa: F401 - for the examples of the manual
 from types import SimpleNamespace
 from unittest.mock import Mock
 from uuid import uuid4
@@ -584,3 +586,37 @@ def test_the_examples_of_the_manual_run(backend, db, monkeypatch):
     monkeypatch.setattr(Note, "total", 5, raising=False)
     for example in examples("testing.md", "Durable tasks"):
         exec(example, {**globals(), "order": Note.objects.create()})
+
+
+class Declined(Exception):
+    pass
+
+
+carrier = wallet = is_subscribed = send_tips = None
+for heading in ("When a step fails", "Sleep"):  # these define `pay`, `deliver` and `onboard`
+    source = "\n".join(examples("steps.md", heading))
+    linecache.cache[heading] = (len(source), None, source.splitlines(keepends=True), heading)  # Dhara reads the source
+    exec(compile(source, heading, "exec"))
+
+
+@not_inline
+def test_the_manuals_fallback_compensation_and_check_are_right(backend, db, monkeypatch):
+    services = Mock()
+    services.bank.charge.side_effect = [Declined, "ch_1"]
+    services.wallet.charge.return_value = services.bank.refund.return_value = services.send_tips.return_value = None
+    services.carrier.ship.side_effect = ConnectionError
+    services.is_subscribed.side_effect = [True, False]
+    monkeypatch.setattr(Note, "total", 5, raising=False)
+    for name in ("bank", "wallet", "carrier", "is_subscribed", "send_tips"):
+        monkeypatch.setitem(globals(), name, getattr(services, name))
+    states = []
+    for name, argument in (("pay", order := Note.objects.create()), ("deliver", order), ("onboard", 7)):
+        result = globals()[name].enqueue(argument)
+        run_all(replay=True, messages={"delivered": None}, include_scheduled=True)
+        result.refresh(), states.append(result.state)
+    assert states == ["COMPLETED", "DEAD", "COMPLETED"]
+    assert [name for name, _, _ in services.mock_calls] == [
+        *("bank.charge", "wallet.charge"),
+        *("bank.charge", *["carrier.ship"] * 10, "bank.refund"),
+        *("is_subscribed", "send_tips", "is_subscribed"),
+    ]

@@ -1,0 +1,530 @@
+"""After an exception, a replay takes the path that the function has taken, or the task is DEAD and says why."""
+
+import asyncio
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+
+import pytest
+from asgiref.sync import sync_to_async
+from django.db import IntegrityError
+
+from django_dhara import revive, send
+from django_dhara.errors import (
+    Discard,
+    IdempotencyConflict,
+    PayloadError,
+    Retry,
+    Snooze,
+    SoftTimeout,
+    TaskFailed,
+    WaitTimeout,
+)
+from django_dhara.models import Link, Step
+from django_dhara.testing import run_all, steps_of
+from tests.app.models import Book, Parcel
+from tests.app.tasks import add
+from tests.support import durable_runs as runs
+from tests.support.durable_runs import ascripted, bind, enqueue, outcome, pass_deadlines, row, steps, work
+
+pytestmark = pytest.mark.usefixtures("db")
+ALWAYS = 100
+REPLAY = pytest.mark.parametrize("replay", [False, True], ids=["plain", "replay"])
+
+
+class Declined(Exception):
+    def __init__(self, code=51, **attributes):
+        super().__init__(f"declined with {code}")
+        vars(self).update(code=code, **attributes)
+
+
+class Effects(list):
+    """The effects of a task. A try that has failed ends with an exclamation mark."""
+
+    def do(self, name, fails=0, error=Declined):
+        def function(*row):
+            if self.count(f"{name}!") < fails:
+                self.append(f"{name}!")
+                raise error()
+            self.append(name)
+
+        return function
+
+    def step(self, context, name, *arguments):
+        return context.step(name, self.do(name, *arguments))
+
+
+@pytest.fixture
+def effects():
+    return Effects()
+
+
+def finish(body, function=runs.scripted, *, replay=False, **options):
+    result = enqueue(body, function, **{"max_attempts": 3, **options})
+    run_all(replay=replay, include_scheduled=True)
+    result.refresh()
+    return result
+
+
+def last_error(result):
+    assert result.state == "DEAD"
+    return result.errors[-1].traceback
+
+
+# -------------------------------------------------------------------------------------------------------- fallbacks
+
+
+@REPLAY
+@pytest.mark.parametrize("kind", ["step", "atomic", "each"])
+def test_a_fallback_runs_at_once_and_the_failed_step_does_not_run_again(effects, kind, replay):
+    def body(context):
+        card = effects.do("card", fails=1)
+        try:
+            context.each("card", Book.objects, card) if kind == "each" else context.step("card", card, atomic=atomic)
+        except Declined as error:
+            codes.append(error.code)
+            effects.step(context, "wallet")
+        context.sleep("pause", 3600)
+
+    Book.objects.create()
+    codes, atomic = [], kind == "atomic"
+    result = finish(body, replay=replay)
+    assert (result.state, result.errors, effects, {*codes}) == ("COMPLETED", [], ["card!", "wallet"], {51})
+    assert steps_of(result) == {"wallet": None, "pause": None}
+    assert Step.objects.get(state="FAILED").value == '"Declined: declined with 51"'
+
+
+@pytest.mark.promise
+@REPLAY
+def test_a_fallback_that_fails_has_its_own_attempts(effects, replay):
+    def body(context):
+        with suppress(Declined):
+            return effects.step(context, "card", 1)
+        return effects.step(context, "wallet", 2)
+
+    assert (finish(body, replay=replay).state, effects) == ("COMPLETED", ["card!", "wallet!", "wallet!", "wallet"])
+
+
+@REPLAY
+@pytest.mark.parametrize("kind", ["step", "each"])
+def test_each_try_of_one_name_is_replayed(effects, kind, replay):
+    def body(context):
+        for number in range(5):
+            try:
+                context.each("pay", Book.objects, pay) if kind == "each" else context.step("pay", pay)
+                break
+            except Declined:
+                context.sleep(f"pause-{number}", 60)
+        context.sleep("end", 60)
+        return number
+
+    Book.objects.create()
+    pay = effects.do("pay", fails=2)
+    result = finish(body, replay=replay)
+    assert (outcome(result), effects) == (2, ["pay!", "pay!", "pay"])
+    assert steps_of(result).keys() == {"pause-0", "pause-1", "pay", "end"}
+
+
+def test_a_deferred_constraint_is_a_failure_of_its_step(effects, transactional_db):
+    def body(context):
+        try:
+            context.step("book", lambda: Book.objects.create(shelf_id="missing").pk, atomic=True)
+        except IntegrityError as error:
+            effects.step(context, type(error.__cause__).__name__)
+        context.sleep("pause", 3600)
+
+    result = enqueue(body)
+    work(), pass_deadlines(), work()
+    assert (outcome(result), effects, steps(result)["book"]) == (None, ["ForeignKeyViolation"], "FAILED")
+
+
+def test_a_refused_call_is_a_failure_of_its_step(effects):
+    def body(context):
+        with suppress(IdempotencyConflict):
+            context.run("add", keyed.bind(2))
+        context.sleep("pause", 3600)
+
+    keyed = add.using(idempotency_key="once")
+    other, result = keyed.enqueue(1), enqueue(body)
+    work(), row(other).delete(), pass_deadlines(), work()
+    assert (outcome(result), Link.objects.count()) == (None, 0)
+
+
+@pytest.mark.parametrize("is_there_at_first", [True, False])
+def test_a_message_does_not_change_its_mind_when_its_row_comes_or_goes(effects, is_there_at_first):
+    def body(context):
+        try:
+            context.receive("parcel", returns=Parcel)
+            effects.step(context, "ship")
+        except PayloadError:
+            effects.step(context, "refund")
+        context.sleep("pause", 3600)
+
+    parcel = Parcel.objects.create() if is_there_at_first else Parcel()
+    result = enqueue(body)
+    send(result, "parcel", str(parcel.pk)), work()
+    parcel.delete() if is_there_at_first else parcel.save()
+    pass_deadlines(), work()
+    assert effects == ["ship" if is_there_at_first else "refund"]
+    assert "cannot be restored" in outcome(result) if is_there_at_first else outcome(result) is None
+
+
+@pytest.mark.parametrize("form", ["timeout", "wait_for", "after the handler"])
+def test_a_step_that_a_timeout_has_canceled_does_not_run_again(effects, form):
+    async def card():
+        effects.append("card!")
+        deadlines[0].reschedule(0)
+        await asyncio.Event().wait()
+
+    async def body(context):
+        try:
+            async with asyncio.timeout(None) as deadline:
+                deadlines.append(deadline)
+                step = context.astep("card", card)
+                await (asyncio.wait_for(step, 60) if form == "wait_for" else step)
+        except TimeoutError:
+            if form != "after the handler":
+                await context.astep("wallet", effects.do("wallet"))
+        if form == "after the handler":
+            await context.astep("wallet", effects.do("wallet"))
+        await context.asleep("pause", 3600)
+
+    deadlines = []
+    assert (finish(body, ascripted).state, effects) == ("COMPLETED", ["card!", "wallet"])
+
+
+def test_a_stored_failure_that_ends_the_run_makes_the_task_dead_at_once(effects):
+    def body(context):
+        try:
+            effects.step(context, "card", 1)
+        except Declined:
+            if effects.step(context, "wallet"):
+                return
+            raise
+
+    result = finish(body)
+    assert ("retry the task from its failed step" in last_error(result), len(result.errors)) == (True, 1)
+    revive(result), work(), result.refresh()
+    assert (result.errors[-1].exception_class, len(result.errors), effects) == (Declined, 2, ["card!", "wallet"])
+
+
+def test_a_stored_failure_cannot_snooze_forever(effects):
+    def body(context):
+        try:
+            effects.step(context, "card", 1)
+        except Declined:
+            if effects.step(context, "wallet"):
+                return
+            raise Snooze(60) from None
+
+    assert "Later steps have acted on this exception" in last_error(finish(body))
+
+
+def test_a_replay_that_needs_a_missing_attribute_is_stopped(effects):
+    def body(context):
+        try:
+            effects.step(context, "card", 1, partial(Declined, response=object()))
+        except Declined as error:
+            effects.step(context, "wallet")
+            context.sleep("pause", 3600)
+            with suppress(Exception):
+                effects.step(context, "has response" if getattr(error, "response", None) else "has none")
+
+    assert "The attribute 'response' of the exception of 'card'" in last_error(finish(body))
+    assert effects == ["card!", "wallet"]
+
+
+@pytest.mark.parametrize("other_path", ["step", "return"])
+def test_a_replay_that_cannot_find_the_class_does_not_take_another_handler(effects, other_path):
+    def body(context):
+        classes.append(local := type("Local", (Declined,), {}))
+        try:
+            effects.step(context, "card", 1, local)
+        except local:
+            effects.step(context, "wallet")
+            context.sleep("pause", 3600)
+        except Declined:
+            return other_path == "return" or effects.step(context, "invoice")
+
+    classes = []
+    assert "could not be stored completely, and the step 'wallet' followed" in last_error(finish(body))
+    assert effects == ["card!", "wallet"]
+
+
+# ---------------------------------------------------------------------------------------------------------- cleanup
+
+
+def in_finally(work, release):
+    try:
+        work()
+    finally:
+        release()
+
+
+def in_generator(work, release):
+    @contextmanager
+    def rented():
+        try:
+            yield
+        finally:
+            release()
+
+    with rented():
+        work()
+
+
+def in_exit(work, release):
+    with ExitStack() as stack:
+        stack.callback(release)
+        work()
+
+
+def in_except(work, release):
+    try:
+        work()
+    except Declined:
+        release()
+        raise
+    release()
+
+
+def in_except_with_another_error(work, release):
+    try:
+        work()
+    except Declined as error:
+        if error.code:
+            release()
+            raise Retry(1) from error
+        return
+    release()
+
+
+def below_handlers_that_do_not_recover(work, release):
+    try:
+        in_finally(work, release)
+    except (KeyError, WaitTimeout):
+        return
+    except Exception as error:
+        raise error
+
+
+CLEANUPS = pytest.mark.parametrize(
+    "cleanup",
+    [in_finally, in_generator, in_exit, in_except, in_except_with_another_error, below_handlers_that_do_not_recover],
+)
+
+
+@CLEANUPS
+@pytest.mark.parametrize("source", ["step", "plain code"])
+@pytest.mark.parametrize("fails", [2, ALWAYS])
+def test_cleanup_waits_for_the_last_attempt(effects, cleanup, source, fails):
+    def body(context):
+        def use():
+            if source == "plain code" and effects.count("use!") < fails:
+                effects.do("use", fails)()
+            effects.step(context, "use", fails)
+
+        effects.step(context, "rent")
+        cleanup(use, lambda: effects.step(context, "release"))
+
+    result = finish(body)
+    assert effects == ["rent", "use!", "use!", "use" if fails == 2 else "use!", "release"]
+    assert result.state == ("COMPLETED" if fails == 2 else "DEAD")
+    assert (result.errors[0].exception_class, "release" in result.errors[0].traceback.split("cleanup(")[0]) == (
+        Declined, False
+    )  # fmt: skip
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("form", ["astep", "sync_to_async"])
+def test_async_cleanup_waits_for_the_last_attempt(effects, form):
+    async def body(context):
+        step = context.astep if form == "astep" else sync_to_async(context.step)
+        try:
+            await step("use", effects.do("use", 1))
+        finally:
+            await step("release", effects.do("release"))
+
+    assert (finish(body, ascripted).state, effects) == ("COMPLETED", ["use!", "use", "release"])
+
+
+def caught_further_out(work, release):
+    try:
+        in_generator(work, release)
+    except Declined:
+        return
+
+
+def suppressed_further_out(work, release):
+    with suppress(Declined):
+        in_finally(work, release)
+
+
+def given_up(work, release):
+    try:
+        work()
+    except Declined as error:
+        release()
+        raise Discard from error
+
+
+def fallback_with_its_own_finally(work, release):
+    try:
+        work()
+    except Declined:
+        try:
+            pass
+        finally:
+            release()
+
+
+@pytest.mark.parametrize(
+    "cleanup", [caught_further_out, suppressed_further_out, given_up, fallback_with_its_own_finally]
+)
+def test_cleanup_does_not_wait_if_the_run_would_not_be_retried(effects, cleanup):
+    result = finish(lambda c: cleanup(lambda: effects.step(c, "use", 1), lambda: effects.step(c, "release")))
+    assert (effects, result.state) == (["use!", "release"], "DEAD" if cleanup is given_up else "COMPLETED")
+
+
+@pytest.mark.parametrize(
+    ("error", "options", "expected"),
+    [
+        (Discard, {}, ["use!", "release"]),
+        (Declined, {"backoff": lambda error, result: None}, ["use!", "release"]),
+        (Snooze, {"max_attempts": 1}, ["use!", "use", "release"]),
+    ],
+    ids=["Discard", "backoff", "Snooze"],
+)
+def test_cleanup_runs_only_if_no_other_run_follows(effects, error, options, expected, monkeypatch):
+    if "backoff" in options:
+        monkeypatch.setattr("django_dhara.run.backoff.get_retry_delay", lambda *arguments: None)
+        options = {}
+    body = lambda c: in_finally(lambda: effects.step(c, "use", 1, error), lambda: effects.step(c, "release"))  # noqa: E731
+    finish(body, **options)
+    assert effects == expected
+
+
+def test_a_dead_child_can_be_repaired_while_the_cleanup_of_its_caller_waits(effects):
+    call = bind(lambda context: effects.do("ship", 1, Discard)())
+    result = enqueue(lambda c: in_finally(lambda: c.run("ship", call), lambda: effects.step(c, "release")))
+    assert [runs.run_next().outcome.verb for _ in range(3)] == ["snooze", "discard", "fail"]
+    result.flow.revive(), work()
+    assert (outcome(result), effects) == (None, ["ship!", "ship", "release"])
+
+
+@pytest.mark.parametrize("error", [Declined, SoftTimeout])
+def test_no_step_runs_after_the_cleanup_for_an_exception_of_plain_code(effects, error):
+    def use(context):
+        effects.do("check", 1, error)()
+        effects.step(context, "use")
+
+    def body(context):
+        if error is Declined:
+            return in_finally(lambda: use(context), lambda: effects.step(context, "release"))
+        try:
+            use(context)
+        except SoftTimeout:
+            effects.step(context, "release")
+        return context.sleep("pause", 3600)
+
+    result = finish(body, max_attempts=1)
+    revive(result), work(), result.refresh()
+    assert "the code between the steps raised" in last_error(result)
+    assert [effect for effect in effects if effect != "check"] == ["check!", "release"]
+
+
+def test_plain_code_may_catch_an_exception_that_a_step_then_prevents(effects):
+    def body(context):
+        try:
+            Book.objects.get()
+        except Book.DoesNotExist:
+            context.step("create", lambda: Book.objects.create().pk)
+        context.sleep("pause", 3600)
+        effects.step(context, "read")
+
+    assert (finish(body).state, effects) == ("COMPLETED", ["read"])
+
+
+def test_an_exception_of_the_caller_of_run_all_is_not_the_tasks(effects):
+    def run():
+        results.append(finish(lambda context: effects.step(context, "pay")))
+
+    results = []
+    with pytest.raises(ValueError, match="it broke"):
+        in_finally(runs.fail, run)
+    assert (results[0].state, results[0].errors, steps(results[0])) == ("COMPLETED", [], {"pay": "DONE"})
+
+
+# ------------------------------------------------------------------------------------------------- the last attempt
+
+
+@REPLAY
+@pytest.mark.parametrize("source", ["step", "run", "wait", "plain code", "no exception"])
+def test_compensation_in_the_last_attempt_is_complete_and_final(effects, source, replay):
+    def compensate(context):
+        if context.is_last_attempt:
+            effects.step(context, "refund")
+        if context.is_last_attempt:
+            effects.step(context, "apologize")
+
+    def body(context):
+        effects.step(context, "charge")
+        if source == "no exception":
+            compensate(context)
+            raise Declined
+        try:
+            {
+                "step": lambda: effects.step(context, "ship", 3),
+                "run": lambda: context.run("ship", call),
+                "wait": lambda: context.receive("shipped", timeout=60),
+                "plain code": runs.fail,
+            }[source]()
+        except (Declined, TaskFailed, WaitTimeout, ValueError):
+            compensate(context)
+            raise
+
+    call = bind(runs.fail, max_attempts=1)
+    result = finish(body, replay=replay)
+    assert (result.state, len(result.errors)) == ("DEAD", 3)
+    assert [effect for effect in effects if effect != "ship!"] == ["charge", "refund", "apologize"]
+
+
+def test_a_compensation_that_fails_is_retried(effects):
+    def body(context):
+        try:
+            effects.step(context, "ship", 3)
+        except Declined:
+            if context.is_last_attempt and context.attempt == 3:
+                effects.step(context, "refund", 2, ConnectionError)
+            raise
+
+    assert finish(body).errors[-1].exception_class is Declined
+    assert effects == ["ship!"] * 3 + ["refund!", "refund!", "refund"]
+
+
+def test_a_handler_whose_failure_is_stored_is_in_its_last_attempt(effects):
+    def body(context):
+        try:
+            effects.step(context, "ship", 1)
+        except Declined:
+            if effects.step(context, "try a courier"):
+                return
+            if context.is_last_attempt:
+                effects.step(context, "refund")
+            raise
+
+    assert (finish(body).state, effects) == ("DEAD", ["ship!", "try a courier", "refund"])
+
+
+@REPLAY
+def test_a_fallback_can_wait_for_the_last_attempt(effects, replay):
+    def body(context):
+        try:
+            effects.step(context, "card", 3)
+        except Declined:
+            if not context.is_last_attempt:
+                raise
+            effects.step(context, "wallet")
+        effects.step(context, "ship", 2)
+
+    assert finish(body, replay=replay).state == "COMPLETED"
+    assert effects == ["card!"] * 3 + ["wallet", "ship!", "ship!", "ship"]
