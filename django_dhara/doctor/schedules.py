@@ -78,11 +78,18 @@ DEAD = ProblemType(
     "These tasks did not complete, and the schedule's next tasks will probably fail too.",
     "In the admin, read the errors of {function}. Fix the cause, then retry the tasks.",
 )  # fmt: skip
+NO_ROW = ProblemType(
+    "dhara.D097", Severity.WARNING,
+    "A schedule starts no tasks, because an argument refers to a deleted row",
+    "Its last task is DEAD for that reason, and each further task would be too.",
+    "Change the schedule's arguments, or delete it. If you restore the row instead, retry the dead task of {function}.",
+)  # fmt: skip
 
 
 def check_dead_schedules(case: BackendContext) -> Iterator[Finding]:
     for problem in _schedule_problems(case, "dead"):
-        yield DEAD.finding(_describe_problem(problem), function=problem.function, number=problem.number)
+        problem_type = NO_ROW if problem.lacks_row else DEAD
+        yield problem_type.finding(_describe_problem(problem), function=problem.function, number=problem.number)
 
 
 NO_SUBSCRIBERS = ProblemType(

@@ -110,6 +110,15 @@ _IS_BUSY = """(
                  AND slot.task_id IS NOT NULL
                  AND (SELECT finished_at IS NULL FROM dhara_task WHERE id = slot.task_id)))"""
 
+#: An SQL condition that is true if the schedule's last task died because a model instance among its arguments had been
+#: deleted, and the schedule has not changed since. Only the run can tell, since its hooks may select a tenant. Workers
+#: of earlier releases store the same message.
+LACKS_ROW = """EXISTS (
+    SELECT FROM dhara_task AS last
+    WHERE last.id = schedule.last_task_id AND last.state = 'DEAD' AND last.enqueued_at >= schedule.changed_at
+      AND starts_with((SELECT message FROM dhara_attempt WHERE task_id = last.id ORDER BY id DESC LIMIT 1),
+                      'An argument of this task is unavailable.') OFFSET 0)"""
+
 #: Another transaction may have inserted the same unique key without committing yet. A query cannot see that key, so a
 #: short `lock_timeout` makes the statement give up instead of waiting. The setting lasts only for this statement.
 _ACQUIRE_KEYS = unique_keys.TAKE_KEYS.format(
@@ -121,6 +130,7 @@ _INSERT_TASKS = insert_from_sql(f"{CALLS} JOIN taken ON taken.task_id = call.id"
 #: The statement below consists of these CTEs:
 #: - `held`: locks the schedules that have not changed since they were read. Pausing counts as a change.
 #:   `may_start` is true if the previous tasks have ended or overlap is allowed.
+#: - `wanted`: their slots. A schedule that lacks a row passes over them, since each task would die in the same way.
 #: - `keyed`: the unique tasks that obtained their key.
 #: - `taken`: inserts the slots. The table allows each slot only once, even if the server's clock is set back.
 #: - `newest`: each schedule's latest slot that started a task.
@@ -132,7 +142,8 @@ WITH planned AS MATERIALIZED (
                   AS planned(id, revision, first, next_slot, due_at)
 ),
 held AS MATERIALIZED (
-    SELECT schedule.id, planned.next_slot, planned.due_at, schedule.may_overlap OR NOT {_IS_BUSY} AS may_start
+    SELECT schedule.id, planned.next_slot, planned.due_at, schedule.may_overlap OR NOT {_IS_BUSY} AS may_start,
+           {LACKS_ROW} AS lacks_row
     FROM dhara_schedule AS schedule JOIN planned ON schedule.id = planned.id
     WHERE schedule.revision = planned.revision AND schedule.next_slot = planned.first
     ORDER BY schedule.id FOR NO KEY UPDATE OF schedule SKIP LOCKED
@@ -141,7 +152,7 @@ wanted AS MATERIALIZED (
     SELECT held.id, slot.slot, slot.task, slot.is_unique, may_start AND NOT slot.is_duplicate AS starts
     FROM held JOIN unnest(%(of)s::bigint[], %(slot)s::timestamptz[], %(id)s::uuid[], %(is_unique)s::bool[],
                           %(is_duplicate)s::bool[]) AS slot(of, slot, task, is_unique, is_duplicate)
-              ON slot.of = held.id
+              ON slot.of = held.id AND NOT lacks_row
 ),
 keyed AS ({_ACQUIRE_KEYS}),
 taken AS (

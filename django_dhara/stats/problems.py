@@ -379,8 +379,9 @@ def schedule_problem_item(seen: schedules.ScheduleProblem, served: Collection[st
         served: the backends that have a worker.
     """
     is_late = seen.reason == "late"
-    remedy = _REMEDIES[schedules.diagnose_late_schedule(seen, served) if is_late else seen.reason]()
-    message = f"{_SCHEDULE_MESSAGES[seen.reason](seen.number)} {remedy}" % {
+    reason = "no_row" if seen.lacks_row else seen.reason
+    remedy = _REMEDIES[schedules.diagnose_late_schedule(seen, served) if is_late else reason]()
+    message = f"{_SCHEDULE_MESSAGES[reason](seen.number)} {remedy}" % {
         "name": isolate_name(seen.name),
         "function": isolate_name(seen.function),
         "number": format_number(seen.number),
@@ -408,6 +409,12 @@ _SCHEDULE_MESSAGES: dict[str, Callable[[int], str]] = {
         "The last tasks of %(number)s schedules of %(function)s, such as %(name)s, are dead.",
         number,
     ),
+    "no_row": lambda number: ngettext(
+        "Schedule %(name)s starts no tasks, because an argument refers to a deleted row.",
+        "%(number)s schedules of %(function)s, such as %(name)s, start no tasks, because their arguments refer to "
+        "deleted rows.",
+        number,
+    ),
 }
 _REMEDIES: dict[str, Callable[[], str]] = {
     "no_worker": lambda: _("No worker is alive: start one."),
@@ -416,6 +423,7 @@ _REMEDIES: dict[str, Callable[[], str]] = {
     "workers": lambda: _("Workers are running. Check their logs to see whether they have %(function)s."),
     "skipping": lambda: _("Check what the task is waiting for, or run the schedule less often."),
     "dead": lambda: _("Fix the cause, and retry them."),
+    "no_row": lambda: _("Change the arguments, or delete the schedule."),
 }
 
 

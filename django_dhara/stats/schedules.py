@@ -13,6 +13,7 @@ from typing import Literal, NamedTuple
 from django_dhara.database import sql
 from django_dhara.database.sql import Execute
 from django_dhara.events import topics
+from django_dhara.schedules.tick import LACKS_ROW
 from django_dhara.stats.aggregates import LIMIT_SECONDS
 from django_dhara.tasks import registry
 
@@ -113,29 +114,31 @@ class ScheduleProblem(NamedTuple):
     skipped: int
     #: Whether a worker has tried and failed to start one of these schedules.
     has_failed: bool = False
+    #: For the reason "dead", whether the cause is a deleted row. Such a schedule starts no further tasks.
+    lacks_row: bool = False
 
 
 #: An SQL expression for when the schedule's last task died. To ignore one-off failures, it is NULL unless the
-#: schedule's previous task is also DEAD or has been deleted.
+#: schedule's previous task is also DEAD or has been deleted, or the schedule lacks a row.
 _LAST_TASK_DIED_AT = """(
     SELECT last.finished_at FROM dhara_task AS last
-    WHERE last.id = schedule.last_task_id AND last.state = 'DEAD' AND coalesce((
+    WHERE last.id = schedule.last_task_id AND last.state = 'DEAD' AND (lacks_row OR coalesce((
         SELECT before.state FROM dhara_slot AS slot JOIN dhara_task AS before ON before.id = slot.task_id
         WHERE slot.schedule_id = schedule.id AND slot.task_id <> last.id
-        ORDER BY slot.slot DESC LIMIT 1), 'DEAD') = 'DEAD')
+        ORDER BY slot.slot DESC LIMIT 1), 'DEAD') = 'DEAD'))
 """
 #: Finds the schedules that are late, keep skipping slots or have dead tasks. Paused schedules are ignored.
 _SCHEDULE_PROBLEMS = f"""/* dhara:stats_troubled_schedules */
 SELECT reason, backend, function, count(*) AS number, min(name) AS name, min(since) AS since, max(skipped) AS skipped,
-       bool_or(has_failed) IS TRUE AS has_failed
+       bool_or(has_failed) IS TRUE AS has_failed, lacks_row AND reason = 'dead' AS is_row_missing
 FROM (
     SELECT backend, function, name, {DUE_SINCE} AS due_at, due_at > {_LATEST_DUE} AS has_failed, last_slot, skipped,
-           {SCHEDULE_STATUS} AS status, {_LAST_TASK_DIED_AT} AS died_at
-    FROM dhara_schedule AS schedule
+           {SCHEDULE_STATUS} AS status, {_LAST_TASK_DIED_AT} AS died_at, lacks_row
+    FROM dhara_schedule AS schedule, LATERAL (SELECT {LACKS_ROW} AS lacks_row OFFSET 0) AS cause
     WHERE {_IN_BACKEND} AND paused_at IS NULL AND (%(name)s::text IS NULL OR name = %(name)s)) AS seen
 CROSS JOIN LATERAL (VALUES ('late', status = 'LATE', due_at), ('skipping', skipped >= {SKIPPED_SLOTS}, last_slot),
                            ('dead', died_at IS NOT NULL, died_at)) AS rule(reason, holds, since)
-WHERE holds GROUP BY reason, backend, function ORDER BY min(since), function LIMIT {MAX_ROWS}
+WHERE holds GROUP BY reason, backend, function, is_row_missing ORDER BY min(since), function LIMIT {MAX_ROWS}
 """
 
 

@@ -39,7 +39,7 @@ def fire(schedule: DjangoTask | str, /, *, backend: str | None = None) -> TaskRe
         The result of the enqueued task. Call `run_all()` to run it.
 
     Raises:
-        ScheduleError: no schedule matches, more than one matches, or the schedule is paused or has ended.
+        ScheduleError: no schedule matches, more than one matches, or the schedule starts no task.
     """
     all_schedules = fireable_schedules(_backend_alias(schedule, backend))
     matches = _filter_schedules(all_schedules, schedule)
@@ -54,8 +54,11 @@ def fire(schedule: DjangoTask | str, /, *, backend: str | None = None) -> TaskRe
     slot = matches[0].next_slot()
     if slot is None:
         raise ScheduleError(f"the schedule {matches[0].name!r} has no next slot: it is paused or has ended.")
-    [(_, result)] = matches[0].take([slot])
-    return result
+    for _, result in matches[0].take([slot]):
+        return result
+    raise ScheduleError(
+        f"the schedule {matches[0].name!r} started no task: an equal one is waiting, or an argument's row was deleted."
+    )
 
 
 def fire_all(

@@ -60,10 +60,10 @@ def _run_now(row: Any) -> bool:
 def is_removable(row: Any) -> bool:
     """Return whether a schedule can be deleted.
 
-    A schedule can be deleted if it was added in the admin or if its function no longer exists. Deleting any other
-    schedule would be pointless, because the code that defines it would recreate it.
+    A schedule can be deleted if it was added in the admin, or if its function or a row among its arguments no longer
+    exists. Deleting any other schedule would be pointless, because the code that defines it would recreate it.
     """
-    return bool(row.source == Schedule.Source.ADMIN or row.is_unknown)
+    return bool(row.source == Schedule.Source.ADMIN or row.is_unknown or row.lacks_row)
 
 
 def _remove(row: Any) -> bool:
@@ -122,7 +122,7 @@ ACTIONS = {
         warning=gettext_lazy(
             "Deleting a schedule stops it from starting new tasks and deletes its history. Existing tasks are "
             "kept. A schedule that was declared in code or created programmatically can only be deleted if "
-            "its function no longer exists."
+            "its function, or a row among its arguments, no longer exists."
         ),
         look="dhara-grave",
     ),

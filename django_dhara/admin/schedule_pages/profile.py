@@ -55,7 +55,7 @@ def page_context(row: Any, slots: Page[Slot], site: str | None) -> dict[str, Any
         "facts": [*detail_rows(row, site)],
         "arguments": arguments,
         "arguments_shown": indent_json(arguments.text, MAX_ARGUMENTS_LENGTH),
-        "runs": schedule_text.preview(recurrence, row.now) if recurrence else None,
+        "runs": recurrence and ([] if row.lacks_row else schedule_text.preview(recurrence, row.now)),
         "slots": slots,
         "slot_rows": [_format_slot(row, outcome, site) for outcome in schedule_data.slot_outcomes(row, slots)],
         "entries": [*history.log_rows(Schedule, row.key, row.now)],
@@ -73,7 +73,7 @@ def describe_status(row: Any) -> Iterator[SafeString | str]:
         yield _("This schedule will not run again.")
     elif schedule_text.failed_to_start(row):
         yield format_html(_("This schedule was due {}."), relative_time_html(row.next_slot, row.now))
-    else:
+    elif not row.lacks_row:
         message = _("Next run: {}.") if row.due_at > row.now else _("This schedule was due {}.")
         yield format_html(message, relative_time_html(row.due_at, row.now))
     for problem in schedule_text.problems(row):

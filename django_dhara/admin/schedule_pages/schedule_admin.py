@@ -128,7 +128,7 @@ class ScheduleAdmin(EditingAdmin):
 
     @admin.display(description=gettext_lazy("next run"))
     def next_(self, row: Any) -> SafeString | str:
-        if row.paused_at or row.due_at is None:
+        if row.paused_at or row.lacks_row or row.due_at is None:
             return "–"
         return format_html(
             '{} <span class="dhara-quiet">{}</span>', relative_time_html(row.due_at, row.now), exact_time(row.due_at)

@@ -17,10 +17,12 @@ from django_dhara.access import redaction
 from django_dhara.admin.migrated import has_tables
 from django_dhara.admin.run_pages.functions import offered_tasks
 from django_dhara.admin.schedule_pages.schedule_text import LATE_AFTER, SKIPPED_SLOTS_THRESHOLD
+from django_dhara.database import sql
 from django_dhara.database.times import to_utc
 from django_dhara.encoding.payload import without_types
 from django_dhara.models import Schedule, Slot, Task
 from django_dhara.schedules.define import load_recurrence
+from django_dhara.schedules.tick import LACKS_ROW
 from django_dhara.states import State
 from django_dhara.stats.schedules import DUE_SINCE
 from django_dhara.tasks import registry
@@ -64,11 +66,18 @@ def attach_details(alias: str, rows: Sequence[Any]) -> None:
     """Set extra attributes on each schedule, such as its most recent task and whether its function exists."""
     tasks = fetch_tasks_by_id(alias, [row.last_task_id for row in rows])
     missing_functions = _missing_functions({row.function for row in rows})
+    ids_without_row = _ids_without_row(alias, rows) if any(task.state == State.DEAD for task in tasks.values()) else ()
     for row in rows:
         row.database, row.key = alias, make_key(alias, row.pk)
         row.last_task = tasks.get(row.last_task_id)
         row.last_state = row.last_task.state if row.last_task else ""
         row.is_unknown = row.function in missing_functions
+        row.lacks_row = row.pk in ids_without_row
+
+
+def _ids_without_row(alias: str, rows: Sequence[Any]) -> set[int]:
+    statement = f"SELECT id FROM dhara_schedule AS schedule WHERE id = ANY (%(ids)s) AND {LACKS_ROW}"
+    return {id_ for (id_,) in sql.on(alias)(statement, {"ids": [row.pk for row in rows]})}
 
 
 def fetch_tasks_by_id(alias: str, ids: Iterable[Any]) -> dict[Any, Task]:

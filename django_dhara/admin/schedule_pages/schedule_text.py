@@ -165,7 +165,15 @@ def problems(row: Any) -> Iterator[Problem]:
             ),
         )
     yield from _delay_problems(row)
-    if row.last_state == State.DEAD:
+    if row.lacks_row:
+        yield Problem(
+            _("Row deleted"),
+            _(
+                "An argument refers to a deleted row, so this schedule starts no tasks. Change its arguments, or "
+                "delete it. If you restore the row instead, retry the last task."
+            ),
+        )
+    elif row.last_state == State.DEAD:
         yield Problem(
             _("Last task dead"),
             _("The most recent task has used up all its attempts. The schedule is still active."),
