@@ -624,13 +624,15 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "doctor.queues": {
         "DEAD_GROWING": "DEAD_TASK_SPIKE",
+        "UNKNOWN_FUNCTION": "doctor.code.UNKNOWN_FUNCTION",
         "abandoned_runs": "check_abandoned_runs",
         "backlog": "check_backlog",
+        "check_unknown_functions": "doctor.code.check_compatibility",
         "dead_letters": "check_dead_letters",
         "old_tasks": "check_unpruned_tasks",
         "paused_queues": "check_paused_queues",
         "suspects": "check_suspects",
-        "unknown_functions": "check_unknown_functions",
+        "unknown_functions": "doctor.code.check_compatibility",
         "unserved_queues": "check_unserved_queues",
     },
     "doctor.schedules": {

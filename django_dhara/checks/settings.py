@@ -5,7 +5,8 @@ There are four check functions, divided so that no message appears twice:
 - `check_backend` checks one alias in TASKS. Django's own check for tasks calls it through `DharaBackend.check()`.
 - `check_project` checks the settings that all aliases share.
 - `check_declared` checks schedules, limits and subscribers; see `declarations.py`.
-- `check_databases` checks the servers, in `manage.py check --database ALIAS` and before `migrate`.
+- `check_databases` checks the servers, in `manage.py check --database ALIAS` and before `migrate`. The former
+  also compares the waiting tasks with the code; see `waiting.py`.
 
 Each id has a section in docs/reference/checks.md.
 
@@ -311,7 +312,7 @@ def check_declared(app_configs: object = None, **kwargs: object) -> Iterator[Che
 def check_databases(
     app_configs: object = None, databases: Collection[str] | None = None, **kwargs: object
 ) -> Iterator[CheckMessage]:
-    """Check each database server that holds a queue, using one query per server."""
+    """Check each database server that holds a queue, and the tasks that wait there."""
     backends = list(_dhara_backends()) if _has_tasks_api() else []
     for database in _queue_databases(backends):
         if database in (databases or ()):
@@ -322,6 +323,10 @@ def check_databases(
                 setting_name = f"default_transaction_isolation of the server of DATABASES[{database!r}]"
                 for backend in backends:
                     yield from _check_atomic_functions(backend.alias, setting_name)
+            if apps.is_installed("django_dhara"):
+                from django_dhara.checks import waiting
+
+                yield from waiting.check_waiting_calls(database, backends)
 
 
 class ServerSettings(NamedTuple):

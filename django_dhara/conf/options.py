@@ -144,6 +144,9 @@ class Options:
     #: Dotted paths of subclasses of `django_dhara.hooks.Hook`. The first hook is the outermost one, as with Django's
     #: middleware.
     hooks: tuple[str, ...] = ()
+    #: Functions whose waiting tasks and schedules are not [compared with the code](../deployment.md#check-a-deploy),
+    #: such as `["billing.*"]` for those of another codebase. `*` matches any text.
+    unchecked_functions: tuple[str, ...] = ()
 
     @property
     def slots(self) -> int:

@@ -18,7 +18,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from django_dhara.backend import DharaBackend
 from django_dhara.database.session import Busy, Disconnected
-from django_dhara.doctor import fleet, held, queues, schedules, schema, server, vacuum, waits
+from django_dhara.doctor import code, fleet, held, queues, schedules, schema, server, vacuum, waits
 from django_dhara.doctor.context import BackendContext, DatabaseContext, Limits
 from django_dhara.doctor.finding import Finding, ProblemType, Severity
 
@@ -61,7 +61,7 @@ MODEL_CHECKS: tuple[Callable[[DatabaseContext], Iterator[Finding]], ...] = (
 BACKEND_CHECKS: tuple[Callable[[BackendContext], Iterator[Finding]], ...] = (
     server.check_notifications, fleet.check_live_workers, fleet.check_late_workers, fleet.check_child_processes,
     fleet.check_worker_versions, fleet.check_future_heartbeats, fleet.check_long_functions,
-    fleet.check_interrupted_runs, queues.check_unknown_functions, queues.check_unserved_queues,
+    fleet.check_interrupted_runs, code.check_compatibility, queues.check_unserved_queues,
     queues.check_paused_queues, queues.check_backlog, queues.check_suspects, queues.check_dead_letters,
     queues.check_failing_functions, queues.check_abandoned_runs, queues.check_unpruned_tasks,
     schedules.check_late_schedules, schedules.check_skipping_schedules, schedules.check_dead_schedules,
@@ -136,7 +136,7 @@ def _run_check(
 
 def troubles() -> list[ProblemType]:
     """Return all problems that the doctor can find, sorted by id."""
-    modules = (inspect.getmodule(examine), fleet, held, queues, schedules, schema, server, vacuum, waits)
+    modules = (inspect.getmodule(examine), code, fleet, held, queues, schedules, schema, server, vacuum, waits)
     by_id = {value.id: value for module in modules for value in vars(module).values() if isinstance(value, ProblemType)}
     return [by_id[id_] for id_ in sorted(by_id)]
 

@@ -1,66 +1,16 @@
-"""Checks for waiting tasks, unknown functions, tasks that may have crashed a worker, dead tasks and old tasks."""
+"""Checks for waiting tasks, tasks that may have crashed a worker, dead tasks and old tasks."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from django_dhara.database.schema import supports_held_tasks
-from django_dhara.doctor import waits as durable_tasks
-from django_dhara.doctor.context import LANES, BackendContext
+from django_dhara.doctor.context import BackendContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_count, format_duration, format_list
 from django_dhara.lifecycle.suspicion import is_cleared_sql
-from django_dhara.limits import claim_planner
-from django_dhara.models import SUSPECTED, WAITING
+from django_dhara.models import SUSPECTED
 from django_dhara.models.retention import KEEP_SECONDS
 from django_dhara.stats.rules import failure_level
-from django_dhara.tasks import registry
 from django_dhara.worker.maintenance import get_retention_periods
-
-UNKNOWN_FUNCTION = ProblemType(
-    "dhara.D080", Severity.WARNING,
-    "Waiting tasks refer to a function that is missing from this codebase",
-    "Workers running this code put them back in the queue every minute. They will wait forever unless another worker "
-    "has the function, which the doctor cannot check.",
-    "If the function was renamed or moved, add its old path to @task(aliases=[...]) "
-    "(docs/tasks.md#rename-or-move-a-function).\n"
-    "Otherwise deploy the code that has the function, or cancel the tasks in the admin: {functions}.",
-)  # fmt: skip
-#: Selects the function names from a sample of waiting tasks. The sample consists of the first tasks of each queue and
-#: priority, the newest tasks, and the suspects (tasks that were running when a worker died).
-_SAMPLE_FUNCTIONS_SQL = f"""
-WITH RECURSIVE {LANES}
-SELECT function, count(*)::int AS n FROM (
-    SELECT waiting.function FROM (SELECT queue, priority FROM lane LIMIT 200) AS lane CROSS JOIN LATERAL (
-        SELECT function FROM dhara_task
-        WHERE backend = %(backend)s AND {WAITING}
-              AND queue = lane.queue AND priority = lane.priority
-        ORDER BY run_at, id LIMIT 50) AS waiting
-    UNION ALL
-    SELECT function FROM (SELECT function, state, backend FROM dhara_task ORDER BY id DESC LIMIT 500) AS newest
-    WHERE state = 'PENDING' AND backend = %(backend)s
-    UNION ALL
-    (SELECT function FROM dhara_task WHERE backend = %(backend)s AND {SUSPECTED} LIMIT 100)
-) AS sample GROUP BY function ORDER BY function
-"""
-
-
-def check_unknown_functions(case: BackendContext) -> Iterator[Finding]:
-    unknown_paths = {}
-    held_groups = (
-        claim_planner.waiting_lanes(case.db.execute, case.alias) if supports_held_tasks(case.db.execute) else {}
-    )
-    sample = (*case.rows(_SAMPLE_FUNCTIONS_SQL), *held_groups, *durable_tasks.sample_functions(case))
-    for function in sorted({row.function for row in sample}):
-        try:
-            registry.resolve(function)
-        except Exception as error:  # importing a module can raise anything
-            unknown_paths[function] = " ".join(str(error).split())
-    if unknown_paths:
-        description = format_list([f"{path} ({reason})" for path, reason in unknown_paths.items()])
-        yield UNKNOWN_FUNCTION.finding(
-            f"in a sample of waiting tasks: {description}", functions=format_list(list(unknown_paths))
-        )
-
 
 NOT_SERVED = ProblemType(
     "dhara.D081", Severity.ERROR,

@@ -84,5 +84,5 @@ SELECT DISTINCT function FROM unnest(ARRAY['MESSAGE', 'SLEEP', 'CALL']) AS wante
 
 
 def sample_functions(case: BackendContext) -> list[Any]:
-    """Return a row for each function in a sample of the tasks that are asleep at a wait."""
+    """Return a row for each function in a sample of sleeping tasks. Kept for backward compatibility."""
     return case.rows(_FUNCTIONS) if has_table(case.db.execute) else []

@@ -29,21 +29,24 @@ from django_dhara.errors import InstanceMissing, PayloadError, SoftTimeout, Task
 
 #: The maximum number of model instances to load in one query.
 BATCH = 1000
+#: The model, the database and the primary key of a row.
+RowKey = tuple[type[Model], str, Any]
 
 
-def restore(plain: Any, note: Note, annotation: Annotation, *, load: bool) -> Any:
+def restore(plain: Any, note: Note, annotation: Annotation, *, load: bool, rows: list[RowKey] | None = None) -> Any:
     """Rebuild a value.
 
     Args:
         load: whether to load model instances from the database. If not, they have only their primary key, and their
             other fields are deferred.
+        rows: a list to which the row of each model instance is added.
 
     Raises:
         InstanceMissing: a model instance no longer exists.
         PayloadError: the value does not match the annotation, because the code has changed since it was stored.
     """
     try:
-        return _Restorer(load).restore(plain, note, annotation)
+        return _Restorer(load, rows).restore(plain, note, annotation)
     except (InstanceMissing, DatabaseError, InterfaceError, SoftTimeout, TaskTimeout):
         raise
     except Exception as error:  # constructors run user code, and the row may have been written by another program
@@ -54,8 +57,8 @@ def restore(plain: Any, note: Note, annotation: Annotation, *, load: bool) -> An
 
 
 class _Restorer:
-    def __init__(self, load: bool) -> None:
-        self._load = load
+    def __init__(self, load: bool, rows: list[RowKey] | None = None) -> None:
+        self._load, self._rows = load, rows
 
     def restore(self, plain: Any, note: Note, annotation: Annotation) -> Any:
         if note is None:
@@ -139,6 +142,8 @@ class _Restorer:
     def _restore_models(self, keys: list[Any], annotation: Annotation, label: str, database: str | None) -> list[Model]:
         cls = _find_model(label, annotation)
         database = database or router.db_for_write(cls)  # a replica may not have the row yet
+        if self._rows is not None:
+            self._rows += [(cls, database, _primary_key(cls, key)) for key in keys]
         # Do not build deferred instances first: they would run extra queries if the model's `__init__` reads a field.
         if self._load:
             return _load(cls, [_primary_key(cls, key) for key in keys], database)

@@ -8,6 +8,7 @@ Tasks are processed normally even if statistics are unavailable.
     aggregates.py       run statistics for a period
     current.py          the current state of tasks and workers
     schedules.py        the current state of schedules and topics, and their problems
+    compatibility.py    the waiting tasks and schedules that this code cannot run
     limit_backlog.py    the tasks that are held back by limits
     limits.py           the current state of limits, their keys and pauses
     held_problems.py    the rules for held tasks that need attention

@@ -11,7 +11,7 @@ def waits(patient):
     """A task that has been ready for an hour."""
 
     def make(name="count", queue="default", **columns):
-        id_ = patient.database.add(name, queue=queue, **columns)
+        id_ = patient.database.add(name, 1, queue=queue, **columns)
         patient.database.rows("UPDATE dhara_task SET run_at = now() - interval '1 hour' WHERE id = %s", id_)
         return id_
 
@@ -43,10 +43,10 @@ def test_finds_an_unserved_queue_among_more_than_a_thousand(patient, worker):
     worker(exclude_queues='["zeta"]')
     patient.does(
         "INSERT INTO dhara_task (id, backend, queue, function, payload, run_at) SELECT gen_random_uuid(), 'default', "
-        """'queue ' || n, 'tests.app.tasks.count', '{"args": [], "kwargs": {}}', now()
+        """'queue ' || n, 'tests.app.tasks.count', '{"args": [1], "kwargs": {}}', now()
             FROM generate_series(1, 1100) AS n""",
         "INSERT INTO dhara_task (id, backend, queue, function, payload, run_at) VALUES (gen_random_uuid(), 'default', "
-        """'zeta', 'tests.app.tasks.count', '{"args": [], "kwargs": {}}', now() - interval '1 h')""",
+        """'zeta', 'tests.app.tasks.count', '{"args": [1], "kwargs": {}}', now() - interval '1 h')""",
     )
     assert patient.has("dhara.D081").what.startswith("zeta (")
 
@@ -120,10 +120,10 @@ def test_reports_interrupted_runs(patient):
 
 def test_reports_tasks_with_unknown_functions(patient, worker):
     worker()
-    patient.database.add("count")
+    patient.database.add("count", 1)
     patient.database.add("x", function="shop.tasks.gone", queue="mail", priority=5)
     finding = patient.has("dhara.D080")
-    assert "shop.tasks.gone (" in finding.what
+    assert "1 task of shop.tasks.gone: there is no module" in finding.what
     assert "count" not in finding.what
     assert "aliases=" in finding.do
 
@@ -161,14 +161,14 @@ def test_reports_a_paused_queue_with_ready_tasks(patient, worker, waits):
 def test_reports_a_queue_that_falls_behind(patient, worker, waits):
     worker()
     waits(queue="mail", priority=-5)
-    patient.database.add("count", queue="mail", priority=5)
+    patient.database.add("count", 1, queue="mail", priority=5)
     assert "the oldest ready task of mail has waited for 60 min" in patient.has("dhara.D083").what
 
 
 def test_reports_suspect_tasks(patient, worker):
     worker()
-    patient.database.add("count", lost=1)
-    patient.database.add("nap", lost=1, metadata='{"dhara.options": {"cleared_losses": 1}}')
+    patient.database.add("count", 1, lost=1)
+    patient.database.add("nap", "a", 1, lost=1, metadata='{"dhara.options": {"cleared_losses": 1}}')
     assert patient.has("dhara.D084").what == "1 of tests.app.tasks.count"
 
 
@@ -188,8 +188,8 @@ def test_reports_a_rising_number_of_dead_tasks(patient):
 def test_reports_expired_leases_that_are_not_rescued(patient, worker, crew):
     worker()
     patient.does("""INSERT INTO dhara_task (id, backend, queue, function, payload, state, lease, lease_until, worker_id)
-        VALUES (gen_random_uuid(), 'default', 'default', 'tests.app.tasks.count', '{}', 'RUNNING', 1,
-                now() - interval '10 min', gen_random_uuid())""")
+        VALUES (gen_random_uuid(), 'default', 'default', 'tests.app.tasks.count', '{"args": [1], "kwargs": {}}',
+                'RUNNING', 1, now() - interval '10 min', gen_random_uuid())""")
     finding = patient.has("dhara.D086")
     assert finding.what == "1 run; the first lease expired 10 min ago"
     reaper = crew.run("dhara_reaper", "--once")
@@ -199,7 +199,7 @@ def test_reports_expired_leases_that_are_not_rescued(patient, worker, crew):
 
 def test_reports_finished_tasks_that_are_not_pruned(patient, worker, crew):
     worker()
-    id_ = patient.database.add("count")
+    id_ = patient.database.add("count", 1)
     ended = "UPDATE dhara_task SET state = 'COMPLETED', finished_at = now() - interval '9 days' WHERE id = %s"
     patient.database.rows(ended, id_)
     finding = patient.has("dhara.D087")

@@ -7,7 +7,7 @@ __all__ = ["worker"]
 
 
 def test_reports_the_first_reason_why_held_tasks_cannot_start(patient, worker):
-    patient.database.add("add")
+    patient.database.add("add", 1)
     patient.does(
         f"UPDATE dhara_task SET state = 'HELD', line = E'pdf\\n', function = '{render.module_path}',"
         " run_at = now() - interval '3 hours'"
@@ -30,7 +30,7 @@ def test_reports_the_first_reason_why_held_tasks_cannot_start(patient, worker):
 
 
 def test_reports_a_task_that_waits_for_a_dead_task(patient):
-    dead, waiting = patient.database.add("add"), patient.database.add("add")
+    dead, waiting = patient.database.add("add", 1), patient.database.add("add", 1)
     patient.does(
         f"UPDATE dhara_task SET state = 'DEAD', finished_at = now() WHERE id = '{dead}'",
         f"UPDATE dhara_task SET state = 'HELD', awaits = 'succeeded' WHERE id = '{waiting}'",

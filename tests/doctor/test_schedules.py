@@ -15,8 +15,8 @@ def schedule(patient):
         values = {"backend": "default", "name": name, "source": "PROGRAM", "function": function, **columns}
         patient.database.rows(
             f"INSERT INTO dhara_schedule ({', '.join(values)}, payload, options, every_seconds, next_slot, due_at)"
-            f" VALUES ({', '.join(['%s'] * len(values))}, '{{}}', '{{}}', 60, now(), now() - %s * interval '1 s')",
-            *values.values(), due,
+            f" VALUES ({', '.join(['%s'] * len(values))}, %s, '{{}}', 60, now(), now() - %s * interval '1 s')",
+            *values.values(), '{"args": [1], "kwargs": {}}', due,
         )  # fmt: skip
 
     return make
@@ -34,7 +34,8 @@ def test_reports_a_late_schedule_without_workers(patient, schedule):
 def test_reports_a_late_schedule_with_an_unknown_function(patient, schedule, worker):
     worker()
     schedule(due=100, function="shop.tasks.gone")
-    finding = patient.has("dhara.D091")
+    unknown, finding = patient.findings()
+    assert (unknown.id, finding.id) == ("dhara.D080", "dhara.D091")
     assert "django_dhara.schedules.remove('report', backend='default')" in finding.do
 
 
@@ -80,3 +81,14 @@ def test_reports_a_schedule_that_a_worker_could_not_start(patient, schedule, wor
     schedule(due=-3600)
     patient.does("UPDATE dhara_schedule SET next_slot = now() - interval '2 hours'")
     assert "schedule.broken" in patient.has("dhara.D096").do
+
+
+def test_reports_a_schedule_whose_row_was_deleted(patient, schedule):
+    task = patient.database.add("add", 1)
+    schedule(last_task_id=task, changed_at="2020-01-01")
+    patient.does(
+        "UPDATE dhara_task SET state = 'DEAD', finished_at = now(), lease = 1",
+        "INSERT INTO dhara_attempt (task_id, lease, number, worker_id, started_at, ended, error_class, message)"
+        " SELECT id, 1, 1, id, now(), 'FAILED', 'Discard', 'An argument of this task is unavailable.' FROM dhara_task",
+    )
+    assert patient.has("dhara.D097").do.startswith("Change the schedule's arguments, or delete it.")

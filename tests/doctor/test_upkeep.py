@@ -8,7 +8,8 @@ from tests.support.doctor import an_alias
 from tests.support.processes import until
 
 TASKS = """INSERT INTO dhara_task (id, backend, queue, function, payload)
-    SELECT gen_random_uuid(), 'default', 'default', 'tests.app.tasks.count', '{{}}' FROM generate_series(1, {})"""
+    SELECT gen_random_uuid(), 'default', 'default', 'tests.app.tasks.count', '{{"args": [1], "kwargs": {{}}}}'
+    FROM generate_series(1, {})"""
 
 
 @pytest.mark.slow

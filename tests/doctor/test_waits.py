@@ -3,7 +3,7 @@
 
 def asleep(patient, kind="MESSAGE"):
     """Add a task that has waited for a day, without a timeout."""
-    id_ = patient.database.add("add")
+    id_ = patient.database.add("add", 1)
     patient.does(
         "UPDATE dhara_task SET run_at = now() + interval '10 years', snoozed = 500,"
         f" attempted_at = now() - interval '1 day' WHERE id = '{id_}'",
@@ -23,7 +23,7 @@ def test_reports_a_message_that_has_not_woken_its_task(patient):
 
 
 def test_reports_a_call_whose_tasks_have_ended(patient):
-    caller, called = asleep(patient, "CALL"), patient.database.add("add")
+    caller, called = asleep(patient, "CALL"), patient.database.add("add", 1)
     patient.does(
         f"UPDATE dhara_task SET state = 'COMPLETED', finished_at = now() - interval '3 hours' WHERE id = '{called}'",
         f"INSERT INTO dhara_link (upstream_id, owner_id, kind, argument) VALUES ('{called}', '{caller}', 'CALL',"

@@ -63,8 +63,10 @@ class Command(flags.Command):
         for finding in findings:
             self.stdout.write(self._heading(finding))
             first_line, *other_lines = finding.do.splitlines() or [""]
+            what, *items = finding.what.split("\n- ")
             for label, text in (
-                ("", f"{finding.title}: {finding.what}"),
+                ("", f"{finding.title}: {what}"),
+                *(("- ", item) for item in items),
                 ("Why: ", finding.why),
                 ("Do:  ", first_line),
                 *(("     ", line) for line in other_lines),

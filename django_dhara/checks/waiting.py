@@ -1,0 +1,48 @@
+"""Reports the waiting tasks and the schedules that this code cannot run; see `stats/compatibility.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from traceback import walk_stack
+from typing import Any
+
+from django.core.checks import CheckMessage, Error, Info, Warning
+from django.db import DatabaseError
+
+from django_dhara import conf
+from django_dhara.backend import DharaBackend
+from django_dhara.database import sql
+from django_dhara.stats.compatibility import QUERY_SECONDS, REMEDIES, compare
+
+_IDS = {"function": "dhara.E024", "signature": "dhara.E025", "type": "dhara.E026", "row": "dhara.E027"}
+
+
+def check_waiting_calls(database: str, backends: Iterable[DharaBackend]) -> Iterator[CheckMessage]:
+    def execute(statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:
+        with sql.time_limit(database, QUERY_SECONDS, jit="off"):
+            return sql.on(database)(statement, parameters)
+
+    for backend in backends if _is_requested() else ():
+        options, place = conf.read_with_fallbacks(backend.alias, backend.options), f"TASKS[{backend.alias!r}]"
+        if options.database != database:
+            continue
+        try:
+            report = compare(execute, backend.alias, options)
+        except (DatabaseError, sql.TooSlow) as error:
+            message = f"The waiting tasks could not be compared with the code: {error.__cause__ or error}"
+            yield Warning(message.splitlines()[0], hint="Run the check again.", obj=place, id="dhara.W024")
+            continue
+        for mismatch in report.mismatches.values():
+            yield Error(f"This code cannot run {mismatch}.", REMEDIES[mismatch.kind], place, _IDS[mismatch.kind])
+        if gaps := "; ".join(report.gaps):
+            yield Info(f"Not all stored arguments were compared with the code: {gaps}.", obj=place, id="dhara.I001")
+
+
+def _is_requested() -> bool:
+    """Return whether `manage.py check` is running the checks, rather than `migrate` or the test runner.
+
+    A waiting task must not stop those two. Django does not tell a check who runs it, so look at the callers.
+    """
+    callers = {(frame.f_globals.get("__name__"), frame.f_code.co_name) for frame, _ in walk_stack(None)}
+    is_check = ("django.core.management.commands.check", "handle") in callers
+    return is_check and ("django.test.runner", "run_checks") not in callers

@@ -1,0 +1,35 @@
+"""The doctor's report on stored calls that this code cannot run. tests/checks/test_waiting.py has the details."""
+
+from io import StringIO
+
+import pytest
+from django.core.management import call_command
+
+from django_dhara.models import Task
+from tests.app.models import Parcel
+from tests.app.typed import Color, describe, echo
+from tests.support.rows import a_task
+
+
+def test_lists_each_function_and_fails(commits, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "120")
+    monkeypatch.setattr("django_dhara.stats.compatibility.MAX_VALUES", 5)
+    for function in ("shop.gone", "shop.gone", "shop.lost"):
+        a_task(function=function)
+    a_task(payload={"args": [], "kwargs": {}})
+    echo.enqueue(Parcel.objects.create())
+    Parcel.objects.all().delete()
+    stored = Task.objects.get(id=describe.enqueue(Color.RED).id)
+    Task.objects.filter(id=stored.id).update(payload=stored.payload | {"args": ["pink"]})
+    for _ in range(9):
+        a_task(function="tests.app.typed.aecho", payload=stored.payload)
+    output = StringIO()
+    with pytest.raises(SystemExit, match="2"):
+        call_command("dhara_doctor", stdout=output)
+    text = output.getvalue()
+    assert (
+        "codebase:\n  - 2 tasks of shop.gone: there is no module 'shop' in this process\n  - 1 task of shop.lost"
+        in text
+    )
+    for heading in ("ERROR dhara.D080", "ERROR dhara.D120", "ERROR dhara.D121", "ERROR dhara.D122", "INFO dhara.D123"):
+        assert heading in text
