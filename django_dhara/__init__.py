@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from django_dhara.events.topics import Topic, on, publish
     from django_dhara.flows import Flow, batch, chain
     from django_dhara.limits import Limit, Rate
-    from django_dhara.operate.tasks import cancel, pause, resume, revive, run_now
+    from django_dhara.operate.tasks import cancel, pause, resume, revive, run_now, skip_sleep
     from django_dhara.progress import progress_url
     from django_dhara.results import TaskResult
     from django_dhara.run.context import Context
@@ -54,6 +54,7 @@ __all__ = [
     "run_now",
     "schedules",
     "send",
+    "skip_sleep",
     "task",
 ]
 
@@ -65,7 +66,7 @@ _MODULES = {
     **dict.fromkeys(("Cancel", "Discard", "Retry", "Snooze"), "errors"),
     **dict.fromkeys(("Flow", "batch", "chain"), "flows"),
     **dict.fromkeys(("Limit", "Rate"), "limits"),
-    **dict.fromkeys(("cancel", "pause", "resume", "revive", "run_now"), "operate.tasks"),
+    **dict.fromkeys(("cancel", "pause", "resume", "revive", "run_now", "skip_sleep"), "operate.tasks"),
     **dict.fromkeys(("cron", "every"), "schedules"),
     **dict.fromkeys(("Call", "Task", "task"), "tasks"),
     **dict.fromkeys(("Topic", "on", "publish"), "events"),

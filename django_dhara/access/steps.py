@@ -55,6 +55,13 @@ class DisplayedStep(NamedTuple):
     task_count: int
 
     @property
+    def error(self) -> str:
+        """For a failure, the text of its error, which is stored as a JSON string."""
+        if self.state != StepState.FAILED or not self.value:
+            return ""
+        return self.value[1:] + "…" if self.is_cut else str(json.loads(self.value))
+
+    @property
     def is_cut(self) -> bool:
         return self.value is not None and len(self.value) < self.size
 

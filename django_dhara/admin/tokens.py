@@ -33,6 +33,7 @@ _SCOPE_PERMISSIONS = {
         "view_limit",
         "cancel_task",
         "revive_task",
+        "run_task_now",
         "delete_task",
         "change_limit",
         "pause_limit",

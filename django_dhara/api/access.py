@@ -74,6 +74,7 @@ VIEW_QUEUES = Requirement("read", ("dhara.view_queue",))
 ENQUEUE = Requirement("enqueue", ("dhara.add_task",))
 CANCEL = Requirement("operate", ("dhara.view_task", "dhara.cancel_task"))
 RETRY = Requirement("operate", ("dhara.view_task", "dhara.revive_task"))
+SKIP_SLEEP = Requirement("operate", ("dhara.view_task", "dhara.run_task_now"))
 DELETE = Requirement("operate", ("dhara.view_task", "dhara.delete_task"))
 SEND = Requirement("send", ("dhara.view_task", "dhara.send_message"))
 #: The access required to continue or stop a bulk change. The endpoint also checks that the caller may cancel or retry

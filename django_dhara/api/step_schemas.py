@@ -50,6 +50,17 @@ class Sent(BaseModel):
     )
 
 
+class NamedStep(RequestBody):
+    """The step that a request is about."""
+
+    name: str = Field(min_length=1, description="The name, as in the list of the task's steps.", examples=["ship"])
+
+
+class Skipped(BaseModel):
+    id: UUID
+    answer: Literal["skipped"]
+
+
 class StepListQuery(BaseModel):
     """The query parameters for listing a task's steps."""
 
@@ -71,7 +82,9 @@ class Step(BaseModel):
     started_at: Timestamp
     ended_at: Timestamp | None
     deadline: Timestamp | None = Field(description="When a sleep ends or a wait times out. Null without a timeout.")
-    value: Any = Field(description="The step's value or the message. For a call, the list of results, or the failure.")
+    value: Any = Field(
+        description="The step's value or the message. For a call, the list of results. If FAILED, the error's text."
+    )
     value_omitted: bool = Field(
         description=f'True if the value is left out, because DHARA["REDACT"] is set, it has more than '
         f"{MAX_VALUE_LENGTH:,} characters, or it belongs to a call and the token is limited to some queues."

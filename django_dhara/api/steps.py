@@ -1,4 +1,4 @@
-"""Endpoints that list the steps of a task, and send messages to tasks."""
+"""Endpoints that list the steps of a task, skip a sleep, retry from a failure, and send messages."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from ninja import Query
 
 from django_dhara import models
 from django_dhara.access import steps
-from django_dhara.api import decision, enqueue, scope, serializers, step_schemas, tasks
-from django_dhara.api.access import SEND, VIEW_TASKS, Caller, get_caller
+from django_dhara.api import decision, enqueue, schemas, scope, serializers, step_schemas, tasks
+from django_dhara.api.access import RETRY, SEND, SKIP_SLEEP, VIEW_TASKS, Caller, get_caller
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
 from django_dhara.api.step_schemas import MAX_CALLS, MAX_VALUE_LENGTH
@@ -18,6 +18,7 @@ from django_dhara.backend import DharaBackend
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import sql
 from django_dhara.errors import PayloadError, PayloadTooLarge
+from django_dhara.operate.tasks import Verb
 from django_dhara.states import StepKind
 from django_dhara.steps import messages, waiting
 from django_dhara.tasks import registry, shards
@@ -62,6 +63,43 @@ def _serialize_step(step: steps.DisplayedStep, wait: waiting.Wait | None, caller
         rows_total=step.progress.of if step.progress else None,
         tasks=[] if hides_calls else step.tasks,
     )
+
+
+@endpoint(
+    "POST",
+    "/tasks/{uuid:task_id}/skip-sleep",
+    tag=_TAG,
+    needs=SKIP_SLEEP,
+    answers={200: step_schemas.Skipped},
+    problems=(409,),
+)
+def skip_sleep(request: HttpRequest, task_id: UUID, item: step_schemas.NamedStep) -> step_schemas.Skipped:
+    """End a sleep of a task, so that the task continues as soon as possible."""
+    _change_at_step("skip_sleep", task_id, item.name, get_caller(request), "The task is not in a sleep with this name.")
+    return step_schemas.Skipped(id=task_id, answer="skipped")
+
+
+@endpoint(
+    "POST", "/tasks/{uuid:task_id}/retry-from", tag=_TAG, needs=RETRY, answers={200: schemas.Retried}, problems=(409,)
+)
+def retry_from_step(request: HttpRequest, task_id: UUID, item: step_schemas.NamedStep) -> schemas.Retried:
+    """Retry a DEAD or CANCELED task from a step that is FAILED or TIMED_OUT.
+
+    The failure is forgotten, so the step runs again. All other steps are kept, including those that have followed it.
+    """
+    refusal = "Only DEAD or CANCELED tasks can be retried."
+    warnings = _change_at_step("retry_from", task_id, item.name, get_caller(request), refusal)
+    return schemas.Retried(id=task_id, answer="retried", warnings=warnings)
+
+
+def _change_at_step(verb: Verb, task_id: UUID, name: str, caller: Caller, refusal: str) -> list[str]:
+    try:
+        tally, warnings = tasks.change_task(verb, task_id, caller, step=name)
+    except ValueError as error:
+        raise Problem("invalid", str(error), field="name") from None
+    if not tally.changed:
+        raise Problem("wrong-status", refusal)
+    return warnings
 
 
 @endpoint("POST", "/tasks/{uuid:task_id}/messages", tag=_TAG, needs=SEND, answers={200: step_schemas.Sent})

@@ -166,7 +166,7 @@ def task_not_found(task_id: UUID) -> Problem:
 @endpoint("DELETE", "/tasks/{uuid:task_id}", tag=_TAG, needs=CANCEL, answers={200: schemas.Canceled})
 def cancel_task(request: HttpRequest, task_id: UUID) -> schemas.Canceled:
     """Cancel a pending, held or running task. Tasks that wait for its success are canceled, too."""
-    tally, _ = _change_task("cancel", task_id, get_caller(request))
+    tally, _ = change_task("cancel", task_id, get_caller(request))
     outcome: Any = next(iter(tally.changed), "finished")
     return schemas.Canceled(id=task_id, answer=outcome)
 
@@ -174,17 +174,17 @@ def cancel_task(request: HttpRequest, task_id: UUID) -> schemas.Canceled:
 @endpoint("POST", "/tasks/{uuid:task_id}/retry", tag=_TAG, needs=RETRY, answers={200: schemas.Retried}, problems=(409,))
 def retry_task(request: HttpRequest, task_id: UUID) -> schemas.Retried:
     """Retry a task that is DEAD or CANCELED. It becomes PENDING or HELD, and its attempt count is reset."""
-    tally, warnings = _change_task("revive", task_id, get_caller(request))
+    tally, warnings = change_task("revive", task_id, get_caller(request))
     if not tally.changed:
         raise Problem("wrong-status", "Only DEAD or CANCELED tasks can be retried.")
     return schemas.Retried(id=task_id, answer="retried", warnings=warnings)
 
 
-def _change_task(operation: tasks.Verb, task_id: UUID, caller: Caller) -> tuple[Tally, list[str]]:
+def change_task(operation: tasks.Verb, task_id: UUID, caller: Caller, **arguments: Any) -> tuple[Tally, list[str]]:
     """Apply an operation to a task. Return the result, and the warnings for a retry."""
     alias = find_task_database(task_id, caller)
     with scope.time_limited_transaction(alias):
-        tally = tasks.change(operation, [task_id], database=alias, wait=True)
+        tally = tasks.change(operation, [task_id], database=alias, wait=True, **arguments)
         decision.require_tasks(caller, alias, [task_id], task_not_found(task_id))
         warnings = retry_warnings(alias, tally.changed.get("revived", ()), caller)
     if tally.missing:

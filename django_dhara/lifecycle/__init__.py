@@ -11,7 +11,7 @@ Only this package, `limits/claim.py` (held -> running) and `flows/release.py` (t
     checkpoint.py  writes a checkpoint in the task function's own transaction
     rescue.py      the reaper's statements: rescue lost runs, and prune old tasks
     expire.py      cancels the tasks that have not started in time
-    change.py      operator actions: cancel, revive, copy, run now, snooze, move, delete
+    change.py      operator actions: cancel, revive, copy, run now, skip a sleep, snooze, move, delete
     wake.py        handles `run_now()` for a task that is already due or running
     wait_again.py  makes a released task wait again when a task that it depends on is revived
     waits.py       wakes the tasks whose message has arrived, or whose called tasks have ended
@@ -55,6 +55,7 @@ from django_dhara.lifecycle.change import (
     revive_all,
     run_now,
     run_now_all,
+    skip_sleep_all,
     snooze_all,
 )
 from django_dhara.lifecycle.claim import (
@@ -130,6 +131,7 @@ __all__ = [
     "run_now_all",
     "settle",
     "settle_in_transaction",
+    "skip_sleep_all",
     "snooze_all",
     "store_reports",
     "write_heartbeat",

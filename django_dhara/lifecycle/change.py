@@ -1,4 +1,4 @@
-"""Operator actions on tasks: cancel, revive, copy, run now, snooze, move and delete.
+"""Operator actions on tasks: cancel, revive, copy, run now, skip a sleep, snooze, move and delete.
 
 Each function changes only tasks in a state that allows it, and returns what it has changed. If two callers request the
 same change concurrently, only one request succeeds, and the other is refused.
@@ -14,10 +14,12 @@ from uuid import UUID
 from django_dhara.database.link_sql import RELINK, REOPEN
 from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute
+from django_dhara.encoding.rare_options import RUN_NOW, with_option_sql
 from django_dhara.lifecycle.followers import FOLLOWERS_PLACEHOLDER, with_followers
 from django_dhara.lifecycle.insert import stall_mark_sql
 from django_dhara.lifecycle.remove import IS_REMOVABLE, remove
 from django_dhara.lifecycle.wait_again import wait_for_revived
+from django_dhara.lifecycle.waits import has_table
 
 #: The result of `cancel()`. "canceled" means that the task was waiting and will not start. "requested" means that the
 #: task is running; its worker will signal it to stop, and it will not be retried. "finished" means that the task had
@@ -95,6 +97,28 @@ WITH held AS MATERIALIZED (
 UPDATE dhara_task AS task SET run_at = statement_timestamp()
 FROM held WHERE task.id = held.id AND task.state IN ('PENDING', 'HELD')
 RETURNING task.id, 'hastened', task.backend, task.queue
+"""
+
+_IS_SLEEP = "kind = 'SLEEP' AND name = %(step)s AND step.state = 'OPEN' AND deadline > statement_timestamp()"
+_SLEEPS = f"""finished_at IS NULL
+    AND EXISTS (SELECT FROM dhara_step AS step WHERE task_id = dhara_task.id AND {_IS_SLEEP})"""
+_WITH_FLAG = with_option_sql("task.metadata", RUN_NOW, "true").replace("{}", "{{}}")
+#: Moves the deadline of a sleep to the present. A running task may have read the old deadline, so it gets the flag that
+#: cancels the delay of its next snooze; see `wake.py`. Claims and the settling of a run wait for the row's lock.
+_SKIP_SLEEP = f"""/* dhara:skip_sleep */
+WITH held AS MATERIALIZED (
+    SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND {_SLEEPS}
+    ORDER BY id FOR NO KEY UPDATE {{skip_locked}}
+),
+skipped AS (
+    UPDATE dhara_step AS step SET deadline = statement_timestamp()
+    FROM held WHERE task_id = held.id AND {_IS_SLEEP} RETURNING task_id
+)
+UPDATE dhara_task AS task
+SET run_at = least(run_at, statement_timestamp()),
+    metadata = CASE task.state WHEN 'RUNNING' THEN {_WITH_FLAG} ELSE task.metadata END
+FROM skipped WHERE task.id = skipped.task_id
+RETURNING task.id, 'skipped', task.backend, task.queue
 """
 
 #: The SQL template for changing a pending or held task. The placeholder `applies` is a condition that excludes tasks
@@ -218,6 +242,13 @@ def run_now_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) ->
     return _apply_change(
         execute, _RUN_NOW, list(ids), "state IN ('PENDING', 'HELD') AND run_at > statement_timestamp()", wait=wait
     )
+
+
+def skip_sleep_all(execute: Execute, ids: Sequence[UUID], *, step: str, wait: bool = False) -> Tally:
+    """End the sleep named `step` of unfinished tasks, and make them due. See `cancel_all` for `wait`."""
+    if not has_table(execute):
+        return Tally({}, refused=len(ids))
+    return _apply_change(execute, _SKIP_SLEEP, ids, _SLEEPS, wait=wait, step=step)
 
 
 def change_queue_all(

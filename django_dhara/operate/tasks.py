@@ -35,7 +35,18 @@ if TYPE_CHECKING:
 
 
 #: The operations that can be applied to tasks. `copy` reruns a task as a new one, and `snooze` delays a task.
-Verb = Literal["cancel", "revive", "run_now", "copy", "change_queue", "change_priority", "snooze", "delete"]
+Verb = Literal[
+    "cancel",
+    "revive",
+    "retry_from",
+    "run_now",
+    "skip_sleep",
+    "copy",
+    "change_queue",
+    "change_priority",
+    "snooze",
+    "delete",
+]
 
 #: A task's result, row or id. Together with an idempotency key, it is the task's function.
 Target: TypeAlias = "TaskResult | models.Task | DjangoTask | str | UUID"
@@ -97,20 +108,27 @@ def _cancel_all(tasks: list[Any], alias: str) -> list[CancelAnswer]:
 
 
 @blocking()
-def revive(task: Target, *, key: str | int | UUID | None = None, backend: str = "default") -> bool:
+def revive(
+    task: Target, *, from_step: str | None = None, key: str | int | UUID | None = None, backend: str = "default"
+) -> bool:
     """Put a DEAD or CANCELED task back into its queue, and reset its attempt count. Its history is kept.
 
     Args:
         task: the task's id, or the result of `enqueue`. With `key`, the task function instead.
         key: the idempotency key with which the task was enqueued.
+        from_step: the name of a step or a wait whose stored failure is forgotten, so that it runs again. All other
+            steps are kept, including those that have followed the failure.
 
     Returns:
         False if the task is in another state, in which case nothing is changed.
 
     Raises:
+        ValueError: the task cannot be retried from that step. Nothing was changed.
         TaskResultDoesNotExist: there is no such task (the exception is defined by Django).
     """
     task, backend = resolve_key(task, key, backend, "revive")
+    if from_step is not None:
+        return bool(_change_one("retry_from", task, backend, step=from_step))
     return bool(_change_one("revive", task, backend))
 
 
@@ -119,7 +137,7 @@ def run_now(task: Target, *, key: str | int | UUID | None = None, backend: str =
     """Run a task as soon as possible if it is scheduled for later or waiting for a retry.
 
     If the task is already due or running, the delay of its next snooze or retry is skipped instead. A durable task
-    that is in a sleep or another wait is replayed, and goes on waiting.
+    that is in a sleep or another wait is replayed, and goes on waiting; see `skip_sleep()` and `send()`.
 
     Args:
         task: the task's id, or the result of `enqueue`. With `key`, the task function instead.
@@ -140,9 +158,28 @@ def run_now(task: Target, *, key: str | int | UUID | None = None, backend: str =
     return bool(_change_one("run_now", task_id, backend))
 
 
-def _change_one(verb: Verb, task: Target, alias: str) -> Any:
+@blocking()
+def skip_sleep(task: Target, name: str, *, key: str | int | UUID | None = None, backend: str = "default") -> bool:
+    """End the `context.sleep()` with this name, so that the task continues as soon as possible.
+
+    Args:
+        task: the task's id, or the result of `enqueue`. With `key`, the task function instead.
+        key: the idempotency key with which the task was enqueued.
+
+    Returns:
+        False if that sleep has not begun or is over, or if the task has ended. Nothing is changed then.
+
+    Raises:
+        TaskResultDoesNotExist: there is no such task (the exception is defined by Django).
+    """
+    task, backend = resolve_key(task, key, backend, "skip_sleep")
+    return bool(_change_one("skip_sleep", task, backend, step=name))
+
+
+def _change_one(verb: Verb, task: Target, alias: str, **arguments: Any) -> Any:
     task_id = to_task_id(task)
-    tally = change(verb, [task_id], database=get_dhara_backend(shards.locate(task, alias)).settings.database, wait=True)
+    database = get_dhara_backend(shards.locate(task, alias)).settings.database
+    tally = change(verb, [task_id], database=database, wait=True, **arguments)
     if tally.missing:
         raise TaskResultDoesNotExist(str(task_id))
     return tally.changed
@@ -172,7 +209,8 @@ def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False
     Args:
         database: the alias in DATABASES that stores the tasks.
         wait: wait for locked rows, instead of counting them as busy.
-        arguments: `queue` for change_queue, `priority` for change_priority, `seconds` for snooze.
+        arguments: `queue` for change_queue, `priority` for change_priority, `seconds` for snooze, `step` for
+            retry_from and skip_sleep.
 
     Raises:
         ValueError: an argument is missing, unknown or not valid; see `check_arguments`.
@@ -185,7 +223,9 @@ def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False
     verbs: Mapping[Verb, Callable[..., Tally]] = {
         "cancel": lifecycle.cancel_all,
         "revive": lifecycle.revive_all,
+        "retry_from": partial(_retry_all_from, database),
         "run_now": _run_now_all,
+        "skip_sleep": lifecycle.skip_sleep_all,
         "copy": _copy_all,
         "change_queue": lifecycle.change_queue_all,
         "change_priority": lifecycle.change_priority_all,
@@ -224,6 +264,8 @@ def check_arguments(verb: Verb, arguments: Mapping[str, object]) -> dict[str, ob
         "change_queue": ("queue", _clean_queue),
         "change_priority": ("priority", _clean_priority),
         "snooze": ("seconds", _clean_seconds),
+        "retry_from": ("step", _clean_step),
+        "skip_sleep": ("step", _clean_step),
     }
     name, check = checks.get(verb, ("", None))
     if set(arguments) != ({name} if check else set()):
@@ -265,6 +307,14 @@ def _clean_seconds(seconds: object) -> float:
     return number
 
 
+def _clean_step(name: object) -> str:
+    from django_dhara.steps.records import display_name
+
+    if not (isinstance(name, str) and 0 < len(name) < 250 and display_name(name).isprintable()):
+        raise ValueError(f"expected the name of a step, not {name!r:.250}.")
+    return str.__str__(name)  # the value of an enum member, not its name
+
+
 def _as_number(value: object) -> float:
     """Convert a value to a number. Returns NaN, which fails every range check, if that is not possible."""
     if isinstance(value, bool) or not isinstance(value, (int, float, str)):
@@ -273,6 +323,19 @@ def _as_number(value: object) -> float:
         return float(value)
     except (ValueError, OverflowError):
         return math.nan
+
+
+def _retry_all_from(database: str, execute: Any, ids: Sequence[UUID], *, step: str, wait: bool) -> Tally:
+    from django_dhara import lifecycle
+    from django_dhara.steps.repair import forget_failure
+
+    with transaction.atomic(using=database):
+        tally = lifecycle.revive_all(execute, ids, wait=wait)
+        for id_ in tally.changed.get("revived", ()):
+            # The stronger lock waits for a run that has lost its lease while it was committing a later try of the step.
+            with lock_tasks(database, [id_], "UPDATE"):
+                forget_failure(database, id_, step)
+    return tally
 
 
 def _run_now_all(execute: Any, ids: Sequence[UUID], *, wait: bool) -> Tally:
@@ -402,4 +465,4 @@ def set_paused(queue: str, *, paused: bool, backend: str, database: str) -> date
     return rows[0][0] if rows else None
 
 
-__all__ = ["Verb", "cancel", "change", "check_arguments", "pause", "resume", "revive", "run_now"]
+__all__ = ["Verb", "cancel", "change", "check_arguments", "pause", "resume", "revive", "run_now", "skip_sleep"]

@@ -20,7 +20,7 @@ from django_dhara.lifecycle.pins import pin
 from django_dhara.lifecycle.waits import step_id_sql
 from django_dhara.models import Task
 from django_dhara.results import describe_failure, read_results
-from django_dhara.states import State
+from django_dhara.states import ERASED, State
 
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
@@ -37,6 +37,13 @@ RETURNING upstream_id::text"""
 _OF_STEP = f"{ANY_STATUS} AND owner_id = %(task)s AND kind = 'CALL' AND argument = {_STEP_ID}"
 _STATUSES = f"/* dhara:step_links */ SELECT upstream_id::text, status FROM dhara_link WHERE {_OF_STEP}"
 _RELEASE = f"/* dhara:step_unlink */ UPDATE dhara_link SET argument = NULL WHERE {_OF_STEP}"
+#: Locks the called tasks that have ended, as enqueuing does, and tells whether each one's result is still there.
+_IS_AVAILABLE = f"""/* dhara:step_available */
+SELECT coalesce((SELECT true FROM dhara_task WHERE id = given.id AND finished_at IS NULL),
+                (SELECT reason IS DISTINCT FROM '{ERASED}' FROM dhara_task WHERE id = given.id FOR KEY SHARE), false),
+       EXISTS (SELECT FROM dhara_link
+               WHERE upstream_id = given.id AND owner_id = %(task)s AND kind = 'CALL' AND argument IS NOT NULL)
+FROM unnest(%(id)s::uuid[]) AS given(id)"""
 #: Selects the called tasks whose links say that they have failed, and their subtasks whose links say the same.
 _FAILED = f"""/* dhara:step_failed */
 WITH RECURSIVE failed(id) AS (
@@ -66,6 +73,23 @@ def start(backend: DharaBackend, task: UUID, name: str, calls: Sequence[Call]) -
         raise StepError(f"{name!r} calls task {other.id}, which is already a subtask or an upstream of this task.")
     check_upstreams_on_commit(database, [str(task)], [])
     return [result.id for result in results]
+
+
+def link_again(database: str, task: UUID, name: str, ids: Sequence[str]) -> None:
+    """Undo `release()`, in the open transaction.
+
+    Raises:
+        ValueError: one of the called tasks is gone, or a later step is waiting for it.
+    """
+    execute, parameters = sql.on(database), {"task": task, "name": name, "id": sql.array([*dict.fromkeys(ids)])}
+    pin(database, ids)
+    for is_available, is_awaited in execute(_IS_AVAILABLE, parameters):
+        if not is_available:
+            raise ValueError(f"A task that {name!r} has called was deleted or erased. Retry the caller as a new task.")
+        if is_awaited:
+            raise ValueError(f"A later step is waiting for a task that {name!r} has called. Retry without a step.")
+    execute(_LINK, parameters)
+    check_upstreams_on_commit(database, [str(task)], [])
 
 
 def read(database: str, task: UUID, name: str, ids: Sequence[str]) -> list[TaskResult | str] | None:

@@ -84,3 +84,8 @@ def check_name(name: object) -> str:
             f"not {name!r:.250}."
         )
     return str.__str__(name)  # the value of an enum member, not its name
+
+
+def display_name(row_name: str) -> str:
+    """Return the name of a row as people read and type it. The names of some failures contain a no-break space."""
+    return row_name.replace("\N{NO-BREAK SPACE}", " ")

@@ -5,6 +5,7 @@ from uuid import uuid4
 
 import pytest
 from django.contrib.admin.models import LogEntry
+from django.utils.html import escape
 
 from django_dhara import Context, search, stats, task
 from django_dhara.admin.task_page import step_list
@@ -209,3 +210,80 @@ def test_run_now_says_that_a_waiting_task_goes_on_waiting(client):
     assert message.message.startswith("1 task due now, 1 task was woken but will go on waiting (")
     assert (message.level_tag, "“Skip sleep”" in message.message) == ("warning", True)
     assert LogEntry.objects.get(object_id=sleeping.id).change_message == "Woken, without ending its wait."
+
+
+def a_refunded_task(name="ship"):
+    row = a_task("DEAD")
+    a_step(row, "charge", age=70)
+    a_step(row, name, state="FAILED", value='"OSError: <b>down\\n\\"now\\""', types='["failure",{"message":"private"}]')
+    a_step(row, "refund", age=50)
+    return row
+
+
+def confirm(client, verb, row, name):
+    """Press a step's button, and submit the confirmation page. Return that page's text, and the messages."""
+    assert f'name="argument" value="{escape(name)}"' in client.get(page_of(row)).content.decode()
+    page = client.post(button(verb, row), {"argument": name})
+    assert f'name="argument" value="{escape(name)}"' in page.content.decode()
+    return shown(page), messages(client.post(button(verb, row), {"argument": name, "confirmed": "yes"}, follow=True))
+
+
+def test_a_sleep_is_skipped_after_a_confirmation(db):
+    row, client = a_waiting_task(" <pause> ", "SLEEP", DAY), a_client("view_task", "run_task_now")
+    page, answers = confirm(client, "skip_sleep", row, " <pause> ")
+    assert ("Skip the sleep “ <pause> ”?" in page, answers) == (True, ["1 sleep skipped."])
+    assert LogEntry.objects.get().change_message == "Skipped the sleep “ <pause> ”."
+    again = client.post(button("skip_sleep", row), {"argument": " <pause> ", "confirmed": "yes"}, follow=True)
+    assert (messages(again), "Skip sleep" in shown(again)) == (
+        ["0 sleeps skipped, 1 task was not in this sleep."],
+        False,
+    )
+
+
+def test_a_retry_from_a_failure_first_lists_the_steps_that_are_kept(db):
+    name = "before\N{NO-BREAK SPACE}refund"
+    row, client = a_refunded_task(name), a_client("view_task", "revive_task")
+    page = shown(client.get(page_of(row)))
+    assert ("Code before refund ✕ Failed" in page, "A retry keeps the stored failures" in page) == (True, True)
+    page, answers = confirm(client, "retry_from", row, name)
+    assert ("charge: Done before refund: will run again refund: Done" in page, answers) == (True, ["1 task retried."])
+    assert LogEntry.objects.get().change_message == "Retried from the step “before refund”."
+    assert (Task.objects.get().state, Step.objects.count()) == ("PENDING", 2)
+
+
+@pytest.mark.parametrize("confirmation", [{}, {"confirmed": "yes"}])
+def test_a_retry_from_a_step_that_has_not_failed_is_explained(client, confirmation):
+    row = a_refunded_task()
+    for name, message in (("refund", "It can be retried from: 'ship'."), ("a\0", "Expected the name of a step")):
+        [answer] = messages(client.post(button("retry_from", row), {"argument": name, **confirmation}, follow=True))
+        assert message in answer
+    assert (Task.objects.get().state, LogEntry.objects.count()) == ("DEAD", 0)
+
+
+def test_the_buttons_of_steps_need_their_permissions(db):
+    client = a_client("view_task", "send_message", "cancel_task")
+    for verb, row in (("retry_from", a_refunded_task("x")), ("skip_sleep", a_waiting_task("x", "SLEEP", DAY))):
+        assert button(verb, row) not in client.get(page_of(row)).content.decode()
+        assert client.post(button(verb, row), {"argument": "x", "confirmed": "yes"}).status_code == 403
+
+
+def test_a_failure_is_shown_as_text_without_its_private_details(client, settings):
+    row = a_refunded_task()
+    a_step(row, "long", state="FAILED", value=json.dumps("OSError: " + "é" * 3000))
+    page = client.get(page_of(row))
+    assert 'OSError: <b>down "now"' in shown(page)
+    assert not [text for text in (b"<b>", b"private") if text in page.content]
+    settings.DHARA = {"REDACT": f"{__name__}.redact"}
+    assert "OSError" not in shown(client.get(page_of(row)))
+
+
+def test_rows_that_have_failed_are_not_shown_as_in_progress(client):
+    row = a_task("RUNNING")
+    a_step(row, "mail", "EACH", "OPEN", value='{"done":3,"of":10}')
+    a_step(row, "mail", state="FAILED", age=50, value='"OSError"')
+    page = shown(client.get(page_of(row)))
+    assert ("Rows mail – Not finished" in page, "Rows mail ✕ Failed" in page, "Retry from" in page) == (
+        True,
+        True,
+        False,
+    )

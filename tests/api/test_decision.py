@@ -36,6 +36,7 @@ DECISIONS = {
     **dict.fromkeys(("enqueue_task", "enqueue_tasks", "set_schedule", "publish_event"), (None, 403)),
     **dict.fromkeys(("get_task", "list_logs", "cancel_task", "retry_task"), (None, 404)),
     **dict.fromkeys(("list_steps", "send_message", "send_keyed_message"), (None, 404)),
+    **dict.fromkeys(("skip_sleep", "retry_from_step"), (None, 404)),
     **dict.fromkeys(("get_flow", "cancel_flow", "retry_flow", "delete_flow"), (None, 404)),
     **dict.fromkeys(("get_schedule", "remove_schedule", "run_schedule"), (None, 404)),
     **dict.fromkeys(("pause_schedule", "resume_schedule", "pause_queue", "resume_queue"), (None, 404)),

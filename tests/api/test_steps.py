@@ -82,3 +82,21 @@ def test_before_the_table_of_steps_exists_only_sending_is_unavailable(api):
     without_steps()
     assert (steps(api, task), api.get(f"/tasks/{task.id}").json()["waits_for"]) == ([], None)
     assert "migrated" in problem(api.post(f"/tasks/{task.id}/messages", {"name": "paid"}), 503)["detail"]
+
+
+def test_a_sleep_is_skipped_and_a_task_is_retried_from_its_failure(api):
+    sleeping, dead = a_waiting_task("pause", "SLEEP", 3600), a_task("DEAD")
+    a_step(dead, "ship", state="FAILED", value='"OSError: down"', types='["failure",{"message":"private"}]')
+    response = api.get(f"/tasks/{dead.id}/steps")
+    assert (response.json()["steps"][0]["value"], b"private" in response.content) == ("OSError: down", False)
+    for name in ("other", "a\0b", ""):
+        problem(api.post(f"/tasks/{dead.id}/retry-from", {"name": name}), 400, "name")
+    for task, path, name, answer in (
+        (sleeping, "skip-sleep", "pause", "skipped"),
+        (dead, "retry-from", "ship", "retried"),
+    ):
+        address, body = f"/tasks/{task.id}/{path}", {"name": name}
+        problem(api.post(f"/tasks/{uuid4()}/{path}", body), 404)
+        assert api.post(address, body).json()["answer"] == answer
+        problem(api.post(address, body), 409)
+    assert steps(api, dead) == []

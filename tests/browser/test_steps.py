@@ -54,6 +54,30 @@ def test_the_steps_fit_the_window_and_a_message_is_sent_from_them(browse, pictur
         assert "Ready: waiting for a worker" in page.locator(".dhara-live").inner_text()
 
 
+@pytest.mark.parametrize(("size", "scheme"), [LOOKS[0], LOOKS[-1]])
+def test_a_task_is_retried_from_its_failure_and_a_sleep_is_skipped(browse, picture, accessible, size, scheme):
+    dead = a_task("DEAD", function="shop.tasks.fulfill")
+    a_step(dead, "charge", age=90, value='"ch_3PqK8v2eZvKYlo2C"')
+    a_step(dead, "labels", "EACH", "OPEN", age=80, value='{"done":3,"of":14}')
+    a_step(dead, "labels", state="FAILED", age=70, value='"ConnectionError: the carrier did not answer"')
+    a_step(dead, "refund", age=60, value='"re_1Nispe2eZvKYlo2C"')
+    a_step(dead, "before\N{NO-BREAK SPACE}release", state="FAILED", age=50, value="\"KeyError: 'warehouse'\"")
+    a_step(dead, "release", age=40)
+    sleeping = a_waiting_task("cooling-off", "SLEEP", 86_400, function="shop.tasks.fulfill")
+    with browse(size, scheme) as page:
+        for task, label, answer in (
+            (dead, "Retry from here…", "1 task retried."),
+            (sleeping, "Skip sleep…", "1 sleep skipped."),
+        ):
+            page.goto(f"/admin/dhara/task/{task.id}/change/")
+            for number, name in enumerate((label, "Yes, I")):
+                picture(page, f"{label.split()[0].lower()}-{number}-{'wide' if size is WIDE else 'narrow'}-{scheme}")
+                assert page.evaluate("document.documentElement.scrollWidth - window.innerWidth") <= 0
+                accessible(page)
+                page.get_by_role("button", name=name).first.click()
+            assert page.locator(".messagelist").inner_text() == answer
+
+
 @pytest.mark.slow
 def test_the_docs_have_their_picture_of_steps(browse, picture):
     address = an_order()

@@ -7,7 +7,7 @@ from time import monotonic
 import pytest
 from django.db import OperationalError, connection, transaction
 
-from django_dhara import Unique, lifecycle, run_now, send, task
+from django_dhara import Unique, lifecycle, revive, run_now, send, skip_sleep, task
 from django_dhara.database import sql
 from django_dhara.errors import LeaseLost, WaitTimeout
 from django_dhara.flows.sweep import sweep_all
@@ -22,8 +22,9 @@ from tests.support import durable_runs as runs
 from tests.support.durable_runs import after_statement, call, claim, enqueue, here, note, notes, outcome, settle, work
 from tests.support.flows import prune
 from tests.support.processes import until
-from tests.support.rows import OTHER_WORKER, WORKER
+from tests.support.rows import OTHER_WORKER, WORKER, a_task
 from tests.support.sessions import Operator, at_once, planted, wait
+from tests.support.waits import a_step
 
 pytestmark = pytest.mark.usefixtures("commits")
 
@@ -447,6 +448,46 @@ def test_a_function_that_swallows_its_suspension_does_not_complete(guard):
 def reindex(context):
     context.step("read", note("read"))
     context.sleep("pause", 3600)
+
+
+def test_a_sleep_that_is_skipped_while_its_run_is_ending_wakes_the_task(guard):
+    result = enqueue(lambda context: context.sleep("pause", 3600))
+    run = call(claim())
+    with guard.in_sql(("CASE task.state WHEN 'RUNNING' THEN CASE", "CASE WHEN false THEN CASE")):
+        assert skip_sleep(result, "pause")
+        settle(run), work()
+        assert outcome(result) is None
+
+
+def test_a_retry_from_a_failure_sees_a_later_try_that_is_committing(guard, sender, other):
+    row = a_task("DEAD")
+    a_step(row, "card", state="FAILED")
+    with guard.in_sql(
+        ("WHERE id = %(id)s FOR UPDATE", "WHERE id = %(id)s"), ("given.id FOR UPDATE", "given.id FOR NO KEY UPDATE")
+    ):
+        with other.connection.transaction():
+            other.execute("SELECT id FROM dhara_task FOR KEY SHARE", {})
+            other.execute(
+                "INSERT INTO dhara_step (task_id, kind, name, state, started_at) "
+                "SELECT id, 'STEP', %(name)s, 'DONE', now() FROM dhara_task RETURNING 1",
+                {"name": "card\N{NO-BREAK SPACE}(2)"},
+            )
+            retry = sender.start(lambda execute: revive(row, from_step="card"))
+            wait(retry, sender, other)
+        assert isinstance(retry.exception(), ValueError)
+
+
+def test_a_called_task_is_not_pruned_while_its_call_is_being_reopened(guard, sender):
+    caller, called = a_task("DEAD"), a_task("COMPLETED")
+    a_step(caller, "ship", "CALL", "FAILED", tasks=f'["{called.id}"]')
+    with guard.in_sql(
+        ("pg_advisory_xact_lock_shared(", "int8pl("), ("given.id FOR KEY SHARE), false", "given.id), false")
+    ):
+        sender.begin()
+        sender.start(lambda execute: revive(caller, from_step="ship")).result()
+        pruned = prune()
+        sender.end()
+        assert (pruned, prune()) == (0, 0)
 
 
 def test_a_unique_task_that_is_half_done_does_not_absorb_new_calls(guard, callers):

@@ -12,7 +12,8 @@ from django_dhara.operate import bulk
 from django_dhara.states import State
 from tests.app.limited import LEDGER, render
 from tests.app.tasks import add
-from tests.support.rows import a_task
+from tests.support.rows import a_task, ahead
+from tests.support.waits import a_step
 
 NEW = {"type": "tests.app.tasks.add", "payload": {"a": 1}}
 MESSAGE = {"type": "tests.app.tasks.add", "idempotency_key": "scene", "name": "paid"}
@@ -34,6 +35,8 @@ CALLS = {
     "list_steps": ("GET", "/tasks/{pending}/steps", None, "read", ["view_task"]),
     "send_message": ("POST", "/tasks/{pending}/messages", {"name": "paid"}, "send", ["view_task", "send_message"]),
     "send_keyed_message": ("POST", "/messages", MESSAGE, "send", ["view_task", "send_message"]),
+    "skip_sleep": ("POST", "/tasks/{pending}/skip-sleep", {"name": "nap"}, "operate", ["view_task", "run_task_now"]),
+    "retry_from_step": ("POST", "/tasks/{dead}/retry-from", {"name": "ship"}, "operate", ["view_task", "revive_task"]),
     "get_flow": ("GET", "/tasks/{pending}/flow", None, "read", ["view_task"]),
     "cancel_flow": ("POST", "/tasks/{pending}/flow/cancel", None, "operate", ["view_task", "cancel_task"]),
     "retry_flow": ("POST", "/tasks/{dead}/flow/retry", None, "operate", ["view_task", "revive_task"]),
@@ -84,6 +87,8 @@ def scene(db):
     function = Override(backend="default", name=render.module_path, is_function=True, paused_at=Now())
     Override.objects.bulk_create([ledger, function])
     pending, dead = a_task(idempotency_key="scene"), a_task(State.DEAD)
+    a_step(pending, "nap", "SLEEP", "OPEN", deadline=ahead(3600))
+    a_step(dead, "ship", state="FAILED")
     change = bulk.create("default", "cancel", search.parse("state:pending"))
     return {"pending": pending.id, "dead": dead.id, "change": change.pk}
 

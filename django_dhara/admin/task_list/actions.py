@@ -26,7 +26,8 @@ from django_dhara.admin import databases
 from django_dhara.admin.calls import load_call, show_handlers
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.task_list import bulk_changes, filters, operations
-from django_dhara.admin.task_list.operations import VERBS, Outcome, RequestedChange, TaskAction
+from django_dhara.admin.task_list.operations import BUTTONS, VERBS, Outcome, RequestedChange, TaskAction
+from django_dhara.admin.task_page.step_list import confirmation_context
 from django_dhara.admin.text import missing_task_message, state_badge, visible
 from django_dhara.models import Task
 from django_dhara.operate import fleet, handlers, tasks
@@ -48,7 +49,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
 
     def get_urls(self) -> list[Any]:
         view = self.admin_site.admin_view(self.button_view)
-        buttons = [path(f"<uuid:task_id>/{key}/", view, {"verb": key}, f"dhara_task_{key}") for key in VERBS]
+        buttons = [path(f"<uuid:task_id>/{key}/", view, {"verb": key}, f"dhara_task_{key}") for key in BUTTONS]
         return [*buttons, *super().get_urls()]
 
     # Actions on the task list
@@ -135,12 +136,21 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         """Handle a POST from a button on a task's page. Show a form first if it needs an argument or a warning."""
         if request.method != "POST":
             return self.handle_non_post(request, self.object_url(task_id))
-        action = VERBS[verb]
+        action = BUTTONS[verb]
         if not self.may(request, action):
             raise PermissionDenied
         task = self.get_object(request, str(task_id))
         if task is None:
             return self.redirect_with_warning(request, missing_task_message(task_id))
+        try:
+            return self._apply_to_task(request, action, task)
+        except ValueError as error:
+            if action.argument != "step":
+                raise
+            self.message_user(request, visible(capfirst(str(error))), messages.WARNING)
+            return HttpResponseRedirect(self.object_url(task.pk))
+
+    def _apply_to_task(self, request: HttpRequest, action: TaskAction, task: Any) -> HttpResponse:
         found = handlers.failure_handlers(
             task.database, [task.pk] if action.is_retry and task.state in REVIVABLE else []
         )
@@ -150,7 +160,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         if requested_change is None:
             call = load_call(task)
             context = {
-                "title": operations.confirmation_question(action, 1),
+                **_question(request, action, task),
                 "states": [(state_badge(task.state), call.html)],
                 "handlers": show_handlers(task.database, found),
                 "back": _safe_return_url(request) or page,
@@ -196,6 +206,14 @@ class TaskActionsAdmin(ReadOnlyAdmin):
     posted = handle_list_action
 
 
+def _question(request: HttpRequest, action: TaskAction, task: Any) -> dict[str, Any]:
+    """Return the title of the confirmation page for one task, and any details about the step in question."""
+    if action.argument != "step":
+        return {"title": operations.confirmation_question(action, 1)}
+    arguments = tasks.check_arguments(action.change, _parse_argument(request, action))
+    return confirmation_context(task, action, str(arguments["step"]))
+
+
 def _safe_return_url(request: HttpRequest) -> str:
     """Return the URL in the "back" form field, or "" if it is missing or points to another site."""
     url = request.POST.get("back", "")
@@ -221,7 +239,8 @@ def parse_requested_change(
 
 
 def _parse_argument(request: HttpRequest, verb: TaskAction) -> dict[str, Any]:
-    text = request.POST.get("argument", "").strip()
+    text = request.POST.get("argument", "")
+    text = text if verb.argument == "step" else text.strip()  # a step's name may begin or end with a space
     if verb.argument != "seconds":
         return {verb.argument: text} if verb.argument else {}
     try:

@@ -18,6 +18,7 @@ from django_dhara.lifecycle import Tally
 from django_dhara.models import Task
 from django_dhara.operate import bulk
 from django_dhara.operate import tasks as operations
+from django_dhara.steps.records import display_name
 
 #: The maximum number of tasks to change in one statement. Each statement runs in its own transaction.
 CHUNK_SIZE = 1000
@@ -61,7 +62,7 @@ class TaskAction(NamedTuple):
     @property
     def is_retry(self) -> bool:
         """Whether the action runs a dead or canceled task again."""
-        return self.change in ("revive", "copy")
+        return self.change in ("revive", "retry_from", "copy")
 
 
 CANCEL = TaskAction(
@@ -226,6 +227,35 @@ DELETE = TaskAction(
 )
 VERBS = {verb.name: verb for verb in (RETRY, COPY, CANCEL, RUN_NOW, SNOOZE, CHANGE_PRIORITY, CHANGE_QUEUE, DELETE)}
 
+RETRY_FROM = RETRY._replace(
+    name="retry_from",
+    label=_("Retry from here…"),
+    change="retry_from",
+    answers={"revived": (RETRY.answers["revived"][0], "Retried from the step “%s”.")},
+    explanation=_(
+        "The failure is forgotten, and the task runs again. A failed step is repeated, and a wait begins again. A call "
+        "waits for the same tasks as before, so retry those first."
+    ),
+    argument="step",
+)
+SKIP_SLEEP = TaskAction(
+    name="skip_sleep",
+    label=_("Skip sleep…"),
+    permission="run_task_now",
+    change="skip_sleep",
+    answers={
+        "skipped": (
+            ngettext_lazy("%(count)s sleep skipped", "%(count)s sleeps skipped", "count"),
+            "Skipped the sleep “%s”.",
+        ),
+    },
+    refused=ngettext_lazy("%(count)s task was not in this sleep", "%(count)s tasks were not in this sleep", "count"),
+    explanation=_("The sleep ends now, and the task continues with its next step."),
+    argument="step",
+)
+#: The actions on a task's page. Those that apply to one step are not offered in the list.
+BUTTONS = VERBS | {verb.name: verb for verb in (RETRY_FROM, SKIP_SLEEP)}
+
 
 class Outcome(NamedTuple):
     """The result of an action: a summary for the user, and whether all tasks were changed."""
@@ -328,7 +358,7 @@ def log_message(wish: RequestedChange, answer: str) -> str:
     """
     text = wish.verb.answers[answer][1]
     if wish.verb.argument:
-        text %= visible(wish.arguments[wish.verb.argument])
+        text %= visible(display_name(str(wish.arguments[wish.verb.argument])))
     return f"{text} {visible(wish.reason)}" if wish.reason else text
 
 

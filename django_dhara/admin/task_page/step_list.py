@@ -14,6 +14,7 @@ from django.utils.translation import ngettext
 from django_dhara.access import steps
 from django_dhara.access.steps import DisplayedStep
 from django_dhara.admin.calls import ShownCall, load_calls
+from django_dhara.admin.task_list.operations import RETRY_FROM, SKIP_SLEEP, TaskAction
 from django_dhara.admin.task_page.live import Gauge
 from django_dhara.admin.task_page.task_data import TaskData
 from django_dhara.admin.text import (
@@ -26,9 +27,13 @@ from django_dhara.admin.text import (
     relative_time_html,
     state_badge,
     visible,
+    visible_lines,
 )
-from django_dhara.models import Task
-from django_dhara.states import FINAL, State, StepKind, StepState
+from django_dhara.models import Step, Task
+from django_dhara.states import FINAL, REVIVABLE, State, StepKind, StepState
+from django_dhara.steps import repair
+from django_dhara.steps.failures import BEFORE, step_name
+from django_dhara.steps.records import display_name
 
 #: The query parameter with the number of the last step to show. By default, the newest steps are shown.
 PARAMETER = "steps"
@@ -36,6 +41,8 @@ PARAMETER = "steps"
 MAX_STEPS, MAX_VALUE_LENGTH, MAX_CALLS = 100, 2000, 5
 #: A value of up to this many characters is shown in full. A longer one has to be expanded.
 SHORT_VALUE_LENGTH = 80
+#: The number of steps before a failure that are listed when a retry from it is confirmed.
+EARLIER_STEPS = 10
 
 #: The color and the symbol of each state. A timeout is an ordinary end of a wait, so it is not shown as an error.
 _LOOKS: dict[str, tuple[str, str]] = {
@@ -65,6 +72,10 @@ class Row(NamedTuple):
     gauge: Gauge | None
     calls: list[tuple[SafeString | str, SafeString | str]]
     more_calls: int
+    error: str
+    #: The action that applies to this step, if any, and the name to post for it.
+    action: TaskAction | None
+    argument: str
 
 
 def steps_context(data: TaskData, last: str) -> dict[str, Any]:
@@ -83,22 +94,58 @@ def steps_context(data: TaskData, last: str) -> dict[str, Any]:
     for id_, called_task in called.items():
         called_task.call = calls.get(id_, ShownCall(called_task.function))
     numbers = {"first": format_number(start + 1), "last": format_number(end), "total": format_number(total)}
+    failures = repair.stored_failures(task.database, task.pk) if task.state in REVIVABLE else {}
+    actions = {(row.kind, row.name): RETRY_FROM for row in failures.values()}
+    if data.wait and data.wait.record.kind == StepKind.SLEEP:
+        actions[StepKind.SLEEP, data.wait.record.name] = SKIP_SLEEP
     return {
-        "steps": [_format_step(data, step, called) for step in page],
+        "steps": [_format_step(data, step, page, called, actions.get((step.kind, step.name))) for step in page],
         "steps_range": _("Steps %(first)s to %(last)s of %(total)s") % numbers if total > end - start else "",
         "earlier_steps": f"?{PARAMETER}={start}#dhara-steps" if start else "",
         "later_steps": f"?{PARAMETER}={min(end + MAX_STEPS, total)}#dhara-steps" if end < total else "",
+        "has_stored_failure": bool(failures) and task.state == State.DEAD,
         "are_values_hidden": any(step.is_hidden for step in page),
     }
 
 
-def _format_step(data: TaskData, step: DisplayedStep, called: dict[UUID, Task]) -> Row:
-    color, sign, label = _status(data, step)
-    text = step.value or ""
+def confirmation_context(task: Any, action: TaskAction, name: str) -> dict[str, Any]:
+    """Return the context of the page that confirms an action on a step.
+
+    Raises:
+        ValueError: the task cannot be retried from this step.
+    """
+    question = _("Skip the sleep “%s”?") if action is SKIP_SLEEP else _("Retry from “%s”?")
+    context: dict[str, Any] = {"title": question % visible(display_name(name)), "step": name}
+    if action is SKIP_SLEEP:
+        return context
+    failure = repair.find_failure(task.database, task.pk, name)
+    rows = Step.objects.using(task.database).filter(task_id=task.pk).order_by("started_at", "kind", "name")
+    rows = rows.exclude(kind=StepKind.EACH, name=step_name(failure.name))
+    # Earlier steps are listed too. If this step has failed for the second time, its compensation is among them.
+    start = max(rows.filter(started_at__lt=failure.started_at).count() - EARLIER_STEPS, 0)
+    listed = [
+        (format_name(display_name(row.name)), StepState(row.state).label, row.pk == failure.pk)
+        for row in rows.only("state")[start : start + MAX_STEPS]
+    ]
+    return context | {"listed_steps": listed, "has_more_steps": rows.count() > len(listed)}
+
+
+def _format_step(
+    data: TaskData, step: DisplayedStep, page: list[DisplayedStep], called: dict[UUID, Task], action: TaskAction | None
+) -> Row:
+    # An `each()` that has failed has two rows: its position, and its failure.
+    namesakes = [other for other in page if other.kind != step.kind and step_name(other.name) == step_name(step.name)]
+    color, sign, label = _status(data, step, has_failed=any(other.state == StepState.FAILED for other in namesakes))
+    kind = (
+        StepKind.EACH
+        if step.kind == StepKind.STEP and any(other.progress for other in namesakes)
+        else StepKind(step.kind)
+    )
+    text = "" if step.error else step.value or ""
     is_long = len(text) > SHORT_VALUE_LENGTH
     return Row(
-        kind=str(StepKind(step.kind).label),
-        name=format_name(step.name),
+        kind=_("Code") if step.name.startswith(BEFORE) else str(kind.label),
+        name=format_name(display_name(step.name)),
         color=color,
         badge=colored_label(color, sign, label),
         started_at=step.started_at,
@@ -111,6 +158,9 @@ def _format_step(data: TaskData, step: DisplayedStep, called: dict[UUID, Task]) 
         gauge=step.progress and _gauge(step.progress, is_open=step.state == StepState.OPEN),
         calls=[_format_call(data, id_, called.get(id_)) for id_ in step.tasks],
         more_calls=step.task_count - len(step.tasks),
+        error=visible_lines(step.error),
+        action=action,
+        argument=step.name,
     )
 
 
@@ -118,13 +168,13 @@ def _is_current_wait(data: TaskData, step: DisplayedStep) -> bool:
     return data.wait is not None and (data.wait.record.kind, data.wait.record.name) == (step.kind, step.name)
 
 
-def _status(data: TaskData, step: DisplayedStep) -> tuple[str, str, str]:
+def _status(data: TaskData, step: DisplayedStep, *, has_failed: bool) -> tuple[str, str, str]:
     """Return the color, the symbol and the label of a step's badge."""
     if step.state != StepState.OPEN:
         return *_LOOKS[step.state], str(StepState(step.state).label)
     if _is_current_wait(data, step):
         return "pending", "○", _("Waiting")
-    if data.task.state in FINAL or data.wait:
+    if data.task.state in FINAL or data.wait or has_failed:
         return "canceled", "–", _("Not finished")
     if step.kind == StepKind.EACH and data.task.state == State.RUNNING:
         return "running", "▸", _("In progress")

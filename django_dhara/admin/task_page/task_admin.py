@@ -24,7 +24,9 @@ from django_dhara.admin.task_list.operations import (
     COPY,
     DELETE,
     RETRY,
+    RETRY_FROM,
     RUN_NOW,
+    SKIP_SLEEP,
     SNOOZE,
     TaskAction,
 )
@@ -80,6 +82,7 @@ class TaskAdmin(RunLogAdmin, SendAdmin, RunAdmin, FlowAdmin, ProgressAdmin, Dead
             "database": task.database,
             "buttons": [*self._buttons(request, data)],
             "send": self._reverse("send", task.pk) if may_send else "",
+            "step_actions": [verb for verb in (RETRY_FROM, SKIP_SLEEP) if self.may(request, verb)],
             "awaits_message": data.wait and data.wait.record.kind == StepKind.MESSAGE,
             "flow": self._reverse("flow", task.pk),
             "history": self._reverse("history", task.pk),
