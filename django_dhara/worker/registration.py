@@ -28,9 +28,9 @@ from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines
 from django_dhara.worker import memory
 
-#: The newest migration that workers of this version need. It is always the last migration of the previous release. This
-#: lets a deploy start the new code either before or after it applies the new migrations. See the "Release" section of
-#: CONTRIBUTING.md.
+#: The newest migration that workers of this version need. It is never newer than the last one of the previous release.
+#: This lets a deploy start the new code either before or after it applies the new migrations. See the "Release" section
+#: of CONTRIBUTING.md.
 REQUIRED_MIGRATION = "0011_limits_and_links"
 
 _REGISTER = """/* dhara:register */

@@ -1,5 +1,6 @@
 """Fixtures for per-test databases, empty or migrated to one version, and a project with generated migrations."""
 
+from functools import cache
 from uuid import uuid4
 
 import pytest
@@ -62,9 +63,21 @@ def garden(database, tmp_path):
 
 
 @pytest.fixture(scope="session")
-def folders(tmp_path_factory):
+def checkout(tmp_path_factory):
+    """Return a function that returns the source folder of a release."""
+    return cache(lambda commit: checked_out(commit, tmp_path_factory))
+
+
+@pytest.fixture
+def release():
+    """The commit that stands for the previous version. Override or parametrize this to use an older one."""
+    return versions.previous()
+
+
+@pytest.fixture
+def folders(checkout, release):
     """The source folder of each version."""
-    return {"previous": checked_out(versions.previous(), tmp_path_factory), "present": versions.PROJECT}
+    return {"previous": checkout(release), "present": versions.PROJECT}
 
 
 @pytest.fixture

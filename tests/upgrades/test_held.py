@@ -9,16 +9,15 @@ from tests.app.limited import render
 from tests.app.steps import echo
 from tests.app.tasks import add, count
 from tests.support.processes import for_as_long_as, until
-from tests.support.upgrades import checked_out, connected, migrate, migrate_with_cuts, tables
+from tests.support.upgrades import connected, migrate, migrate_with_cuts, tables
 from tests.upgrades import versions
 
 BEFORE_HELD = [("dhara", "0008_unique_keys")]
 
 
-@pytest.fixture(scope="module")
-def folders(tmp_path_factory):
-    """In this module the previous version is the first release."""
-    return {"previous": checked_out(versions.FIRST, tmp_path_factory), "present": versions.PROJECT}
+@pytest.fixture
+def release():
+    return versions.FIRST
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Applying the newer migrations to a million rows, while workers of the previous version keep running."""
+"""Applying the newer migrations to a million rows, while workers of table format 2 keep running."""
 
 from contextlib import contextmanager
 from threading import Event, Thread
@@ -9,7 +9,7 @@ import pytest
 from tests.support.processes import Database, until
 from tests.upgrades import versions
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", [versions.SECOND], ids=["format 2"])]
 
 ROWS = 1_000_000
 #: The longest acceptable delay of an enqueue, in seconds.

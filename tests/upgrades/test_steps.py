@@ -1,4 +1,4 @@
-"""Durable tasks during an upgrade: on the tables of the previous release, and beside its workers."""
+"""Durable tasks during an upgrade: on the tables of the release before steps, and beside its workers."""
 
 import pytest
 from django.db import ProgrammingError
@@ -11,6 +11,12 @@ from tests.app.tasks import add
 from tests.app.typed import untyped
 from tests.support.processes import until
 from tests.support.upgrades import connected, migrate
+from tests.upgrades import versions
+
+
+@pytest.fixture
+def release():
+    return versions.SECOND
 
 
 @pytest.fixture

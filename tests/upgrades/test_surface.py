@@ -1,8 +1,8 @@
 """Code written for a release still finds its modules, names and arguments.
 
 `surface.json` lists the public names in every module of commit 36add36, with the arguments of functions and the members
-of classes. `surface_dc27481.json` does the same for that commit, and `exports.json` has each `__all__` of both
-commits. Never edit these files.
+of classes. The other `surface_*.json` do the same for their commits, and `exports.json` has each `__all__` of
+all these commits. Never edit these files.
 """
 
 import inspect
@@ -21,7 +21,11 @@ pytestmark = pytest.mark.fast
 
 SURFACES = {
     release: json.loads(Path(__file__).with_name(name).read_text(encoding="utf-8"))
-    for release, name in (("36add36", "surface.json"), ("dc27481", "surface_dc27481.json"))
+    for release, name in (
+        ("36add36", "surface.json"),
+        ("dc27481", "surface_dc27481.json"),
+        ("85bff0d5", "surface_85bff0d5.json"),
+    )
 }
 #: Only the worker calls these, and they now need more arguments than in the release.
 INTERNAL = {

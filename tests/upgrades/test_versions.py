@@ -16,12 +16,21 @@ from tests.support.processes import until
 from tests.upgrades import versions
 from tests.upgrades.versions import NAMES
 
+#: Makes a test use the release before typed arguments, mail and commands as the previous version.
+with_format_2 = pytest.mark.parametrize("release", [versions.SECOND], ids=["format 2"])
+with_either_release = pytest.mark.parametrize(
+    "release",
+    [pytest.param(versions.previous(), id="previous"), pytest.param(versions.SECOND, id="format 2")],
+)
 
-def test_workers_require_only_the_migrations_of_the_previous_version(folders):
+
+@with_format_2
+def test_workers_require_only_the_migrations_of_format_2(folders):
     assert versions.newest_migration(folders["previous"]) == registration.REQUIRED_MIGRATION
 
 
 @pytest.mark.promise
+@with_either_release
 @pytest.mark.parametrize("tables", NAMES)
 def test_both_versions_enqueue_and_run_on_the_tables_of_either(both, crews, database, tables, make_tables):  # C15
     make_tables(tables)
@@ -81,6 +90,7 @@ def test_either_version_takes_over_from_the_other(both, crews, database, killed,
 
 
 @pytest.mark.slow
+@with_either_release
 def test_a_rolling_deploy_and_rollback_lose_no_tasks(both, crews, database, make_tables):
     """Migrate first, then replace the workers one by one, while both versions keep enqueueing."""
     previous, present = both
@@ -108,6 +118,7 @@ def test_a_rolling_deploy_and_rollback_lose_no_tasks(both, crews, database, make
 
 
 @pytest.mark.promise
+@with_format_2
 def test_the_previous_version_does_not_run_a_task_with_typed_arguments(crews, database, make_tables):
     """Its run fails before the function is called, and the retry succeeds on a new worker."""
     make_tables("present")
@@ -123,6 +134,7 @@ def test_the_previous_version_does_not_run_a_task_with_typed_arguments(crews, da
     assert database.effects(str(name)) == 1
 
 
+@with_format_2
 def test_the_previous_version_leaves_mail_in_the_queue(crews, database, make_tables):
     make_tables("present")
     id_ = database.add("count", function="django_dhara.mail.tasks.send_email")
@@ -132,6 +144,7 @@ def test_the_previous_version_leaves_mail_in_the_queue(crews, database, make_tab
     assert database.rows("SELECT state, failures FROM dhara_task WHERE id = %s", id_) == [("PENDING", 0)]
 
 
+@with_format_2
 def test_the_previous_version_preserves_keep_and_erase_and_leaves_commands(crews, database, make_tables):
     """`tell` saves a checkpoint and fails once, so the old worker writes the row several times."""
     make_tables("present")

@@ -15,8 +15,8 @@ from tests.support.processes import Crew, Process
 HERE = Path(__file__).parent
 
 NAMES = ("previous", "present")
-#: The first release. Every later version can read its data.
-FIRST = "36add36a08f84050d141edcb0ed3b89f2f11345d"
+#: The releases that introduced the table formats 1 and 2. Every later version can read their data.
+FIRST, SECOND = "36add36a08f84050d141edcb0ed3b89f2f11345d", "dc274814bf0ff06ebf225cbc724123593a5f24a2"
 
 
 class NoHistory(Exception):

@@ -1,0 +1,107 @@
+"""Durable tasks that a worker of one version leaves waiting, and a worker of the other version continues."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.app import upgraded
+from tests.support.processes import until
+
+ENQUEUE = """
+from tests.app import stepped, upgraded
+from tests.app.models import Book, Parcel
+from tests.app.typed import Color
+for function in (upgraded.sleeps, upgraded.receives, upgraded.calls, upgraded.refunds, upgraded.falls_back):
+    function.enqueue()
+upgraded.keeps_types.enqueue(Parcel.objects.create(), Color.BLUE)
+stepped.read_books.enqueue(Book.objects.bulk_create(Book() for _ in range(50))[24].pk, {go!r})
+"""
+SEND = """
+from django_dhara import send
+from django_dhara.models import Task
+for task in Task.objects.pending().filter(function__contains="upgraded"):
+    send(task.id, "paid", 7)
+"""
+
+
+@pytest.fixture
+def shell(crews, folders, make_tables):
+    """Return a function that runs code in one of the versions, and returns its output."""
+    shutil.copy(upgraded.__file__, folders["previous"] / "tests/app")
+    make_tables("previous")
+
+    def run(version, code):
+        process = crews[version].run("shell", "-v0", "-c", code)
+        assert process.ends(30) == 0, process.log
+        return process.log
+
+    return run
+
+
+def results(database):
+    rows = database.rows("SELECT function, state, result FROM dhara_task WHERE parent_id IS NULL")
+    return {function.rpartition(".")[2]: result if state == "COMPLETED" else state for function, state, result in rows}
+
+
+def effects(database):
+    return dict(database.rows("SELECT task, count(*) FROM app_effect GROUP BY task"))
+
+
+def test_tasks_that_the_previous_version_left_waiting_finish_correctly(shell, both, crews, database, tmp_path):
+    shell("previous", ENQUEUE.format(go=str(tmp_path / "go")))
+    old = crews["previous"].start("--queues", "default")
+    open_waits = "SELECT count(*) FROM dhara_step WHERE state = 'OPEN' AND name IN ('pause', 'paid')"
+    until(lambda: database.value(open_waits) == 5 and Path(f"{tmp_path / 'go'}.hangs").exists(), 30)
+    assert (old.stop(), set(results(database).values())) == (0, {"PENDING"})
+    assert 0 < database.value("SELECT sum(reads) FROM app_book") < 50
+    assert database.value("SELECT count(*) FROM dhara_step WHERE kind = 'CALL' AND state = 'FAILED'") == 1
+    cards = database.effects("card")
+
+    both[1].migrate()
+    assert crews["present"].run("check", "--database", "default").ends(30) == 0
+    shell("previous", SEND)
+    database.rows("UPDATE dhara_step SET deadline = now() WHERE kind = 'SLEEP'")
+    database.rows("UPDATE dhara_task SET run_at = now() WHERE function = %s", upgraded.sleeps.module_path)
+    new = crews["present"].start()
+    until(lambda: database.states() <= {"COMPLETED", "DEAD"}, 30)
+    assert new.stop() == 0
+    assert results(database) == {
+        "sleeps": "rested", "receives": 7, "calls": "[<Color.RED: 'red'>, 1]", "refunds": True, "falls_back": 7,
+        "keeps_types": [True] * 4, "read_books": 50,
+    }  # fmt: skip
+    once = dict.fromkeys(("before sleep", "after sleep", "remind", "ship", "refund", "line", "wallet"), 1)
+    # The previous version did not store the failure of "card", so that step is tried again.
+    assert effects(database) == once | {"pay": 3, "card": cards + 1}
+    assert database.rows("SELECT DISTINCT reads FROM app_book") == [(1,)]
+
+
+OPEN_PAGE = """
+from django.contrib import admin
+from django.contrib.auth.models import User
+from django.test import Client, override_settings
+from django_dhara.models import Task
+admin.autodiscover()
+client = Client()
+client.force_login(User.objects.create_superuser("ann"))
+with override_settings(ALLOWED_HOSTS=["testserver"]):
+    response = client.get(f"/admin/dhara/task/{Task.objects.get().id}/change/")
+print(response.status_code, response.content.decode())
+"""
+
+
+def test_the_previous_version_stops_at_a_stored_failure_and_a_retry_continues(shell, both, crews, database):
+    both[1].migrate()
+    shell("present", "from tests.app.upgraded import falls_back; falls_back.enqueue()")
+    assert crews["present"].run("dhara_worker", "--burst").ends(30) == 0
+    shell("previous", SEND)
+    assert crews["previous"].run("dhara_worker", "--burst").ends(30) == 0
+    assert (database.states(), effects(database)) == ({"DEAD"}, {"card": 1, "wallet": 1})
+    assert "You may need a newer version of django_dhara" in database.value("SELECT message FROM dhara_attempt")
+
+    page = shell("previous", OPEN_PAGE)
+    assert (page.startswith("200 "), "Declined: no funds" in page, "attributes" in page) == (True, True, False)
+
+    shell("present", f"from django_dhara import revive; revive('{database.value('SELECT id FROM dhara_task')}')")
+    assert crews["present"].run("dhara_worker", "--burst").ends(30) == 0
+    assert (results(database), effects(database)) == ({"falls_back": 7}, {"card": 1, "wallet": 1})
