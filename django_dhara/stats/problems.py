@@ -387,7 +387,7 @@ def schedule_problem_item(seen: schedules.ScheduleProblem, served: Collection[st
         "number": format_number(seen.number),
         "skipped": format_number(seen.skipped),
     }
-    kind: Any = f"schedule_{seen.reason}"
+    kind: Any = "schedule_skipping" if seen.lacks_row else f"schedule_{seen.reason}"
     level: Level = "harm" if is_late else "warning"
     return AttentionItem(kind, level, message, seen.since, seen.backend, function=seen.function, number=seen.number)
 

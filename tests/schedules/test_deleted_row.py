@@ -64,7 +64,9 @@ def test_it_continues_once_the_row_is_restored_and_the_task_is_retried(key):
 
 def test_the_overview_advises_to_change_or_delete_it(key):
     [problem] = find_schedule_problems(sql.on("default"), "default")
-    assert schedule_problem_item(problem, ["default"]).sentence.endswith(
+    item = schedule_problem_item(problem, ["default"])
+    assert item.kind == "schedule_skipping"  # which links to the schedules, and not to the dead tasks
+    assert item.sentence.endswith(
         "starts no tasks, because an argument refers to a deleted row. Change the arguments, or delete the schedule."
     )
 
