@@ -18,11 +18,11 @@ from types import ModuleType
 from typing import Any
 
 from django_dhara._moved.names import RENAMED
-from django_dhara._moved.tables import ARRIVED, MOVED_FROM_36ADD36, MOVED_FROM_DC27481, REPLACED
+from django_dhara._moved.tables import ARRIVED, MOVED_FROM_36ADD36, MOVED_FROM_85BFF0D5, MOVED_FROM_DC27481, REPLACED
 
 __all__ = ["MOVED", "RENAMED", "REPLACED", "Finder", "install", "released_name"]
 
-MOVED = MOVED_FROM_36ADD36 | MOVED_FROM_DC27481
+MOVED = MOVED_FROM_36ADD36 | MOVED_FROM_DC27481 | MOVED_FROM_85BFF0D5
 _PREFIX = "django_dhara."
 #: The oldest path of each module: a later entry replaces an earlier one.
 _OLDEST = {new: old for paths in (MOVED_FROM_DC27481, REPLACED, MOVED_FROM_36ADD36) for old, new in paths.items()}

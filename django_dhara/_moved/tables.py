@@ -1,6 +1,6 @@
 """Where the modules of released commits are now. All paths are below the package."""
 
-#: The modules that have moved: the paths of commit 36add36, and those of commit dc27481.
+#: The modules that have moved: the paths that each released commit had.
 MOVED_FROM_36ADD36 = {
     "admin.actions": "admin.task_list.actions",
     "admin.arrows": "_moved.transitions",
@@ -71,6 +71,7 @@ MOVED_FROM_36ADD36 = {
     "worker.stacks": "run.stacks",
     "worker.voice": "worker.log_queue",
 }
+MOVED_FROM_85BFF0D5 = {"admin.run_pages.stored_call": "access.stored_call"}
 MOVED_FROM_DC27481 = {
     "admin.task_page.transitions": "_moved.transitions",
     "access.waiting": "access.reasons",

@@ -20,6 +20,8 @@ from django_dhara.admin.text import age_html, format_name, visible
 
 #: The maximum number of log entries to load for an object, and the timeout for that query.
 MAX_ENTRIES, TIMEOUT_SECONDS = 20, 0.5
+#: The start of the entry for a correction.
+CORRECTED = "Corrected and retried."
 
 
 def log_change(user: Any, model: type[Model], key: str, shown: str, message: str, when: datetime) -> None:

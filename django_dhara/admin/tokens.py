@@ -72,10 +72,19 @@ class TokenForm(forms.Form):
         ),
     )
 
-    def __init__(self, scopes: list[str], *args: Any) -> None:
+    def __init__(self, scopes: list[str], *args: Any, may_correct: bool = True) -> None:
         super().__init__(*args)
+        self.may_correct = may_correct
         scopes_field: Any = self.fields["scopes"]
         scopes_field.choices = [(scope, scope) for scope in scopes]
+
+    def clean_scopes(self) -> list[str]:
+        scopes: list[str] = self.cleaned_data["scopes"]
+        if {"enqueue", "operate"} <= {*scopes} and not self.may_correct:
+            raise forms.ValidationError(
+                _("A token with both enqueue and operate can correct tasks, so you need the permission enqueue_task.")
+            )
+        return scopes
 
     @sensitive_variables()
     def save(self, created_by: str) -> tuple[Token, str] | None:
@@ -181,7 +190,8 @@ class TokenAdmin(ReadOnlyAdmin):
         if not self.has_add_permission(request):
             raise PermissionDenied
         scopes = _grantable_scopes(request)
-        form = TokenForm(scopes, request.POST) if request.method == "POST" else TokenForm(scopes)
+        data = request.POST if request.method == "POST" else None
+        form = TokenForm(scopes, data, may_correct=request.user.has_perm("dhara.enqueue_task"))
         token_and_secret = form.save(request.user.get_username()) if form.is_bound and form.is_valid() else None
         if token_and_secret is None:
             return self._render_token_page(request, "add", _("Add a token"), form=form, scopes=scopes)

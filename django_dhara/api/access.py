@@ -31,6 +31,7 @@ class Caller:
     _check_access: Callable[[Requirement], bool]
     #: The queues that the caller is restricted to. Empty means all queues.
     queues: tuple[str, ...] = ()
+    is_user: bool = False
 
     def has_access(self, needs: Requirement) -> bool:
         """Return whether the caller has the required token scope or user permissions."""
@@ -53,6 +54,11 @@ class Requirement:
 
     scope: str
     permissions: tuple[str, ...]
+    more_scopes: tuple[str, ...] = ()
+
+    @property
+    def scopes(self) -> list[str]:
+        return [self.scope, *self.more_scopes]
 
     def __call__(self, request: HttpRequest) -> Caller:
         """Return the caller, or raise a 403 error. django-ninja calls this before it parses the request."""
@@ -60,7 +66,7 @@ class Requirement:
         if not caller.has_access(self):
             raise Problem(
                 "forbidden",
-                f"This request requires a token with the {self.scope} scope, "
+                f"This request requires a token with the {' and the '.join(self.scopes)} scope, "
                 f"or a user with {' and '.join(self.permissions)}.",
             )
         return caller
@@ -75,6 +81,7 @@ ENQUEUE = Requirement("enqueue", ("dhara.add_task",))
 CANCEL = Requirement("operate", ("dhara.view_task", "dhara.cancel_task"))
 RETRY = Requirement("operate", ("dhara.view_task", "dhara.revive_task"))
 SKIP_SLEEP = Requirement("operate", ("dhara.view_task", "dhara.run_task_now"))
+CORRECT = Requirement("operate", ("dhara.view_task", "dhara.enqueue_task"), ("enqueue",))
 DELETE = Requirement("operate", ("dhara.view_task", "dhara.delete_task"))
 SEND = Requirement("send", ("dhara.view_task", "dhara.send_message"))
 #: The access required to continue or stop a bulk change. The endpoint also checks that the caller may cancel or retry
@@ -112,7 +119,7 @@ def authenticate(request: HttpRequest) -> Caller:
     if user is None or not user.is_authenticated or not user.is_active:
         raise _unauthenticated_error("Send a token as `Authorization: Bearer dht_...`, or log in.")
     _check_csrf(request)
-    return Caller(f"user {user.get_username()}", lambda needs: user.has_perms(needs.permissions))
+    return Caller(f"user {user.get_username()}", lambda needs: user.has_perms(needs.permissions), is_user=True)
 
 
 def _authenticate_token(request: HttpRequest, secret: tokens.Secret) -> Caller:
@@ -123,7 +130,7 @@ def _authenticate_token(request: HttpRequest, secret: tokens.Secret) -> Caller:
         failures.count()
         raise _unauthenticated_error("This token does not exist, has expired, or was revoked.")
     scopes, queues = _parse_names(row.scopes), _parse_names(row.queues)
-    return Caller(f"token {row.name} ({row.pk})", lambda needs: needs.scope in scopes, queues)
+    return Caller(f"token {row.name} ({row.pk})", lambda needs: {*needs.scopes} <= {*scopes}, queues)
 
 
 def _parse_names(column: Any) -> tuple[str, ...]:

@@ -210,7 +210,7 @@ def schemas(described: dict[str, Any]) -> Iterator[tuple[str, str, list[Value]]]
 
 
 def _describe_requirement(token: dict[str, list[str]], session: dict[str, list[str]]) -> str:
-    return f"the scope {token['token'][0]}, or a user's {' and '.join(session['session'])}"
+    return f"the scope {' and '.join(token['token'])}, or a user's {' and '.join(session['session'])}"
 
 
 def _describe_parameter(parameter: dict[str, Any]) -> Value:

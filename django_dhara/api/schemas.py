@@ -150,6 +150,19 @@ class NewTasks(RequestBody):
     tasks: Annotated[list[NewTask], Field(min_length=1), BeforeValidator(body.check_bulk_size)]
 
 
+class CorrectedArguments(RequestBody):
+    """New values for some of a task's arguments."""
+
+    arguments: dict[str, Any] = Field(
+        description="The values by parameter name. They are converted to the function's annotated types. Arguments "
+        "that are left out, or sent back in their redacted form, are kept.",
+        examples=[{"order_id": 42}],
+    )
+    finished_at: Moment | None = Field(
+        None, description="The `finished_at` that you have read. If the task has been retried since, the status is 409."
+    )
+
+
 class Selection(RequestBody):
     """The filters that select tasks. Without a filter, all tasks match."""
 
@@ -249,6 +262,18 @@ class Run(BaseModel):
     ended_at: Timestamp
 
 
+class Correction(BaseModel):
+    """A change of a task's arguments."""
+
+    at: Timestamp
+    by: str
+    changes: dict[str, list[str | None] | None] = Field(
+        description="The old and the new value of each changed argument, as shortened JSON text, or null for a value "
+        "that was not passed. The whole pair is null if it is redacted or erased."
+    )
+    removed: int = Field(description="The number of arguments that were removed because they had no parameter.")
+
+
 class Task(Summary):
     """A task with all its details, including the payload and the result."""
 
@@ -265,6 +290,7 @@ class Task(Summary):
     parent_id: UUID | None = Field(description="The id of the task that enqueued this task.")
     worker_id: UUID | None = Field(description="The id of the worker that last ran this task.")
     errors: list[Run] = Field(description="The most recent failed and lost runs, oldest first.")
+    corrections: list[Correction] = Field([], description="The most recent corrections, oldest first.")
     limits: dict[str, str] = Field(
         description="The task's key for each limit. A key is empty if the limit has no `per`, and `…` if redacted."
     )

@@ -13,7 +13,7 @@ from django.db.models.functions import Cast
 from django.utils import translation
 
 from django_dhara import humanize, models
-from django_dhara.access import reasons, redaction
+from django_dhara.access import corrections, reasons, redaction
 from django_dhara.access.columns import displayed_text
 from django_dhara.api import schemas
 from django_dhara.api.access import Caller
@@ -101,7 +101,8 @@ def fetch_task_row(alias: str, id_: Any) -> Any:
 def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schemas.Task:
     """Serialize a task row. The row must have been loaded from the database `alias` using `with_text_columns`."""
     metadata = _mapping_or_none(parse_json_column(row.metadata_text))
-    task_retention = rare_options.retention({OPTIONS_KEY: parse_json_column(row.options_text)})
+    options = parse_json_column(row.options_text)
+    task_retention = rare_options.retention({OPTIONS_KEY: options})
     return schemas.Task(
         **_common_fields(row, caller),
         **task_retention._asdict(),
@@ -115,6 +116,9 @@ def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schema
         parent_id=row.parent_id,
         worker_id=row.worker_id,
         errors=_serialize_runs(row, alias),
+        corrections=[
+            schemas.Correction(**each._asdict()) for each in corrections.read_corrections(alias, row.id, options)
+        ],
         limits=dict(reasons.limit_keys(row)),
         waits_for=_waits_for(row, alias, caller),
     )

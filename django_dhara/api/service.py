@@ -77,7 +77,7 @@ def endpoint(
             summary=(function.__doc__ or "").partition("\n")[0].rstrip("."),
             tags=[tag],
             url_name=function.__name__,
-            openapi_extra={"security": [{"token": [needs.scope]}, {"session": list(needs.permissions)}]},
+            openapi_extra={"security": [{"token": needs.scopes}, {"session": list(needs.permissions)}]},
         )(function)
         return decorated_view
 

@@ -29,8 +29,9 @@ _TAG = "tasks"
 _HIDDEN: dict[str, Any] = {
     **dict.fromkeys(("result", "progress", "metadata", "error", "reason", "waits_for")),
     "errors": [],
+    "corrections": [],
 }
-#: These fields are also hidden for a unique task, because they may contain data from another caller's request.
+#: These fields are also hidden for a unique or corrected task, because they may contain another caller's data.
 _HIDDEN_IF_UNIQUE: dict[str, Any] = {"payload": None, "parent_id": None, "limits": {}}
 
 
@@ -41,7 +42,8 @@ def enqueue_task(request: HttpRequest, item: schemas.NewTask, response: HttpResp
     """Enqueue a task.
 
     If the function already has a task with this idempotency key and payload, that task is returned with status 200. A
-    caller who may enqueue tasks but not view them does not see its result or errors, or the payload of a unique task.
+    caller who may enqueue tasks but not view them does not see its result or errors, or the payload of a unique or
+    corrected task.
     """
     caller = get_caller(request)
     result = enqueue.enqueue(item, caller)
@@ -105,7 +107,7 @@ def _serialize_result(result: TaskResult, caller: Caller, stored_row: models.Tas
         if row is None or not decision.allows(caller, row):  # the task was deleted or moved after the commit
             raise enqueue.key_conflict_error("idempotency_key")
         existing_task = serializers.serialize_task(row, alias, caller)
-    if hidden_fields and getattr(registry.known(row.function), "unique", None):
+    if hidden_fields and (existing_task.corrections or getattr(registry.known(row.function), "unique", None)):
         hidden_fields = hidden_fields | _HIDDEN_IF_UNIQUE
     return schemas.Enqueued(**{**dict(existing_task), **hidden_fields}, duplicate=True)
 
@@ -189,11 +191,11 @@ def change_task(operation: tasks.Verb, task_id: UUID, caller: Caller, **argument
         warnings = retry_warnings(alias, tally.changed.get("revived", ()), caller)
     if tally.missing:
         raise task_not_found(task_id)
-    _log_changes(operation, caller, tally)
+    log_changes(operation, caller, tally)
     return tally, warnings
 
 
-def _log_changes(verb: str, caller: Caller, tally: Tally) -> None:
+def log_changes(verb: str, caller: Caller, tally: Tally) -> None:
     for outcome, ids in tally.changed.items():
         single_id = str(ids[0]) if len(ids) == 1 else None
         target = single_id or f"{len(ids)} tasks"

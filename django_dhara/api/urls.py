@@ -14,6 +14,7 @@ from django_dhara.api import (
     access,
     body,
     bulk,
+    correct,
     events,
     fleet,
     flows,
@@ -32,7 +33,7 @@ __all__ = ["urlpatterns"]
 
 View = Callable[..., HttpResponse]
 #: The modules that declare endpoints. Importing them registers the endpoints with the API.
-_ENDPOINT_MODULES = (tasks, logs, bulk, steps, flows, limits, schedules, events, fleet)
+_ENDPOINT_MODULES = (tasks, correct, logs, bulk, steps, flows, limits, schedules, events, fleet)
 
 
 def guard_view(view: View, *, is_open: Callable[[], bool] = lambda: False) -> View:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import Field, dataclass, field, fields
+from fnmatch import fnmatchcase
 from ipaddress import ip_network
 from typing import Any
 
@@ -151,6 +152,17 @@ def read_with_fallbacks() -> ProjectSettings:
             with suppress(ValueError):
                 values[name] = _parse_value(name, raw)
     return ProjectSettings(**values)
+
+
+def admin_patterns() -> tuple[str, ...]:
+    """Return `DHARA["ADMIN_FUNCTIONS"]`. If that setting may be misspelled or is invalid, nothing is allowed."""
+    if any(problem.kind != "value" or problem.option == "ADMIN_FUNCTIONS" for problem in find_problems()):
+        return ()
+    return read_with_fallbacks().admin_functions
+
+
+def is_admin_function(name: str) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in admin_patterns())
 
 
 def _parse_value(name: str, raw: Any) -> Any:

@@ -9,6 +9,7 @@ from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_c
 from django_dhara.lifecycle.suspicion import is_cleared_sql
 from django_dhara.models import SUSPECTED
 from django_dhara.models.retention import KEEP_SECONDS
+from django_dhara.models.tasks import IS_UNRESOLVED
 from django_dhara.stats.rules import failure_level
 from django_dhara.worker.maintenance import get_retention_periods
 
@@ -101,12 +102,24 @@ def check_dead_letters(case: BackendContext) -> Iterator[Finding]:
         FROM {case.aggregates}
         WHERE backend = %(backend)s AND dead > 0 AND start > statement_timestamp() - interval '25 hours'""")
     hourly_average = row.before / 24
-    if row.now >= case.limits.dead_count and row.now > case.limits.dead_factor * hourly_average:
+    if _is_spike(case, row.now, hourly_average) and _is_spike(case, row.now - _count_resolved(case), hourly_average):
         description = (
             f"{row.now} tasks died in the last hour, "
             f"compared with {hourly_average:.3g} per hour over the previous 24 hours"
         )
         yield DEAD_TASK_SPIKE.finding(description, backend=case.alias, now=row.now)
+
+
+def _is_spike(case: BackendContext, count: int, hourly_average: float) -> bool:
+    return count >= case.limits.dead_count and count > case.limits.dead_factor * hourly_average
+
+
+def _count_resolved(case: BackendContext) -> int:
+    """Count the tasks that died in the last hour, and whose copies have completed."""
+    [row] = case.rows(f"""
+        SELECT count(*) AS n FROM dhara_task WHERE state = 'DEAD' AND backend = %(backend)s AND NOT ({IS_UNRESOLVED})
+          AND finished_at > statement_timestamp() - interval '1 hour'""")
+    return int(row.n)
 
 
 _FAILING_REMEDY = "In the admin, read the errors of {function}. You can pause the function while you fix the cause."

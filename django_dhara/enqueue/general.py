@@ -26,8 +26,9 @@ from django_dhara.compat import task_enqueued
 from django_dhara.database import notify, sql
 from django_dhara.database.isolation import explain_isolation_errors
 from django_dhara.database.times import to_utc
+from django_dhara.encoding import payload
 from django_dhara.enqueue.rows import build_row, build_rows
-from django_dhara.errors import IdempotencyConflict
+from django_dhara.errors import IdempotencyConflict, PayloadError
 from django_dhara.flows.link_tasks import link_new_tasks
 from django_dhara.lifecycle.insert import insert, insert_similar
 from django_dhara.models import Task as TaskRow
@@ -335,7 +336,7 @@ def as_duplicate(row: Row, existing: Any, result: TaskResult) -> TaskResult:
     Raises:
         IdempotencyConflict: `existing` has different arguments. This is not checked if they were erased.
     """
-    if not result.erased and bytes(existing.payload_hash or b"") != row.hash:
+    if not result.erased and bytes(existing.payload_hash or b"") != row.hash and not _has_arguments(existing, row):
         raise IdempotencyConflict(
             f"idempotency_key {row.key!r} of {row.function} belongs to task {existing.id} with different arguments: "
             f"that task has {_truncate(existing.text)}, but this call has {_truncate(row.encoded.text)}. {_KEY_HINT}",
@@ -345,6 +346,13 @@ def as_duplicate(row: Row, existing: Any, result: TaskResult) -> TaskResult:
         )
     # Calls with the same key in one bulk enqueue share a row, but each gets its own result object.
     return copy_as_duplicate(result)
+
+
+def _has_arguments(existing: Any, row: Row) -> bool:
+    """Compare the current arguments. After a correction, `payload_hash` is still that of the original ones."""
+    with suppress(PayloadError):
+        return payload.canonical_hash(payload.read(existing.text)) == row.hash
+    return False
 
 
 def _truncate(text: str) -> str:

@@ -18,6 +18,7 @@ from django_dhara.encoding.rare_options import RUN_NOW, with_option_sql
 from django_dhara.lifecycle.followers import FOLLOWERS_PLACEHOLDER, with_followers
 from django_dhara.lifecycle.insert import stall_mark_sql
 from django_dhara.lifecycle.remove import IS_REMOVABLE, remove
+from django_dhara.lifecycle.resolve import COPY_OF
 from django_dhara.lifecycle.wait_again import wait_for_revived
 from django_dhara.lifecycle.waits import has_table
 
@@ -156,7 +157,7 @@ WHERE id = ANY (%(id)s::uuid[]) AND {applies} ORDER BY id FOR UPDATE {skip_locke
 
 #: The idempotency key of a copy. It ensures that a task is copied only once, even by concurrent requests, unless the
 #: task has run again since.
-COPY_KEY = "'copy of ' || {task}.id || ' after run ' || {task}.lease"
+COPY_KEY = f"'{COPY_OF}' || {{task}}.id || ' after run ' || {{task}}.lease"
 
 #: A copy has no attempts, errors or checkpoint. The original keeps its state and its idempotency key.
 _COPY = f"""/* dhara:copy */

@@ -21,6 +21,7 @@ from django_dhara.database.link_sql import IS_NEEDED, OWN_LINKS, UNLINK
 from django_dhara.database.sql import Execute, array
 from django_dhara.lifecycle.cleanup import delete_steps_and_logs
 from django_dhara.lifecycle.pins import IS_PINNED
+from django_dhara.lifecycle.resolve import resolve_originals
 from django_dhara.states import DISCARDED
 
 #: SQL condition: this finished task can be deleted or discarded. A DEAD task that is still needed is discarded instead
@@ -90,6 +91,7 @@ def remove(
     lock_parameters, finish_times = lock(execute, verb, locked, parameters)
     if not finish_times:
         return RemovalResult([], [])
+    resolve_originals(execute, lock_parameters["id"])
     rows = execute(_REMOVE if has_links else _REMOVE_WITHOUT_LINKS, lock_parameters)
     deleted_ids, discarded_ids = (
         [id_ for id_, is_deleted in rows if is_deleted],

@@ -18,6 +18,7 @@ from django_dhara.encoding import rare_options
 from django_dhara.errors import LeaseLost
 from django_dhara.lifecycle.followers import FOLLOWERS_PLACEHOLDER, with_followers
 from django_dhara.lifecycle.held import WAITING_STATE
+from django_dhara.lifecycle.resolve import IS_COPY, resolve_originals
 from django_dhara.lifecycle.suspicion import metadata_after_run_sql
 from django_dhara.lifecycle.wake import IS_FLAGGED, WITHOUT_FLAG
 from django_dhara.states import (
@@ -146,7 +147,7 @@ settled AS (
         started_at = CASE WHEN task.started_at IS DISTINCT FROM task.attempted_at THEN task.started_at
                           ELSE held.ended_at - make_interval(secs => held.seconds) END
     FROM held WHERE task.id = held.id AND task.lease = held.lease AND task.state = held.state
-    RETURNING task.id, task.lease, task.state, task.attempted_at, held.ended_at,
+    RETURNING task.id, task.lease, task.state, task.attempted_at, held.ended_at, {IS_COPY} AS is_copy,
               task.failures + task.lost + (NOT held.failed)::int AS number,
               held.nr, held.failed, held.verb, held.class, held.message, held.traceback, %(worker)s::uuid AS worker_id
 ),
@@ -159,7 +160,7 @@ history AS (
     FROM settled WHERE failed OR (verb = 'interrupt' AND state = 'DEAD')
 )
 {FOLLOWERS_PLACEHOLDER}
-SELECT nr, state FROM settled
+SELECT nr, state, is_copy FROM settled
 """
 #: A cheaper version of `_SETTLE` for the common case in which all runs have succeeded.
 _COMPLETE = f"""/* dhara:settle */
@@ -181,10 +182,10 @@ settled AS (
         started_at = CASE WHEN task.started_at IS DISTINCT FROM task.attempted_at THEN task.started_at
                           ELSE held.began_at END
     FROM held WHERE task.id = held.id AND task.lease = held.lease AND task.state = held.state
-    RETURNING task.id, task.state, held.nr
+    RETURNING task.id, task.state, held.nr, {IS_COPY} AS is_copy
 )
 {FOLLOWERS_PLACEHOLDER}
-SELECT nr, state FROM settled
+SELECT nr, state, is_copy FROM settled
 """
 
 
@@ -201,8 +202,9 @@ def settle(execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_int
     statement, followers = with_followers(statement, "SELECT id, state FROM settled")
     rows = execute(statement, parameters | followers | {"worker": worker, "max_interrupted": max_interrupted})
     results: list[SettleResult | None] = [None] * len(endings)
-    for number, state in rows:
+    for number, state, _ in rows:
         results[number - 1] = _SETTLED[state]
+    resolve_originals(execute, [endings[number - 1].id for number, _, is_copy in rows if is_copy])
     if len(rows) < len(endings):
         return _resolve_unsettled(execute, worker, endings, results)
     return [result for result in results if result is not None]
@@ -298,6 +300,8 @@ SET state = 'COMPLETED', lease_until = NULL, result = %(result)s, finished_at = 
                       ELSE statement_timestamp() - %(duration)s::interval END
 WHERE task.id = %(id)s AND task.lease = %(lease)s AND task.worker_id = %(worker)s AND task.state || '' = 'RUNNING'
 """
+#: Text instead of a boolean, because a `DirectStatement` can return nothing else.
+_KIND = f"CASE WHEN {IS_COPY} THEN 'copy' ELSE 'task' END"
 
 
 def settle_in_transaction(execute: Execute, worker: UUID, ending: Ending) -> State:
@@ -322,7 +326,8 @@ def _has_plain_result(outcome: Outcome) -> bool:
 
 def _complete_one(execute: Execute, worker: UUID, ending: Ending) -> bool:
     assert isinstance(ending.outcome, Completed)
-    statement = f"WITH settled AS ({_COMPLETE_ONE} RETURNING id, state) {FOLLOWERS_PLACEHOLDER} SELECT 1 FROM settled"
+    statement = f"""WITH settled AS ({_COMPLETE_ONE} RETURNING id, state, {_KIND} AS kind) {FOLLOWERS_PLACEHOLDER}
+SELECT kind FROM settled"""
     statement, followers = with_followers(statement, "SELECT id, state FROM settled")
     parameters = {
         "id": ending.id,
@@ -332,8 +337,11 @@ def _complete_one(execute: Execute, worker: UUID, ending: Ending) -> bool:
         "duration": f"{ending.seconds or 0:f} s",
     }
     if followers:
-        return bool(execute(statement, parameters | followers))
-    return bool(execute(DirectStatement(f"{_COMPLETE_ONE} RETURNING state"), parameters))
+        rows = execute(statement, parameters | followers)
+    else:
+        rows = execute(DirectStatement(f"{_COMPLETE_ONE} RETURNING {_KIND}"), parameters)
+    resolve_originals(execute, [ending.id for (kind,) in rows if kind == "copy"])
+    return bool(rows)
 
 
 def _lock_and_settle(execute: Execute, worker: UUID, ending: Ending) -> bool:

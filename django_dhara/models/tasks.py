@@ -35,6 +35,11 @@ REJOINED = (
     "(line IS NOT NULL AND awaits IS NULL AND state BETWEEN 'HELD' AND 'HELD' AND (lease > 0 OR run_at <> enqueued_at))"
 )
 
+#: The prefix of the `error_fingerprint` of a dead task whose copy has completed; see `lifecycle/resolve.py`.
+RESOLVED = "resolved:"
+#: With `state = 'DEAD'`, the raw SQL equivalent of `dead_letters()`.
+IS_UNRESOLVED = f"starts_with(error_fingerprint, '{RESOLVED}') IS NOT TRUE"
+
 #: Columns that were added by later migrations, and so may not exist yet during an upgrade.
 NEW_COLUMNS = ("line", "awaits", "expires_at", "reason")
 
@@ -98,6 +103,10 @@ class TaskQuerySet(models.QuerySet["Task"]):
 
     def revivable(self) -> TaskQuerySet:
         return self.filter(state__in=REVIVABLE)
+
+    def dead_letters(self) -> TaskQuerySet:
+        """Return the dead tasks, except for those whose copy has completed."""
+        return self.filter(state=State.DEAD).exclude(error_fingerprint__startswith=RESOLVED)
 
     def on_queues(self, include: Collection[str], exclude: Collection[str] = ()) -> TaskQuerySet:
         """Return the tasks whose queue is in `include` and not in `exclude`. An empty `include` means all queues."""
@@ -321,6 +330,11 @@ class Task(models.Model):
 
     def __str__(self) -> str:
         return f"{self.function} {self.id}"
+
+    @property
+    def is_resolved(self) -> bool:
+        """Whether the task is dead, but a copy of it has completed."""
+        return self.state == State.DEAD and (self.error_fingerprint or "").startswith(RESOLVED)
 
 
 class Attempt(models.Model):

@@ -18,6 +18,7 @@ from django_dhara.database import sql
 from django_dhara.database.link_sql import COMPLETED
 from django_dhara.database.schema import supports_held_tasks
 from django_dhara.lifecycle.change import COPY_KEY
+from django_dhara.lifecycle.resolve import BY_HAND, COPY_OF
 from django_dhara.lifecycle.wait_again import RELEASED_WHEN
 from django_dhara.models import Task
 from django_dhara.states import State
@@ -29,8 +30,6 @@ MAX_LISTED, MAX_CHECKED = 10, 20_000
 MAX_SEARCHES = 5
 #: The statement timeout, in seconds.
 TIMEOUT_SECONDS = 2.0
-#: The start of the idempotency key of a task that was run by hand.
-BY_HAND = "by hand "
 
 
 class Handler(NamedTuple):
@@ -73,7 +72,7 @@ WITH RECURSIVE same(id) AS (
     SELECT other.id FROM same
     CROSS JOIN LATERAL (SELECT * FROM dhara_task WHERE id = same.id OFFSET 0) AS task
     CROSS JOIN LATERAL (
-        SELECT task.parent_id WHERE starts_with(task.idempotency_key, 'copy of ' || task.parent_id)
+        SELECT task.parent_id WHERE starts_with(task.idempotency_key, '{COPY_OF}' || task.parent_id)
         UNION ALL
         SELECT id FROM dhara_task WHERE function = task.function AND idempotency_key = {COPY_KEY.format(task="task")}
     ) AS other(id)

@@ -109,7 +109,13 @@ def _cancel_all(tasks: list[Any], alias: str) -> list[CancelAnswer]:
 
 @blocking()
 def revive(
-    task: Target, *, from_step: str | None = None, key: str | int | UUID | None = None, backend: str = "default"
+    task: Target,
+    *,
+    from_step: str | None = None,
+    key: str | int | UUID | None = None,
+    backend: str = "default",
+    arguments: Mapping[str, Any] | None = None,
+    by: str = "code",
 ) -> bool:
     """Put a DEAD or CANCELED task back into its queue, and reset its attempt count. Its history is kept.
 
@@ -118,15 +124,23 @@ def revive(
         key: the idempotency key with which the task was enqueued.
         from_step: the name of a step or a wait whose stored failure is forgotten, so that it runs again. All other
             steps are kept, including those that have followed the failure.
+        arguments: corrected arguments, by parameter name. The others are kept if the function still takes them.
+        by: who has corrected the arguments, for the task's history.
 
     Returns:
         False if the task is in another state, in which case nothing is changed.
 
     Raises:
+        ArgumentsError, PayloadError, ShardError: the corrected call is invalid, or belongs to another shard.
         ValueError: the task cannot be retried from that step. Nothing was changed.
         TaskResultDoesNotExist: there is no such task (the exception is defined by Django).
     """
     task, backend = resolve_key(task, key, backend, "revive")
+    if arguments is not None:
+        from django_dhara.operate.correct import revive_with
+
+        database = get_dhara_backend(shards.locate(task, backend)).settings.database
+        return revive_with(database, to_task_id(task), arguments, by, from_step)
     if from_step is not None:
         return bool(_change_one("retry_from", task, backend, step=from_step))
     return bool(_change_one("revive", task, backend))

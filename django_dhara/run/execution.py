@@ -41,6 +41,7 @@ from django_dhara.errors import (
 )
 from django_dhara.flows import inputs
 from django_dhara.lifecycle import Ending
+from django_dhara.lifecycle.resolve import COPY_OF
 from django_dhara.limits import keys
 from django_dhara.results import has_typed_value
 from django_dhara.run import backoff, checkpoints, soft_timeout, unstarted
@@ -239,7 +240,8 @@ def _refuse_if_replaced(run: Run) -> None:
     """
     key = rare_options.replace_key(run.claim.metadata)
     backend: Any = task_backends[run.alias]
-    if key and run.claim.idempotency_key is None and not backend.start_unique(run.claim.id, key):
+    is_copy = (run.claim.idempotency_key or "").startswith(COPY_OF)
+    if key and not is_copy and not backend.start_unique(run.claim.id, key):
         raise Cancel(REPLACED)
 
 

@@ -16,8 +16,8 @@ from django.db.models.functions import Now
 from django_dhara.database import sql
 from django_dhara.database.schema import supports_held_tasks
 from django_dhara.models import AWAITING, IN_LINE, WAITING, Task, TaskQuerySet
+from django_dhara.models.tasks import IS_UNRESOLVED
 from django_dhara.operate import fleet
-from django_dhara.states import State
 from django_dhara.stats.aggregates import LIMIT_SECONDS
 from django_dhara.steps.waiting import DISTANT_FUTURE
 
@@ -71,7 +71,7 @@ def standing(alias: str, backend: str | None) -> StatusCounts:
             scheduled=_capped_count(tasks.scheduled().trusted()),
             running=_capped_count(tasks.running()),
             suspects=_capped_count(tasks.pending().suspects()),
-            dead=_capped_count(tasks.filter(state=State.DEAD, finished_at__isnull=False)),
+            dead=_capped_count(tasks.dead_letters().filter(finished_at__isnull=False)),
             awaiting=min(sum(row[2] for row in _count_awaiting(alias, backend)), COUNT_LIMIT) if has_held else 0,
             in_line=tasks.in_line().order_by("backend", "queue").values("id")[:COUNT_LIMIT].count() if has_held else 0,
         )
@@ -319,17 +319,17 @@ class DeadTasks(NamedTuple):
 _RECENTLY_DEAD = f"""/* dhara:stats_died */
 SELECT function, count(*), min(finished_at), max(finished_at) FROM (
     SELECT function, finished_at FROM (
-        SELECT function, finished_at, backend FROM dhara_task
+        SELECT function, finished_at, backend, error_fingerprint FROM dhara_task
         WHERE state = 'DEAD' AND finished_at > statement_timestamp() - make_interval(secs => %(seconds)s)
         ORDER BY finished_at DESC LIMIT {MAX_DEAD_TASKS}) AS any_backend
-    WHERE %(backend)s::text IS NULL OR backend = %(backend)s
+    WHERE (%(backend)s::text IS NULL OR backend = %(backend)s) AND {IS_UNRESOLVED}
     ORDER BY finished_at DESC LIMIT {DEPTH_LIMIT}) AS dead
 GROUP BY function ORDER BY count(*) DESC, function
 """
 
 
 def count_recently_dead(alias: str, backend: str | None, seconds: float) -> list[DeadTasks]:
-    """Count the tasks that became DEAD in the last `seconds`, by function. The count is capped at `DEPTH_LIMIT`.
+    """Count the dead letters of the last `seconds`, by function. The count is capped at `DEPTH_LIMIT`.
 
     Raises:
         TooSlow: a query takes longer than `LIMIT_SECONDS`.

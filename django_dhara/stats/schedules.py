@@ -13,6 +13,7 @@ from typing import Literal, NamedTuple
 from django_dhara.database import sql
 from django_dhara.database.sql import Execute
 from django_dhara.events import topics
+from django_dhara.models.tasks import IS_UNRESOLVED
 from django_dhara.schedules.tick import LACKS_ROW
 from django_dhara.stats.aggregates import LIMIT_SECONDS
 from django_dhara.tasks import registry
@@ -120,9 +121,9 @@ class ScheduleProblem(NamedTuple):
 
 #: An SQL expression for when the schedule's last task died. To ignore one-off failures, it is NULL unless the
 #: schedule's previous task is also DEAD or has been deleted, or the schedule lacks a row.
-_LAST_TASK_DIED_AT = """(
+_LAST_TASK_DIED_AT = f"""(
     SELECT last.finished_at FROM dhara_task AS last
-    WHERE last.id = schedule.last_task_id AND last.state = 'DEAD' AND (lacks_row OR coalesce((
+    WHERE last.id = schedule.last_task_id AND last.state = 'DEAD' AND (lacks_row OR {IS_UNRESOLVED} AND coalesce((
         SELECT before.state FROM dhara_slot AS slot JOIN dhara_task AS before ON before.id = slot.task_id
         WHERE slot.schedule_id = schedule.id AND slot.task_id <> last.id
         ORDER BY slot.slot DESC LIMIT 1), 'DEAD') = 'DEAD'))

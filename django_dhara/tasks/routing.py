@@ -36,6 +36,10 @@ class _UndecidedError(ShardError):
     """No rule applies. The message is meant for a programmer."""
 
 
+class OtherShardError(ShardError):
+    """An edited call belongs to another shard than its task. The message quotes no argument."""
+
+
 def route(calls: Sequence[Call], *, shard: str = "") -> list[Call]:
     """Assign the calls of sharded backends to one shard. Other calls are returned unchanged.
 
@@ -75,6 +79,26 @@ def route_input(calls: Sequence[Call]) -> list[Call]:
     for call in calls:
         check_call_instances(call, is_input=True)
     return calls
+
+
+def check_same_shard(old: Call, new: Call) -> None:
+    """Raise `ShardError` if an edit makes the router choose another shard than that of `new`, where the task is.
+
+    Args:
+        old: the call before the edit, with the function's own backend.
+    """
+    alias, shard, before = old.task.backend, new.task.backend, ""
+    if not shards.is_sharded(alias):
+        return
+    with input_errors():
+        after = _ask_router(alias, old.task, _arguments_by_name(new))
+    with suppress(Exception):  # the old arguments may be wrong in any way
+        before = _ask_router(alias, old.task, _arguments_by_name(old))
+    if after not in ("", shard, before):  # the task may have been put into its shard against the router's choice
+        raise OtherShardError(
+            f"These arguments belong to the shard {after!r}, but the task is in {shard!r}, and cannot move. Enqueue a "
+            "new task instead, for example with “Run a task” in the admin."
+        )
 
 
 def check_call_instances(call: Call, *, is_input: bool = False) -> None:

@@ -6,11 +6,13 @@ from urllib.parse import urlencode
 import pytest
 from django.contrib import admin
 from django.db import OperationalError
+from django.db.models.functions import Now
 from django.urls import reverse
 
-from django_dhara import models, schedules, stats, task, testing
+from django_dhara import models, revive, schedules, stats, task, testing
 from django_dhara.admin import task_action
 from django_dhara.admin.overview_page import shard_table
+from django_dhara.errors import ShardError
 from django_dhara.tasks import routing
 from example_project.shop.models import Product
 from tests.app import sharded
@@ -113,6 +115,43 @@ def test_an_edited_task_stays_in_its_shard(client):
     address = f"{LIST}{result.id}/edit/"
     client.post(address, {**client.get(address).context["hidden"], "argument-tenant": "us:b"})
     assert stored() == [("eu", "work")] * 2
+
+
+@pytest.mark.parametrize("action", ["edit", "correct"])
+def test_an_edit_that_belongs_to_another_shard_is_refused(client, action):
+    result = sharded.fail.enqueue("eu:a")
+    testing.run_all()
+    address = f"{LIST}{result.id}/{action}/"
+    hidden = client.get(address).context["hidden"]
+    page = client.post(address, {**hidden, "argument-tenant": "us:a"}, follow=True)
+    assert "belong to the shard 'us', but the task is in 'eu'" in shown(page)
+    assert (stored(), sharded.fail.get_result(result.id).args) == ([("eu", "fail")], ["eu:a"])
+    page = client.post(address, {**hidden, "argument-tenant": "eu:b"}, follow=True)
+    corrected = sharded.fail.get_result(str(page.context["original"].pk))
+    assert (corrected.backend, corrected.args, corrected.id == result.id) == ("eu", ["eu:b"], action == "correct")
+
+
+def test_a_correction_in_python_finds_its_shard_and_stays_there():
+    result = sharded.fail.enqueue("eu:a")
+    testing.run_all()
+    with pytest.raises(ShardError, match="belong to the shard 'us'"):
+        revive(result.id, arguments={"tenant": "us:a"})
+    assert revive(result.id, arguments={"tenant": "eu:b"})
+
+
+def test_a_correction_cannot_give_a_task_the_row_of_another_shard(client):
+    note = Note.objects.create()
+    row = models.Task.objects.using("db_eu").create(
+        backend="eu",
+        function=sharded.read_note.module_path,
+        queue="default",
+        payload={},
+        state="DEAD",
+        finished_at=Now(),
+    )
+    address = f"{LIST}{row.id}/correct/"
+    page = client.post(address, {**client.get(address).context["hidden"], "argument-note": note.pk}, follow=True)
+    assert "its Note is from the database 'default'" in shown(page)
 
 
 def test_a_schedule_of_a_sharded_function_needs_a_shard(client):

@@ -85,7 +85,7 @@ def test_a_form_of_another_site_is_not_even_read(scene):
 
 @pytest.mark.parametrize("name", WRITES)
 def test_a_token_needs_no_csrf_token(scene, name):
-    assert call(Api(a_secret(CALLS[name][3])), name, scene).status_code in (200, 201)
+    assert call(Api(a_secret(*CALLS[name][3].split())), name, scene).status_code in (200, 201)
 
 
 def test_a_wrong_token_is_not_replaced_by_a_good_session(scene):
@@ -231,6 +231,7 @@ def test_authentication_works_during_a_cache_outage(db, monkeypatch):
 LOGGED = {
     "cancel_task": ("api.changed", {"verb": "cancel", "answer": "canceled", "task_id": "pending"}),
     "retry_task": ("api.changed", {"verb": "revive", "answer": "revived", "task_id": "dead"}),
+    "correct_task": ("api.changed", {"verb": "correct", "answer": "revived", "task_id": "dead"}),
     "send_message": ("api.changed", {"verb": "send", "answer": "sent", "task_id": "pending"}),
     "send_keyed_message": ("api.changed", {"verb": "send", "answer": "sent", "task_id": "pending"}),
     "cancel_tasks": ("api.bulk_begun", {"verb": "cancel"}),
@@ -258,7 +259,7 @@ LOGGED = {
 @pytest.mark.parametrize("name", LOGGED)
 def test_who_changed_what_is_logged(scene, caplog, name):
     caplog.set_level(logging.INFO, "django_dhara.api")
-    assert call(Api(a_secret(CALLS[name][3])), name, scene).status_code == 200
+    assert call(Api(a_secret(*CALLS[name][3].split())), name, scene).status_code == 200
     told = [record for record in caplog.records if record.name == "django_dhara.api"]
     if LOGGED[name] is None:
         assert told == []
@@ -272,7 +273,7 @@ def test_who_changed_what_is_logged(scene, caplog, name):
 
 
 def test_every_change_has_its_line_in_the_log():
-    assert set(LOGGED) == {name for name in WRITES if CALLS[name][3] in ("operate", "send")}
+    assert set(LOGGED) == {name for name in WRITES if CALLS[name][3].startswith(("operate", "send"))}
 
 
 def test_no_token_gets_into_logs_answers_or_reports(db, caplog, monkeypatch, rf, settings):

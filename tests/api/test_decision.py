@@ -12,7 +12,7 @@ from django.db import connection, transaction
 from django_dhara import Limit, Unique, every, models, on, publish, schedules, task
 from django_dhara.access import tokens
 from django_dhara.admin.schedule_pages.changes import ACTIONS
-from django_dhara.admin.tokens import _SCOPE_PERMISSIONS
+from django_dhara.admin.tokens import _SCOPE_PERMISSIONS, TokenForm
 from django_dhara.api import decision
 from django_dhara.api.openapi import document, operations
 from django_dhara.events import topics
@@ -34,7 +34,7 @@ EMPTY = "empty"
 #: success.
 DECISIONS = {
     **dict.fromkeys(("enqueue_task", "enqueue_tasks", "set_schedule", "publish_event"), (None, 403)),
-    **dict.fromkeys(("get_task", "list_logs", "cancel_task", "retry_task"), (None, 404)),
+    **dict.fromkeys(("get_task", "list_logs", "cancel_task", "retry_task", "correct_task"), (None, 404)),
     **dict.fromkeys(("list_steps", "send_message", "send_keyed_message"), (None, 404)),
     **dict.fromkeys(("skip_sleep", "retry_from_step"), (None, 404)),
     **dict.fromkeys(("get_flow", "cancel_flow", "retry_flow", "delete_flow"), (None, 404)),
@@ -83,13 +83,13 @@ def test_every_route_has_a_decision():
 @pytest.mark.thorough
 def test_a_token_may_do_what_its_scopes_and_queues_allow(site, name):
     """Tries the required scope with each list of queues, all other scopes together, and a sample of the other pairs."""
-    needed = CALLS[name][3]
-    others = tuple(scope for scope in tokens.SCOPES if scope != needed)
+    needed = tuple(CALLS[name][3].split())
+    others = tuple(scope for scope in tokens.SCOPES if scope != needed[-1])
     statuses = dict(zip(((), OWN, FOREIGN), (None, *DECISIONS[name]), strict=True))
     rest = product([*zip(others), others, tokens.SCOPES], statuses)
-    for scopes, queues in [*product([(needed,)], statuses), (others, ()), *some(rest, 1)]:
+    for scopes, queues in [*product([needed], statuses), (others, ()), *some(rest, 1)]:
         response, changed = tried(Api(a_secret(*scopes, queues=queues)), name, site)
-        expected, case = statuses[queues] if needed in scopes else 403, (scopes, queues, response.content)
+        expected, case = statuses[queues] if {*needed} <= {*scopes} else 403, (scopes, queues, response.content)
         if expected is None:
             assert (response.status_code in (200, 201), bool(changed)) == (True, name in WRITES), case
         elif expected is EMPTY:
@@ -131,6 +131,7 @@ BUTTONS = {
     "resume_schedule": (Schedule, lambda page, request: page.may(request, ACTIONS["resume"])),
     "remove_schedule": (Schedule, lambda page, request: page.may(request, ACTIONS["remove"])),
     "set_schedule": (Schedule, lambda page, request: page.has_add_permission(request)),
+    "correct_task": (Task, lambda page, request: page.may_run(request)),
     "send_message": (Task, lambda page, request: page.may_send(request)),
     "pause_queue": (models.Queue, lambda page, request: page.may_pause(request)),
     "resume_queue": (models.Queue, lambda page, request: page.may_pause(request)),
@@ -157,8 +158,10 @@ def test_the_api_asks_for_no_fewer_permissions_than_the_admin(db, name):
 
 
 def test_a_user_cannot_make_a_token_that_may_do_more_than_the_user():
-    for name, (*_, scope, permissions) in CALLS.items():
-        assert set(permissions) <= set(_SCOPE_PERMISSIONS[scope]), name
+    for name, (*_, scopes, permissions) in CALLS.items():
+        missing = set(permissions).difference(*(_SCOPE_PERMISSIONS[scope] for scope in scopes.split()))
+        form = TokenForm(tokens.SCOPES, {"name": "ci", "scopes": scopes.split()}, may_correct=False)
+        assert missing == (set() if form.is_valid() else {"enqueue_task"}), name
 
 
 @pytest.mark.parametrize("name", CALLS)

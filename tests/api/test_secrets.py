@@ -79,7 +79,7 @@ def test_the_tested_calls_match_the_openapi_document():
     for name, operation in described.items():
         method, _, _, scope, permissions = CALLS[name]
         assert operation.method == method
-        assert security[name][0] == {"token": [scope]}
+        assert security[name][0] == {"token": scope.split()}
         assert {f"dhara.{each}" for each in permissions} >= set(security[name][1]["session"]), name
         assert (method == "GET") == (scope in ("read", "logs")), (
             "what only reads changes nothing, and the other way round"

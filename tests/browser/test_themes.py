@@ -71,9 +71,10 @@ def examples(_warehouse, fleet, office, monkeypatch):
     change = BulkChange.objects.create(verb="revive", search="state:dead", user_name="operator", stopped_at=ago(5))
     token, _secret = tokens.create("shop front", ["read", "enqueue"], queues=["email"])
     stack = Command.objects.create(worker_id=BUSY, verb="STACKS", argument={"task": str(dead.pk)})
+    editable = a_task("DEAD", function=ship.module_path, payload={"args": [26, "DLH"], "kwargs": {}})
     return {
         "task": dead.pk,
-        "task_edit": a_task("DEAD", function=ship.module_path, payload={"args": [26, "DLH"], "kwargs": {}}).pk,
+        **dict.fromkeys(("task_edit", "task_correct"), editable.pk),
         "task_run?": "q=by_hand",
         "task_send": a_waiting_task("approval", function="shop.tasks.fulfill").pk,
         "task_dead_group?": f"backend=default&function={dead.function}&error={dead.error_class}&place=a1",

@@ -181,6 +181,11 @@ def test_reports_a_rising_number_of_dead_tasks(patient):
         patient.has("dhara.D085").what
         == "12 tasks died in the last hour, compared with 1 per hour over the previous 24 hours"
     )
+    for _ in range(3):
+        patient.database.add("count")
+    patient.does("UPDATE dhara_task SET state = 'DEAD', finished_at = now(), error_fingerprint = 'resolved:f00'")
+    assert patient.is_well()
+    patient.does("DELETE FROM dhara_task")
     patient.does(MINUTE.format(3, 0, 2400))
     assert patient.is_well()
 

@@ -344,6 +344,7 @@ NO_ORIGINS = (
     "contrib/",
     "flows/link_tasks",
     "mail/backend",
+    "operate/correct",
     "testing/context",
     "tasks/rows",
     "tasks/celery_hints",

@@ -9,7 +9,7 @@ from django_dhara import publish, stats
 from django_dhara.database import sql
 from django_dhara.humanize import strip_isolates
 from django_dhara.management import overview_text
-from django_dhara.models import Event, Schedule, Slot
+from django_dhara.models import Event, Schedule, Slot, Task
 from django_dhara.stats.schedules import read_schedule_overview
 from tests.support.rows import a_task, ago, ahead
 from tests.support.schedules import a_schedule, without_tables
@@ -76,6 +76,8 @@ def test_a_schedule_is_reported_when_its_last_tasks_are_dead(db, states, is_told
     for number, state in enumerate(states):
         a_run(schedule, 1000 - number, state)
     assert ("schedule_dead" in told()) == is_told
+    Task.objects.update(error_fingerprint="resolved:f00")
+    assert "schedule_dead" not in told()
 
 
 def test_a_topic_without_subscribers_is_reported_for_a_day(db):

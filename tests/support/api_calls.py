@@ -16,9 +16,10 @@ from tests.support.rows import a_task, ahead
 from tests.support.waits import a_step
 
 NEW = {"type": "tests.app.tasks.add", "payload": {"a": 1}}
+CORRECTION = {"arguments": {"a": 2}}
 MESSAGE = {"type": "tests.app.tasks.add", "idempotency_key": "scene", "name": "paid"}
 
-#: For each endpoint: a call that changes something if it is allowed, the required scope, and the required permissions.
+#: For each endpoint: a call that changes something if it is allowed, the required scopes, and the required permissions.
 CALLS = {
     "enqueue_task": ("POST", "/tasks", NEW, "enqueue", ["add_task"]),
     "enqueue_tasks": ("POST", "/tasks/bulk", {"tasks": [NEW]}, "enqueue", ["add_task"]),
@@ -26,6 +27,7 @@ CALLS = {
     "get_task": ("GET", "/tasks/{pending}", None, "read", ["view_task"]),
     "cancel_task": ("DELETE", "/tasks/{pending}", None, "operate", ["view_task", "cancel_task"]),
     "retry_task": ("POST", "/tasks/{dead}/retry", None, "operate", ["view_task", "revive_task"]),
+    "correct_task": ("POST", "/tasks/{dead}/correct", CORRECTION, "operate enqueue", ["view_task", "enqueue_task"]),
     "cancel_tasks": ("POST", "/tasks/cancel", {"status": "PENDING"}, "operate", ["view_task", "cancel_task"]),
     "retry_tasks": ("POST", "/tasks/retry", {"status": "DEAD"}, "operate", ["view_task", "revive_task"]),
     "get_change": ("GET", "/changes/{change}", None, "read", ["view_task"]),

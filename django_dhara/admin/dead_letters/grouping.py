@@ -25,6 +25,7 @@ from django_dhara.admin import databases
 from django_dhara.admin.task_page import task_data, tracebacks
 from django_dhara.admin.text import first_line
 from django_dhara.models import Attempt, Task, TaskQuerySet
+from django_dhara.models.tasks import IS_UNRESOLVED
 from django_dhara.states import State
 
 #: The maximum number of dead tasks to count and of groups to list. If there are more than `MAX_COUNTED` dead tasks,
@@ -38,21 +39,22 @@ TRACEBACK_TAIL_LENGTH = 6000
 TIMEOUT_SECONDS = 3.0
 
 # The subquery has the same ordering as the index, so PostgreSQL can use an index-only scan without sorting.
-_GROUP_ALL_SQL = """
+_GROUP_ALL_SQL = f"""
 SELECT backend, function, error_class, error_fingerprint, count(*) AS number, min(finished_at) AS first,
        max(finished_at) AS last, 0 AS functions
-FROM (SELECT backend, function, error_class, error_fingerprint, finished_at FROM dhara_task WHERE state = 'DEAD'
+FROM (SELECT backend, function, error_class, error_fingerprint, finished_at FROM dhara_task
+      WHERE state = 'DEAD' AND {IS_UNRESOLVED}
       ORDER BY backend, function, error_class, error_fingerprint, finished_at LIMIT %(most)s + 1) AS dead
 GROUP BY 1, 2, 3, 4
 """
 # `_FUNCTIONS_CTE` finds the functions with a skip scan, which reads one index entry per function. This is raw SQL
 # because the ORM does not support WITH RECURSIVE.
-_GROUP_PER_FUNCTION_SQL = """
+_GROUP_PER_FUNCTION_SQL = f"""
 SELECT few.backend, few.function, error_class, error_fingerprint, number, first, last, (SELECT count(*) FROM few)
 FROM few CROSS JOIN LATERAL (
     SELECT error_class, error_fingerprint, count(*) AS number, min(finished_at) AS first, max(finished_at) AS last
     FROM (SELECT error_class, error_fingerprint, finished_at FROM dhara_task AS task
-          WHERE state = 'DEAD' AND task.backend = few.backend AND task.function = few.function
+          WHERE state = 'DEAD' AND task.backend = few.backend AND task.function = few.function AND {IS_UNRESOLVED}
           ORDER BY error_class, error_fingerprint, finished_at
           LIMIT (SELECT %(most)s / greatest(count(*), 1) FROM few)) AS dead
     GROUP BY 1, 2) AS one

@@ -176,7 +176,8 @@ def _main_cards(overview: Overview, counts: stats.StatusCounts, links: Links) ->
     text = ngettext("%(number)s task died in %(range)s", "%(number)s tasks died in %(range)s", died_count)
     detail = text % {"number": format_number(died_count), "range": stats.describe_range(overview.range)}
     dead_text = format_capped_count(counts.dead, COUNT_LIMIT)
-    yield Card(_("Dead tasks"), dead_text, detail if overview.past else "", links.dead(), "harm" if died_count else "")
+    kind = "harm" if any(item.kind == "dead" for item in overview.attention) else ""
+    yield Card(_("Dead tasks"), dead_text, detail if overview.past else "", links.dead(), kind)
 
 
 def _minor_cards(overview: Overview, links: Links, *, may_see_workers: bool) -> Iterator[Card]:

@@ -20,25 +20,28 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_dhara.access import redaction
+from django_dhara.access.stored_call import (
+    OMITTED,
+    InvalidEdit,
+    StoredArgument,
+    StoredCall,
+    arrange,
+    convert_argument,
+    describe_error,
+    hidden_parameters,
+)
 from django_dhara.admin.run_pages import inputs
 from django_dhara.admin.run_pages.functions import describe
-from django_dhara.admin.run_pages.stored_call import StoredArgument, StoredCall, hidden_parameters
-from django_dhara.compat import InvalidTask
 from django_dhara.encoding.annotations import Annotation, UnresolvedAnnotation, annotations_of
 from django_dhara.encoding.calls import encode_call
-from django_dhara.encoding.from_json import convert_edited
-from django_dhara.encoding.json_reader import convert_value
 from django_dhara.encoding.jsonb import compact
 from django_dhara.encoding.restore import restore
 from django_dhara.enqueue.rows import build_row
-from django_dhara.errors import DharaError, PayloadError
+from django_dhara.errors import PayloadError
 from django_dhara.humanize import truncate_name
 from django_dhara.tasks import Call, parameters
 from django_dhara.tasks.backends import backend_of
 from django_dhara.tasks.routing import route_input
-
-#: The value of a field whose parameter is not passed, so that the function uses its default.
-OMITTED: Any = Parameter.empty
 
 
 class ArgumentField(forms.CharField):
@@ -94,7 +97,7 @@ class ArgumentField(forms.CharField):
         is_plain = isinstance(self.input, inputs.TextInput) and self.input.cls is not str and not stored.note
         return (
             compact(stored.value)
-            if is_plain or (stored.value == "" and self.parameter.default != "")
+            if (is_plain and not self._takes_model) or (stored.value == "" and self.parameter.default != "")
             else self.input.to_text(stored.value)
         )
 
@@ -106,7 +109,26 @@ class ArgumentField(forms.CharField):
         return _with_newlines(data or "") != _with_newlines(initial or "")
 
     def is_kept(self, text: str | None) -> bool:
-        return self.stored is not None and not self.has_changed(self.initial, text)
+        return (
+            self.stored is not None and not self.has_changed(self.initial, text) and not self._is_outdated(self.stored)
+        )
+
+    def _is_outdated(self, stored: StoredArgument) -> bool:
+        """Return whether the parameter has another type now, such as an id instead of a model, or the reverse.
+
+        The text in the field may still be right, so it is read as if it had been typed.
+        """
+        if stored.is_hidden:
+            return False
+        try:
+            stored.restore(self.parameter, self.declared)
+        except InvalidEdit:
+            return True
+        return self._takes_model and stored.value is not None and not stored.note
+
+    @property
+    def _takes_model(self) -> bool:
+        return isinstance(self.input, inputs.TextInput) and issubclass(self.input.cls, Model)
 
     def clean(self, value: Any) -> Any:
         if self.stored and self.is_kept(value):
@@ -127,30 +149,17 @@ class ArgumentField(forms.CharField):
         raise ValidationError(self.error_messages["required"], code="required")
 
     def _restore(self, stored: StoredArgument) -> Any:
-        value, note = stored.value, stored.note
         try:
-            if not (self.is_variadic and note):
-                return restore(value, note, self.declared, load=False)
-            if isinstance(value, list):
-                return [restore(*pair, self.declared, load=False) for pair in zip(value, note, strict=True)]
-            return {name: restore(item, note.get(name), self.declared, load=False) for name, item in value.items()}
-        except PayloadError:  # its message might quote a hidden value
-            raise ValidationError(_("The current value no longer fits this parameter. Enter a new one.")) from None
+            return stored.restore(self.parameter, self.declared)
+        except InvalidEdit as error:
+            raise ValidationError(error.detail) from None
 
     def _convert(self, value: Any) -> Any:
-        name = self.parameter.name
-        if self.parameter.kind is Parameter.VAR_POSITIONAL and isinstance(value, list):
-            return [self._convert_one(item, f"{name}[{index}]") for index, item in enumerate(value)]
-        if self.parameter.kind is Parameter.VAR_KEYWORD and isinstance(value, dict):
-            return {key: self._convert_one(item, f"{name}.{key}") for key, item in value.items()}
-        if self.is_variadic:
+        if self.is_variadic and not isinstance(
+            value, list if self.parameter.kind is Parameter.VAR_POSITIONAL else dict
+        ):
             raise ValidationError(self.input.hint)
-        if self.stored and self.stored.note and not self.stored.is_redacted:
-            return _check_value(convert_edited(value, self.stored.value, self.stored.note, self.annotation, name))
-        return self._convert_one(value, name)
-
-    def _convert_one(self, value: Any, path: str) -> Any:
-        return _check_value(convert_value(value, self.annotation, path))
+        return convert_argument(value, self.parameter, self.annotation, self.stored, _check_value)
 
 
 def _check_value(value: Any) -> Any:
@@ -209,6 +218,9 @@ class ArgumentsForm(forms.Form):
     @property
     def form_notices(self) -> Iterator[str]:
         """What the user should know about the arguments that the form cannot take over."""
+        for name, argument in self.stored.arguments.items() if self.stored else ():
+            if argument.is_result:
+                yield _("%s is the result of another task.") % name
         for name in self.stored.results if self.stored else ():
             yield _("%s was the result of another task. Enter its value.") % name
         if count := self.stored and self.stored.unmatched:
@@ -231,21 +243,20 @@ class ArgumentsForm(forms.Form):
         try:
             [call] = route_input([self._choose_form(task)])
             row = build_row(backend_of(call.task), call)
+            if self.stored:
+                new = StoredCall(self.task, self.task.module_path, row.encoded.text)
+                self.stored.check_hidden_values(new, self.kept)
         except Exception as error:  # noqa: BLE001 - hooks, and the keys of limits and unique tasks, are user code
-            self.add_error(None, self._describe_error(error))
+            self.reject(error)
             return None
-        for name in self.stored.revealed_by(row.encoded, self.kept) if self.stored else ():
-            self.add_error(
-                name, _("These changes would reveal the hidden value, so it cannot be kept. Enter it again.")
-            )
-        return None if self.errors else call
+        return call
 
     def _choose_form(self, task: Any) -> Call:
         """Return the call. A new call passes its arguments by position if the project's `REDACT` expects that."""
-        call = Call(task, *self._arrange(self.stored.positional_count if self.stored else 0))
+        call = Call(task, *arrange(task, self.cleaned_data, self.stored.positional_count if self.stored else 0))
         if self.stored or not redaction.is_redacting():
             return call
-        by_position = Call(task, *self._arrange(len(self.fields)))
+        by_position = Call(task, *arrange(task, self.cleaned_data, len(self.fields)))
         hidden, hidden_by_position = (
             hidden_parameters(task, encode_call(task, each.args, each.kwargs, max_bytes=2**31))
             for each in (call, by_position)
@@ -254,27 +265,9 @@ class ArgumentsForm(forms.Form):
             by_position if hidden_by_position is not None and (hidden is None or hidden < hidden_by_position) else call
         )
 
-    def _arrange(self, positional_count: int) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return `args` and `kwargs`. Only the first arguments, and those that have to be, are passed by position.
-
-        `REDACT` can tell the two forms apart, so an edited call keeps its number of positional arguments.
-        """
-        values = {name: value for name, value in self.cleaned_data.items() if value is not OMITTED}
-        declared = parameters.parameters_of(self.task)
-        rest = {each.kind: values.pop(each.name, ()) for each in declared if each.kind in parameters.VARIADIC}
-        more_args = rest.get(Parameter.VAR_POSITIONAL, ())
-        positional = [each for each in declared if each.kind in parameters.POSITIONAL]
-        ends = (
-            end
-            for end, each in enumerate(positional, 1)
-            if more_args
-            or (each.name in values and (end <= positional_count or each.kind is Parameter.POSITIONAL_ONLY))
-        )
-        args = [values.pop(each.name, each.default) for each in positional[: max(ends, default=0)]]
-        return (*args, *more_args), {**dict(rest.get(Parameter.VAR_KEYWORD, ())), **values}
-
-    def _describe_error(self, error: Exception) -> str:
-        """Describe why the call was rejected. The error's message is left out if it might quote a hidden value."""
-        if self.stored and any(self.stored.arguments[name].is_redacted for name in self.kept):
-            return _("The function does not accept these arguments (%s).") % type(error).__name__
-        return str(error) if isinstance(error, DharaError | InvalidTask) else f"{type(error).__name__}: {error}"
+    def reject(self, error: Exception) -> None:
+        """Add the reason why the call was rejected to the form's errors."""
+        if isinstance(error, InvalidEdit):
+            self.add_error(error.parameter or None, error.detail)
+        else:
+            self.add_error(None, self.stored.describe_error(error, self.kept) if self.stored else describe_error(error))

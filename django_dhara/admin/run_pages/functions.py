@@ -18,14 +18,14 @@ from django_dhara.tasks.shards import expand
 def offered_tasks() -> dict[str, Any]:
     """Return the tasks that may be run by hand or scheduled, sorted by name."""
     tasks = sorted(registry.importable(), key=lambda task: task.module_path)
-    patterns, followers = _allowed_patterns(), _follower_names()
+    patterns, followers = project.admin_patterns(), _follower_names()
     return {task.module_path: task for task in tasks if _is_offered(task, patterns, followers)}
 
 
 def find_offered_task(name: str) -> Any:
     """Return the offered task with this name or alias, or None."""
     task = registry.find(name)
-    return task if task and _is_offered(task, _allowed_patterns(), _follower_names()) else None
+    return task if task and _is_offered(task, project.admin_patterns(), _follower_names()) else None
 
 
 def _is_offered(task: Any, patterns: tuple[str, ...], followers: set[str]) -> bool:
@@ -40,13 +40,6 @@ def find_backend(alias: str) -> DharaBackend | None:
     with suppress(Exception):  # the system checks report invalid settings
         return get_dhara_backend(alias)
     return None
-
-
-def _allowed_patterns() -> tuple[str, ...]:
-    """Return `DHARA["ADMIN_FUNCTIONS"]`. If that setting may be misspelled or is invalid, nothing is allowed."""
-    if any(problem.kind != "value" or problem.option == "ADMIN_FUNCTIONS" for problem in project.find_problems()):
-        return ()
-    return project.read_with_fallbacks().admin_functions
 
 
 def _follower_names() -> set[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 from urllib.parse import urlencode
 from uuid import UUID, uuid4
@@ -10,8 +10,8 @@ from uuid import UUID, uuid4
 from django.contrib import messages
 from django.contrib.admin.models import ADDITION, CHANGE, LogEntry
 from django.core.exceptions import PermissionDenied
-from django.db.models import TextField
-from django.db.models.functions import Cast
+from django.db.models import TextField, Value
+from django.db.models.functions import Cast, Coalesce
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import path
 from django.utils.crypto import salted_hmac
@@ -19,6 +19,7 @@ from django.utils.translation import gettext as _
 from django.views.decorators.http import require_http_methods
 
 from django_dhara import enqueue_many
+from django_dhara.access.stored_call import StoredCall
 from django_dhara.admin import databases, links
 from django_dhara.admin.calls import ShownCall, load_call, show_handlers
 from django_dhara.admin.forms import list_errors
@@ -27,16 +28,17 @@ from django_dhara.admin.readonly import TIMEOUT_SECONDS, ReadOnlyAdmin
 from django_dhara.admin.run_pages.arguments_form import ArgumentsForm
 from django_dhara.admin.run_pages.functions import describe, find_offered_task, offered_tasks
 from django_dhara.admin.run_pages.options_form import RunOptionsForm
-from django_dhara.admin.run_pages.stored_call import StoredCall
+from django_dhara.admin.task_list.copies import describe_copying
 from django_dhara.admin.text import format_name, missing_task_message, visible
 from django_dhara.encoding import rare_options
 from django_dhara.encoding.jsonb import compact
 from django_dhara.errors import DharaError, PayloadError
+from django_dhara.lifecycle.resolve import BY_HAND
 from django_dhara.models import Task as Row
-from django_dhara.operate.handlers import BY_HAND, failure_handlers
+from django_dhara.operate.handlers import failure_handlers
 from django_dhara.search import flow
-from django_dhara.states import FINAL, State
-from django_dhara.tasks import Call, Task, parameters, registry
+from django_dhara.states import FINAL, REVIVABLE, State
+from django_dhara.tasks import Call, Task, parameters, registry, routing
 from django_dhara.tasks.backends import backend_of
 
 
@@ -100,7 +102,11 @@ class RunAdmin(ReadOnlyAdmin):
         return self.render_page(request, "admin/dhara/task/functions.html", context)
 
     def edit_view(self, request: HttpRequest, task_id: UUID) -> HttpResponse:
-        """Show the form with the arguments of an existing task."""
+        """Show the form that adds a new task with the arguments of an existing one."""
+        return self.with_original(request, task_id, self._handle_edit_form)
+
+    def with_original(self, request: HttpRequest, task_id: UUID, view: Callable[..., HttpResponse]) -> HttpResponse:
+        """If the user may run an existing task's function, call `view` with the function, the row and a context."""
         if not self.may_run(request):
             raise PermissionDenied
         found = self.get_object(request, str(task_id))
@@ -111,14 +117,21 @@ class RunAdmin(ReadOnlyAdmin):
         if task is None or not self.may_run(request, task) or database_for_backend(row.backend) != row.database:
             self.message_user(request, _not_offered_message(row.function), messages.WARNING)
             return HttpResponseRedirect(page)
-        stored = _read_arguments(task, row)
         context = {
-            "title": _("Edit and run again"),
             "back": page,
             "trail": self.breadcrumbs((str(load_call(row)), page)),
             "database": row.database,
             "handlers": show_handlers(row.database, failure_handlers(row.database, [row.pk])),
+        }
+        return view(request, task, row, context)
+
+    def _handle_edit_form(self, request: HttpRequest, task: Any, row: Any, context: dict[str, Any]) -> HttpResponse:
+        stored = read_arguments(task, row)
+        context |= {
+            "title": _("Edit and run again"),
             "notices": [*_describe_original(row, stored)],
+            "copying": [*describe_copying(row.database, [row.pk])],
+            "correct": row.state in REVIVABLE and links.admin_url(self.admin_site.name, "task_correct", row.pk),
         }
         return self._handle_run_form(request, task, context, row, stored)
 
@@ -153,6 +166,8 @@ class RunAdmin(ReadOnlyAdmin):
         """Enqueue the call and redirect to its task. If that fails, add an error to the form and return None."""
         alias = backend_of(call.task).settings.database
         try:
+            if original is not None:
+                routing.check_same_shard(form.stored.to_call() if form.stored else Call(form.task), call)
             with databases.time_limit(alias, TIMEOUT_SECONDS):
                 [result] = enqueue_many([call])
                 if not result.duplicate:
@@ -161,7 +176,7 @@ class RunAdmin(ReadOnlyAdmin):
             form.add_error(None, _("The database is busy. Try again."))
             return None
         except DharaError as error:
-            form.add_error(None, str(error))
+            form.reject(error)
             return None
         if not result.duplicate:
             self.message_user(request, _("The task was enqueued."), messages.SUCCESS)
@@ -195,12 +210,13 @@ def _load_with_payload(task: Any) -> Any:
     return rows.annotate(payload_text=Cast("payload", TextField())).filter(pk=task.pk).first()
 
 
-def _read_arguments(task: Any, row: Any) -> StoredCall | None:
+def read_arguments(task: Any, row: Any, *, keeps_results: bool = False) -> StoredCall | None:
     """Return the arguments of a task, or None if they have been erased or are invalid."""
     try:
-        return None if rare_options.retention(row.metadata).erased else StoredCall(task, row.function, row.payload_text)
+        stored = StoredCall(task, row.function, row.payload_text, keeps_results=keeps_results)
     except PayloadError:
         return None
+    return None if rare_options.retention(row.metadata).erased else stored
 
 
 def _describe_original(row: Any, stored: StoredCall | None) -> Iterator[str]:
@@ -236,7 +252,8 @@ def _record(user: Any, task: Row, form: ArgumentsForm, original: Any) -> None:
     if original is None:
         LogEntry.objects.log_actions(user.pk, [task], ADDITION, "Started by hand.")
         return
-    Row.objects.using(original.database).filter(pk=task.pk).update(parent_id=original.pk)
+    key = Coalesce("idempotency_key", Value(f"{BY_HAND}{task.pk}"))  # the key identifies the task as a copy
+    Row.objects.using(original.database).filter(pk=task.pk).update(parent_id=original.pk, idempotency_key=key)
     changes = f"Changed: {', '.join(form.changed_data) or 'nothing'}."
     LogEntry.objects.log_actions(user.pk, [task], ADDITION, f"Started by hand from task {original.pk}. {changes}")
     LogEntry.objects.log_actions(user.pk, [original], CHANGE, f"Run again as task {task.pk}. {changes}")

@@ -82,7 +82,7 @@ def _ids_without_row(alias: str, rows: Sequence[Any]) -> set[int]:
 
 def fetch_tasks_by_id(alias: str, ids: Iterable[Any]) -> dict[Any, Task]:
     """Return the tasks with these ids, keyed by id. Deleted tasks are omitted."""
-    tasks = Task.objects.using(alias).only("id", "state", "enqueued_at", "function")
+    tasks = Task.objects.using(alias).only("id", "state", "enqueued_at", "function", "error_fingerprint")
     return tasks.in_bulk({id_ for id_ in ids if id_ is not None})
 
 
@@ -100,7 +100,7 @@ def resolve_task(path: str) -> Any:
 def needs_attention_filter(alias: str) -> Q:
     """Return a filter that matches the schedules for which `schedule_text.problems()` reports a problem."""
     functions = Schedule.objects.using(alias).order_by().values_list("function", flat=True).distinct()[:MAX_FUNCTIONS]
-    last_task_is_dead = Exists(Task.objects.filter(pk=OuterRef("last_task_id"), state=State.DEAD))
+    last_task_is_dead = Exists(Task.objects.dead_letters().filter(pk=OuterRef("last_task_id")))
     is_late = Q(LessThan(RawSQL(DUE_SINCE, (), output_field=DateTimeField()), Now() - LATE_AFTER))  # noqa: S611 - a constant
     return Q(paused_at=None) & (
         Q(last_task_is_dead)

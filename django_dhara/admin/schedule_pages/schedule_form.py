@@ -19,10 +19,10 @@ from django.utils.functional import cached_property
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
+from django_dhara.access.stored_call import StoredCall
 from django_dhara.admin.run_pages.arguments_form import ArgumentsForm
 from django_dhara.admin.run_pages.functions import find_backend
 from django_dhara.admin.run_pages.options_form import TaskOptionsForm
-from django_dhara.admin.run_pages.stored_call import StoredCall
 from django_dhara.admin.schedule_pages import schedule_data
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import InvalidTask

@@ -173,7 +173,7 @@ def problems(row: Any) -> Iterator[Problem]:
                 "delete it. If you restore the row instead, retry the last task."
             ),
         )
-    elif row.last_state == State.DEAD:
+    elif row.last_state == State.DEAD and not row.last_task.is_resolved:
         yield Problem(
             _("Last task dead"),
             _("The most recent task has used up all its attempts. The schedule is still active."),

@@ -26,6 +26,7 @@ from django_dhara.admin import databases
 from django_dhara.admin.calls import load_call, show_handlers
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.task_list import bulk_changes, filters, operations
+from django_dhara.admin.task_list.copies import describe_copying
 from django_dhara.admin.task_list.operations import BUTTONS, VERBS, Outcome, RequestedChange, TaskAction
 from django_dhara.admin.task_page.step_list import confirmation_context
 from django_dhara.admin.text import missing_task_message, state_badge, visible
@@ -86,6 +87,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         if requested_change is None:
             retried_ids = [id_ for id_, state in states.items() if verb.is_retry and state in REVIVABLE]
             context["handlers"] = show_handlers(alias, handlers.failure_handlers(alias, retried_ids))
+            context["copying"] = [*describe_copying(alias, retried_ids if verb is operations.COPY else [])]
             return self._render_confirmation(request, verb, context, errors)
         self._perform(request, requested_change, alias, sorted(states), missing=len(selected_ids) - len(states))
         return HttpResponseRedirect(request.get_full_path())
@@ -154,7 +156,12 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         found = handlers.failure_handlers(
             task.database, [task.pk] if action.is_retry and task.state in REVIVABLE else []
         )
-        needs_confirmation = action.argument or action is operations.DELETE or found.needs_warning
+        is_copied = action is operations.COPY and task.state in REVIVABLE
+        copying = [*describe_copying(task.database, [task.pk] if is_copied else [])]
+        is_resolved = action.is_retry and task.is_resolved
+        needs_confirmation = (
+            action.argument or action is operations.DELETE or found.needs_warning or copying or is_resolved
+        )
         requested_change, errors = parse_requested_change(request, action, confirmed=not needs_confirmation)
         page = self.object_url(task.pk)
         if requested_change is None:
@@ -163,6 +170,8 @@ class TaskActionsAdmin(ReadOnlyAdmin):
                 **_question(request, action, task),
                 "states": [(state_badge(task.state), call.html)],
                 "handlers": show_handlers(task.database, found),
+                "copying": copying,
+                "is_resolved": is_resolved,
                 "back": _safe_return_url(request) or page,
                 "trail": self.breadcrumbs((str(call), page)),
             }

@@ -137,7 +137,8 @@ COPY = TaskAction(
         "count",
     ),
     explanation=_(
-        "Each task is enqueued again as a new task. The original stays as it is and keeps its idempotency key. A task "
+        "Each task is enqueued again as a new task, which starts from the beginning: all of its steps run again, and "
+        "an email goes to all of its recipients again. The original keeps its messages and its idempotency key. A task "
         "is copied only once, even if you repeat this action."
     ),
     label_of_one=_("Retry as a new task"),

@@ -15,7 +15,7 @@ from django_dhara.admin.calls import show_handlers
 from django_dhara.admin.dead_letters.pages import DeadLettersAdmin
 from django_dhara.admin.flow_page.views import FlowAdmin
 from django_dhara.admin.model_actions.page import ProgressAdmin
-from django_dhara.admin.run_pages.views import RunAdmin
+from django_dhara.admin.run_pages.correcting import CorrectAdmin
 from django_dhara.admin.task_list.change_list import TaskListAdmin
 from django_dhara.admin.task_list.operations import (
     CANCEL,
@@ -40,7 +40,7 @@ from django_dhara.states import FINAL, QUEUED, REVIVABLE, State, StepKind
 
 
 @admin.register(Task)
-class TaskAdmin(RunLogAdmin, SendAdmin, RunAdmin, FlowAdmin, ProgressAdmin, DeadLettersAdmin, TaskListAdmin):
+class TaskAdmin(RunLogAdmin, SendAdmin, CorrectAdmin, FlowAdmin, ProgressAdmin, DeadLettersAdmin, TaskListAdmin):
     change_form_template = "admin/dhara/task/page.html"
     escaped_fields = ("function", "queue", "backend")
 
@@ -74,13 +74,17 @@ class TaskAdmin(RunLogAdmin, SendAdmin, RunAdmin, FlowAdmin, ProgressAdmin, Dead
         data.forbidden = task_data.forbidden_models(request.user)
         handlers = failure_handlers(task.database, [task.pk] if full_task.state in REVIVABLE else [])
         may_send = data.step_count and full_task.state != State.COMPLETED and self.may_send(request)
+        correct = self.correct_url(request, full_task)
+        corrects_first = bool(correct) and full_task.state == State.DEAD and not full_task.is_resolved
         context = {
             "title": str(data.calls[task.pk]),
             "edit": self.edit_url(request, full_task),
+            "correct": correct,
+            "corrects_first": corrects_first,
             "handlers": show_handlers(task.database, handlers),
             "original": task,
             "database": task.database,
-            "buttons": [*self._buttons(request, data)],
+            "buttons": [*self._buttons(request, data, corrects_first=corrects_first)],
             "send": self._reverse("send", task.pk) if may_send else "",
             "step_actions": [verb for verb in (RETRY_FROM, SKIP_SLEEP) if self.may(request, verb)],
             "awaits_message": data.wait and data.wait.record.kind == StepKind.MESSAGE,
@@ -94,12 +98,13 @@ class TaskAdmin(RunLogAdmin, SendAdmin, RunAdmin, FlowAdmin, ProgressAdmin, Dead
         }
         return self.render_page(request, self.change_form_template, context)
 
-    def _buttons(self, request: HttpRequest, data: task_data.TaskData) -> Iterator[Button]:
+    def _buttons(self, request: HttpRequest, data: task_data.TaskData, *, corrects_first: bool) -> Iterator[Button]:
         """Yield a button for each action that the user may apply to this task. The most common actions come first."""
         for verb, is_applicable in _action_applicability(data.task):
             if is_applicable and self.may(request, verb):
                 # A waiting task needs no help, so none of its buttons stands out.
-                look = "" if data.wait else _BUTTON_CLASSES.get(verb.name, "")
+                is_plain = data.wait or (verb is RETRY and (corrects_first or data.task.is_resolved))
+                look = "" if is_plain else _BUTTON_CLASSES.get(verb.name, "")
                 yield Button(verb, self._reverse(verb.name, data.task.pk), look)
 
     def _reverse(self, view: str, *arguments: Any) -> str:

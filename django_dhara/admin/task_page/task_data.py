@@ -18,7 +18,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from django_dhara.access import reasons, redaction, steps
+from django_dhara.access import corrections, reasons, redaction, steps
 from django_dhara.access.columns import displayed_text
 from django_dhara.admin import audit, databases, links
 from django_dhara.admin.calls import ShownCall, load_calls, name_arguments
@@ -109,6 +109,7 @@ class TaskData:
     #: The sleep, message or call at which a durable task is asleep.
     wait: waiting.Wait | None = None
     step_count: int = 0
+    corrections: Sequence[corrections.Correction] = ()
     documents: Sequence[Document]
     #: Whether the task's backend is in this project's TASKS setting.
     backend_known: bool
@@ -173,6 +174,7 @@ def load_page_data(alias: str, task: Any, site: str) -> TaskData:
         else None,
         is_linked=flow.is_linked(alias, task.id),
         step_count=0 if own_retention(task).erased else steps.count_steps(alias, task.id),
+        corrections=corrections.read_corrections(alias, task.id, task.own_options),
         origin=origins.find_origin(alias, task, site),
         **_waiting_reasons(alias, task),
         documents=[*build_documents(task)],

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.contrib.admin.utils import quote
-from django.utils.html import format_html
+from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
@@ -210,6 +210,8 @@ def _describe_dead(data: TaskData) -> Iterator[SafeString]:
         )
     if task.error_class:
         yield format_html(_("Its last error was {}."), format_name(error_name(task.error_class)))
+    if task.is_resolved:
+        yield format_html("{}", _("A copy of this task has completed, so it is no longer among the dead letters."))
 
 
 def _describe_ended(data: TaskData) -> SafeString:
@@ -240,6 +242,7 @@ def build_timeline(scene: TaskData) -> list[Event]:
         *_attempt_events(scene),
         *_current_run_events(scene),
         *_user_action_events(scene),
+        *_correction_events(scene),
         *_final_events(scene),
     ]
     return sorted(events, key=lambda event: event.when)
@@ -304,10 +307,24 @@ def _user_action_events(data: TaskData) -> Iterator[Event]:
     Some actions are timestamped with the web server's clock, so they may appear slightly out of order.
     """
     for entry in data.entries or ():
+        if entry.change_message.startswith(audit.CORRECTED) and data.corrections:
+            continue  # `_correction_events()` has more details
         detail = format_html(_("by {}"), format_name(entry.user.get_username()))
         yield _make_event(data, entry.action_time, "person", visible(entry.get_change_message()), detail)
     if data.task.cancel_requested_at:
         yield _make_event(data, data.task.cancel_requested_at, "canceled", _("Cancel requested"))
+
+
+def _correction_events(data: TaskData) -> Iterator[Event]:
+    for correction in data.corrections:
+        lines = [format_html(_("by {}"), format_name(correction.by))]
+        for name, values in correction.changes.items():
+            change = " → ".join(_("not passed") if value is None else value for value in values or ())
+            lines.append(format_html("<code>{}</code>", visible(f"{name}: {change}" if change else name)))
+        if count := correction.removed:
+            lines.append(format_html(ngettext("{} argument was removed.", "{} arguments were removed.", count), count))
+        detail = format_html_join("", "<div>{}</div>", zip(lines))
+        yield _make_event(data, correction.at, "person", _("Corrected and retried"), detail)
 
 
 def is_run_at_unset(scene: TaskData) -> bool:

@@ -1,0 +1,53 @@
+"""Tells an operator what a copy of a task repeats and leaves behind, before the copy is made."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from uuid import UUID
+
+from django.utils.translation import gettext as _
+
+from django_dhara.admin.text import visible
+from django_dhara.database import sql
+from django_dhara.lifecycle.resolve import BY_HAND, COPY_OF
+from django_dhara.lifecycle.waits import has_table
+from django_dhara.models import Step, Task
+from django_dhara.states import StepKind, StepState
+from django_dhara.tasks import registry
+
+#: The number of steps to read, and the number of names to list.
+MAX_STEPS, MAX_NAMES = 10_000, 20
+
+
+def describe_copying(alias: str, ids: Sequence[UUID]) -> Iterator[str]:
+    """Yield a sentence for each way in which copies of these tasks would differ from a retry."""
+    if not ids:
+        return
+    steps = _read_steps(alias, ids)
+    if names := [name for kind, name, state in steps if kind != StepKind.MESSAGE and state != StepState.FAILED]:
+        yield _("These steps will run again, with new tokens: %s.") % _join(names)
+    if names := [name for kind, name, state in steps if kind == StepKind.MESSAGE and state in _ARRIVED]:
+        yield _("These messages will not follow, and must be sent again: %s.") % _join(names)
+    tasks = Task.objects.using(alias).filter(id__in=ids)
+    if tasks.filter(idempotency_key__isnull=False).exclude(idempotency_key__regex=f"^({COPY_OF}|{BY_HAND})").exists():
+        yield _("The idempotency key will not follow. Messages that are sent to that key will not reach the new task.")
+    for function in tasks.filter(checkpoint__isnull=False).values_list("function", flat=True).distinct():
+        if function in registry.internal:
+            yield _("Recipients who have already received the email will receive it again.")
+        else:
+            yield _("The checkpoint of %s will not follow.") % visible(function)
+
+
+_ARRIVED = (StepState.SENT, StepState.DONE)
+
+
+def _read_steps(alias: str, ids: Sequence[UUID]) -> list[tuple[str, str, str]]:
+    if not has_table(sql.on(alias)):
+        return []
+    rows = Step.objects.using(alias).filter(task_id__in=ids).values_list("started_at", "kind", "name", "state")
+    return [row[1:] for row in sorted(rows[:MAX_STEPS])]
+
+
+def _join(names: list[str]) -> str:
+    names = [*dict.fromkeys(name.partition("\u00a0")[0] for name in names)]  # without the number of a later try
+    return ", ".join([*(visible(name) for name in names[:MAX_NAMES]), *["…"] * (len(names) > MAX_NAMES)])

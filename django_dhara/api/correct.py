@@ -1,0 +1,90 @@
+"""The endpoint that corrects the arguments of a task and retries it."""
+
+from __future__ import annotations
+
+from typing import Any
+from uuid import UUID
+
+from django.contrib.admin.sites import all_sites
+from django.db import Error
+from django.http import HttpRequest
+from django.utils import translation
+
+from django_dhara import models
+from django_dhara.access.stored_call import InvalidEdit
+from django_dhara.api import decision, enqueue, schemas, scope
+from django_dhara.api.access import CORRECT, VIEW_TASKS, Caller, get_caller
+from django_dhara.api.problems import Problem
+from django_dhara.api.service import endpoint
+from django_dhara.api.tasks import find_task_database, log_changes, task_not_found
+from django_dhara.api.warnings import retry_warnings
+from django_dhara.compat import TaskResultDoesNotExist
+from django_dhara.conf import project
+from django_dhara.errors import UnknownFunction
+from django_dhara.lifecycle import Tally
+from django_dhara.operate.correct import LockedTask, correct, lock_task
+
+
+@endpoint(
+    "POST", "/tasks/{uuid:task_id}/correct", tag="tasks", needs=CORRECT, answers={200: schemas.Retried}, problems=(409,)
+)
+def correct_task(request: HttpRequest, task_id: UUID, item: schemas.CorrectedArguments) -> schemas.Retried:
+    """Correct the arguments of a DEAD or CANCELED task, and retry it.
+
+    Unlike a new task, it keeps its id, steps, messages, idempotency key and place in its flow. The function must be
+    among the `ADMIN_FUNCTIONS`.
+    """
+    caller = get_caller(request)
+    alias = find_task_database(task_id, caller)
+    with scope.time_limited_transaction(alias), translation.override("en"):
+        locked = _lock(alias, task_id, item)
+        decision.require(caller, locked.row, task_not_found(task_id))
+        _check_function(request, locked.stored.task, caller)
+        _correct(locked, item.arguments, caller)
+        warnings = retry_warnings(alias, [task_id], caller)
+    if count := locked.stored.unmatched:
+        warnings.append(f"Arguments that the function no longer takes were removed: {count}.")
+    log_changes("correct", caller, Tally({"revived": [task_id]}))
+    return schemas.Retried(id=task_id, answer="retried", warnings=warnings)
+
+
+def _lock(alias: str, task_id: UUID, item: schemas.CorrectedArguments) -> LockedTask:
+    try:
+        locked = lock_task(alias, task_id, item.finished_at)
+    except TaskResultDoesNotExist:
+        raise task_not_found(task_id) from None
+    except (UnknownFunction, InvalidEdit) as error:
+        raise Problem("invalid", str(error)) from None
+    if locked is None:
+        raise Problem("wrong-status", "The task is neither DEAD nor CANCELED, or has another `finished_at` by now.")
+    return locked
+
+
+def _check_function(request: HttpRequest, task: Any, caller: Caller) -> None:
+    """Apply the admin's guards, since a correction can send a redacted value elsewhere, which a new task cannot."""
+    pages = [
+        site.get_model_admin(models.Task) for site in all_sites if caller.is_user and site.is_registered(models.Task)
+    ]
+    may_run = all(page.may_run(request, task) for page in pages if hasattr(page, "may_run"))
+    if not (may_run and project.is_admin_function(task.module_path)):
+        raise Problem("forbidden", f"ADMIN_FUNCTIONS or may_run() does not allow running {task.module_path} by hand.")
+    if getattr(task, "unique", None):
+        enqueue.check_keys(task, caller, "arguments")
+
+
+def _correct(locked: LockedTask, arguments: dict[str, Any], caller: Caller) -> None:
+    stored = locked.stored
+    given = {name: value for name, value in arguments.items() if not stored.is_as_shown(name, value)}
+    try:
+        stored.check_names(given)
+        changes = {name: stored.convert(name, value) for name, value in given.items()}
+        correct(locked, changes, by=caller.name, is_input=True)
+    except InvalidEdit as error:
+        raise Problem("invalid", error.detail, field=f"arguments.{error.parameter}".rstrip(".")) from None
+    except Error:
+        raise
+    except Exception as error:  # noqa: BLE001 - routers, and the keys of limits, are user code
+        detail = stored.describe_error(
+            error, stored.arguments.keys() - given, hides_all=not caller.has_access(VIEW_TASKS)
+        )
+        raise Problem("invalid", detail, field="arguments") from None

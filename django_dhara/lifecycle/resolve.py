@@ -1,0 +1,49 @@
+"""Marks a dead task as *resolved* once a copy of it has completed, so that it no longer counts as a problem.
+
+The mark is a prefix of the task's `error_fingerprint`. That column is in the index of dead tasks, so counting the
+unresolved ones still needs no table rows. The mark outlasts the copy, and is overwritten if the task dies again.
+
+A worker sets the mark right after it has settled a copy. In case it has crashed in between, or is of the previous
+release, the mark is also set before a copy is deleted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from uuid import UUID
+
+from django_dhara.database.schema import supports_held_tasks
+from django_dhara.database.sql import Execute, array
+from django_dhara.models.tasks import IS_UNRESOLVED, RESOLVED
+
+#: The start of the idempotency key of a copy, and of a task that was run by hand.
+COPY_OF, BY_HAND = "copy of ", "by hand "
+#: SQL condition: the row `task` is a copy of its parent, from "Retry as new" or "Edit and run again".
+IS_COPY = f"(task.parent_id IS NOT NULL AND left(task.idempotency_key, {len(COPY_OF)}) IN ('{COPY_OF}', '{BY_HAND}'))"
+
+#: `original` also follows copies of copies. A task remains a problem if it has died since it was copied, or if a flow
+#: still waits for it instead of its copy.
+_RESOLVE = f"""/* dhara:resolve */
+WITH RECURSIVE original(id, copied_at) AS (
+    SELECT parent_id, enqueued_at FROM dhara_task AS task
+    WHERE id = ANY (%(id)s::uuid[]) AND state || '' = 'COMPLETED' AND {IS_COPY}
+    UNION
+    SELECT parent.* FROM original CROSS JOIN LATERAL (
+        SELECT parent_id, enqueued_at FROM dhara_task AS task WHERE id = original.id AND {IS_COPY} OFFSET 0) AS parent
+)
+UPDATE dhara_task SET error_fingerprint = concat('{RESOLVED}', error_fingerprint) WHERE id = ANY (ARRAY(
+    SELECT dead.id FROM original CROSS JOIN LATERAL (
+        SELECT id FROM dhara_task
+        WHERE id = original.id AND coalesce(state = 'DEAD' AND finished_at <= copied_at, false) AND {IS_UNRESOLVED}
+          AND NOT EXISTS (
+            SELECT FROM dhara_link AS link WHERE upstream_id = original.id AND (
+                kind = 'PART' OR (SELECT state = 'HELD' AND awaits IS NOT NULL FROM dhara_task WHERE id = owner_id)))
+        FOR NO KEY UPDATE SKIP LOCKED) AS dead))
+RETURNING id
+"""
+
+
+def resolve_originals(execute: Execute, ids: Sequence[UUID] | str) -> None:
+    """For each of these tasks that is a completed copy, mark its dead originals as resolved."""
+    if ids and supports_held_tasks(execute):
+        execute(_RESOLVE, {"id": ids if isinstance(ids, str) else array(ids)})

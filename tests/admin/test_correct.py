@@ -1,0 +1,217 @@
+"""The page "Correct and retry", the warnings of the copying actions, and dead tasks whose copy has completed."""
+
+import re
+from decimal import Decimal
+
+import pytest
+from django.contrib.admin.models import LogEntry
+
+from django_dhara import cancel, send, stats
+from django_dhara.admin import TaskAdmin
+from django_dhara.admin.run_pages import correcting
+from django_dhara.mail.tasks import send_email
+from django_dhara.models import Task
+from django_dhara.operate.tasks import change
+from django_dhara.states import State
+from django_dhara.testing import run_all
+from tests.app.corrected import fetch_rate, fulfill, pay, pay_atomically, price, rent, weigh, weigh_by_id
+from tests.app.models import Effect, Parcel
+from tests.app.typed import untyped
+from tests.support.admin import LIST, a_client, button, messages, page_of, shown
+from tests.support.rows import a_task, ago, fresh
+
+pytestmark = pytest.mark.django_db
+
+DONE = ["The task was corrected and retried."]
+
+
+@pytest.fixture
+def client():
+    return a_client("view_task", "enqueue_task", "revive_task")
+
+
+def dead_task(call):
+    result = call.task.enqueue(*call.args, **call.kwargs)
+    run_all()
+    return Task.objects.get(pk=result.id, state=State.DEAD)
+
+
+def fill(client, address, **arguments):
+    page = client.get(address).context
+    data = {field.html_name: field.value() or "" for field in page["arguments"]}
+    return data | page["hidden"] | {f"argument-{name}": text for name, text in arguments.items()}
+
+
+def submit(client, action, row, **arguments):
+    return client.post(button(action, row), fill(client, button(action, row), **arguments), follow=True)
+
+
+@pytest.fixture
+def order():
+    result = fulfill.using(idempotency_key="26").enqueue(26, "DLH")
+    send(result, "paid", "yes")
+    run_all()
+    return Task.objects.get(state=State.DEAD)
+
+
+def test_correcting_is_the_first_choice_and_continues_the_task(client, order):
+    buttons = re.findall(r'class="button ?(\w*)"[^>]*>([^<]+)<', client.get(page_of(order)).content.decode())
+    assert buttons[:2] == [("default", "Correct and retry"), ("", "Retry")]
+    assert "Stored steps do not run again" in shown(client.get(button("correct", order)))
+    page = submit(client, "correct", order, carrier="DHL")
+    assert messages(page) == DONE
+    assert f'by {client.user.username} carrier: "DLH" → "DHL"' in shown(page)
+    assert shown(page).count("Corrected and retried") == 1
+    assert LogEntry.objects.get().change_message == "Corrected and retried. Changed: carrier."
+    send(fulfill, "packed", "box", key="26")
+    run_all()
+    assert (fresh(order).result, Effect.objects.count()) == ([True, "yes", "box"], 1)
+    assert "Correct and retry" not in shown(client.get(page_of(order)))
+    assert "Nothing was changed" in shown(client.get(button("correct", order), follow=True))
+
+
+def test_the_form_warns_of_a_stored_failure(client, order):
+    assert "Retry from here" not in shown(client.get(button("correct", order)))
+    assert "Retry from here" in shown(client.get(button("correct", dead_task(rent.bind(0)))))
+
+
+def test_a_stale_form_does_not_undo_another_correction(client, order):
+    stale = fill(client, button("correct", order), order_id="27")
+    submit(client, "correct", order, carrier="UPS")
+    run_all()
+    assert "retried in the meantime" in messages(client.post(button("correct", order), stale, follow=True))[0]
+    assert fresh(order).payload["args"] == [26, "UPS"]
+
+
+def test_a_task_that_changes_during_the_request_is_not_corrected(client, order, monkeypatch):
+    def lock_later(*arguments, lock=correcting.lock_task):
+        Task.objects.update(finished_at=ago(5))
+        return lock(*arguments)
+
+    monkeypatch.setattr(correcting, "lock_task", lock_later)
+    assert "retried in the meantime" in messages(submit(client, "correct", order, carrier="DHL"))[0]
+
+
+def test_the_guards_of_running_by_hand_apply(client, order, settings, monkeypatch):
+    address, data = button("correct", order), fill(client, button("correct", order), carrier="DHL")
+    other = a_client("view_task", "revive_task")
+    assert other.get(address).status_code == other.post(address, data).status_code == 403
+    assert "Correct and retry" not in shown(other.get(page_of(order)))
+    settings.DHARA = {"ADMIN_FUNCTIONS": ["reports.*"]}
+    assert "cannot be run from the admin" in shown(client.post(address, data, follow=True))
+    settings.DHARA = {}
+    monkeypatch.setattr(TaskAdmin, "may_run", lambda self, request, task=None: task is None)
+    assert "cannot be run from the admin" in shown(client.post(address, data, follow=True))
+    assert fresh(order).state == State.DEAD
+
+
+def test_a_redacted_value_is_neither_revealed_nor_overwritten(client, settings):
+    settings.DHARA = {"REDACT": "tests.app.corrected.hide_card"}
+    dead = dead_task(pay.bind(Decimal(1), currency="EUD", card="secret"))
+    assert "would reveal the hidden value" in shown(submit(client, "correct", dead, currency="TEST"))
+    assert "placeholder of a hidden value" in shown(submit(client, "correct", dead, card="…"))
+    pages = client.get(button("correct", dead)), submit(client, "correct", dead, currency="EUR")
+    assert not any(b"secret" in page.content for page in pages)
+    assert fresh(dead).payload["kwargs"] == {"currency": "EUR", "card": "secret"}
+
+
+def test_a_parameter_that_has_changed_between_a_model_and_an_id_is_repaired(client):
+    parcel = Parcel.objects.create()
+    for old, new, expected in (
+        (weigh.bind(parcel), weigh_by_id, str(parcel.pk)),
+        (weigh_by_id.bind(str(parcel.pk)), weigh, True),
+    ):
+        cancel(result := old.task.enqueue(*old.args))
+        Task.objects.filter(pk=result.id).update(function=new.module_path)
+        row = Task.objects.get(pk=result.id)
+        page = submit(client, "correct", row)
+        assert messages(page) == DONE, page.context["summary"]
+        run_all()
+        assert fresh(row).result == expected
+
+
+@pytest.mark.django_db(transaction=True)
+def test_the_result_of_another_task_is_kept(client):
+    dead = dead_task(pay.bind(price.enqueue().as_argument(), "EUD"))
+    assert "amount is the result of another task" in shown(client.get(button("correct", dead)))
+    submit(client, "correct", dead, currency="EUR")
+    run_all()
+    assert fresh(dead).result == "Decimal('9.90') "
+
+
+# Copies
+
+
+def test_each_copying_action_says_what_it_repeats_and_leaves_behind(client, order):
+    selection = {"action": "copy", "_selected_action": [order.pk]}
+    for page in client.get(button("edit", order)), client.post(button("copy", order)), client.post(LIST, selection):
+        text = shown(page)
+        assert "steps will run again, with new tokens: charge." in text
+        assert "messages will not follow, and must be sent again: paid." in text
+        assert "The idempotency key will not follow" in text
+    assert "all of its steps run again" in shown(client.post(LIST, {"action": "copy", "select_across": "1"}))
+    mail = a_task(State.DEAD, function=send_email.module_path, checkpoint=["f00"])
+    assert "already received the email will receive it again" in shown(client.post(button("copy", mail)))
+    assert Task.objects.count() == 2
+
+
+def is_a_problem(client, dead):
+    overview = client.get("/admin/dhara/")
+    answers = [
+        dead.function in shown(client.get(f"{LIST}dead/")),
+        bool(client.get(f"{LIST}dead/", {"function": dead.function}).context["groups"]),
+        "still dead" in shown(overview),
+        any(card.kind == "harm" for card in overview.context["cards"] if card.label == "Dead tasks"),
+        bool(stats.standing("default", None).dead),
+    ]
+    assert len(set(answers)) == 1, answers
+    return answers.pop()
+
+
+@pytest.mark.parametrize("call", [pay.bind(Decimal(1), "EUD"), pay_atomically.bind("EUD"), fetch_rate.bind("EUD")])
+@pytest.mark.django_db(transaction=True)  # an atomic task must commit
+def test_a_dead_task_is_no_problem_once_its_edited_copy_has_completed(client, call):
+    dead = dead_task(call)
+    copy = submit(client, "edit", dead, currency="EUR").context["original"]
+    assert is_a_problem(client, dead)
+    run_all()
+    assert not is_a_problem(client, dead)
+    change("delete", [copy.pk], database="default")
+    assert not is_a_problem(client, dead)
+    assert "A copy of this task has completed" in shown(client.get(page_of(dead)))
+    assert "a second time" in shown(client.post(button("retry", dead)))
+    client.post(button("retry", dead), {"confirmed": "yes"})
+    run_all()
+    assert is_a_problem(client, dead)
+
+
+def copy_of(row):
+    return Task.objects.get(pk=change("copy", [row.pk], database="default").copies[row.pk])
+
+
+def test_a_copy_of_a_copy_resolves_both_but_a_subtask_resolves_nothing():
+    first, parent = a_task(State.DEAD), a_task(State.DEAD)
+    second = copy_of(first)
+    Task.objects.filter(pk=second.pk).update(state=State.DEAD, finished_at=ago(0))
+    copy_of(second)
+    a_task(parent_id=parent.pk, idempotency_key="26")
+    run_all()
+    assert [fresh(each).is_resolved for each in (first, second, parent)] == [True, True, False]
+
+
+@pytest.mark.parametrize("state", [State.COMPLETED, State.CANCELED])
+def test_a_copy_that_an_older_worker_has_completed_resolves_its_original_when_it_is_deleted(state):
+    copy = copy_of(dead := a_task(State.DEAD))
+    Task.objects.filter(pk=copy.pk).update(state=state, finished_at=ago(0))
+    change("delete", [copy.pk], database="default")
+    assert fresh(dead).is_resolved == (state == State.COMPLETED)
+
+
+def test_a_task_remains_a_problem_if_it_has_died_again_or_blocks_a_flow(client):
+    copy_of(again := a_task(State.DEAD))
+    Task.objects.filter(pk=again.pk).update(finished_at=ago(0))
+    blocking = dead_task(pay.bind(Decimal(1), "EUD"))
+    untyped.using(after=blocking.pk).enqueue()
+    submit(client, "edit", blocking, currency="EUR")
+    run_all()
+    assert (fresh(again).is_resolved, fresh(blocking).is_resolved) == (False, False)

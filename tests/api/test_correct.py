@@ -1,0 +1,97 @@
+"""Correcting the arguments of a task through the API."""
+
+from decimal import Decimal
+
+import pytest
+
+from django_dhara import cancel, command
+from django_dhara.admin import TaskAdmin
+from django_dhara.models import Task
+from django_dhara.states import State
+from django_dhara.testing import run_all
+from tests.app.corrected import export, pay
+from tests.support.api import Api, a_secret, a_session, problem
+from tests.support.api_calls import csrf
+from tests.support.rows import a_task
+
+REDACT = {"REDACT": "tests.app.corrected.hide_card"}
+
+
+@pytest.fixture
+def dead(db):
+    result = pay.using(idempotency_key="1").enqueue(Decimal(1), currency="EUD", card={"number": "4111", "zip": "1"})
+    run_all()
+    return result
+
+
+def correct(api, task, finished_at=None, **arguments):
+    return api.post(f"/tasks/{task.id}/correct", {"arguments": arguments, "finished_at": finished_at})
+
+
+def test_values_are_converted_and_the_task_shows_the_correction(api, dead):
+    before = api.get(f"/tasks/{dead.id}").json()
+    problem(correct(api, dead, amount="much"), 400, "arguments.amount")
+    problem(correct(api, dead, price=1), 400, "arguments")
+    assert correct(api, dead, before["finished_at"], amount="2.50").json()["answer"] == "retried"
+    problem(correct(api, dead, currency="EUR"), 409)
+    run_all()
+    problem(correct(api, dead, before["finished_at"], currency="EUR"), 409)
+    assert correct(api, dead, currency="EUR").status_code == 200
+    run_all()
+    after = api.get(f"/tasks/{dead.id}").json()
+    assert (after["result"][:15], after["metadata"], [*after["payload"]]) == (
+        "Decimal('2.50')",
+        None,
+        ["args", "kwargs"],
+    )
+    first = after["corrections"][0]
+    assert (first["by"][:11], first["changes"]) == ("token test ", {"amount": ['"1"', '"2.50"']})
+
+
+def test_a_redacted_value_is_neither_revealed_nor_overwritten(api, dead, settings):
+    settings.DHARA = REDACT
+    card = api.get(f"/tasks/{dead.id}").json()["payload"]["kwargs"]["card"]
+    assert "placeholder" in problem(correct(api, dead, card={**card, "zip": "2"}), 400, "arguments.card")["detail"]
+    assert "reveal" in problem(correct(api, dead, currency="TEST"), 400, "arguments.card")["detail"]
+    assert correct(api, dead, currency="EUT", card=card).status_code == 200
+    assert Task.objects.get().payload["kwargs"]["card"]["number"] == "4111"
+    cancel(dead)
+    correct(api, dead, card={"zip": "1", "number": "4111"})  # a right guess looks like a wrong one
+    response = api.get(f"/tasks/{dead.id}")
+    assert response.json()["corrections"][1]["changes"] == {"card": None}
+    assert b'4111"' not in response.content
+
+
+def test_an_error_quotes_no_argument_to_a_caller_who_may_not_read(api):
+    check = command("check", name="correct.hidden")
+    dead = a_task(State.DEAD, function=check.module_path, payload={"args": ["--secret"], "kwargs": {}})
+    assert "secret" in problem(correct(api, dead), 400)["detail"]
+    assert "secret" not in problem(correct(Api(a_secret("enqueue", "operate")), dead), 400)["detail"]
+
+
+def test_a_redelivery_does_not_show_the_corrected_arguments_to_its_sender(api):
+    sender, call = Api(a_secret("enqueue")), {"type": pay.module_path, "payload": {"amount": 1}, "idempotency_key": "2"}
+    sender.post("/tasks", call)
+    cancel(row := Task.objects.get())
+    correct(api, row, card="4222")
+    again = sender.post("/tasks", call).json()
+    assert (again["duplicate"], again["payload"], again["corrections"]) == (True, None, [])
+
+
+def test_the_guards_of_running_by_hand_apply(api, dead, settings, monkeypatch):
+    for scope in "enqueue", "operate":
+        problem(correct(Api(a_secret(scope)), dead), 403)
+    unique = a_task(State.DEAD, function=export.module_path, queue="mail")
+    problem(correct(Api(a_secret(queues=["mail"])), unique, tenant="a"), 403)
+    monkeypatch.setattr(TaskAdmin, "may_run", lambda self, request, task=None: task is not pay)
+    client = a_session("view_task", "enqueue_task")
+    problem(correct(Api(client=client, **csrf(client)), dead), 403)
+    settings.DHARA = {"ADMIN_FUNCTIONS": ["reports.*"]}
+    problem(correct(api, dead), 403)
+    assert set(Task.objects.values_list("state", flat=True)) == {"DEAD"}
+
+
+def test_removed_arguments_and_unknown_functions_are_reported(api):
+    stale = a_task(State.DEAD, function=pay.module_path, payload={"args": [1], "kwargs": {"gift": True}})
+    assert "were removed: 1" in correct(api, stale).json()["warnings"][0]
+    assert "gone.away" in problem(correct(api, a_task(State.DEAD, function="gone.away")), 400)["detail"]

@@ -1,0 +1,72 @@
+"""Tasks whose arguments are corrected."""
+
+from decimal import Decimal
+
+from django_dhara import Limit, Unique, task
+from django_dhara.errors import Discard
+from tests.app.models import Effect, Parcel
+
+
+@task(takes_context=True)
+def fulfill(context, order_id: int, carrier: str):
+    """Charge an order, wait for the payment, and ship it."""
+    charge = context.step("charge", lambda: Effect.objects.create(task=context.token("charge")).task)
+    paid = context.receive("paid")
+    if carrier != "DHL":
+        raise Discard(f"There is no carrier {carrier}.")
+    return [charge == context.token("charge"), paid, context.receive("packed")]
+
+
+@task(takes_context=True, max_attempts=1)
+def rent(context, days: int):
+    try:
+        return context.step("divide", lambda: 30 // days)
+    finally:
+        context.step("release", lambda: None)
+
+
+@task
+def pay(amount: Decimal, currency: str = "EUR", card: dict | str = ""):
+    if currency != "EUR":
+        raise Discard("Unknown currency.")
+    return f"{amount!r} {card}"
+
+
+@task(atomic=True)
+def pay_atomically(currency: str):
+    if currency != "EUR":
+        raise Discard("Unknown currency.")
+
+
+@task(unique=Unique("currency", replace=True))
+def fetch_rate(currency: str):
+    if currency != "EUR":
+        raise Discard("Unknown currency.")
+
+
+@task(limits=Limit(1, per="tenant", name="corrected"), unique=Unique("tenant", until="ended"))
+def export(tenant: str, note: str = ""):
+    return tenant
+
+
+@task
+def price() -> Decimal:
+    return Decimal("9.90")
+
+
+@task
+def weigh(parcel: Parcel):
+    return isinstance(parcel, Parcel)
+
+
+@task
+def weigh_by_id(parcel: str):
+    return parcel
+
+
+def hide_card(function, payload):
+    """Hide the card or its number, unless the currency is TEST."""
+    card = payload["kwargs"].get("card")
+    if card and payload["kwargs"].get("currency") != "TEST":
+        payload["kwargs"]["card"] = {**card, "number": "…"} if isinstance(card, dict) else "…"
+    return payload

@@ -1,0 +1,40 @@
+"""Correcting a task in a real browser."""
+
+import pytest
+
+from tests.app.corrected import fulfill
+from tests.support.admin import a_worker
+from tests.support.browser import LOOKS, WIDE
+from tests.support.rows import a_task, ago, an_attempt
+from tests.support.waits import a_step
+
+pytestmark = pytest.mark.browser
+
+
+@pytest.mark.parametrize(("size", "scheme"), LOOKS)
+def test_a_dead_task_is_corrected_instead_of_copied(browse, picture, accessible, size, scheme):
+    a_worker()
+    columns = {"payload": {"args": [26, "DLH"], "kwargs": {}}, "idempotency_key": "26", "enqueued_at": ago(90)}
+    task = a_task("DEAD", function=fulfill.module_path, failures=1, **columns)
+    an_attempt(task, message="There is no carrier DLH.")
+    a_step(task, "charge", value='"ch_1"')
+    a_step(task, "paid", "MESSAGE", value="true")
+
+    def check(page, name):
+        picture(page, f"{name}-{'wide' if size is WIDE else 'narrow'}-{scheme}")
+        assert page.evaluate("document.documentElement.scrollWidth - window.innerWidth") <= 0
+        accessible(page)
+
+    with browse(size, scheme) as page:
+        page.goto(f"/admin/dhara/task/{task.id}/change/")
+        check(page, "correct-dead")
+        page.get_by_role("button", name="Retry as a new task").click()
+        check(page, "correct-copy")
+        page.goto(f"/admin/dhara/task/{task.id}/edit/")
+        check(page, "correct-edit")
+        page.get_by_role("link", name="Correct and retry").click()
+        page.get_by_label("carrier").fill("DHL")
+        check(page, "correct-form")
+        page.get_by_role("button", name="Correct and retry").click()
+        check(page, "correct-done")
+        assert 'carrier: "DLH" → "DHL"' in page.locator(".dhara-timeline").last.inner_text()

@@ -1,0 +1,225 @@
+"""Correcting the arguments of a task in Python."""
+
+import threading
+from decimal import Decimal
+
+import pytest
+from django.db import connections, transaction
+
+from django_dhara import cancel, on, revive, send
+from django_dhara.access.corrections import read_corrections
+from django_dhara.compat import TaskResultDoesNotExist
+from django_dhara.contrib.celery import shared_task
+from django_dhara.database import sql
+from django_dhara.errors import ArgumentsError, IdempotencyConflict, PayloadError, UnknownFunction
+from django_dhara.lifecycle.retention import erase_all
+from django_dhara.models import Link, Task
+from django_dhara.operate.tasks import change
+from django_dhara.states import State
+from django_dhara.tasks import registry
+from django_dhara.testing import run_all
+from tests.app.by_hand import variadic
+from tests.app.corrected import export, fetch_rate, fulfill, pay, price, rent, weigh, weigh_by_id
+from tests.app.models import Effect, Parcel
+from tests.app.typed import untyped
+from tests.support.rows import a_task, ago, row
+
+pytestmark = pytest.mark.django_db
+
+REDACT = {"REDACT": "tests.app.corrected.hide_card"}
+
+
+def value_of(result):
+    run_all()
+    result.refresh()
+    return result.return_value
+
+
+def history(task_id):
+    options = (Task.objects.get(pk=task_id).metadata or {}).get("dhara.options")
+    return [(each.by, each.changes, each.removed) for each in read_corrections("default", task_id, options)]
+
+
+def test_the_same_task_continues_with_its_steps_messages_key_and_flow():
+    result = fulfill.using(idempotency_key="26").enqueue(26, "DLH")
+    follower = untyped.using(after=result).enqueue()
+    send(result, "paid", "yes")
+    run_all()
+    assert revive(result, arguments={"carrier": "DHL", "order_id": 26}, by="ann")
+    send(fulfill, "packed", "box", key="26")
+    assert value_of(result) == [True, "yes", "box"]
+    assert (Effect.objects.count(), fulfill.get_result(result.id).args) == (1, [26, "DHL"])
+    assert history(result.id) == [("ann", {"carrier": ['"DLH"', '"DHL"']}, 0)]
+    assert not revive(result, arguments={"carrier": "UPS"})
+    assert Task.objects.get(pk=follower.id).state != State.CANCELED
+
+
+def test_a_correction_and_a_retry_from_a_failure_are_one_change():
+    result = rent.enqueue(0)
+    run_all()
+    with pytest.raises(ValueError, match="multiply"):
+        revive(result, arguments={"days": 5}, from_step="multiply")
+    assert history(result.id) == []
+    assert revive(result, arguments={"days": 3}, from_step="divide")
+    assert value_of(result) == 10
+
+
+def test_the_original_and_the_corrected_call_are_both_duplicates():
+    keyed = pay.using(idempotency_key="1")
+    result = keyed.enqueue(Decimal(1), "EUD")
+    run_all()
+    revive(result, arguments={"currency": "EUR"})
+    assert {keyed.enqueue(Decimal(1), currency).id for currency in ("EUD", "EUR")} == {result.id}
+    with pytest.raises(IdempotencyConflict):
+        keyed.enqueue(Decimal(1), "USD")
+
+
+def test_limit_keys_and_unique_keys_follow_the_arguments():
+    cancel(result := export.enqueue("acme"))
+    revive(result, arguments={"note": "again"})
+    assert export.enqueue("acme").id == result.id
+    cancel(result)
+    revive(result, arguments={"tenant": "bolt"})
+    assert Task.objects.values_list("state", "line").get() == ("HELD", "corrected\tbolt\n")
+    assert not export.enqueue("acme").duplicate
+
+
+def test_a_newer_call_with_the_old_arguments_does_not_replace_a_corrected_task():
+    result = fetch_rate.enqueue("EUD")
+    run_all()
+    fetch_rate.enqueue("EUD")
+    run_all()
+    revive(result, arguments={"currency": "EUR"})
+    assert value_of(result) is None
+
+
+@pytest.mark.django_db(transaction=True)
+def test_the_result_of_another_task_is_kept_or_replaced():
+    upstream = price.enqueue()
+    kept, replaced = (pay.enqueue(upstream.as_argument(), "EUD") for _ in range(2))
+    run_all()
+    revive(kept, arguments={"currency": "EUR"})
+    assert "ended" in Task.objects.get(pk=kept.id).payload  # an older worker would not convert the result
+    assert value_of(kept) == "Decimal('9.90') "
+    with pytest.raises(ArgumentsError, match="cannot make a task wait"):
+        revive(replaced, arguments={"amount": upstream.as_argument()})
+    revive(replaced, arguments={"currency": "EUR", "amount": Decimal(2)})
+    assert Link.objects.get(owner_id=replaced.id).argument is None
+    assert value_of(replaced) == "Decimal('2') "
+
+
+def test_arguments_that_no_longer_fit_the_function_are_repaired():
+    stale = a_task(State.DEAD, function=fulfill.module_path, payload={"args": [26], "kwargs": {"gift": True}})
+    with pytest.raises(ArgumentsError, match="carrier: The task has no value"):
+        revive(stale, arguments={})
+    revive(stale, arguments={"carrier": "DHL"})
+    assert history(stale.id) == [("code", {"carrier": [None, '"DHL"']}, 1)]
+    gone, other = Parcel.objects.create(), Parcel.objects.create()
+    deleted, changed = weigh.enqueue(gone), weigh.enqueue(gone)
+    gone.delete()
+    Task.objects.filter(pk=changed.id).update(function=weigh_by_id.module_path, max_attempts=1)
+    run_all()
+    with pytest.raises(ArgumentsError, match="parcel: The current value no longer fits"):
+        revive(changed, arguments={})
+    revive(deleted, arguments={"parcel": other})
+    revive(changed, arguments={"parcel": "7"})
+    assert (value_of(deleted), Task.objects.get(pk=changed.id).result) == (True, "7")
+    broken = a_task(State.DEAD, function=weigh_by_id.module_path, payload=[1])
+    assert revive(broken, arguments={"parcel": "8"})
+
+
+def test_parameters_of_every_kind_are_corrected():
+    cancel(result := variadic.enqueue(1, 2, 3, 4))
+    revive(result, arguments={"first": True, "more": (5, 6), "named": {"a": None}})
+    result = variadic.get_result(result.id)
+    assert (repr(result.args), result.kwargs) == ("[True, 2, 3, 5, 6]", {"a": None})
+    assert [*history(result.id)[0][1]] == ["first", "more", "named"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error", "text"),
+    [
+        ({"frist": 1}, ArgumentsError, r"\(first, second, third, more, named\) has no parameter 'frist'"),
+        ({"more": "ab"}, ArgumentsError, "must be a list"),
+        ({"first": object()}, PayloadError, "args"),
+        ([1], TypeError, "arguments must map"),
+    ],
+)
+def test_an_invalid_correction_changes_nothing(arguments, error, text):
+    dead = a_task(State.DEAD, function=variadic.module_path)
+    before = row(dead)
+    with pytest.raises(error, match=text):
+        revive(dead, arguments=arguments)
+    assert row(dead) == before
+
+
+def test_tasks_without_a_caller_or_a_function_cannot_be_corrected(monkeypatch):
+    monkeypatch.setattr(registry, "internal", {pay.module_path})
+    monkeypatch.setattr(registry, "followers", {})
+    on(price)(untyped)
+    follower = a_task(State.DEAD, function=untyped.module_path, payload={"args": [], "kwargs": {}, "ended": "1"})
+    for dead in follower, a_task(State.DEAD, function=pay.module_path):
+        with pytest.raises(ArgumentsError, match="Dhara supplies the arguments"):
+            revive(dead, arguments={})
+    with pytest.raises(UnknownFunction):
+        revive(a_task(State.DEAD, function="tests.app.explosive.run"), arguments={})
+    with pytest.raises(TaskResultDoesNotExist):
+        revive(Task(), arguments={})
+
+
+@shared_task
+def from_celery(prices, factor):
+    return [f"{name} {amount * factor!r}" for name, amount in prices.items()]
+
+
+def test_a_celery_task_keeps_its_other_arguments():
+    result = from_celery.delay({"zebra": Decimal(1), "ant": Decimal(2)}, None)
+    run_all()
+    revive(result.id, arguments={"factor": Decimal("1.5")})
+    run_all()
+    assert result.get() == ["zebra Decimal('1.5')", "ant Decimal('3.0')"]
+
+
+def test_the_history_keeps_no_redacted_or_erased_value(settings):
+    result = pay.using(erase=True).enqueue(Decimal(1), currency="EUD", card="first")
+    run_all()
+    revive(result, arguments={"card": "second", "currency": "EUT"})
+    run_all()
+    settings.DHARA = REDACT
+    revive(result, arguments={"card": "third", "currency": "EUR"})
+    assert [changes for _, changes, _ in history(result.id)] == [
+        {"card": None, "currency": ['"EUD"', '"EUT"']},
+        {"card": None, "currency": ['"EUT"', '"EUR"']},
+    ]
+    assert "third" not in Task.objects.get().payload["private"]
+    run_all()
+    Task.objects.update(finished_at=ago(60))
+    erase_all(sql.on("default"), "default")
+    assert [changes for _, changes, _ in history(result.id)] == [{"card": None, "currency": None}] * 2
+    assert not any(text in str(Task.objects.values().get()) for text in ("EU", "first", "second", "third"))
+
+
+def test_a_copy_does_not_show_the_corrections_of_its_original():
+    dead = a_task(State.DEAD)
+    revive(dead, arguments={"a": 2})
+    cancel(dead)
+    [copy] = change("copy", [dead.id], database="default").copies.values()
+    assert (len(history(dead.id)), history(copy)) == (1, [])
+
+
+@pytest.mark.django_db(transaction=True)
+def test_only_one_of_two_concurrent_corrections_counts():
+    dead, answers = a_task(State.DEAD), []
+
+    def second():
+        answers.append(revive(dead, arguments={"a": 3}))
+        connections.close_all()
+
+    thread = threading.Thread(target=second)
+    with transaction.atomic():
+        revive(dead, arguments={"a": 2})
+        thread.start()
+        while thread.is_alive() and not sql.on("default")("SELECT 1 FROM pg_locks WHERE NOT granted", {}):
+            thread.join(0.01)
+    thread.join()
+    assert (answers, row(dead)["payload"]["args"]) == ([False], [2])
