@@ -128,7 +128,7 @@ def test_a_follower_receives_the_result_of_the_task_that_it_follows():
 
 def test_results_that_are_passed_as_arguments_fit_any_annotation():
     echo.enqueue([echo.enqueue(Color.RED), Color.BLUE])
-    command("rehearse", name="rehearse later").enqueue("word", times=add.enqueue(1), then=untyped.enqueue("print"))
+    command("rehearse", name="rehearse later").enqueue("word", "--times", add.enqueue(1))
     assert check() == []
 
 
@@ -364,5 +364,6 @@ def test_warns_if_the_tasks_cannot_be_read():
 @pytest.mark.usefixtures("shards")
 def test_each_shard_is_checked_with_its_database():
     sharded.work.enqueue("eu:a")
+    a_task(backend="us", function="shop.tasks.gone")  # in the wrong database, so no worker will run it
     Task.objects.using("db_eu").update(function="shop.tasks.gone")
     assert (check("default", "db_us"), len(check("default", "db_eu"))) == ([], 1)
