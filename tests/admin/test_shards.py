@@ -13,7 +13,7 @@ from django_dhara import models, revive, schedules, stats, task, testing
 from django_dhara.admin import task_action
 from django_dhara.admin.overview_page import shard_table
 from django_dhara.errors import ShardError
-from django_dhara.tasks import routing
+from django_dhara.tasks import instances, routing
 from example_project.shop.models import Product
 from tests.app import sharded
 from tests.app.models import Note
@@ -139,7 +139,8 @@ def test_a_correction_in_python_finds_its_shard_and_stays_there():
     assert revive(result.id, arguments={"tenant": "eu:b"})
 
 
-def test_a_correction_cannot_give_a_task_the_row_of_another_shard(client):
+def test_a_correction_cannot_give_a_task_the_row_of_another_database(client, monkeypatch):
+    monkeypatch.setattr(instances, "shard_databases", tuple)  # code may pass such a row, but a form has only its key
     note = Note.objects.create()
     row = models.Task.objects.using("db_eu").create(
         backend="eu",

@@ -1,0 +1,26 @@
+"""Corrected and copied tasks, with real workers of both versions."""
+
+from uuid import UUID
+
+import pytest
+
+from django_dhara import cancel, revive
+from django_dhara.operate.tasks import change
+from tests.app.tasks import add
+from tests.upgrades.test_steps import connection  # noqa: F401 - a fixture
+
+
+@pytest.mark.usefixtures("connection")
+@pytest.mark.parametrize("version", ["previous", "present"])
+def test_either_version_runs_a_corrected_task_and_a_copy(crews, database, make_tables, version):
+    make_tables("present")
+    cancel([corrected := add.enqueue(1), dead := add.enqueue(2)])
+    revive(corrected, arguments={"a": 5})
+    database.rows("UPDATE dhara_task SET state = 'DEAD' WHERE id = %s", dead.id)
+    change("copy", [UUID(dead.id)], database="upgraded")
+    assert crews[version].run("dhara_worker", "--burst").ends(30) == 0
+    assert add.get_result(corrected.id).return_value == add.func(5)
+    mark = "SELECT error_fingerprint FROM dhara_task WHERE state = 'DEAD'"
+    assert database.value(mark) == ("resolved:" if version == "present" else None)
+    assert crews["present"].run("dhara_prune", "--completed-days=0", "--keyed-days=0").ends(30) == 0
+    assert (database.value(mark), database.value("SELECT count(*) FROM dhara_task")) == ("resolved:", 1)
