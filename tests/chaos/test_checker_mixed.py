@@ -19,6 +19,7 @@ from tests.chaos.mixed.capabilities import (
     durable,
     events,
     expiry,
+    fallbacks,
     flows,
     followers,
     limits,
@@ -407,6 +408,32 @@ def a_replay_enqueues_a_call_again(s, wrong):
 def a_sent_message_times_out(s, wrong):
     s.note("message", id="a", value="m", answer="sent" if wrong else "late")
     s.note("step", id="a", name="close", received=None)
+
+
+@breaks(fallbacks.a_purchase_is_paid_once)
+def a_replay_pays_by_card_too(s, wrong):
+    s.add("a", fallbacks.purchase).run("a")
+    for name in ("wallet", "card")[: 1 + wrong]:
+        s.note("deed", id="a", name=name)
+
+
+@breaks(fallbacks.nothing_is_used_after_its_release)
+def a_retry_uses_what_was_released(s, wrong):
+    s.add("a", fallbacks.rental).run("a")
+    for name in ("rent", "release", *["forget"] * (not wrong), "use"):
+        s.note("deed", id="a", name=name)
+
+
+@breaks(fallbacks.a_retry_gets_the_corrected_arguments)
+def a_correction_is_lost(s, wrong):
+    s.add("a", fallbacks.rental).note("deed", id="a", name="forget", arguments={"item": "second"})
+    s.note("deed", id="a", name="use", item="first" if wrong else "second")
+
+
+@breaks(fallbacks.a_skipped_sleep_is_over)
+def a_run_that_is_ending_sleeps_after_a_skip(s, wrong):
+    s.add("a", fallbacks.purchase).start("a").note("skipped", id="a").end("a", "PENDING", "Suspended")
+    s.e.versions[-1] = replace(s.e.versions[-1], verb="settle", run_at=s.t + wrong * fallbacks.PAUSE)
 
 
 @breaks(wakeups.no_task_sleeps_after_run_now)

@@ -102,6 +102,11 @@ def _steps_are_not_atomic():
     _module("steps.store").DatabaseSteps.atomic = lambda self: nullcontext()
 
 
+@plant("failures are not replayed", "fallback")
+def _failures_are_not_replayed():
+    _module("run.step_failures").Failures._store = lambda self, name, error, details: None
+
+
 @plant("messages wake no task", "left")
 def _messages_wake_no_task():
     _replace("steps.messages", "_SEND", "wakes = true", "wakes = false")

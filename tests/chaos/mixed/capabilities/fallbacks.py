@@ -1,0 +1,145 @@
+"""Durable tasks that act on a failed step, and operators who skip their sleeps, correct them and retry them."""
+
+from contextlib import suppress
+from functools import partial
+from time import sleep
+
+from django.db import transaction
+
+from django_dhara import Discard, revive, skip_sleep
+from django_dhara.compat import TaskResultDoesNotExist
+from django_dhara.states import REVIVABLE
+from tests.chaos.mixed.capabilities.basics import Planned
+from tests.chaos.mixed.catalog import action, function, occurrence, path_of, rule
+from tests.chaos.mixed.evidence import grouped
+from tests.chaos.mixed.records import note
+
+#: The length of the sleep in seconds, unless it is skipped.
+PAUSE = 4.0
+
+
+def _step(context, name, error=None, **fields):
+    """Run an atomic step. If there is an error, the first run raises it, so the step would succeed if asked again."""
+
+    def work():
+        note("deed", id=context.task_result.id, name=name, **fields)
+        if error and context.lease == 1:
+            raise error
+
+    context.step(name, work, atomic=True)
+
+
+@function()
+def purchase(context, uid):
+    try:
+        _step(context, "card", Planned)
+    except Planned:
+        _step(context, "wallet")
+    context.sleep("pause", PAUSE)
+
+
+@function()
+def rental(context, uid, is_fatal, item="first"):
+    _step(context, "rent")
+    try:
+        _step(context, "use", Discard if is_fatal else Planned, item=item)
+    finally:
+        _step(context, "release")
+
+
+@action("user", 1)
+def buy_and_skip(user):
+    """The sleep is skipped before it begins, while its run is ending, or afterward."""
+    user.made.append(user.name())
+    result = purchase.enqueue(uid=user.made[0])
+    user.made.clear()  # the rollback below does not undo the task
+    for _ in range(10):
+        sleep(user.draw.uniform(0, 0.05))
+        if _skip(result.id):
+            return
+
+
+@action("operator", 2)
+def skip_the_rest(operator):
+    """Under a backlog, most purchases start after their user has given up."""
+    for id_ in operator.tasks.filter(function=path_of(purchase), finished_at=None).values_list("id", flat=True)[:5]:
+        _skip(str(id_))
+
+
+def _skip(id_):
+    with suppress(TaskResultDoesNotExist), transaction.atomic():
+        if skip_sleep(id_, "pause"):
+            note("skipped", id=id_)
+            return True
+    return False
+
+
+@action("user", 2)
+def rent(user):
+    user.made.append(user.name())
+    rental.enqueue(uid=user.made[0], is_fatal=user.draw.random() < 0.7)
+
+
+@action("operator", 3)
+def retry_from_a_failure(operator):
+    """A task that has no stored failure is refused with a ValueError."""
+    for id_ in operator.tasks.filter(function=path_of(rental), state__in=REVIVABLE).values_list("id", flat=True)[:2]:
+        with suppress(TaskResultDoesNotExist, ValueError), transaction.atomic():
+            arguments = operator.draw.choice([None, {"item": operator.name()}])
+            if revive(id_, from_step="use", arguments=arguments):
+                note("deed", id=str(id_), name="forget", arguments=arguments)
+
+
+def _deeds(e, function):
+    """Yield each task of the function, with the names of its committed steps in order."""
+    deeds = grouped(e.noted("deed"), lambda each: each["id"])
+    for life in e.lives_of(function):
+        yield life, [each["name"] for each in deeds.get(life.id, ())]
+
+
+@rule("fallback")
+def a_purchase_is_paid_once(e):
+    for life, names in _deeds(e, purchase):
+        if len(names) > 1 or (life[-1].state == "COMPLETED" and not names):
+            yield f"task {life.id} is {life[-1].state} and was paid by {names}", life
+
+
+@rule("fallback")
+def nothing_is_used_after_its_release(e):
+    """Only an operator's retry from the failure may change that order."""
+    for life, names in _deeds(e, rental):
+        orders = [["rent", "use", "release"], ["rent", "release", *["forget"] * max(names.count("forget"), 1), "use"]]
+        if not any(names == (order if life[-1].state == "COMPLETED" else order[: len(names)]) for order in orders):
+            yield f"task {life.id} is {life[-1].state} with the steps {names}", life
+
+
+@rule("fallback")
+def a_retry_gets_the_corrected_arguments(e):
+    items = {}
+    for each in e.noted("deed"):
+        if each["name"] == "forget" and each["arguments"]:
+            items[each["id"]] = each["arguments"]["item"]
+        elif each["name"] == "use" and each["item"] != items.get(each["id"], "first"):
+            yield f"task {each['id']} has used {each['item']}", each, e.lives[each["id"]]
+
+
+@rule("wake")
+def a_skipped_sleep_is_over(e):
+    for each in e.noted("skipped"):
+        life = e.lives[each["id"]]
+        for version in life:
+            is_snooze = (
+                version.was == "RUNNING" and e.end_of.get((life.id, version.lease), {}).get("error") == "Suspended"
+            )
+            if version.n > each.n and is_snooze and version.verb == "settle" and version.run_at > version.at + 0.5:
+                yield f"task {life.id} sleeps although its sleep was skipped", each, life
+
+
+def _count(name, e):
+    return sum(each["name"] == name for each in e.noted("deed"))
+
+
+occurrence("fallbacks paid", 2)(partial(_count, "wallet"))
+occurrence("cleanups", 2)(partial(_count, "release"))
+occurrence("failures forgotten", 1)(partial(_count, "forget"))
+occurrence("sleeps skipped", 1)(lambda e: len(e.noted("skipped")))
