@@ -85,7 +85,10 @@ def link_again(database: str, task: UUID, name: str, ids: Sequence[str]) -> None
     pin(database, ids)
     for is_available, is_awaited in execute(_IS_AVAILABLE, parameters):
         if not is_available:
-            raise ValueError(f"A task that {name!r} has called was deleted or erased. Retry the caller as a new task.")
+            raise ValueError(
+                f"A task that {name!r} has called was deleted or erased, so its result is gone. You can retry the "
+                "caller as a new task, but that repeats all of its steps."
+            )
         if is_awaited:
             raise ValueError(f"A later step is waiting for a task that {name!r} has called. Retry without a step.")
     execute(_LINK, parameters)
