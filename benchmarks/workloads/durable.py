@@ -33,6 +33,7 @@ class W22(Workload):
     metrics = (Metric("rate", "steps/s"),)
     primary = "rate"
     targets = (Target(US, "rate", 1, 2, of=("dbos", "django-absurd"), says="steps/s vs. the faster peer"),)
+    paired = ("rate",)
     _STEPS, _PER_TASK = 20_000, 100
 
     def takes(self, contender: Contender, part: str) -> bool:

@@ -140,24 +140,39 @@ class Failures:
         return record if record is not None and failures.is_failure(record) else None
 
     def _follow(self, name: str, *, is_new: bool) -> None:
+        """Make the most recent failure and the handled exception final, unless the step has to wait for a retry."""
         latest, is_exact = self._take_latest()
         error, fate = self._handled or (None, Fate.CAUGHT)
-        causes = [*_causes(error)]
-        is_of_latest = latest is not None and any(cause is latest.error for cause in causes)
-        is_stored = any(id(cause) in self._followed for cause in causes) or (is_of_latest and not _is_pending(latest))
-        is_open = error is not None and not is_stored and (is_new or is_of_latest)
-        if is_open or _is_pending(latest):
+        origin = self._origin(error, latest)
+        is_marked = self._steps.stored(StepKind.STEP, failures.BEFORE + name) is not None
+        could_differ = not is_marked and (_is_pending(origin) if origin else is_new)
+        if _is_pending(latest) or (error is not None and could_differ):
             self._steps.stop_if_canceled()  # the cancellation may have caused the exception
-        has_marker = self._steps.stored(StepKind.STEP, failures.BEFORE + name) is not None
-        if error is not None and is_open and not has_marker and fate is Fate.ESCAPES and self._is_retried(error):
+        if error is not None and could_differ and fate is Fate.ESCAPES and self._is_retried(error):
             raise self._steps.decision.refuse(error, traceback=error.__traceback__)
         if latest is not None:
             self._follow_step(latest, name, is_exact=is_exact)
-        if error is not None and id(error) not in self._followed and (is_open or is_stored or has_marker):
-            self._followed[id(error)] = _Failure(error, self._followed_attempt(causes), is_final=True)
-            if is_open and not (is_of_latest or has_marker) and (fate is not Fate.CAUGHT or type(error) is SoftTimeout):
-                self._steps.insert(record := failures.to_record(failures.BEFORE + name, error, {}))
-                self._steps.committed(record, may_interrupt=False)
+        if error is not None and (origin or is_marked or is_new):
+            origin = self._origin(error)
+            self._followed.setdefault(id(error), _Failure(error, origin and origin.attempt, is_final=True))
+            if origin is None and not is_marked:
+                self._mark(name, error, fate)
+
+    def _origin(self, error: BaseException | None, latest: _Failure | None = None) -> _Failure | None:
+        """Return the known failure that an exception is, or wraps."""
+        for cause in _causes(error):
+            if failure := latest if latest and latest.error is cause else self._followed.get(id(cause)):
+                return failure
+        return None
+
+    def _mark(self, name: str, error: BaseException, fate: Fate) -> None:
+        """Store that a step follows an exception of plain code, which cannot be replayed; see `divergence`.
+
+        An exception that the function simply catches is not stored. The step may well prevent it in a replay.
+        """
+        if fate is not Fate.CAUGHT or isinstance(error, SoftTimeout):
+            self._steps.insert(record := failures.to_record(failures.BEFORE + name, error, {}))
+            self._steps.committed(record, may_interrupt=False)
 
     def _take_latest(self) -> tuple[_Failure | None, bool]:
         """Return the failure of the most recent step, and whether the function has seen that very exception."""
@@ -179,9 +194,6 @@ class Failures:
         self._replayed.add(id(failure.error))
         if failure.store:
             failure.store(failure.error, {"attempt": attempt, "next": name, "is_exact": is_exact})
-
-    def _followed_attempt(self, causes: list[BaseException]) -> Attempt | None:
-        return next((self._followed[id(cause)].attempt for cause in causes if id(cause) in self._followed), None)
 
     def _is_retried(self, error: BaseException) -> bool:
         run = self._steps.run
@@ -233,20 +245,18 @@ class Failures:
         """
         if self._latest is not None and self._latest.attempt is not None:
             return self._latest.attempt
-        current, causes = self._steps.run.attempt, [*_causes(self._handled_error())]
-        if any(id(cause) in self._followed for cause in causes):
-            return (self._followed_attempt(causes) or current)._replace(is_last=True)
+        current, origin = self._steps.run.attempt, self._origin(self._handled_error(), self._latest)
+        if origin is not None and origin.is_final:
+            return (origin.attempt or current)._replace(is_last=True)
         # After a failed step, the attempt is stored with the failure, and that keeps the promise.
         self.has_promised_end |= promises and current.is_last and not _is_pending(self._latest)
         return current
 
     def explain_if_final(self, error: BaseException) -> bool:
         """Return whether a retry is pointless or unsafe after this exception, and if so, say why in a note."""
-        known = self._followed | ({id(self._latest.error): self._latest} if self._latest else {})
-        causes = [*_causes(error)]
-        if isinstance(error, Snooze) and id(error.__context__) in self._replayed:  # it would snooze forever
-            causes.append(error.__context__ or error)
-        is_final = any(known[id(cause)].is_final for cause in causes if id(cause) in known)
+        origin = self._origin(error, self._latest)
+        snoozes_forever = isinstance(error, Snooze) and id(error.__context__) in self._replayed
+        is_final = snoozes_forever or (origin is not None and origin.is_final)
         if is_final and isinstance(notes := vars(error).setdefault("__notes__", []), list) and _FINAL not in notes:
             notes.append(_FINAL)  # `add_note()` would fail for a frozen dataclass
         return is_final
