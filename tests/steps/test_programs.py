@@ -1,0 +1,59 @@
+"""Under any failures, crashes, cancels and replays, a task has the effects of one plain execution of its function.
+
+The programs are generated from consecutive seeds. This runs 20,000 of them, and prints how they have ended:
+
+    EFFORT=200 .venv/bin/pytest tests/steps/test_programs.py -s
+"""
+
+import logging
+from collections import Counter
+
+import pytest
+
+from django_dhara.states import State
+from django_dhara.testing import causes
+from tests.support.effort import times
+from tests.support.program_reference import verify
+from tests.support.program_runs import World, compiled
+from tests.support.programs import generate
+
+
+@pytest.fixture(autouse=True)
+def _no_logging():
+    """pytest would keep the traceback of each failed run."""
+    logging.disable()
+    yield
+    logging.disable(logging.NOTSET)
+
+
+def run_and_verify(seed, backend, *, replay):
+    """Return how the program of this seed ends. If it dies, an operator retries it, which must be safe too."""
+    source = generate(seed)
+    with compiled(source, seed) as program:
+        world = World(program, seed, backend, replay)
+        try:
+            ending = verify(world, world.finish())
+            if world.result.state == State.DEAD:
+                world.retry()
+                verify(world, world.finish())
+        except AssertionError as problem:
+            error = world.result.errors[-1].traceback[-600:] if world.result.state == State.DEAD else ""
+            headline = f"Seed {seed}, {replay=}: " + str(problem).partition("\n")[0]
+            raise AssertionError("\n".join([headline, source, *world.log, world.entry.state, error])) from None
+        finally:
+            causes.clear_failures()  # pytest would add the tracebacks of all programs to its report
+    return ending
+
+
+@pytest.mark.timeout(120 + times(10))
+@pytest.mark.parametrize("replay", [False, True])
+def test_a_task_has_the_effects_of_one_plain_execution(dhara_manual, replay):
+    endings, problems = Counter(), []
+    for seed in range(times(100)):
+        try:
+            endings[run_and_verify(seed, dhara_manual, replay=replay)] += 1
+        except AssertionError as problem:
+            problems.append(str(problem))
+    print(dict(endings.most_common()))
+    if problems:
+        pytest.fail(f"{len(problems)} programs went wrong. The shortest:\n\n{min(problems, key=len)}", pytrace=False)
