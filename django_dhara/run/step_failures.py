@@ -25,10 +25,11 @@ from django_dhara.errors import (
     StepError,
     Suspended,
     TaskCanceled,
+    WaitTimeout,
 )
 from django_dhara.run import backoff
 from django_dhara.run.state import Attempt
-from django_dhara.run.unwinding import Fate, fate_of
+from django_dhara.run.unwinding import MAX_CHAIN, Fate, find_unwinding
 from django_dhara.states import StepKind
 from django_dhara.steps import failures
 from django_dhara.steps.records import Record
@@ -37,8 +38,8 @@ if TYPE_CHECKING:
     from django_dhara.run.steps import Steps
 
 _FINAL = (
-    "Later steps have acted on this exception, so a retry cannot take another path. To try again all the same, retry "
-    "the task from its failed step."
+    "A retry cannot take another path, because the task's stored steps depend on this exception. To try again all the "
+    "same, retry the task from its failed step."
 )
 
 
@@ -88,6 +89,12 @@ class Failures:
         self._latest = _Failure(error, None, store)
         return error
 
+    def timed_out(self, message: str) -> BaseException:
+        """Return the exception for a wait that has timed out. No retry can change that, so no attempt follows."""
+        attempts = self._steps.run.claim.max_attempts
+        self._latest = _Failure(WaitTimeout(message), Attempt(attempts, attempts - 1, is_last=True), is_final=True)
+        return self._latest.error
+
     def is_result(self, error: BaseException) -> bool:
         return self._latest is not None and self._latest.error is error
 
@@ -113,12 +120,15 @@ class Failures:
     def look_at_caller(self) -> None:
         """Note which exception the function is handling. Call this on the function's own thread."""
         error = self._handled_error()
-        self._handled = None if error is None else (error, fate_of(error))
+        handled = None if error is None else find_unwinding(error)
+        self._handled = (error, Fate.CAUGHT) if error and handled and not self._is_own(handled[0]) else handled
 
     def _handled_error(self) -> BaseException | None:
         error = sys.exception()
-        is_own = isinstance(error, Exception | SystemExit) and error is not self._steps.run.outer_error
-        return error if is_own else None
+        return error if self._is_own(error) else None
+
+    def _is_own(self, error: BaseException | None) -> bool:
+        return isinstance(error, Exception | SystemExit) and error is not self._steps.run.outer_error
 
     def before_step(self, name: str, find: Callable[[], Record | None]) -> None:
         """Settle the exceptions that this step follows. Then raise its own failure, if that is stored.
@@ -158,9 +168,11 @@ class Failures:
             if origin is None and not is_marked:
                 self._mark(name, error, fate)
 
-    def _origin(self, error: BaseException | None, latest: _Failure | None = None) -> _Failure | None:
-        """Return the known failure that an exception is, or wraps."""
-        for cause in _causes(error):
+    def _origin(
+        self, error: BaseException | None, latest: _Failure | None = None, *, by_context: bool = False
+    ) -> _Failure | None:
+        """Return the known failure that an exception is or wraps, or with `by_context`, in whose handler it arose."""
+        for cause in _causes(error, by_context=by_context):
             if failure := latest if latest and latest.error is cause else self._followed.get(id(cause)):
                 return failure
         return None
@@ -245,7 +257,7 @@ class Failures:
         """
         if self._latest is not None and self._latest.attempt is not None:
             return self._latest.attempt
-        current, origin = self._steps.run.attempt, self._origin(self._handled_error(), self._latest)
+        current, origin = self._steps.run.attempt, self._origin(self._handled_error(), self._latest, by_context=True)
         if origin is not None and origin.is_final:
             return (origin.attempt or current)._replace(is_last=True)
         # After a failed step, the attempt is stored with the failure, and that keeps the promise.
@@ -266,11 +278,13 @@ def _is_pending(failure: _Failure | None) -> bool:
     return failure is not None and failure.store is not None
 
 
-def _causes(error: BaseException | None) -> Iterator[BaseException]:
+def _causes(error: BaseException | None, *, by_context: bool) -> Iterator[BaseException]:
     """Yield an exception, and those that it merely wraps: its cause, or the only member of its group."""
-    for _ in range(20):  # causes can form a cycle
+    for _ in range(MAX_CHAIN):
         if error is None:
             return
         yield error
-        is_wrapper = isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1
-        error = error.exceptions[0] if is_wrapper else error.__cause__  # type: ignore[attr-defined]
+        if isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+            error = error.exceptions[0]
+        else:
+            error = error.__context__ if by_context and error.__cause__ is None else error.__cause__

@@ -27,7 +27,6 @@ from django_dhara.errors import (
     Suspended,
     TaskCanceled,
     TaskFailed,
-    WaitTimeout,
 )
 from django_dhara.run import soft_timeout
 from django_dhara.run.decision import Decision
@@ -175,7 +174,7 @@ class Steps:
                 record = self.change(record, state=StepState.DONE)
             self._used_names.add(name)
             if record.state is StepState.TIMED_OUT:
-                raise self.failures.raised(WaitTimeout(f"The message {name!r} did not arrive in time."))
+                raise self.failures.timed_out(f"The message {name!r} did not arrive in time.")
             return self._decode_message(record, returns)
 
     def _decode_message(self, record: Record, returns: object) -> Any:
@@ -208,7 +207,7 @@ class Steps:
                 record = self._finish_calls(record, ignore_result=ignore_result)
             self._used_names.add(name)
             if record.state is StepState.TIMED_OUT:
-                raise self.failures.raised(WaitTimeout(f"The tasks of {name!r} did not end in time."))
+                raise self.failures.timed_out(f"The tasks of {name!r} did not end in time.")
             if record.state is StepState.FAILED:
                 raise self.failures.replay(record, name, TaskFailed(json.loads(record.value or "null")))
             with _explained(name, "cannot be restored"):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ast
 import linecache
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from enum import Enum, auto
@@ -22,6 +23,8 @@ from django_dhara.errors import Cancel, Discard
 _TRY, _WITH = ast.Try | ast.TryStar, ast.With | ast.AsyncWith
 #: These packages call the task's function. Their handlers are not part of the task.
 _CALLERS = ("django_dhara.run.", "asgiref.", "asyncio.", "threading.")
+#: How many causes of an exception are examined. They can form a cycle.
+MAX_CHAIN = 20
 
 
 class Fate(Enum):
@@ -35,11 +38,31 @@ class Fate(Enum):
     ESCAPES = auto()
 
 
-def fate_of(error: BaseException) -> Fate:
-    """Return the fate of an exception. Call this while the function is handling it."""
+def find_unwinding(error: BaseException) -> tuple[BaseException, Fate]:
+    """Return the exception that the function is handling, and its fate.
+
+    If the function recovers from that exception, but is in the cleanup for an earlier one, return the earlier one.
+    """
+    fate, earlier = _fate_of(error), error.__context__
+    if fate is Fate.CAUGHT and earlier is not None:
+        running_frames = [frame for frame, _ in walk_stack(sys._getframe())]  # noqa: SLF001
+        for _ in range(MAX_CHAIN):
+            if _head(earlier)[0] in running_frames and (earlier_fate := _fate_of(earlier)) is not Fate.CAUGHT:
+                return earlier, earlier_fate
+            if (earlier := earlier.__context__) is None:
+                break
+    return error, fate
+
+
+def _head(error: BaseException) -> tuple[FrameType | None, int]:
+    """Return the outermost frame that an exception has reached, and the line at which it arrived there."""
     # asgiref raises the exception again on the thread that it calls, which adds a frame.
     entries = (entry for entry in walk_tb(error.__traceback__) if not _module(entry[0]).startswith("asgiref."))
-    frame, raised_at = next(entries, (None, 0))
+    return next(entries, (None, 0))
+
+
+def _fate_of(error: BaseException) -> Fate:
+    frame, raised_at = _head(error)
     block = frame and _handling_block(frame, raised_at)
     if frame is None or block is None:
         return Fate.CAUGHT
@@ -48,7 +71,7 @@ def fate_of(error: BaseException) -> Fate:
         if not any(isinstance(node, ast.Raise) for node in _exits(block, frame.f_lineno)):
             return Fate.CAUGHT
         cls = _raised_by(block, frame, type(error), frame.f_lineno)
-    for outer, outer_frame in _enclosing_blocks(frame):
+    for outer, outer_frame in _enclosing_blocks(frame, raised_at):
         cls = cls and _after(outer, outer_frame, cls)
     return Fate.UNCERTAIN if cls is None or issubclass(cls, Discard | Cancel) else Fate.ESCAPES
 
@@ -69,13 +92,14 @@ def _handling_block(frame: FrameType, raised_at: int) -> ast.AST | None:
     return None
 
 
-def _enclosing_blocks(innermost: FrameType) -> Iterator[tuple[Any, FrameType]]:
+def _enclosing_blocks(innermost: FrameType, raised_at: int) -> Iterator[tuple[Any, FrameType]]:
     """Yield the `try` and `with` statements that the exception has yet to pass, from the inside out."""
     for frame, line in walk_stack(innermost):
         if _module(frame).startswith(_CALLERS):
             return
         for node in () if _module(frame) == "contextlib." else _nodes_around(frame):
-            if isinstance(node, _WITH) or _contains(node.body, line):
+            is_inside_handler = frame is innermost and node.lineno > raised_at
+            if not is_inside_handler and (isinstance(node, _WITH) or _contains(node.body, line)):
                 yield node, frame
 
 

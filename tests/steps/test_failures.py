@@ -216,7 +216,7 @@ def test_a_stored_failure_cannot_snooze_forever(effects):
                 return
             raise Snooze(60) from None
 
-    assert "Later steps have acted on this exception" in last_error(finish(body))
+    assert "A retry cannot take another path" in last_error(finish(body))
 
 
 def test_a_replay_that_needs_a_missing_attribute_is_stopped(effects):
@@ -258,6 +258,17 @@ def in_finally(work, release):
         work()
     finally:
         release()
+
+
+def in_guarded_finally(work, release):
+    try:
+        work()
+    finally:
+        with suppress(Exception):
+            try:
+                raise KeyError
+            except KeyError:
+                release()
 
 
 def in_generator(work, release):
@@ -309,7 +320,15 @@ def below_handlers_that_do_not_recover(work, release):
 
 CLEANUPS = pytest.mark.parametrize(
     "cleanup",
-    [in_finally, in_generator, in_exit, in_except, in_except_with_another_error, below_handlers_that_do_not_recover],
+    [
+        in_finally,
+        in_guarded_finally,
+        in_generator,
+        in_exit,
+        in_except,
+        in_except_with_another_error,
+        below_handlers_that_do_not_recover,
+    ],
 )
 
 
@@ -484,7 +503,7 @@ def test_compensation_in_the_last_attempt_is_complete_and_final(effects, source,
 
     call = bind(runs.fail, max_attempts=1)
     result = finish(body, replay=replay)
-    assert (result.state, len(result.errors)) == ("DEAD", 3)
+    assert (result.state, len(result.errors)) == ("DEAD", 1 if source == "wait" else 3)
     assert [effect for effect in effects if effect != "ship!"] == ["charge", "refund", "apologize"]
 
 

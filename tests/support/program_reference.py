@@ -62,6 +62,8 @@ class Execution:
 
     def compare(self, result):
         value, error = self.execute()
+        if self.is_cut_short(result):
+            return "dead because plain code took another path"
         assert not self.difference, self.difference
         assert self.position == len(self.effects), f"{self.effects[self.position].key} should not have run"
         if error is None:
@@ -76,6 +78,12 @@ class Execution:
         if not isinstance(error, Discard | StepError):
             self.check_attempts(error)
         return f"dead of {type(error).__name__}"
+
+    def is_cut_short(self, result):
+        """An exception of plain code cannot be replayed. If cleanup has followed it, the task may have to stop."""
+        says_why = result.state == State.DEAD and "the code between the steps raised" in result.errors[-1].traceback
+        has_raised = any(isinstance(error, Unreliable) for error in self.was_last)
+        return says_why and has_raised and self.position == len(self.effects)
 
     def execute(self):
         value = error = None
