@@ -68,14 +68,16 @@ class _Sorted:
 class SortedSet(_Sorted, set[Any]):
     """A set that is iterated in sorted order. So are the sets that its operators and methods return."""
 
-    __slots__ = ()
     stands_for = set
 
     def pop(self) -> Any:
-        if not self:
-            return super().pop()
-        self.remove(item := min(set.__iter__(self), key=_sort_key))
-        return item
+        queue = vars(self).setdefault("_queue", [])  # sorting for each item would take quadratic time
+        while self:
+            queue += [] if queue else reversed([*self])
+            if (item := queue.pop()) in self:
+                self.remove(item)
+                return item
+        return super().pop()
 
 
 class SortedFrozenset(_Sorted, frozenset[Any]):

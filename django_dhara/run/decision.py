@@ -3,9 +3,29 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from types import TracebackType
+from typing import Generic, TypeVar
 
 from django_dhara.errors import Suspended
+
+T = TypeVar("T")
+
+
+class Block(Generic[T]):
+    """A context manager that provides `value`, and calls `on_exit` with the block's exception or with None.
+
+    `@contextmanager` does not let all exceptions pass: it fails for StopIteration, and for a frozen dataclass.
+    """
+
+    def __init__(self, value: T, on_exit: Callable[[BaseException | None], None]) -> None:
+        self._value, self._on_exit = value, on_exit
+
+    def __enter__(self) -> T:
+        return self._value
+
+    def __exit__(self, cls: object, error: BaseException | None, traceback: object) -> None:
+        self._on_exit(error)
 
 
 class Decision:
@@ -15,14 +35,14 @@ class Decision:
         self._refusal: BaseException | None = None
         self._traceback: TracebackType | None = None
 
-    def refuse(self, error: BaseException, *, traceback: TracebackType | None = None) -> BaseException:
+    def refuse(self, error: BaseException, *, keeps_traceback: bool = False) -> BaseException:
         """Decide the run, unless it is decided already. Return the exception, for the caller to raise.
 
         Args:
-            traceback: the traceback to record, for an exception of the function's own that is raised again.
+            keeps_traceback: record the exception as it is now, because it is about to be raised a second time.
         """
         if self._refusal is None:
-            self._refusal, self._traceback = error, traceback
+            self._refusal, self._traceback = error, error.__traceback__ if keeps_traceback else None
         return error
 
     def raise_if_decided(self) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from inspect import iscoroutine
 from operator import contains
 from time import monotonic
@@ -19,6 +20,7 @@ from django.db.models.query import ModelIterable
 
 from django_dhara.encoding.jsonb import compact
 from django_dhara.errors import LeaseLost, StepError
+from django_dhara.run.step_failures import add_note
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps.records import Record
 
@@ -137,8 +139,8 @@ class _Pager:
         while self._record.state is StepState.OPEN:
             self._steps.stop_if_needed()
             self._steps.check_unchanged(StepKind.EACH, self._record.name)
-            with self._steps.transaction(self._record.name, is_atomic=self._is_atomic):
-                record = self._process_page(size)
+            page = partial(self._process_page, size)
+            record = self._steps.atomically(self._record.name, page) if self._is_atomic else page()
             self._record, self._position = record, json.loads(record.value or "{}")
             run.last_progress = compact({name: self._position[name] for name in ("done", "of")})
             run.reporter.progress(run, run.last_progress)
@@ -180,7 +182,7 @@ class _Pager:
             except StepError:
                 raise
             except Exception as error:
-                error.add_note(f"{self._record.name!r} was processing the row with the primary key {key!r}.")
+                add_note(error, f"{self._record.name!r} was processing the row with the primary key {key!r}.")
                 raise
             if value is not None and iscoroutine(value):
                 value.close()
@@ -203,4 +205,4 @@ class _Pager:
         try:
             self._steps.committed(self._store_position(is_done=False), may_interrupt=False)
         except (Error, LeaseLost) as store_error:
-            error.add_note(f"The last {self._count} rows will be processed again: {store_error}")
+            add_note(error, f"The last {self._count} rows will be processed again: {store_error}")

@@ -10,12 +10,12 @@ from __future__ import annotations
 import sys
 from asyncio import CancelledError
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, replace
+from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from django_dhara.encoding import payload
+from django_dhara.encoding import exceptions, payload
 from django_dhara.errors import (
     Cancel,
     Discard,
@@ -29,18 +29,25 @@ from django_dhara.errors import (
 )
 from django_dhara.run import backoff
 from django_dhara.run.state import Attempt
-from django_dhara.run.unwinding import MAX_CHAIN, Fate, find_unwinding
+from django_dhara.run.unwinding import Handling, causes, find_handling
 from django_dhara.states import StepKind
 from django_dhara.steps import failures
-from django_dhara.steps.records import Record
+from django_dhara.steps.records import MAX_BYTES, Record
 
 if TYPE_CHECKING:
     from django_dhara.run.steps import Steps
+
+#: The most bytes to store of each attribute of an exception. The second limit applies once a task's steps have used a
+#: fifth of their space, so that thousands of failures fit.
+ATTRIBUTE_BYTES, BRIEF_ATTRIBUTE_BYTES = 20_000, 200
+#: How many exceptions a run remembers. Each keeps its traceback alive. Forgetting one costs pointless retries at worst.
+MAX_REMEMBERED = 8
 
 _FINAL = (
     "A retry cannot take another path, because the task's stored steps depend on this exception. To try again all the "
     "same, retry the task from its failed step."
 )
+_REMEDY = "Catch exceptions inside a step's function, and return what the task needs to know."
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,9 +56,9 @@ class _Failure:
 
     error: BaseException
     #: The attempt in which it first happened, if that is known.
-    attempt: Attempt | None
-    #: Stores it, with the given details. None if it is stored already.
-    store: Callable[[BaseException, dict[str, Any]], object] | None = None
+    attempt: Attempt | None = None
+    #: Stores it, with the given details. None if it is stored already, or cannot be.
+    store: Callable[[dict[str, Any]], object] | None = None
     #: True if a step has followed it, in this run or an earlier one.
     is_final: bool = False
 
@@ -60,17 +67,20 @@ class Failures:
     """The exceptions of one run that matter for its replays."""
 
     def __init__(self, steps: Steps) -> None:
-        self._steps = steps
-        #: The exception of the most recent step, until the next step starts.
+        self._steps, self._rebuilder = steps, exceptions.Rebuilder(self._refuse_attribute)
+        #: The exception of the most recent step, until the next step starts, and the name of that step.
         self._latest: _Failure | None = None
-        #: The exceptions that a step has followed, by their `id()`, and those of them that every replay raises again.
+        self._latest_name = ""
+        #: The most recent exceptions that a step has followed, by their `id()`.
         self._followed: dict[int, _Failure] = {}
-        self._replayed: set[int] = set()
+        #: How often each step has failed, and the names of the rows that this run has come to.
         self._counts: Counter[str] = Counter()
-        #: The steps that the function must get to before it does anything new, each with the reason.
+        self._reached: set[str] = set()
+        #: The rows that the function must come to before it does anything new, each with the reason.
         self._expected: dict[str, str] = {}
+        self._expects_all = False
         #: The exception that the function was handling when it asked for the current step.
-        self._handled: tuple[BaseException, Fate] | None = None
+        self.handling: Handling | None = None
         #: A timeout or a cancellation that has hidden the result of the most recent step from the function.
         self.interruption: BaseException | None = None
         #: True if the function has been told that no attempt follows. Its steps then no longer reset the budgets.
@@ -78,15 +88,21 @@ class Failures:
 
     # ---------------------------------------------------------------------------------------------------- in a step
 
-    def catch(self, name: str, error: BaseException) -> None:
-        """Treat an exception as the failure of the current step, unless it is one of Dhara's refusals."""
-        if not isinstance(error, StepError | LeaseLost | TaskCanceled | Suspended):
-            self.raised(error, partial(self._store, name))
+    def catch(self, name: str, error: BaseException, *, is_exact: bool = True) -> None:
+        """Treat an exception as the failure of the current step, unless it is one of Dhara's refusals.
 
-    def raised(self, error: BaseException, store: Callable[..., object] | None = None) -> BaseException:
+        It is described at once, because the function may change it before the next step starts.
+        """
+        if not (isinstance(error, StepError | LeaseLost | TaskCanceled | Suspended) or self.is_result(error)):
+            max_bytes = ATTRIBUTE_BYTES if self._steps.size < MAX_BYTES // 5 else BRIEF_ATTRIBUTE_BYTES
+            described = {"error": exceptions.describe(error, max_bytes=max_bytes), "is_exact": is_exact}
+            self.raised(error, partial(self._store, name, error, described))
+            self._latest_name = name
+
+    def raised(self, error: BaseException, store: Callable[[dict[str, Any]], object] | None = None) -> BaseException:
         """Note that the current step ends with this exception, and return it. See `_Failure` for `store`."""
         self._followed.pop(id(error), None)
-        self._latest = _Failure(error, None, store)
+        self._latest = _Failure(error, store=store)
         return error
 
     def timed_out(self, message: str) -> BaseException:
@@ -102,117 +118,133 @@ class Failures:
         """Return the name of the row for the current try of a step."""
         return failures.name_of_try(name, self._counts[name])
 
-    def _store(self, name: str, error: BaseException, details: dict[str, Any]) -> None:
-        record = failures.to_record(self.row_name(name), error, details | {"error": failures.describe(error)})
+    def _store(self, name: str, error: BaseException, described: dict[str, Any], details: dict[str, Any]) -> None:
+        record = failures.to_record(self.row_name(name), error, described | details)
         self._counts[name] += 1
         self._steps.insert(record)
         self._steps.committed(record)
 
     # ------------------------------------------------------------------------------------------------ before a step
 
-    def load(self, records: Iterable[Record]) -> None:
-        for record in filter(failures.is_failure, records):
-            if record.name.startswith(failures.BEFORE):
-                self._expected[record.name.removeprefix(failures.BEFORE)] = (
-                    f"In an earlier run, the code between the steps raised {record.value}"
-                )
-
-    def look_at_caller(self) -> None:
-        """Note which exception the function is handling. Call this on the function's own thread."""
-        error = self._handled_error()
-        handled = None if error is None else find_unwinding(error)
-        self._handled = (error, Fate.CAUGHT) if error and handled and not self._is_own(handled[0]) else handled
-
-    def _handled_error(self) -> BaseException | None:
-        error = sys.exception()
-        return error if self._is_own(error) else None
+    def find_handling(self) -> Handling | None:
+        """Return the exception that the function is handling. Call this on the function's own thread."""
+        return find_handling(self._is_own)
 
     def _is_own(self, error: BaseException | None) -> bool:
-        return isinstance(error, Exception | SystemExit) and error is not self._steps.run.outer_error
+        """Whether the function has raised the exception, and would be retried if it ended the run."""
+        return isinstance(error, Exception | SystemExit | CancelledError) and error is not self._steps.run.outer_error
+
+    def loaded(self) -> None:
+        """Read the marks of earlier runs; see `_mark`."""
+        for record in filter(failures.is_failure, self._steps.records):
+            if record.name.startswith(failures.BEFORE):
+                reason = f"In an earlier run, the code between the steps raised {record.value}"
+                self._expected[record.name] = reason
 
     def before_step(self, name: str, find: Callable[[], Record | None]) -> None:
-        """Settle the exceptions that this step follows. Then raise its own failure, if that is stored.
+        """Deal with the exceptions that this step follows. Then raise its own failure, if that is stored.
 
         Args:
             find: returns the step's record.
         """
-        if self._latest or self._handled or self.interruption:
-            self._follow(name, is_new=find() is None and self._stored_failure(name) is None)
-        self._expected.pop(name, None)
-        if (record := self._stored_failure(name)) is not None:
+        if self._latest or self.handling or self.interruption:
+            self._follow(name, is_new=find() is None)
+        self._reach(name)
+        self._reach(self.row_name(name))
+        record = self._steps.stored(StepKind.STEP, self.row_name(name))
+        if record is not None and failures.is_failure(record):
             self._counts[name] += 1
             raise self.replay(record, name)
-        if self._expected and find() is None and (error := self.divergence(f"starts {name!r}")):
-            raise error
-
-    def _stored_failure(self, name: str) -> Record | None:
-        record = self._steps.stored(StepKind.STEP, self.row_name(name))
-        return record if record is not None and failures.is_failure(record) else None
+        if self._expected and find() is None:
+            raise StepError(self.divergence(f"starts {name!r}"))
 
     def _follow(self, name: str, *, is_new: bool) -> None:
-        """Make the most recent failure and the handled exception final, unless the step has to wait for a retry."""
-        latest, is_exact = self._take_latest()
-        error, fate = self._handled or (None, Fate.CAUGHT)
-        origin = self._origin(error, latest)
-        is_marked = self._steps.stored(StepKind.STEP, failures.BEFORE + name) is not None
-        could_differ = not is_marked and (_is_pending(origin) if origin else is_new)
-        if _is_pending(latest) or (error is not None and could_differ):
-            self._steps.stop_if_canceled()  # the cancellation may have caused the exception
-        if error is not None and could_differ and fate is Fate.ESCAPES and self._is_retried(error):
-            raise self._steps.decision.refuse(error, traceback=error.__traceback__)
+        self._resolve_interruption()
+        latest, self._latest, handling = self._latest, None, self.handling
+        is_plain_error = handling is not None and self._follow_handled(handling, latest, name, is_new=is_new)
         if latest is not None:
-            self._follow_step(latest, name, is_exact=is_exact)
-        if error is not None and (origin or is_marked or is_new):
-            origin = self._origin(error)
-            self._followed.setdefault(id(error), _Failure(error, origin and origin.attempt, is_final=True))
-            if origin is None and not is_marked:
-                self._mark(name, error, fate)
+            self._remember(_Failure(latest.error, attempt := self._attempt_of(latest), is_final=True))
+            if latest.store:
+                self._steps.stop_if_canceled()  # the cancellation may have caused the failure
+                latest.store({"attempt": attempt})
+        if handling is not None and is_plain_error and not handling.is_condition:
+            self._mark(name, handling.error)
 
-    def _origin(
-        self, error: BaseException | None, latest: _Failure | None = None, *, by_context: bool = False
-    ) -> _Failure | None:
-        """Return the known failure that an exception is or wraps, or with `by_context`, in whose handler it arose."""
-        for cause in _causes(error, by_context=by_context):
-            if failure := latest if latest and latest.error is cause else self._followed.get(id(cause)):
-                return failure
-        return None
+    def _attempt_of(self, failure: _Failure) -> Attempt | None:
+        return self._steps.run.attempt if failure.store else failure.attempt
 
-    def _mark(self, name: str, error: BaseException, fate: Fate) -> None:
-        """Store that a step follows an exception of plain code, which cannot be replayed; see `divergence`.
-
-        An exception that the function simply catches is not stored. The step may well prevent it in a replay.
-        """
-        if fate is not Fate.CAUGHT or isinstance(error, SoftTimeout):
-            self._steps.insert(record := failures.to_record(failures.BEFORE + name, error, {}))
-            self._steps.committed(record, may_interrupt=False)
-
-    def _take_latest(self) -> tuple[_Failure | None, bool]:
-        """Return the failure of the most recent step, and whether the function has seen that very exception."""
-        latest, interruption, self._latest, self.interruption = self._latest, self.interruption, None, None
+    def _resolve_interruption(self) -> None:
+        """A timeout cancels the function of a step, but raises another exception in the task's function."""
+        latest, interruption, self.interruption = self._latest, self.interruption, None
         if latest is not None and isinstance(latest.error, CancelledError):
-            # A timeout cancels the step's function, and raises another exception in the task's function.
-            seen = (self._handled and self._handled[0], interruption)
+            seen = (self.handling and self.handling.error, interruption)
             error = next((error for error in seen if isinstance(error, TimeoutError | SoftTimeout)), None)
-            return replace(latest, error=error or TimeoutError()), error is not None
-        if interruption is not None:  # the step may have succeeded, so only a new run can tell how to go on
+            self.catch(self._latest_name, error or TimeoutError(), is_exact=error is not None)
+        elif interruption is not None:  # the step may have succeeded, so only a new run can tell how to go on
             self._steps.stop_if_canceled()
             error = interruption if isinstance(interruption, SoftTimeout) else TimeoutError("a step was interrupted")
             raise self._steps.decision.refuse(error)
-        return latest, True
 
-    def _follow_step(self, failure: _Failure, name: str, *, is_exact: bool) -> None:
-        attempt = self._steps.run.attempt if failure.store else failure.attempt
-        self._followed[id(failure.error)] = _Failure(failure.error, attempt, is_final=True)
-        self._replayed.add(id(failure.error))
-        if failure.store:
-            failure.store(failure.error, {"attempt": attempt, "next": name, "is_exact": is_exact})
+    def _follow_handled(self, handling: Handling, latest: _Failure | None, name: str, *, is_new: bool) -> bool:
+        """Make the handled exception final, unless this step is a cleanup that has to wait for a retry.
 
-    def _is_retried(self, error: BaseException) -> bool:
-        run = self._steps.run
-        if isinstance(error, Discard | Cancel | Snooze):
-            return isinstance(error, Snooze)
+        Return whether the exception comes from the code between steps, and no step has followed it before.
+        """
+        error, origin = handling.error, self._origin(handling.error, latest)
+        mark = self._steps.stored(StepKind.STEP, failures.BEFORE + name)
+        if is_marked := mark is not None and failures.details_of(mark) == self._place_of(error):
+            self._reach(failures.BEFORE + name)
+        if not is_marked and (origin is None or origin.store):
+            self._steps.stop_if_canceled()
+            self._wait_for_retry(handling)
+        if origin is None and not is_marked:
+            if not is_new:
+                return False  # a replay of a stored step has no effect
+            if handling.outgoing is None and handling.skips_steps and self.unreached():
+                # An earlier run got past this place, so a fallback would contradict the steps that it has stored.
+                raise self._steps.decision.refuse(error, keeps_traceback=True)
+        self._remember(_Failure(error, None if origin is None else self._attempt_of(origin), is_final=True))
+        return origin is None and mark is None
+
+    def _wait_for_retry(self, handling: Handling) -> None:
+        run, error = self._steps.run, handling.outgoing
+        if error is None or isinstance(error, Discard | Cancel):
+            return
         described = payload.describe_exception(error, max_bytes=run.options.max_traceback_bytes)
-        return not run.attempt.is_last and backoff.get_retry_delay(run, error, described) is not None
+        is_retried = not run.attempt.is_last and backoff.get_retry_delay(run, error, described) is not None
+        if is_retried or isinstance(error, Snooze):
+            raise self._steps.decision.refuse(error, keeps_traceback=True)
+
+    def _mark(self, name: str, error: BaseException) -> None:
+        """Store that a step follows an exception of plain code. That cannot be replayed, so a replay is checked."""
+        self._steps.insert(record := failures.to_record(failures.BEFORE + name, error, self._place_of(error)))
+        self._steps.committed(record, may_interrupt=False)
+        self._reach(record.name)
+
+    def _place_of(self, error: BaseException) -> dict[str, Any]:
+        """Return what a replay must have in common with a mark. The message may well contain a time or an address."""
+        return {"class": type(error).__name__, "after": len(self._reached)}
+
+    def _reach(self, row_name: str) -> None:
+        self._reached.add(row_name)
+        self._expected.pop(row_name, None)
+
+    def unreached(self) -> list[str]:
+        """Return the names of the stored rows that this run has not come to yet."""
+        return [record.name for record in self._steps.records if record.name not in self._reached]
+
+    def _remember(self, failure: _Failure) -> None:
+        self._followed.pop(id(failure.error), None)
+        self._followed[id(failure.error)] = failure
+        if len(self._followed) > MAX_REMEMBERED:
+            del self._followed[next(iter(self._followed))]
+
+    def _origin(self, error: BaseException | None, latest: _Failure | None, **options: bool) -> _Failure | None:
+        """Return the known failure that an exception is, or wraps. See `causes` for the options."""
+        for cause in causes(error, **options):
+            if failure := latest if latest and latest.error is cause else self._followed.get(id(cause)):
+                return failure
+        return None
 
     # ---------------------------------------------------------------------------------------------------- replaying
 
@@ -220,31 +252,27 @@ class Failures:
         """Return the exception of a stored failure. It is rebuilt from the record, unless it is given."""
         details = failures.details_of(record)
         if error is None:
-            rebuilder = failures.Rebuilder(partial(self._refuse_attribute, name))
-            error = rebuilder.rebuild(details["error"])
-            if not (rebuilder.is_exact and details["is_exact"]):
-                self._expected[details["next"]] = (
-                    f"The step {name!r} has failed with {record.value}, which could not be stored completely"
-                )
-        attempt = Attempt(*details["attempt"]) if details else None
-        self._latest = _Failure(error, attempt, is_final=True)
+            error = self._rebuilder.rebuild(details["error"])
+            if not (details["is_exact"] and exceptions.is_exact(error)):
+                self._expect_all(f"The step {name!r} has failed with {record.value}, whose class could not be restored")
+        self._latest = _Failure(error, Attempt(*details["attempt"]) if details else None, is_final=True)
         return error
 
-    def _refuse_attribute(self, name: str, attribute: str) -> NoReturn:
-        raise self._steps.decision.refuse(
-            StepError(
-                f"The attribute {attribute!r} of the exception of {name!r} could not be stored, so a replay cannot "
-                "read it. Catch the exception inside the step's function, and return the values that you need."
-            )
-        )
+    def _expect_all(self, reason: str) -> None:
+        """Another handler may catch the exception now, so the replay must come to each of the remaining steps."""
+        if not self._expects_all:
+            self._expected = dict.fromkeys(self.unreached(), reason) | self._expected
+        self._expects_all = True
 
-    def divergence(self, action: str) -> StepError | None:
-        """Return an error if the function has not come to a step that followed an exception in an earlier run."""
-        for name, reason in self._expected.items():
-            return StepError(
-                f"{reason}, and the step {name!r} followed. This run {action} instead, so it has taken another path. "
-                "Catch exceptions inside a step's function, and return what the task needs to know."
-            )
+    def _refuse_attribute(self, attribute: str) -> NoReturn:
+        message = f"A replay has used the attribute {attribute!r} of a step's exception, which could not be stored."
+        raise self._steps.decision.refuse(StepError(f"{message} {_REMEDY}"))
+
+    def divergence(self, action: str) -> str | None:
+        """Explain that the function has not come to a step that followed an exception in an earlier run."""
+        for row_name, reason in self._expected.items():
+            name = row_name.removeprefix(failures.BEFORE)
+            return f"{reason}, and the step {name!r} followed. This run {action} on another path. {_REMEDY}"
         return None
 
     # ------------------------------------------------------------------------------------------- for the whole run
@@ -255,36 +283,26 @@ class Failures:
         Args:
             promises: the function is asking whether this is the last attempt, and may act on the answer.
         """
-        if self._latest is not None and self._latest.attempt is not None:
-            return self._latest.attempt
-        current, origin = self._steps.run.attempt, self._origin(self._handled_error(), self._latest, by_context=True)
+        latest, current = self._latest, self._steps.run.attempt
+        if latest is not None and latest.attempt is not None:
+            return latest.attempt
+        origin = self._origin(sys.exception(), latest, by_context=True)
         if origin is not None and origin.is_final:
             return (origin.attempt or current)._replace(is_last=True)
         # After a failed step, the attempt is stored with the failure, and that keeps the promise.
-        self.has_promised_end |= promises and current.is_last and not _is_pending(self._latest)
+        self.has_promised_end |= promises and current.is_last and not (latest and latest.store)
         return current
 
     def explain_if_final(self, error: BaseException) -> bool:
         """Return whether a retry is pointless or unsafe after this exception, and if so, say why in a note."""
         origin = self._origin(error, self._latest)
-        snoozes_forever = isinstance(error, Snooze) and id(error.__context__) in self._replayed
-        is_final = snoozes_forever or (origin is not None and origin.is_final)
-        if is_final and isinstance(notes := vars(error).setdefault("__notes__", []), list) and _FINAL not in notes:
-            notes.append(_FINAL)  # `add_note()` would fail for a frozen dataclass
+        is_final = origin is not None and origin.is_final
+        if note := self.divergence("has failed") or (is_final and _FINAL):
+            add_note(error, note)
         return is_final
 
 
-def _is_pending(failure: _Failure | None) -> bool:
-    return failure is not None and failure.store is not None
-
-
-def _causes(error: BaseException | None, *, by_context: bool) -> Iterator[BaseException]:
-    """Yield an exception, and those that it merely wraps: its cause, or the only member of its group."""
-    for _ in range(MAX_CHAIN):
-        if error is None:
-            return
-        yield error
-        if isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
-            error = error.exceptions[0]
-        else:
-            error = error.__context__ if by_context and error.__cause__ is None else error.__cause__
+def add_note(error: BaseException, note: str) -> None:
+    """Like `error.add_note()`, which fails for a frozen dataclass."""
+    if isinstance(notes := vars(error).setdefault("__notes__", []), list) and note not in notes:
+        notes.append(note)

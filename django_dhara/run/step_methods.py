@@ -8,20 +8,20 @@ Like `context.py`, this module must be importable before the models are loaded.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterable
 from datetime import datetime, timedelta
 from functools import partial, wraps
 from inspect import isawaitable, iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 
-from asgiref.sync import async_to_sync, sync_to_async
+from asgiref.sync import async_to_sync, markcoroutinefunction, sync_to_async
 from django.utils import timezone
 
 from django_dhara.compat import task_backends
 from django_dhara.database.blocking import blocking
 from django_dhara.durations import SMALLEST_TIMESTAMP, to_seconds
 from django_dhara.errors import ShardError, StepError
+from django_dhara.run.decision import Block
 from django_dhara.steps.records import check_name
 from django_dhara.tasks import Call, Task
 from django_dhara.tasks.calls import validate_calls
@@ -50,11 +50,19 @@ def _guarded(method: F) -> F:
         with self._steps.guarded():
             return method(self, *args, **kwargs)
 
-    async def acall(self: Any, *args: Any, **kwargs: Any) -> Any:
-        with self._steps.guarded():
-            return await method(self, *args, **kwargs)
+    def create_coroutine(self: Any, *args: Any, **kwargs: Any) -> Any:
+        # Look now, because `shield()` or `wait_for()` may run the coroutine where it cannot see the exception.
+        handling = self._steps.failures.find_handling()
 
-    return cast("F", wraps(method)(acall if iscoroutinefunction(method) else call))
+        @wraps(method)
+        async def acall() -> Any:
+            with self._steps.guarded(handling):
+                return await method(self, *args, **kwargs)
+
+        return acall()
+
+    wrapper = markcoroutinefunction(create_coroutine) if iscoroutinefunction(method) else call
+    return cast("F", wraps(method)(wrapper))
 
 
 class StepMethods:
@@ -80,8 +88,13 @@ class StepMethods:
         only exception that asgiref passes on to the step's function.
         """
         steps = self._steps
-        with steps.awaited(name):  # the call has its own guard, in case a cancellation hides its exception
-            return await asyncio.ensure_future(sync_to_async(steps.guarded()(method))())
+
+        def call() -> T:
+            with steps.guarded():  # a cancellation may hide this exception from the guard on the event loop
+                return method()
+
+        with steps.awaited(name):
+            return await asyncio.ensure_future(sync_to_async(call)())
 
     def token(self, name: str) -> str:
         """Return a text that is the same in every run of this task, to pass to another system as an idempotency key."""
@@ -256,8 +269,7 @@ def _check_callable(name: object, function: object) -> None:
         )
 
 
-@contextmanager
-def _as_sync(function: Callable[..., Any]) -> Iterator[Callable[..., Any]]:
+def _as_sync(function: Callable[..., Any]) -> Block[Callable[..., Any]]:
     """Wrap a function so that the step's thread can call it on the event loop, until the block is left."""
     is_awaited = True
 
@@ -270,10 +282,11 @@ def _as_sync(function: Callable[..., Any]) -> Iterator[Callable[..., Any]]:
     def call_and_wait(*args: Any) -> Any:
         return async_to_sync(call)(*args)  # it must be created on the step's thread, not on the event loop
 
-    try:
-        yield call_and_wait
-    finally:
+    def leave(error: object) -> None:
+        nonlocal is_awaited
         is_awaited = False
+
+    return Block(call_and_wait, leave)
 
 
 def _timeout_seconds(name: object, timeout: object) -> float | None:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import json
 from asyncio import CancelledError
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from inspect import iscoroutine
 from math import inf
 from time import monotonic
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from django.db import IntegrityError, connections
 from django.utils.asyncio import async_unsafe
@@ -29,7 +29,7 @@ from django_dhara.errors import (
     TaskFailed,
 )
 from django_dhara.run import soft_timeout
-from django_dhara.run.decision import Decision
+from django_dhara.run.decision import Block, Decision
 from django_dhara.run.step_failures import Failures
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps import failures, values
@@ -38,7 +38,10 @@ from django_dhara.steps.store import is_test
 
 if TYPE_CHECKING:
     from django_dhara.run.state import Run
+    from django_dhara.run.unwinding import Handling
     from django_dhara.tasks import Call
+
+T = TypeVar("T")
 
 #: How long a task snoozes if its wait has no timeout: ten years, in seconds.
 FOREVER = 10 * 365 * 86_400.0
@@ -65,7 +68,8 @@ class Steps:
         self.run, self.store, self._interrupts = run, store, interrupts
         self.decision, self.failures = Decision(), Failures(self)
         self._records: dict[tuple[StepKind, str], Record] | None = None
-        self._size = 0
+        #: The total size of the stored steps, in bytes.
+        self.size = 0
         #: The names of the steps that have ended in this run, and the name of the one that is in progress.
         self._used_names: set[str] = set()
         self.active: str | None = None
@@ -78,31 +82,34 @@ class Steps:
 
     # ----------------------------------------------------------------------------------------------------- deciding
 
-    @contextmanager
-    def guarded(self) -> Iterator[None]:
+    def guarded(self, handling: Handling | None = None) -> Block[None]:
         """Wrap a call of the function to one of the step methods.
 
         The function may handle the result of a step, including its failure. Any other exception decides the run.
+
+        Args:
+            handling: for a coroutine, the exception that the function was handling when it created the coroutine.
         """
         if self._awaited is None:  # otherwise, the async form has done this on the function's own thread
             self.decision.stop_if_ignored()
-            self.failures.look_at_caller()
-        try:
-            yield
-        except (SoftTimeout, CancelledError) as error:  # these are meant to be caught
-            if not self.failures.is_result(error):
-                self.failures.interruption = error
-            raise
-        except BaseException as error:
-            if not self.failures.is_result(error):
-                self.decision.refuse(error)
-            raise
+            self.failures.handling = self.failures.find_handling() or handling
+        return Block(None, self._decide)
+
+    def _decide(self, error: BaseException | None) -> None:
+        if error is None or self.failures.is_result(error):
+            return
+        if isinstance(error, SoftTimeout | CancelledError):  # these are meant to be caught
+            self.failures.interruption = error
+        else:
+            self.decision.refuse(error)
 
     def refusal_at_return(self) -> BaseException | None:
         """Return the exception that decides the run, although the function has returned."""
         if self._awaited is not None:
             self.decision.refuse(StepError(f"The function returned while {self._awaited!r} was in progress. Await it."))
-        return self.decision.refusal() or self.failures.divergence("returns")
+        if divergence := self.failures.divergence("returns"):
+            self.decision.refuse(StepError(divergence))
+        return self.decision.refusal()
 
     def call_function(self, name: str, function: Callable[..., Any], *args: Any) -> Any:
         """Call the function of a step. Its value does not count if it has swallowed a refusal."""
@@ -114,14 +121,11 @@ class Steps:
         self.decision.raise_if_decided()
         return value
 
-    def transaction(self, name: str, *, is_atomic: bool) -> AbstractContextManager[object]:
-        return self._atomic(name, IntegrityError) if is_atomic else nullcontext()  # a deferred constraint may fail
-
-    @contextmanager
-    def _atomic(self, name: str, failure: type[Exception]) -> Iterator[None]:
+    def atomically(self, name: str, work: Callable[[], T], failure: type[Exception] = IntegrityError) -> T:
+        """Do a step's work in a transaction. A deferred constraint that fails at the commit is the step's failure."""
         try:
             with self.store.atomic():
-                yield
+                return work()
         except failure as error:
             self.failures.catch(name, error)
             raise
@@ -137,13 +141,19 @@ class Steps:
                     return values.decode(stored.value, stored.types, annotation)
             self.stop_if_needed()
             self.check_unchanged(StepKind.STEP, self.failures.row_name(name))
-            started_at = monotonic()
-            with self.transaction(name, is_atomic=atomic):
-                record, value = self._encode(name, self.call_function(name, function), annotation)
-                self._check_no_transaction(name, own_blocks=atomic)
-                self.insert(record, seconds=monotonic() - started_at)
+            work = partial(self._run_step, name, function, annotation, atomic=atomic)
+            record, value = self.atomically(name, work) if atomic else work()
             self.committed(record)
             return value
+
+    def _run_step(
+        self, name: str, function: Callable[[], Any], annotation: values.GetAnnotation, *, atomic: bool
+    ) -> tuple[Record, Any]:
+        started_at = monotonic()
+        record, value = self._encode(name, self.call_function(name, function), annotation)
+        self._check_no_transaction(name, own_blocks=atomic)
+        self.insert(record, seconds=monotonic() - started_at)
+        return record, value
 
     def _encode(self, name: str, value: object, annotation: values.GetAnnotation) -> tuple[Record, Any]:
         """Return the step's record, and its value as later runs will get it."""
@@ -183,16 +193,11 @@ class Steps:
         try:
             return values.decode_message(record.value, record.types, returns, annotation)
         except PayloadError as error:
-            if isinstance(error, InstanceMissing) and self._has_steps_to_replay:  # they have relied on the message
+            if isinstance(error, InstanceMissing) and self.failures.unreached():  # they have relied on the message
                 raise StepError(f"The message {name!r} cannot be restored. {error}") from error
             explained = type(error)(f"The message {name!r} does not fit its `returns=`. {error}")
             self.failures.catch(name, explained)
             raise explained from error
-
-    @property
-    def _has_steps_to_replay(self) -> bool:
-        records = (self._records or {}).values()
-        return any(failures.step_name(r.name) not in self._used_names and not failures.is_failure(r) for r in records)
 
     def call(self, name: str, calls: Sequence[Call], timeout: float | None, *, ignore_result: bool = False) -> Any:
         """See `Context.run`. Return a list of values, or None if they are ignored."""
@@ -214,12 +219,13 @@ class Steps:
                 return None if ignore_result else values.decode_results(record.value, record.types, calls)
 
     def _start_calls(self, name: str, calls: Sequence[Call], timeout: float | None) -> Record:
-        self.stop_if_needed()
-        with self._atomic(name, DharaError):  # such as IdempotencyConflict
+        def start() -> Record:
             tasks = compact(self.store.start_calls(name, calls))
-            record = Record(StepKind.CALL, name, StepState.OPEN, tasks=tasks, seconds_left=timeout)
-            self.insert(record)
-        self.committed(record)
+            self.insert(record := Record(StepKind.CALL, name, StepState.OPEN, tasks=tasks, seconds_left=timeout))
+            return record
+
+        self.stop_if_needed()
+        self.committed(record := self.atomically(name, start, DharaError))  # such as IdempotencyConflict
         if calls:
             self.suspend(FOREVER if timeout is None else timeout, name)
         return record
@@ -240,7 +246,7 @@ class Steps:
     def _raise_failure(self, record: Record, failure: str) -> NoReturn:
         """Raise TaskFailed. Until a step follows, each run checks again, so retrying the called task repairs this."""
 
-        def store(error: BaseException, details: dict[str, Any]) -> None:
+        def store(details: dict[str, Any]) -> None:
             self._end_calls(record, state=StepState.FAILED, value=compact(failure), types=failures.to_note(details))
 
         self._used_names.add(record.name)
@@ -268,8 +274,8 @@ class Steps:
         self._check_no_transaction(name)
         if self._records is None:
             self._records = {(record.kind, record.name): record for record in self.store.load()}
-            self._size, self._loaded_at = sum(record.size for record in self._records.values()), monotonic()
-            self.failures.load(self._records.values())
+            self.size, self._loaded_at = sum(record.size for record in self._records.values()), monotonic()
+            self.failures.loaded()
         self.failures.before_step(name, partial(self._find, kind, name))
         if (record := self._find(kind, name)) is None:
             self._check_new(kind, name)
@@ -277,6 +283,10 @@ class Steps:
 
     def _find(self, kind: StepKind, name: str) -> Record | None:
         return self.stored(kind, self.failures.row_name(name) if kind is StepKind.STEP else name)
+
+    @property
+    def records(self) -> Iterable[Record]:
+        return (self._records or {}).values()
 
     def stored(self, kind: StepKind, row_name: str) -> Record | None:
         assert self._records is not None
@@ -296,27 +306,23 @@ class Steps:
                 "or continue in a new task."
             )
 
-    @contextmanager
-    def entered(self, kind: StepKind, name: str) -> Iterator[Record | None]:
-        """Check that a step may begin, and yield its record, if any. A step that raises may be tried again."""
-        record = self._begin(kind, name)
-        self.active = name
-        try:
-            yield record
-            self._used_names.add(name)
-        finally:
-            self.active = None
-        soft_timeout.raise_if_due()
+    def entered(self, kind: StepKind, name: str) -> Block[Record | None]:
+        """Check that a step may begin, and provide its record, if any. A step that raises may be tried again."""
 
-    @contextmanager
-    def awaited(self, name: str) -> Iterator[None]:
+        def leave(error: BaseException | None) -> None:
+            self.active = None
+            if error is None:
+                self._used_names.add(name)
+                soft_timeout.raise_if_due()
+
+        record, self.active = self._begin(kind, name), name
+        return Block(record, leave)
+
+    def awaited(self, name: str) -> Block[None]:
         """Refuse parallel steps on the event loop. Their calls would queue up for the function's only thread."""
         _check_not_overlapping(name, self._awaited)
         self._awaited = name
-        try:
-            yield
-        finally:
-            self._awaited = None
+        return Block(None, lambda _: setattr(self, "_awaited", None))
 
     def check_unchanged(self, kind: StepKind, name: str) -> None:
         """Before new work, check that no other run has done it. That is only possible if the lease may have expired."""
@@ -345,6 +351,7 @@ class Steps:
 
     def _open(self, record: Record) -> Record:
         """Begin a wait. Return its record, or that of a message that has arrived early."""
+        self.stop_if_canceled()
         if not self.store.insert(record):
             return self._read(record)
         self.committed(record, may_interrupt=False)
@@ -391,12 +398,12 @@ class Steps:
     def _size_with(self, record: Record) -> int:
         assert self._records is not None
         previous = self._records.get((record.kind, record.name))
-        return self._size + record.size - (previous.size if previous else 0)
+        return self.size + record.size - (previous.size if previous else 0)
 
     def committed(self, record: Record, *, may_interrupt: bool = True) -> None:
         """Note that a step has been committed. Since the task has made progress, its earlier failures are forgiven."""
         assert self._records is not None
-        self._size, self._records[record.kind, record.name] = self._size_with(record), record
+        self.size, self._records[record.kind, record.name] = self._size_with(record), record
         self._has_progressed, claim = True, self.run.claim
         is_counted = claim.failures or claim.lost or claim.interrupted
         if is_counted and self._may_repeat and not self.failures.has_promised_end and self.store.reset_budgets():

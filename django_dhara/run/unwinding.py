@@ -1,8 +1,8 @@
 """Predicts whether an exception that a function is handling will go on to end the run.
 
 A fallback and a cleanup look alike at run time: both are steps that start while an exception is being handled. Only the
-source code shows the difference. The prediction merely chooses between two safe courses, retrying first or storing the
-failure, so a wrong one cannot make a task contradict its steps.
+source code shows the difference. The prediction chooses between two safe courses: retrying first, or storing the
+failure. Without source code, the failure is stored.
 """
 
 from __future__ import annotations
@@ -10,86 +10,125 @@ from __future__ import annotations
 import ast
 import linecache
 import sys
-from collections.abc import Iterator
+from asyncio import CancelledError
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from enum import Enum, auto
 from functools import lru_cache
 from traceback import walk_stack, walk_tb
 from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
+from django_dhara.encoding.exceptions import linked
 from django_dhara.errors import Cancel, Discard
+from django_dhara.run.step_methods import StepMethods
 
 _TRY, _WITH = ast.Try | ast.TryStar, ast.With | ast.AsyncWith
 #: These packages call the task's function. Their handlers are not part of the task.
 _CALLERS = ("django_dhara.run.", "asgiref.", "asyncio.", "threading.")
 #: How many causes of an exception are examined. They can form a cycle.
-MAX_CHAIN = 20
+_MAX_CHAIN = 20
 
 
-class Fate(Enum):
-    """What becomes of an exception after the code that is handling it."""
+class Handling(NamedTuple):
+    """An exception that the function is handling."""
 
-    #: The `except` block recovers from it, or there is no source code to read.
-    CAUGHT = auto()
-    #: It may be raised again, but the function may also recover or give up for good.
-    UNCERTAIN = auto()
-    #: It ends the run, as a failure that can be retried.
-    ESCAPES = auto()
+    error: BaseException
+    #: The exception with which the function will end, or None if it may recover.
+    outgoing: BaseException | None = None
+    #: Whether the exception may be raised again after the block that is handling it.
+    may_continue: bool = False
+    #: Whether the exception may have kept steps in the `try` block from running.
+    skips_steps: bool = True
+    #: Whether the `try` merely stands for an `if`, as in "get the row, or else create it".
+    is_condition: bool = False
 
 
-def find_unwinding(error: BaseException) -> tuple[BaseException, Fate]:
-    """Return the exception that the function is handling, and its fate.
+def find_handling(is_own: Callable[[BaseException | None], bool]) -> Handling | None:
+    """Return the exception that this thread or coroutine is handling.
 
     If the function recovers from that exception, but is in the cleanup for an earlier one, return the earlier one.
     """
-    fate, earlier = _fate_of(error), error.__context__
-    if fate is Fate.CAUGHT and earlier is not None:
+    if (error := sys.exception()) is None or not is_own(error):
+        return None
+    handling = _predict(error)
+    if not handling.may_continue:
         running_frames = [frame for frame, _ in walk_stack(sys._getframe())]  # noqa: SLF001
-        for _ in range(MAX_CHAIN):
-            if _head(earlier)[0] in running_frames and (earlier_fate := _fate_of(earlier)) is not Fate.CAUGHT:
-                return earlier, earlier_fate
-            if (earlier := earlier.__context__) is None:
-                break
-    return error, fate
+        for earlier in causes(linked(error, "__context__"), by_context=True):
+            if is_own(earlier) and _head(earlier)[0] in running_frames and (outer := _predict(earlier)).may_continue:
+                return outer
+    return handling
+
+
+def causes(error: BaseException | None, *, by_context: bool = False) -> Iterator[BaseException]:
+    """Yield an exception, and those that it wraps: its cause, or the only member of its group.
+
+    Args:
+        by_context: also yield the exceptions in whose handlers they were raised.
+    """
+    for _ in range(_MAX_CHAIN):
+        if error is None:
+            return
+        yield error
+        if isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+            error = error.exceptions[0]
+        elif (cause := linked(error, "__cause__")) is not None or not by_context:
+            error = cause
+        else:
+            error = linked(error, "__context__")
 
 
 def _head(error: BaseException) -> tuple[FrameType | None, int]:
     """Return the outermost frame that an exception has reached, and the line at which it arrived there."""
+    if type(error) is ExceptionGroup and not error.message:  # `except*` has wrapped it
+        error = error.exceptions[0]
     # asgiref raises the exception again on the thread that it calls, which adds a frame.
     entries = (entry for entry in walk_tb(error.__traceback__) if not _module(entry[0]).startswith("asgiref."))
     return next(entries, (None, 0))
 
 
-def _fate_of(error: BaseException) -> Fate:
+def _predict(error: BaseException) -> Handling:
     frame, raised_at = _head(error)
-    block = frame and _handling_block(frame, raised_at)
-    if frame is None or block is None:
-        return Fate.CAUGHT
-    cls: type | None = type(error)
-    if isinstance(block, ast.ExceptHandler):
-        if not any(isinstance(node, ast.Raise) for node in _exits(block, frame.f_lineno)):
-            return Fate.CAUGHT
-        cls = _raised_by(block, frame, type(error), frame.f_lineno)
+    statement, handler = _handling_block(frame, raised_at) if frame else (None, None)
+    if frame is None or statement is None:
+        return Handling(error)
+    # Unless the worker has canceled the function, a timeout has. That turns the cancellation into a TimeoutError.
+    outgoing: BaseException | None = TimeoutError() if isinstance(error, CancelledError) else error
+    if handler is not None:
+        exits = [*_exits(handler, frame.f_lineno)]
+        if not any(isinstance(node, ast.Raise) for node in exits):
+            skips_steps = _skips_steps(statement, frame, error)
+            return Handling(error, skips_steps=skips_steps, is_condition=not (exits or skips_steps))
+        outgoing = _raised_by(handler, frame, outgoing or error, frame.f_lineno)
     for outer, outer_frame in _enclosing_blocks(frame, raised_at):
-        cls = cls and _after(outer, outer_frame, cls)
-    return Fate.UNCERTAIN if cls is None or issubclass(cls, Discard | Cancel) else Fate.ESCAPES
+        outgoing = None if outgoing is None else _after(outer, outer_frame, outgoing)
+    return Handling(error, outgoing, may_continue=True)
 
 
-def _handling_block(frame: FrameType, raised_at: int) -> ast.AST | None:
-    """Return the `except` block that the frame is in, or the statement whose `finally` block or exit is running."""
+def _skips_steps(statement: Any, frame: FrameType, error: BaseException) -> bool:
+    """Return False if the exception comes from the last statement of the `try`, and that does not use the context."""
+    last = statement.body[-1]
+    if statement.orelse or hasattr(last, "body") or isinstance(last, ast.Return) or _head(error)[1] < last.lineno:
+        return True
+    used = [_resolve(node, frame) for node in ast.walk(last) if isinstance(node, ast.Name)]
+    called_frames = [called for called, _ in walk_tb(error.__traceback__) if called is not frame]
+    used += [value for called in called_frames for value in called.f_locals.values()]
+    return any(issubclass(type(value), StepMethods) for value in used)
+
+
+def _handling_block(frame: FrameType, raised_at: int) -> tuple[Any, ast.ExceptHandler | None]:
+    """Return the `try` or `with` statement that is handling an exception, and the `except` block, if it is in one."""
     line = frame.f_lineno
     for node in _nodes_around(frame):
         if not node.lineno <= raised_at <= node.end_lineno:
             continue
         if isinstance(node, _WITH) and line < node.body[0].lineno <= raised_at:
-            return node
+            return node, None
         if isinstance(node, _TRY):
             if _contains(node.finalbody, line) and not _contains(node.finalbody, raised_at):
-                return node
+                return node, None
             if _contains(node.body, raised_at) and _contains(node.handlers, line):
-                return next(handler for handler in node.handlers if _contains([handler], line))
-    return None
+                return node, next(handler for handler in node.handlers if _contains([handler], line))
+    return None, None
 
 
 def _enclosing_blocks(innermost: FrameType, raised_at: int) -> Iterator[tuple[Any, FrameType]]:
@@ -103,34 +142,48 @@ def _enclosing_blocks(innermost: FrameType, raised_at: int) -> Iterator[tuple[An
                 yield node, frame
 
 
-def _after(node: Any, frame: FrameType, cls: type) -> type | None:
-    """Return the class of the exception that leaves a `try` or `with` statement, or None if it may be caught."""
+def _after(node: Any, frame: FrameType, error: BaseException) -> BaseException | None:
+    """Return the exception that leaves a `try` or `with` statement, or None if this one may be caught."""
     if isinstance(node, _WITH):
         calls = [item.context_expr for item in node.items if isinstance(item.context_expr, ast.Call)]
         suppressed = [argument for call in calls if _resolve(call.func, frame) is suppress for argument in call.args]
-        return None if any(_catches(argument, frame, cls) for argument in suppressed) else cls
-    handler = next((handler for handler in node.handlers if _catches(handler.type, frame, cls)), None)
-    return cls if handler is None else _raised_by(handler, frame, cls, handler.lineno)
+        return None if any(_catches(argument, frame, error) for argument in suppressed) else error
+    handler = next((handler for handler in node.handlers if _catches(handler.type, frame, error)), None)
+    return error if handler is None else _raised_by(handler, frame, error, handler.lineno)
 
 
-def _catches(expression: ast.expr | None, frame: FrameType, cls: type) -> bool:
+def _catches(expression: ast.expr | None, frame: FrameType, error: BaseException) -> bool:
     if isinstance(expression, ast.Tuple):
-        return any(_catches(item, frame, cls) for item in expression.elts)
+        return any(_catches(item, frame, error) for item in expression.elts)
     try:
-        return issubclass(cls, _resolve(expression, frame))
+        return isinstance(error, _resolve(expression, frame))
     except TypeError:  # a bare `except`, or an expression that is not a name
         return True
 
 
-def _raised_by(handler: ast.ExceptHandler, frame: FrameType, cls: type, line: int) -> type | None:
-    """Return the class of the exception with which a handler ends after this line, or None if it may end otherwise."""
+def _raised_by(handler: ast.ExceptHandler, frame: FrameType, error: BaseException, line: int) -> BaseException | None:
+    """Return the exception with which a handler ends after this line, or None if it may end in another way."""
     for node in _exits(handler, line):
         if not isinstance(node, ast.Raise):
             return None
         if node in handler.body or _is_in_block_of(line, node, handler):
-            raised = _resolve(node.exc.func if isinstance(node.exc, ast.Call) else node.exc, frame)
-            return raised if isinstance(raised, type) else cls
+            return _evaluate(node.exc, frame, handler, error)
     return None
+
+
+def _evaluate(raised: Any, frame: FrameType, handler: ast.ExceptHandler, error: BaseException) -> BaseException | None:
+    """Create the exception of a `raise` ahead of time, because its class and its delay decide how the run ends."""
+    cls = _resolve(raised.func if isinstance(raised, ast.Call) else raised, frame)
+    if not (isinstance(cls, type) and issubclass(cls, BaseException)):
+        return error
+    try:
+        code = compile(ast.Expression(raised), frame.f_code.co_filename, "eval")
+        value = eval(code, frame.f_globals, {**frame.f_locals, handler.name or "": error})  # noqa: S307 - its own code
+        outgoing: BaseException = value() if value is cls else value
+        BaseException.__setattr__(outgoing, "__cause__", error)
+    except Exception:
+        return None if issubclass(cls, Discard | Cancel) else error
+    return outgoing
 
 
 def _is_in_block_of(line: int, statement: ast.stmt, outer: ast.AST) -> bool:

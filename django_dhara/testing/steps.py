@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
@@ -20,6 +19,7 @@ from django_dhara.steps.records import Record, check_name
 from django_dhara.testing.backends import MemoryBackend
 
 if TYPE_CHECKING:
+    from django_dhara.run.decision import Block
     from django_dhara.run.state import Run
     from django_dhara.steps.records import StepStore
     from django_dhara.testing.drain import Store
@@ -81,7 +81,7 @@ class SimulatedSteps(Steps):
         #: Called after each change to a step has been committed.
         self.on_committed: Callable[[], None] = lambda: None
 
-    def entered(self, kind: StepKind, name: str) -> AbstractContextManager[Record | None]:  # type: ignore[override]
+    def entered(self, kind: StepKind, name: str) -> Block[Record | None]:
         self.requested[name] = None
         return super().entered(kind, name)
 

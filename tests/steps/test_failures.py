@@ -1,15 +1,20 @@
 """After an exception, a replay takes the path that the function has taken, or the task is DEAD and says why."""
 
 import asyncio
+import gc
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
+from weakref import WeakSet
 
 import pytest
 from asgiref.sync import sync_to_async
 from django.db import IntegrityError
+from pydantic import ValidationError
 
 from django_dhara import revive, send
 from django_dhara.errors import (
+    Cancel,
     Discard,
     IdempotencyConflict,
     PayloadError,
@@ -23,6 +28,7 @@ from django_dhara.models import Link, Step
 from django_dhara.testing import run_all, steps_of
 from tests.app.models import Book, Parcel
 from tests.app.tasks import add
+from tests.app.typed import Invoice
 from tests.support import durable_runs as runs
 from tests.support.durable_runs import ascripted, bind, enqueue, outcome, pass_deadlines, row, steps, work
 
@@ -207,16 +213,63 @@ def test_a_stored_failure_that_ends_the_run_makes_the_task_dead_at_once(effects)
     assert (result.errors[-1].exception_class, len(result.errors), effects) == (Declined, 2, ["card!", "wallet"])
 
 
-def test_a_stored_failure_cannot_snooze_forever(effects):
+def test_a_fallback_may_snooze(effects):
     def body(context):
         try:
             effects.step(context, "card", 1)
         except Declined:
-            if effects.step(context, "wallet"):
-                return
-            raise Snooze(60) from None
+            effects.step(context, "wallet", 1, Snooze)
 
-    assert "A retry cannot take another path" in last_error(finish(body))
+    assert (finish(body).state, effects) == ("COMPLETED", ["card!", "wallet!", "wallet"])
+
+
+@dataclass(frozen=True)
+class Frozen(Exception):
+    pass
+
+
+@pytest.mark.parametrize("kind", ["step", "each"])
+@pytest.mark.parametrize("error", [StopIteration, Frozen, SystemExit])
+def test_unusual_exceptions_are_replayed(effects, error, kind):
+    def body(context):
+        card = effects.do("card", 1, error)
+        try:
+            context.step("card", card) if kind == "step" else context.each("card", Book.objects, card)
+        except error:
+            effects.step(context, "wallet")
+        context.sleep("pause", 3600)
+
+    Book.objects.create()
+    assert (finish(body).state, effects) == ("COMPLETED", ["card!", "wallet"])
+
+
+def test_a_replay_gets_the_exception_as_it_was_before_the_function_changed_it(effects):
+    def body(context):
+        try:
+            effects.step(context, "all", 1, lambda: Declined(unpaid=["ann", "bob"]))
+        except Declined as error:
+            while error.unpaid:
+                effects.step(context, error.unpaid.pop(0))
+
+    assert (finish(body, replay=True).state, effects) == ("COMPLETED", ["all!", "ann", "bob"])
+
+
+def test_many_large_exceptions_fit_and_are_not_kept_in_memory(effects, monkeypatch):
+    def body(context):
+        for number in range(100):
+            with suppress(Declined):
+                context.step(str(number), fail)
+        gc.collect()
+        return len(alive)
+
+    def fail():
+        alive.add(error := Declined(page="x" * 15_000))
+        raise error
+
+    alive = WeakSet()
+    for module in ("steps", "step_failures"):
+        monkeypatch.setattr(f"django_dhara.run.{module}.MAX_BYTES", 10**6)
+    assert outcome(finish(body)) < 20
 
 
 def test_a_replay_that_needs_a_missing_attribute_is_stopped(effects):
@@ -229,25 +282,28 @@ def test_a_replay_that_needs_a_missing_attribute_is_stopped(effects):
             with suppress(Exception):
                 effects.step(context, "has response" if getattr(error, "response", None) else "has none")
 
-    assert "The attribute 'response' of the exception of 'card'" in last_error(finish(body))
+    assert "the attribute 'response' of a step's exception" in last_error(finish(body))
     assert effects == ["card!", "wallet"]
 
 
-@pytest.mark.parametrize("other_path", ["step", "return"])
-def test_a_replay_that_cannot_find_the_class_does_not_take_another_handler(effects, other_path):
+@pytest.mark.parametrize("other_path", ["step", "return", "raise"])
+def test_a_replay_that_cannot_restore_the_class_does_not_take_another_path(effects, other_path):
     def body(context):
-        classes.append(local := type("Local", (Declined,), {}))
         try:
-            effects.step(context, "card", 1, local)
-        except local:
-            effects.step(context, "wallet")
+            context.step("parse", lambda: Invoice(due="never"))
+        except ValidationError:
+            plan = "ask"
+        except ValueError:
+            plan = other_path
+            if plan == "raise":
+                raise
+        effects.step(context, "audit")
+        if plan != "return":
+            effects.step(context, plan)
             context.sleep("pause", 3600)
-        except Declined:
-            return other_path == "return" or effects.step(context, "invoice")
 
-    classes = []
-    assert "could not be stored completely, and the step 'wallet' followed" in last_error(finish(body))
-    assert effects == ["card!", "wallet"]
+    assert "whose class could not be restored" in last_error(finish(body))
+    assert effects == ["audit", "ask"]
 
 
 # ---------------------------------------------------------------------------------------------------------- cleanup
@@ -309,6 +365,15 @@ def in_except_with_another_error(work, release):
     release()
 
 
+def in_except_star(work, release):
+    try:
+        work()
+    except* Declined:
+        release()
+        raise
+    release()
+
+
 def below_handlers_that_do_not_recover(work, release):
     try:
         in_finally(work, release)
@@ -323,6 +388,7 @@ CLEANUPS = pytest.mark.parametrize(
     [
         in_finally,
         in_guarded_finally,
+        in_except_star,
         in_generator,
         in_exit,
         in_except,
@@ -348,22 +414,47 @@ def test_cleanup_waits_for_the_last_attempt(effects, cleanup, source, fails):
     result = finish(body)
     assert effects == ["rent", "use!", "use!", "use" if fails == 2 else "use!", "release"]
     assert result.state == ("COMPLETED" if fails == 2 else "DEAD")
-    assert (result.errors[0].exception_class, "release" in result.errors[0].traceback.split("cleanup(")[0]) == (
-        Declined, False
-    )  # fmt: skip
+    assert "declined with 51" in result.errors[0].traceback
 
 
 @pytest.mark.promise
-@pytest.mark.parametrize("form", ["astep", "sync_to_async"])
+@pytest.mark.parametrize("form", ["astep", "sync_to_async", "shield"])
 def test_async_cleanup_waits_for_the_last_attempt(effects, form):
     async def body(context):
-        step = context.astep if form == "astep" else sync_to_async(context.step)
+        step = sync_to_async(context.step) if form == "sync_to_async" else context.astep
         try:
             await step("use", effects.do("use", 1))
         finally:
-            await step("release", effects.do("release"))
+            release = step("release", effects.do("release"))
+            await (asyncio.shield(release) if form == "shield" else release)
 
     assert (finish(body, ascripted).state, effects) == ("COMPLETED", ["use!", "use", "release"])
+
+
+def test_cleanup_after_a_timeout_of_plain_code_waits_for_the_last_attempt(effects):
+    async def body(context):
+        async with asyncio.timeout(0 if context.lease == 1 else None):
+            try:
+                await asyncio.sleep(0)
+                await context.astep("use", effects.do("use"))
+            finally:
+                await context.astep("release", effects.do("release"))
+
+    assert (finish(body, ascripted).state, effects) == ("COMPLETED", ["use", "release"])
+
+
+@pytest.mark.parametrize("cls", [Snooze, Retry])
+def test_a_postponed_cleanup_keeps_the_delay_that_its_handler_asks_for(effects, cls):
+    def body(context):
+        try:
+            effects.step(context, "call", 1)
+        except Declined as error:
+            effects.step(context, "record")
+            raise cls(error.code * 60) from error
+
+    enqueue(body)
+    [run] = work()
+    assert (run.outcome.verb, run.outcome.delay, effects) == ("snooze" if cls is Snooze else "fail", 3060, ["call!"])
 
 
 def caught_further_out(work, release):
@@ -451,6 +542,72 @@ def test_no_step_runs_after_the_cleanup_for_an_exception_of_plain_code(effects, 
     assert [effect for effect in effects if effect != "check"] == ["check!", "release"]
 
 
+def refund_after_lookup(context, effects):
+    try:
+        effects.do("lookup", 1)()
+        effects.step(context, "ship")
+    except Declined:
+        effects.step(context, "refund")
+
+
+def refund_and_return(context, effects):
+    try:
+        effects.do("lookup", 1)()
+    except Declined:
+        return effects.step(context, "refund")
+    return effects.step(context, "ship")
+
+
+def refund_after_helper(context, effects):
+    def look_up_and_ship():
+        effects.do("lookup", 1)()
+        effects.step(context, "ship")
+
+    try:
+        look_up_and_ship()
+    except Declined:
+        effects.step(context, "refund")
+
+
+@pytest.mark.parametrize("program", [refund_after_lookup, refund_and_return, refund_after_helper])
+def test_a_fallback_for_an_exception_of_plain_code_is_not_contradicted(effects, program):
+    result = finish(lambda context: [program(context, effects), context.sleep("pause", 3600)])
+    assert ("the code between the steps raised" in last_error(result), "ship" in effects) == (True, False)
+
+
+def test_an_exception_of_plain_code_in_a_replay_does_not_start_a_fallback(effects):
+    def body(context):
+        try:
+            if context.lease == 2:
+                raise Declined
+            effects.step(context, "ship")
+            context.sleep("pause", 3600)
+        except Declined:
+            effects.step(context, "refund")
+
+    assert (finish(body).state, effects) == ("COMPLETED", ["ship"])
+
+
+@pytest.mark.parametrize("ending", ["return", "Cancel"])
+def test_a_task_may_clean_up_when_a_replay_finds_that_its_row_is_gone(effects, ending):
+    def body(context):
+        if ending == "return":
+            try:
+                Book.objects.get()
+            except Book.DoesNotExist:
+                return effects.step(context, "release")
+        try:
+            if not Book.objects.exists():
+                raise Cancel
+            return context.sleep("pause", 3600)
+        finally:
+            effects.step(context, "release")
+
+    book, result = Book.objects.create(), enqueue(body)
+    work(), book.delete(), pass_deadlines(), work()
+    assert (outcome(result), effects) == (None if ending == "return" else "CANCELED", ["release"])
+
+
 def test_plain_code_may_catch_an_exception_that_a_step_then_prevents(effects):
     def body(context):
         try:
@@ -460,7 +617,7 @@ def test_plain_code_may_catch_an_exception_that_a_step_then_prevents(effects):
         context.sleep("pause", 3600)
         effects.step(context, "read")
 
-    assert (finish(body).state, effects) == ("COMPLETED", ["read"])
+    assert (finish(body, replay=True).state, effects) == ("COMPLETED", ["read"])
 
 
 def test_an_exception_of_the_caller_of_run_all_is_not_the_tasks(effects):

@@ -15,6 +15,7 @@ from django_dhara.lifecycle import waits
 from django_dhara.lifecycle.cleanup import STEPS, Orphans
 from django_dhara.models import Step
 from django_dhara.run.decision import Decision
+from django_dhara.run.step_failures import Failures
 from django_dhara.run.steps import Steps
 from tests.app.models import Book
 from tests.app.tasks import add
@@ -133,7 +134,7 @@ def test_a_run_that_has_lost_its_task_cannot_commit_rows(guard, other):
         assert (books_read(), type(run.exception)) == ([], LeaseLost)
 
 
-def test_a_run_that_has_lost_its_task_does_not_compensate(guard, other):
+def test_a_run_that_has_lost_its_task_does_not_compensate(guard, other, monkeypatch):
     def body(context):
         try:
             context.step("ship", lambda: len(runs.rescue(other.execute, run)))
@@ -142,6 +143,7 @@ def test_a_run_that_has_lost_its_task_does_not_compensate(guard, other):
 
     enqueue(body)
     run = claim()
+    monkeypatch.setattr(Failures, "_mark", lambda *arguments: None)  # this write would be refused as well
     with guard.in_python(Decision, "refuse", lambda self, error: error):
         call(run)
         assert notes() == []

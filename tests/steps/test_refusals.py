@@ -5,6 +5,7 @@ import inspect
 from contextlib import suppress
 
 import pytest
+from asgiref.sync import iscoroutinefunction
 from django.db import OperationalError, transaction
 
 from django_dhara import cancel, revive, task
@@ -72,7 +73,7 @@ def test_no_method_lets_the_function_swallow_a_mistake(name):
         with suppress(BaseException):
             await method(context, *arguments)
 
-    assert "StepError" in (finish(abody, ascripted) if inspect.iscoroutinefunction(method) else finish(body))
+    assert "StepError" in (finish(abody, ascripted) if iscoroutinefunction(method) else finish(body))
 
 
 def test_a_function_that_swallows_a_refusal_cannot_loop_forever():

@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+import traceback
 from dataclasses import dataclass
 from decimal import Decimal
 from urllib.error import URLError
@@ -11,8 +12,8 @@ from django.contrib.auth.models import User
 from django.core.exceptions import ValidationError
 from django.utils.translation import gettext_lazy
 
+from django_dhara.encoding import exceptions
 from django_dhara.errors import Retry
-from django_dhara.steps import failures
 from tests.app.typed import Color, Invoice
 
 
@@ -49,8 +50,10 @@ def copy_of(error):
     def on_missing(name):
         raise Missing(name)
 
-    rebuilder = failures.Rebuilder(on_missing)
-    return rebuilder.rebuild(json.loads(json.dumps(failures.describe(error)))), rebuilder.is_exact
+    copy = exceptions.Rebuilder(on_missing).rebuild(
+        json.loads(json.dumps(exceptions.describe(error, max_bytes=20_000)))
+    )
+    return copy, exceptions.is_exact(copy)
 
 
 EXACT = [
@@ -58,7 +61,8 @@ EXACT = [
     (raised(open, "/no/such/file"), "filename"),
     (ConnectionResetError(104, "reset"), "errno"),
     (raised(json.loads, "{"), "pos"),
-    (subprocess.CalledProcessError(2, ["ls"]), "returncode"),
+    (subprocess.CalledProcessError(2, ["ls"], stderr=b"\xff\0"), "stderr"),
+    (raised(b"\xff".decode), "object"),
     (User.DoesNotExist("none"), "args"),
     (SystemExit(3), "code"),
     (Retry(5), "delay"),
@@ -75,10 +79,10 @@ def test_an_exception_comes_back_exactly(error, name):
 
 def test_exceptions_inside_an_exception_come_back():
     error = ExceptionGroup("two", [URLError(TimeoutError("slow")), KeyError("a")])
-    error.__cause__ = OSError(2, "gone")
+    error.__cause__, error.__context__ = OSError(2, "gone"), KeyError("b")
     copy, is_exact = copy_of(error)
     assert (repr(copy), type(copy.exceptions[0].reason), copy.__cause__.errno) == (repr(error), TimeoutError, 2)
-    assert is_exact
+    assert (is_exact, copy.__context__.args) == (True, ("b",))
 
 
 def test_a_validation_error_keeps_its_messages():
@@ -87,33 +91,50 @@ def test_a_validation_error_keeps_its_messages():
     assert (copy.message_dict, copy.error_dict["age"][0].code) == (error.message_dict, "low")
 
 
-def cycle():
-    (items := []).append(items)
-    return items
+class Response:
+    def __init__(self):
+        self.status_code, self.text = 404, "secret"
+
+
+USES = [bool, str, len, list, hash, lambda v: v == 1, lambda v: v.text, lambda v: v[0], lambda v: isinstance(v, int)]
 
 
 @pytest.mark.parametrize(
-    "value", [object(), b"bytes", "\0", float("nan"), "x" * 100_000, cycle(), User()], ids=lambda v: type(v).__name__
+    "value", [Response(), {"a"}, "x" * 100_000, {object(): 1}, User()], ids=lambda value: type(value).__name__
 )
-def test_an_attribute_that_cannot_be_stored_refuses_to_be_read(value):
-    copy, is_exact = copy_of(with_attributes(code=7, odd=value))
+def test_an_attribute_that_cannot_be_stored_refuses_to_be_used(value):
+    copy, _ = copy_of(with_attributes(code=7, odd=value))
     for error in (copy, copy_of(copy)[0]):
-        assert (isinstance(error, ValueError), type(error).__name__, str(error), error.code) == (
-            1,
-            "ValueError",
-            "no",
-            7,
-        )
-        with pytest.raises(Missing, match="odd"):
-            hasattr(error, "odd")
-    assert not is_exact
+        assert (type(error), str(error), error.code, repr(error.odd)) == (ValueError, "no", 7, "<not stored>")
+        for use in USES:
+            with pytest.raises(Missing, match="odd"):
+                use(error.odd)
+
+
+def test_of_another_object_only_the_numbers_are_stored():
+    error = with_attributes(response=Response())
+    assert copy_of(error)[0].response.status_code == 404
+    assert "secret" not in json.dumps(exceptions.describe(error, max_bytes=20_000))
+
+
+def test_a_list_that_contains_itself_is_cut_off():
+    (items := [1]).append(items)
+    assert copy_of(with_attributes(items=items))[0].items[1][1][0] == 1
+
+
+def test_a_message_that_needs_a_missing_value_is_kept():
+    error = ValueError(Response())
+    assert (str(copy_of(error)[0]), copy_of(error)[1]) == (str(error), False)
+
+
+def test_an_attribute_error_can_be_logged():
+    copy, _ = copy_of(raised(getattr, Response(), "txt"))
+    assert "no attribute 'txt'" in traceback.format_exception(copy)[-1]
 
 
 def test_a_class_that_its_module_does_not_contain_is_found_by_its_name():
-    class Generated(KeyError):
-        pass
-
-    assert isinstance(copy_of(Generated())[0], Generated)
+    classes = [type("Generated", (KeyError,), {}) for _ in range(2)]
+    assert all(isinstance(copy_of(classes[0]())[0], cls) for cls in classes)
 
 
 def test_a_class_that_cannot_be_created_is_replaced_by_its_base():
@@ -124,6 +145,6 @@ def test_a_class_that_cannot_be_created_is_replaced_by_its_base():
 
 @pytest.mark.parametrize("path", ["this:Error", "subprocess:Popen", "os:system"])
 def test_a_row_cannot_import_a_module_or_call_anything(path, capsys):
-    stored = {"classes": [path, "builtins:Exception"], "message": "", "attributes": {}}
-    error = failures.Rebuilder(pytest.fail).rebuild(stored)
+    stored = {"classes": [path, "builtins:Exception"], "message": "", "attributes": {"args": ["tuple", []]}}
+    error = exceptions.Rebuilder(pytest.fail).rebuild(stored)
     assert (type(error).__base__, capsys.readouterr().out) == (Exception, "")

@@ -68,7 +68,9 @@ class Generator:
         place = Place(depth=1)
         before, after = (self.block(place) if self.random.random() < chance else [] for chance in (0.3, 0.6))
         main = self.random.choices([self.try_, self.with_, self.careless_loop], [8, 1, 1])[0](place)
-        body = ["seen = [0]", *before, *main, *after, "return seen"]
+        # A run that asks for no step does not load the stored ones, so nothing can compare its path with them.
+        first = [f'{self.await_}context.{self.a}step("start", int)']
+        body = ["seen = [0]", *first, *before, *main, *after, "return seen"]
         return "\n".join(indented([f"{self.async_}def program(context, world):", body])) + "\n"
 
     def block(self, place):

@@ -1,0 +1,254 @@
+"""Converts an exception to JSON and back, so that a replay can raise it again.
+
+Exceptions are not pickled. Their classes are looked up among those that are already loaded, so a row cannot make a
+worker import a module, or create an object of any class but an exception's. No `__init__` is called.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from base64 import b64encode
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import cache, reduce
+from types import MemberDescriptorType
+from typing import Any, NoReturn
+from uuid import UUID
+
+from django.db.models import Model
+from django.utils.functional import Promise
+
+from django_dhara.encoding import typed
+from django_dhara.encoding.annotations import Annotation
+from django_dhara.encoding.jsonb import Walk
+from django_dhara.encoding.restore import restore
+from django_dhara.encoding.tracebacks import clean_text, message_of
+from django_dhara.errors import PayloadError
+
+#: How deeply exceptions may be nested in one another, and how deeply lists and dictionaries may be.
+MAX_DEPTH, MAX_LEVELS = 3, 20
+
+_ANY_MODEL = Annotation("an attribute of the exception", Model)
+_SCALARS = (Decimal, UUID, date, datetime, time, timedelta)
+_CONTAINERS: dict[str, Callable[[Any], Any]] = {"list": list, "tuple": tuple, "dict": dict}
+
+
+def describe(error: BaseException, *, max_bytes: int, depth: int = 0) -> dict[str, Any]:
+    """Return an exception as JSON. The limit applies to its message, and to each of its attributes."""
+    attributes = {}
+    for name, value in _attributes(error, depth):
+        try:
+            attributes[name] = _Encoder(max_bytes, depth).encode(value)
+        except (ValueError, TypeError, AttributeError):  # it is too large, or behaves in an unusual way
+            attributes[name] = ["missing", {}]
+    classes = [_path(cls) for cls in type(error).__mro__ if issubclass(cls, BaseException) and not _is_stand_in(cls)]
+    message = clean_text(message_of(error), max_bytes=max_bytes)
+    return {"classes": classes, "message": message, "attributes": attributes}
+
+
+def linked(error: BaseException, name: str) -> BaseException | None:
+    """Return the `__cause__` or the `__context__` of an exception, even if its class hides that attribute."""
+    found: BaseException | None = vars(BaseException)[name].__get__(error)
+    return found
+
+
+def _attributes(error: BaseException, depth: int) -> Iterator[tuple[str, Any]]:
+    yield "args", vars(BaseException)["args"].__get__(error)
+    yield from list(vars(error).items())
+    for name in ("__cause__", "__context__") if depth < MAX_DEPTH else ():
+        if (other := linked(error, name)) is not None:
+            yield name, other
+    for cls in () if isinstance(error, BaseExceptionGroup) else type(error).__mro__:
+        for name, member in vars(cls).items():  # `__slots__`, and fields of built-in classes such as `errno`
+            # A traceback inspects `AttributeError.obj`, so that must not be a placeholder.
+            if isinstance(member, MemberDescriptorType) and not name.endswith("__") and cls is not AttributeError:
+                with suppress(AttributeError):  # an empty slot
+                    if (value := member.__get__(error)) is not None or cls.__module__ != "builtins":
+                        yield name, value
+
+
+class _Encoder:
+    """Encodes one attribute. A part that would not come back exactly as it is becomes "missing"."""
+
+    def __init__(self, max_bytes: int, depth: int) -> None:
+        self._max_bytes = self._bytes_left = max_bytes
+        self._depth = depth
+
+    def encode(self, value: Any, level: int = 0) -> list[Any]:
+        cls = type(value)
+        if cls in (list, tuple, dict) and level < MAX_LEVELS:
+            self._charge(10)
+            items = [self.encode(item, level + 1) for item in (list(value.items()) if cls is dict else value)]
+            if cls is dict and any(key[0] in ("missing", "tuple") for _, (key, _) in items):
+                raise PayloadError("A key may not be hashable in a replay.")
+            return [cls.__name__, items]
+        encoded = self._encode_leaf(cls, value)
+        self._charge(len(json.dumps(encoded)))
+        return encoded
+
+    def _encode_leaf(self, cls: type, value: Any) -> list[Any]:
+        if value is None or cls in (str, int, float, bool) or issubclass(cls, Promise):
+            return ["plain", str(value) if issubclass(cls, Promise) else value]
+        if issubclass(cls, BaseException) and self._depth < MAX_DEPTH:
+            return ["error", describe(value, max_bytes=self._max_bytes // 2, depth=self._depth + 1)]
+        if issubclass(cls, Enum) and value.name in cls.__members__:
+            return ["enum", _path(cls), value.name]
+        if cls is bytes:
+            return ["typed", b64encode(value[: self._max_bytes]).decode(), "bytes"]
+        if cls in _SCALARS or issubclass(cls, Model):
+            return ["typed", *(typed.convert(value, _ANY_MODEL, "value", Walk(self._max_bytes)) or ())]
+        # Of any other object, keep the numbers, such as the `status_code` of a response. Its texts may be secret.
+        attributes = getattr(value, "__dict__", {}) if cls is not _Missing else {}
+        return ["missing", {name: item for name, item in attributes.items() if type(item) in (int, bool)}]
+
+    def _charge(self, size: int) -> None:
+        self._bytes_left -= size
+        if self._bytes_left < 0:
+            raise PayloadError("The attribute is too large.")
+
+
+def _path(cls: type) -> str:
+    return f"{cls.__module__}:{cls.__qualname__}"
+
+
+# --------------------------------------------------------------------------------------------------------- rebuilding
+
+
+class _Missing:
+    """Takes the place of a value that could not be stored. Every use of it calls `refuse`, except for `repr()`."""
+
+    def __init__(self, refuse: Callable[[], NoReturn], known: dict[str, Any]) -> None:
+        vars(self).update(known, _refuse=refuse)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return self._refuse()
+
+    @property  # type: ignore[misc]  # for `isinstance()`
+    def __class__(self) -> Any:
+        return self._refuse()
+
+    def __repr__(self) -> str:
+        return "<not stored>"
+
+
+for _name in "bool", "call", "contains", "eq", "getitem", "hash", "iter", "len", "str":
+    setattr(_Missing, f"__{_name}__", lambda self, *_, **__: self._refuse())
+
+
+class Rebuilder:
+    """Rebuilds exceptions.
+
+    If a class cannot be found or created, or its message would differ, the copy belongs to a *stand-in*: a subclass of
+    the closest class that exists, with the original's name and message.
+
+    Args:
+        on_missing: called with the name of an attribute that was not stored, when the function uses it.
+    """
+
+    def __init__(self, on_missing: Callable[[str], NoReturn]) -> None:
+        self._on_missing, self._is_probing = on_missing, False
+        self._search = cache(_search)
+        self._stand_ins: dict[tuple[str, str], type | None] = {}
+
+    def rebuild(self, stored: dict[str, Any]) -> BaseException:
+        attributes = {name: self._decode(name, *encoded) for name, encoded in stored["attributes"].items()}
+        for name in ("__cause__", "__context__"):  # these cannot be placeholders
+            if type(attributes.get(name)) is _Missing:
+                del attributes[name]
+        if type(attributes["args"]) is _Missing:
+            attributes["args"] = (attributes["args"],)
+        original = stored["classes"][0]
+        error = _create(_look_up(original), attributes)
+        if error is not None and self._has_message(error, stored["message"]):
+            return error
+        attributes["_dhara_message"] = stored["message"]
+        copies = (_create(self._stand_in(original, path), attributes) for path in stored["classes"])
+        return next(copy for copy in copies if copy is not None)
+
+    def _has_message(self, error: BaseException, message: str) -> bool:
+        self._is_probing = True
+        try:
+            return clean_text(message_of(error), max_bytes=sys.maxsize) == message
+        finally:
+            self._is_probing = False
+
+    def _decode(self, name: str, kind: str, content: Any, detail: Any = None) -> Any:
+        if kind == "plain":
+            return content
+        if kind == "error":
+            return self.rebuild(content)
+        if kind in _CONTAINERS:
+            return _CONTAINERS[kind](self._decode(name, *item) for item in content)
+        with suppress(PayloadError, KeyError):  # the row or the member is gone, so it counts as missing
+            if kind == "typed":
+                return restore(content, detail, _ANY_MODEL, load=True)
+            if kind == "enum":
+                return getattr(_look_up(content), "__members__", {})[detail]
+        return _Missing(lambda: self._refuse(name), content if kind == "missing" else {})
+
+    def _refuse(self, name: str) -> NoReturn:
+        if self._is_probing:
+            raise LookupError(name)
+        self._on_missing(name)
+
+    def _stand_in(self, original: str, path: str) -> type | None:
+        if (original, path) not in self._stand_ins:
+            module, _, name = original.partition(":")
+            members = {"__module__": module, "__qualname__": name, "__str__": _stored_message}
+            bases = (found,) if _is_exception_class(found := _look_up(path)) else self._search(path)
+            try:
+                self._stand_ins[original, path] = type(name.rpartition(".")[2], bases, members)
+            except Exception:  # noqa: BLE001 - the class cannot be extended, so the caller tries its base class
+                self._stand_ins[original, path] = None
+        return self._stand_ins[original, path]
+
+
+def is_exact(error: BaseException) -> bool:
+    """Whether a rebuilt exception has the class of its original."""
+    return not _is_stand_in(type(error))
+
+
+def _stored_message(error: Any) -> Any:
+    return vars(error)["_dhara_message"]
+
+
+def _is_stand_in(cls: type) -> bool:
+    return vars(cls).get("__str__") is _stored_message
+
+
+def _create(cls: Any, attributes: dict[str, Any]) -> BaseException | None:
+    """Return an instance with these attributes, or None if the class cannot be created without its constructor."""
+    if not _is_exception_class(cls):
+        return None
+    try:
+        error: BaseException = cls.__new__(cls, *(attributes["args"] if issubclass(cls, BaseExceptionGroup) else ()))
+        for name, value in attributes.items():
+            BaseException.__setattr__(error, name, value)
+    except Exception:  # noqa: BLE001 - the caller tries the base class
+        return None
+    return error
+
+
+def _look_up(path: str) -> Any:
+    module, _, name = path.partition(":")
+    return reduce(
+        lambda owner, part: getattr(owner, "__dict__", {}).get(part), name.split("."), sys.modules.get(module)
+    )
+
+
+def _search(path: str) -> tuple[type, ...]:
+    """Find classes that their module does not contain. botocore, for one, creates them again for each client."""
+    classes: list[type] = [BaseException]
+    for cls in classes:
+        classes += type.__subclasses__(cls)
+    return tuple(dict.fromkeys(cls for cls in classes if _path(cls) == path and not _is_stand_in(cls)))
+
+
+def _is_exception_class(cls: object) -> bool:
+    return isinstance(cls, type) and issubclass(cls, BaseException)
