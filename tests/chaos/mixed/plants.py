@@ -104,7 +104,7 @@ def _steps_are_not_atomic():
 
 @plant("failures are not replayed", "fallback")
 def _failures_are_not_replayed():
-    _module("run.step_failures").Failures._store = lambda self, name, error, details: None
+    _module("run.step_failures").Failures._store = lambda *arguments: None
 
 
 @plant("messages wake no task", "left")
