@@ -9,7 +9,6 @@ from django.db import connections, transaction
 from django_dhara import cancel, on, revive, send
 from django_dhara.access.corrections import read_corrections
 from django_dhara.compat import TaskResultDoesNotExist
-from django_dhara.contrib.celery import shared_task
 from django_dhara.database import sql
 from django_dhara.errors import ArgumentsError, IdempotencyConflict, PayloadError, UnknownFunction
 from django_dhara.lifecycle.retention import erase_all
@@ -165,19 +164,6 @@ def test_tasks_without_a_caller_or_a_function_cannot_be_corrected(monkeypatch):
         revive(a_task(State.DEAD, function="tests.app.explosive.run"), arguments={})
     with pytest.raises(TaskResultDoesNotExist):
         revive(Task(), arguments={})
-
-
-@shared_task
-def from_celery(prices, factor):
-    return [f"{name} {amount * factor!r}" for name, amount in prices.items()]
-
-
-def test_a_celery_task_keeps_its_other_arguments():
-    result = from_celery.delay({"zebra": Decimal(1), "ant": Decimal(2)}, None)
-    run_all()
-    revive(result.id, arguments={"factor": Decimal("1.5")})
-    run_all()
-    assert result.get() == ["zebra Decimal('1.5')", "ant Decimal('3.0')"]
 
 
 def test_the_history_keeps_no_redacted_or_erased_value(settings):

@@ -7,7 +7,7 @@ import pytest
 from django.db import connections
 
 from tests.support.processes import Database, test_database
-from tests.support.upgrades import checked_out
+from tests.support.upgrades import checked_out, connected
 from tests.upgrades import versions
 from tests.upgrades.garden import Garden
 from tests.upgrades.versions import NAMES, Version
@@ -106,3 +106,11 @@ def make_tables(both):
         assert newest == versions.newest_migration(version.folder)
 
     return make
+
+
+@pytest.fixture
+def connection(database, settings, django_db_blocker):
+    """Make this process enqueue in the database that both versions use."""
+    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"DATABASE": "upgraded"}}}
+    with django_db_blocker.unblock(), connected("upgraded", {"NAME": database.parameters["dbname"]}) as connection:
+        yield connection

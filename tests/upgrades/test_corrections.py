@@ -7,7 +7,6 @@ import pytest
 from django_dhara import cancel, revive
 from django_dhara.operate.tasks import change
 from tests.app.tasks import add
-from tests.upgrades.test_steps import connection  # noqa: F401 - a fixture
 
 
 @pytest.mark.usefixtures("connection")

@@ -9,7 +9,7 @@ from tests.app.limited import render
 from tests.app.steps import echo
 from tests.app.tasks import add, count
 from tests.support.processes import for_as_long_as, until
-from tests.support.upgrades import connected, migrate, migrate_with_cuts, tables
+from tests.support.upgrades import migrate, migrate_with_cuts, tables
 from tests.upgrades import versions
 
 BEFORE_HELD = [("dhara", "0008_unique_keys")]
@@ -18,14 +18,6 @@ BEFORE_HELD = [("dhara", "0008_unique_keys")]
 @pytest.fixture
 def release():
     return versions.FIRST
-
-
-@pytest.fixture
-def connection(database, settings, django_db_blocker):
-    """Make this process enqueue in the database that both versions use."""
-    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"DATABASE": "upgraded"}}}
-    with django_db_blocker.unblock(), connected("upgraded", {"NAME": database.parameters["dbname"]}) as connection:
-        yield connection
 
 
 def test_an_old_worker_skips_held_tasks_and_a_new_one_runs_them(crews, database, make_tables, connection):

@@ -10,21 +10,13 @@ from tests.app import stepped
 from tests.app.tasks import add
 from tests.app.typed import untyped
 from tests.support.processes import until
-from tests.support.upgrades import connected, migrate
+from tests.support.upgrades import migrate
 from tests.upgrades import versions
 
 
 @pytest.fixture
 def release():
     return versions.SECOND
-
-
-@pytest.fixture
-def connection(database, settings, django_db_blocker):
-    """Make this process enqueue in the database that both versions use."""
-    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"DATABASE": "upgraded"}}}
-    with django_db_blocker.unblock(), connected("upgraded", {"NAME": database.parameters["dbname"]}) as connection:
-        yield connection
 
 
 def test_steps_ask_for_the_migration_and_everything_else_works(crews, database, make_tables, connection):
