@@ -32,6 +32,8 @@ from django_dhara.errors import PayloadError
 #: How deeply exceptions may be nested in one another, and how deeply lists and dictionaries may be.
 MAX_DEPTH, MAX_LEVELS = 3, 20
 
+#: The method that creates a ValidationError of pydantic, which has no other constructor.
+_FACTORY = "from_exception_data"
 _ANY_MODEL = Annotation("an attribute of the exception", Model)
 _SCALARS = (Decimal, UUID, date, datetime, time, timedelta)
 _CONTAINERS: dict[str, Callable[[Any], Any]] = {"list": list, "tuple": tuple, "dict": dict}
@@ -47,7 +49,8 @@ def describe(error: BaseException, *, max_bytes: int, depth: int = 0) -> dict[st
             attributes[name] = ["missing", {}]
     classes = [_path(cls) for cls in type(error).__mro__ if issubclass(cls, BaseException) and not _is_stand_in(cls)]
     message = clean_text(message_of(error), max_bytes=max_bytes)
-    return {"classes": classes, "message": message, "attributes": attributes}
+    is_named = _look_up(classes[0]) is type(error)
+    return {"classes": classes, "is_named": is_named, "message": message, "attributes": attributes}
 
 
 def linked(error: BaseException, name: str) -> BaseException | None:
@@ -59,6 +62,8 @@ def linked(error: BaseException, name: str) -> BaseException | None:
 def _attributes(error: BaseException, depth: int) -> Iterator[tuple[str, Any]]:
     yield "args", vars(BaseException)["args"].__get__(error)
     yield from list(vars(error).items())
+    if hasattr(type(error), _FACTORY):
+        yield _FACTORY, error.__reduce__()[1]
     for name in ("__cause__", "__context__") if depth < MAX_DEPTH else ():
         if (other := linked(error, name)) is not None:
             yield name, other
@@ -209,6 +214,13 @@ class Rebuilder:
         return self._stand_ins[original, path]
 
 
+def is_lost(stored: dict[str, Any], copy: BaseException) -> bool:
+    """Whether an `except` clause may name the original class, or its new name, and would miss the copy."""
+    path = stored["classes"][0]
+    is_imported = path.partition(":")[0].partition(".")[0] in sys.modules
+    return stored["is_named"] and is_imported and _look_up(path) not in type(copy).__mro__
+
+
 def is_exact(error: BaseException) -> bool:
     """Whether a rebuilt exception has the class of its original."""
     return not _is_stand_in(type(error))
@@ -227,9 +239,12 @@ def _create(cls: Any, attributes: dict[str, Any]) -> BaseException | None:
     if not _is_exception_class(cls):
         return None
     try:
-        error: BaseException = cls.__new__(cls, *(attributes["args"] if issubclass(cls, BaseExceptionGroup) else ()))
-        for name, value in attributes.items():
-            BaseException.__setattr__(error, name, value)
+        args = attributes["args"] if issubclass(cls, BaseExceptionGroup) else ()
+        error: BaseException = (
+            getattr(cls, _FACTORY)(*attributes[_FACTORY]) if hasattr(cls, _FACTORY) else cls.__new__(cls, *args)
+        )
+        for name in attributes.keys() - {_FACTORY}:
+            BaseException.__setattr__(error, name, attributes[name])
     except Exception:  # noqa: BLE001 - the caller tries the base class
         return None
     return error

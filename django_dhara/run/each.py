@@ -9,11 +9,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from inspect import iscoroutine
-from operator import contains
+from operator import contains, ne
 from time import monotonic
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
+from zlib import crc32
 
+from django.core.exceptions import EmptyResultSet
 from django.db import Error, router
 from django.db.models import Manager, Model, QuerySet
 from django.db.models.query import ModelIterable
@@ -44,6 +46,8 @@ def each(
         if record is not None and record.state is StepState.DONE:
             return int(json.loads(record.value or "{}")["done"])
         queryset = _check_queryset(name, rows, steps.run.options.database if atomic else None)
+        if record is not None:
+            _check_same_rows(name, json.loads(record.value or "{}").get("digests"), _digests(steps, queryset))
         return _Pager(steps, record or _begin(steps, name, queryset), queryset, function, atomic).run(batch_size)
 
 
@@ -78,6 +82,24 @@ def _check_queryset(name: str, rows: object, atomic_database: str | None) -> Any
             f"{atomic_database!r}. Remove atomic=True, and make the function safe to repeat."
         )
     return queryset.using(database)  # never a replica, which could return rows that are out of date
+
+
+def _digests(steps: Steps, queryset: QuerySet[Any]) -> list[int]:
+    """Return checksums of the task's arguments and of the query."""
+    try:
+        query = str(queryset.query)
+    except EmptyResultSet:
+        query = ""
+    return [crc32(text.encode(errors="replace")) for text in (steps.run.claim.payload or "", query)]
+
+
+def _check_same_rows(name: str, stored: list[int] | None, current: list[int]) -> None:
+    """A query may differ between runs, for example by the time. But a position is useless for other arguments' rows."""
+    if stored is not None and all(map(ne, stored, current)):
+        raise StepError(
+            f"{name!r} is half done, but its query has changed with the task's arguments, so it would skip rows. "
+            "Correct the arguments back, or run a new task for the other rows."
+        )
 
 
 def _allows_key_order(queryset: Any) -> bool:
@@ -115,6 +137,7 @@ def _begin(steps: Steps, name: str, queryset: QuerySet[Any]) -> Record:
     last_row, count = plain.last(), plain.order_by()[: MAX_COUNTED + 1].count()
     position: dict[str, Any] = {"done": 0, "of": count if count <= MAX_COUNTED else None, "after": None}
     position["last"] = None if last_row is None else _key_as_text(queryset.model, last_row.pk)
+    position["digests"] = _digests(steps, queryset)
     record = Record(StepKind.EACH, name, StepState.OPEN, compact(position))
     steps.insert(record)
     steps.committed(record, may_interrupt=False)

@@ -161,6 +161,9 @@ class Failures:
     def _follow(self, name: str, *, is_new: bool) -> None:
         self._resolve_interruption()
         latest, self._latest, handling = self._latest, None, self.handling
+        if handling is not None and handling.snoozes:  # the function asks to try again after this step
+            is_tried_again = latest is not None and latest.store and latest.error is handling.error
+            latest, handling = None if is_tried_again else latest, None
         is_plain_error = handling is not None and self._follow_handled(handling, latest, name, is_new=is_new)
         if latest is not None:
             self._remember(_Failure(latest.error, attempt := self._attempt_of(latest), is_final=True))
@@ -253,6 +256,11 @@ class Failures:
         details = failures.details_of(record)
         if error is None:
             error = self._rebuilder.rebuild(details["error"])
+            if exceptions.is_lost(details["error"], error):
+                raise StepError(
+                    f"The step {name!r} has failed with {details['error']['classes'][0].replace(':', '.')}, which "
+                    f"cannot be restored. If that class has been renamed, keep its old name as an alias. {_REMEDY}"
+                )
             if not (details["is_exact"] and exceptions.is_exact(error)):
                 self._expect_all(f"The step {name!r} has failed with {record.value}, whose class could not be restored")
         self._latest = _Failure(error, Attempt(*details["attempt"]) if details else None, is_final=True)

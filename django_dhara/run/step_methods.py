@@ -89,12 +89,18 @@ class StepMethods:
         """
         steps = self._steps
 
-        def call() -> T:
-            with steps.guarded():  # a cancellation may hide this exception from the guard on the event loop
-                return method()
+        def call() -> tuple[Any, Exception | None]:
+            try:
+                with steps.guarded():  # a cancellation may hide an exception from the guard on the event loop
+                    return method(), None
+            except Exception as error:
+                return None, error
 
         with steps.awaited(name):
-            return await asyncio.ensure_future(sync_to_async(call)())
+            value, error = await asyncio.ensure_future(sync_to_async(call)())
+        if error is not None:
+            raise error
+        return cast("T", value)
 
     def token(self, name: str) -> str:
         """Return a text that is the same in every run of this task, to pass to another system as an idempotency key."""

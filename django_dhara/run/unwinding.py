@@ -19,7 +19,7 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from django_dhara.encoding.exceptions import linked
-from django_dhara.errors import Cancel, Discard
+from django_dhara.errors import Cancel, Discard, Snooze
 from django_dhara.run.step_methods import StepMethods
 
 _TRY, _WITH = ast.Try | ast.TryStar, ast.With | ast.AsyncWith
@@ -41,6 +41,8 @@ class Handling(NamedTuple):
     skips_steps: bool = True
     #: Whether the `try` merely stands for an `if`, as in "get the row, or else create it".
     is_condition: bool = False
+    #: Whether the `except` block ends the run with a `Snooze` of its own.
+    snoozes: bool = False
 
 
 def find_handling(is_own: Callable[[BaseException | None], bool]) -> Handling | None:
@@ -99,9 +101,10 @@ def _predict(error: BaseException) -> Handling:
             skips_steps = _skips_steps(statement, frame, error)
             return Handling(error, skips_steps=skips_steps, is_condition=not (exits or skips_steps))
         outgoing = _raised_by(handler, frame, outgoing or error, frame.f_lineno)
+    snooze = outgoing if isinstance(outgoing, Snooze) and outgoing is not error else None
     for outer, outer_frame in _enclosing_blocks(frame, raised_at):
         outgoing = None if outgoing is None else _after(outer, outer_frame, outgoing)
-    return Handling(error, outgoing, may_continue=True)
+    return Handling(error, outgoing, may_continue=True, snoozes=snooze is not None and outgoing is snooze)
 
 
 def _skips_steps(statement: Any, frame: FrameType, error: BaseException) -> bool:

@@ -12,7 +12,7 @@ from django.db.models.lookups import LessThan
 from django.db.models.signals import post_init
 from django.test.utils import CaptureQueriesContext
 
-from django_dhara import cancel, revive
+from django_dhara import cancel, revive, task
 from django_dhara.models import Step
 from django_dhara.run import each as each_module
 from tests.app.models import Book, Novel, Parcel, Seat, Shelf
@@ -163,6 +163,23 @@ def test_the_step_creates_no_incomplete_instances_and_ignores_their_truth(monkey
 )
 def test_querysets_that_are_accepted(rows):
     assert finish(lambda context: context.each("all", rows, id)) == 0
+
+
+@task(takes_context=True, max_attempts=1)
+def read_books(context, first: int, unreadable: int):
+    rows = Book.objects.filter(pk__range=(first, first + 2))
+    return context.each("all", rows, lambda book: 1 / (book.pk - unreadable))
+
+
+@pytest.mark.parametrize("changes_rows", [False, True])
+def test_a_correction_cannot_apply_the_position_to_other_rows(changes_rows):
+    Book.objects.bulk_create(Book(pk=key) for key in range(1, 7))
+    result = read_books.enqueue(1, 2)
+    work(), revive(result, arguments={"first": 4} if changes_rows else {"unreadable": 0}), work()
+    if changes_rows:
+        assert "its query has changed with the task's arguments" in outcome(result)
+        revive(result, arguments={"first": 1, "unreadable": 0}), work()
+    assert outcome(result) == 3
 
 
 async def coroutine(book):

@@ -5,12 +5,14 @@ import gc
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from uuid import uuid4
 from weakref import WeakSet
 
 import pytest
 from asgiref.sync import sync_to_async
 from django.db import IntegrityError
-from pydantic import ValidationError
+from django.db.models import Value
+from django.db.models.functions import Replace
 
 from django_dhara import revive, send
 from django_dhara.errors import (
@@ -28,7 +30,6 @@ from django_dhara.models import Link, Step
 from django_dhara.testing import run_all, steps_of
 from tests.app.models import Book, Parcel
 from tests.app.tasks import add
-from tests.app.typed import Invoice
 from tests.support import durable_runs as runs
 from tests.support.durable_runs import ascripted, bind, enqueue, outcome, pass_deadlines, row, steps, work
 
@@ -287,13 +288,14 @@ def test_a_replay_that_needs_a_missing_attribute_is_stopped(effects):
 
 
 @pytest.mark.parametrize("other_path", ["step", "return", "raise"])
-def test_a_replay_that_cannot_restore_the_class_does_not_take_another_path(effects, other_path):
+def test_a_replay_that_cannot_find_a_generated_class_does_not_take_another_path(effects, other_path):
     def body(context):
+        generated = type(f"Generated{uuid4().hex}", (Declined,), {})
         try:
-            context.step("parse", lambda: Invoice(due="never"))
-        except ValidationError:
+            effects.step(context, "card", 1, generated)
+        except generated:
             plan = "ask"
-        except ValueError:
+        except Declined:
             plan = other_path
             if plan == "raise":
                 raise
@@ -302,8 +304,60 @@ def test_a_replay_that_cannot_restore_the_class_does_not_take_another_path(effec
             effects.step(context, plan)
             context.sleep("pause", 3600)
 
-    assert "whose class could not be restored" in last_error(finish(body))
-    assert effects == ["audit", "ask"]
+    result = enqueue(body)
+    work()
+    Step.objects.update(types=Replace("types", Value("Generated"), Value("Gone")))
+    pass_deadlines(), work(), result.refresh()
+    assert "whose class could not be restored" in last_error(result)
+    assert effects == ["card!", "audit", "ask"]
+
+
+def test_a_deploy_that_renames_an_exception_stops_the_task_until_the_old_name_is_back(effects, monkeypatch):
+    def body(context):
+        is_paid = True
+        try:
+            effects.step(context, "card", 1)
+        except Declined:
+            is_paid = False
+        except Exception:
+            pass
+        context.sleep("pause", 3600)
+        effects.step(context, "ship" if is_paid else "remind")
+
+    result = enqueue(body)
+    work()
+    Step.objects.update(types=Replace("types", Value(":Declined"), Value(":Refused")))
+    pass_deadlines(), work()
+    assert ("keep its old name as an alias" in outcome(result), effects) == (True, ["card!"])
+    monkeypatch.setitem(globals(), "Refused", Declined)
+    revive(result), work()
+    assert (outcome(result), effects) == (None, ["card!", "remind"])
+
+
+def test_a_timeout_error_of_an_async_step_is_its_failure(effects):
+    async def body(context):
+        with suppress(OSError):
+            await context.astep("card", effects.do("card", 1, TimeoutError))
+        await context.astep("wallet", effects.do("wallet"))
+
+    assert (finish(body, ascripted, replay=True).errors, effects) == ([], ["card!", "wallet"])
+
+
+@REPLAY
+def test_a_handler_that_snoozes_runs_its_steps_and_tries_again(effects, replay):
+    def body(context):
+        try:
+            effects.step(context, "download", 2)
+        except Declined:
+            effects.step(context, "request")
+            raise Snooze(60) from None
+
+    result = finish(body, replay=replay)
+    assert (result.state, result.errors, effects) == (
+        "COMPLETED",
+        [],
+        ["download!", "request", "download!", "download"],
+    )
 
 
 # ---------------------------------------------------------------------------------------------------------- cleanup
@@ -443,18 +497,17 @@ def test_cleanup_after_a_timeout_of_plain_code_waits_for_the_last_attempt(effect
     assert (finish(body, ascripted).state, effects) == ("COMPLETED", ["use", "release"])
 
 
-@pytest.mark.parametrize("cls", [Snooze, Retry])
-def test_a_postponed_cleanup_keeps_the_delay_that_its_handler_asks_for(effects, cls):
+def test_a_postponed_cleanup_keeps_the_delay_that_its_handler_asks_for(effects):
     def body(context):
         try:
             effects.step(context, "call", 1)
         except Declined as error:
             effects.step(context, "record")
-            raise cls(error.code * 60) from error
+            raise Retry(error.code * 60) from error
 
     enqueue(body)
     [run] = work()
-    assert (run.outcome.verb, run.outcome.delay, effects) == ("snooze" if cls is Snooze else "fail", 3060, ["call!"])
+    assert (run.outcome.verb, run.outcome.delay, effects) == ("fail", 3060, ["call!"])
 
 
 def caught_further_out(work, release):

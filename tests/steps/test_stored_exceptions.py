@@ -137,10 +137,17 @@ def test_a_class_that_its_module_does_not_contain_is_found_by_its_name():
     assert all(isinstance(copy_of(classes[0]())[0], cls) for cls in classes)
 
 
-def test_a_class_that_cannot_be_created_is_replaced_by_its_base():
+def test_a_validation_error_of_pydantic_keeps_its_errors():
     error = raised(lambda: Invoice(due="never"))
     copy, is_exact = copy_of(error)
-    assert (isinstance(copy, ValueError), str(copy), is_exact) == (True, str(error), False)
+    assert (type(copy), str(copy), copy.errors(), is_exact) == (type(error), str(error), error.errors(), True)
+
+
+@pytest.mark.parametrize(("path", "is_lost"), [("json:Renamed", True), ("not_imported.errors:Error", False)])
+def test_a_class_is_lost_only_if_a_handler_could_name_it(path, is_lost):
+    stored = exceptions.describe(KeyError(), max_bytes=100)
+    stored["classes"].insert(0, path)
+    assert exceptions.is_lost(stored, exceptions.Rebuilder(pytest.fail).rebuild(stored)) is is_lost
 
 
 @pytest.mark.parametrize("path", ["this:Error", "subprocess:Popen", "os:system"])
