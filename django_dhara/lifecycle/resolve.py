@@ -37,7 +37,8 @@ UPDATE dhara_task SET error_fingerprint = concat('{RESOLVED}', error_fingerprint
         WHERE id = original.id AND coalesce(state = 'DEAD' AND finished_at <= copied_at, false) AND {IS_UNRESOLVED}
           AND NOT EXISTS (
             SELECT FROM dhara_link AS link WHERE upstream_id = original.id AND (
-                kind = 'PART' OR (SELECT state = 'HELD' AND awaits IS NOT NULL FROM dhara_task WHERE id = owner_id)))
+                kind = 'PART' OR kind = 'CALL' AND argument IS NOT NULL
+                OR (SELECT state = 'HELD' AND awaits IS NOT NULL FROM dhara_task WHERE id = owner_id)))
         FOR NO KEY UPDATE SKIP LOCKED) AS dead))
 RETURNING id
 """

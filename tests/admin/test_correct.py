@@ -10,7 +10,7 @@ from django_dhara import cancel, send, stats
 from django_dhara.admin import TaskAdmin
 from django_dhara.admin.run_pages import correcting
 from django_dhara.mail.tasks import send_email
-from django_dhara.models import Task
+from django_dhara.models import Link, Task
 from django_dhara.operate.tasks import change
 from django_dhara.states import State
 from django_dhara.testing import run_all
@@ -205,6 +205,15 @@ def test_a_copy_that_an_older_worker_has_completed_resolves_its_original_when_it
     Task.objects.filter(pk=copy.pk).update(state=state, finished_at=ago(0))
     change("delete", [copy.pk], database="default")
     assert fresh(dead).is_resolved == (state == State.COMPLETED)
+
+
+@pytest.mark.parametrize("is_handled", [False, True])
+def test_a_task_remains_a_problem_while_its_caller_needs_it(is_handled):
+    copy_of(called := a_task(State.DEAD))
+    step = None if is_handled else called.pk
+    Link.objects.create(owner_id=a_task(State.DEAD).pk, upstream_id=called.pk, kind="CALL", argument=step)
+    run_all()
+    assert fresh(called).is_resolved is is_handled
 
 
 def test_a_task_remains_a_problem_if_it_has_died_again_or_blocks_a_flow(client):

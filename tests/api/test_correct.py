@@ -95,3 +95,10 @@ def test_removed_arguments_and_unknown_functions_are_reported(api):
     stale = a_task(State.DEAD, function=pay.module_path, payload={"args": [1], "kwargs": {"gift": True}})
     assert "were removed: 1" in correct(api, stale).json()["warnings"][0]
     assert "gone.away" in problem(correct(api, a_task(State.DEAD, function="gone.away")), 400)["detail"]
+
+
+@pytest.mark.parametrize("is_bulk", [False, True])
+def test_a_retry_warns_if_a_copy_has_completed(api, db, is_bulk):
+    task = a_task(State.DEAD, error_fingerprint="resolved:abc")
+    response = api.post("/tasks/retry", {"status": "DEAD"}) if is_bulk else api.post(f"/tasks/{task.id}/retry")
+    assert response.json()["warnings"] == ["Copies of 1 of these tasks have completed, so that work is done again."]
