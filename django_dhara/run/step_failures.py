@@ -292,11 +292,11 @@ class Failures:
             promises: the function is asking whether this is the last attempt, and may act on the answer.
         """
         latest, current = self._latest, self._steps.run.attempt
+        origin = self._origin(sys.exception(), latest, by_context=True)
+        if origin is not None and origin is not latest:  # a step has followed it, so raising it would end the task
+            return (origin.attempt or current)._replace(is_last=True)
         if latest is not None and latest.attempt is not None:
             return latest.attempt
-        origin = self._origin(sys.exception(), latest, by_context=True)
-        if origin is not None and origin.is_final:
-            return (origin.attempt or current)._replace(is_last=True)
         # After a failed step, the attempt is stored with the failure, and that keeps the promise.
         self.has_promised_end |= promises and current.is_last and not (latest and latest.store)
         return current

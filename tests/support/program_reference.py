@@ -73,7 +73,7 @@ class Execution:
         assert result.state == State.DEAD, f"the task should have died of {error!r}"
         stored = result.errors[-1]
         assert stored.exception_class is type(error), f"the task should have died of {error!r}"
-        if isinstance(error, Declined | OSError | Unreliable | StepError):
+        if isinstance(error, Declined | OSError | StepError):  # a replay may raise Unreliable at another place
             assert str(error) in stored.traceback, f"the traceback should show {error!r}"
         if not isinstance(error, Discard | StepError):
             self.check_attempts(error)

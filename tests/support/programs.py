@@ -39,7 +39,7 @@ class Place(NamedTuple):
     suffix: str = ""
     #: Whether a handler might recover from an exception. Unreliable plain code would then belong into a step.
     is_guarded: bool = False
-    #: A `return` in a `finally` block would swallow a wait, which is an error.
+    #: Whether a handler here may return. That would swallow the exception of an enclosing block.
     may_return: bool = True
 
     def tried(self, *, is_guarded):
@@ -144,7 +144,8 @@ class Generator:
         handlers = [self.random.choice(self.random.choice([RAISING_HANDLERS, others])) for _ in caught]
         lines = ["try:", self.block(place.tried(is_guarded=any(handler in others for handler in handlers)))]
         for classes, handler in zip(caught, handlers, strict=True):
-            lines += [f"except {classes} as error{place.depth}:", self.filled(handler, place)]
+            inner = place._replace(may_return=place.may_return and handler in others)  # the others always raise
+            lines += [f"except {classes} as error{place.depth}:", self.filled(handler, inner)]
         if caught and self.random.random() < 0.2:
             lines += ["else:", self.block(place)]
         if not caught or self.random.random() < 0.2:
