@@ -42,14 +42,16 @@ class Correction(NamedTuple):
     removed: int
 
 
-def add_entry(entries: Any, old: StoredCall, new: StoredCall, correction: Correction) -> tuple[list[Any], str]:
+def add_entry(
+    entries: Any, old: StoredCall, new: StoredCall, changed: list[str], by: str, now: datetime
+) -> tuple[list[Any], str]:
     """Return the entries for the metadata and the private part of the payload, each with this correction added."""
-    at, values = correction.at.isoformat(), {}
-    for name in correction.changes:
+    at, values = now.isoformat(), {}
+    for name in changed:
         pair = old.arguments.get(name), new.arguments.get(name)
         if not any(argument and argument.is_redacted for argument in pair):
             values[name] = [each and truncate_name(compact(each.value), MAX_VALUE_LENGTH) for each in pair]
-    entry = {"at": at, "by": correction.by, "changed": [*correction.changes], "removed": correction.removed}
+    entry = {"at": at, "by": by, "changed": changed, "removed": old.unmatched, "redacted": redaction.is_redacting()}
     all_values = [*_read_values(old.encoded.text).items(), (at, values)]
     return [*(entries or ()), entry][-MAX_ENTRIES:], compact(dict(all_values[-MAX_ENTRIES:]))
 
@@ -63,7 +65,9 @@ def read_corrections(alias: str, task_id: UUID, options: Any) -> list[Correction
     for function, enqueued_at, text, entries in Task.objects.using(alias).filter(pk=task_id).values_list(*columns):
         values, shown = _read_values(text), _shown_parameters(function, text)
         for entry in entries or ():
-            pairs = {name: pair for name, pair in values.get(entry["at"], {}).items() if shown is None or name in shown}
+            # A value that was stored before `REDACT` was set has never been checked, so it stays hidden.
+            stored = values.get(entry["at"], {}) if shown is None or entry.get("redacted") else {}
+            pairs = {name: pair for name, pair in stored.items() if shown is None or name in shown}
             changes = {name: pairs.get(name) for name in entry["changed"]}
             corrections.append(Correction(datetime.fromisoformat(entry["at"]), entry["by"], changes, entry["removed"]))
         # A copy has the metadata of its original, but not its history.

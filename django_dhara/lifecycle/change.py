@@ -21,6 +21,7 @@ from django_dhara.lifecycle.remove import IS_REMOVABLE, remove
 from django_dhara.lifecycle.resolve import COPY_OF
 from django_dhara.lifecycle.wait_again import wait_for_revived
 from django_dhara.lifecycle.waits import has_table
+from django_dhara.models.tasks import RESOLVED
 
 #: The result of `cancel()`. "canceled" means that the task was waiting and will not start. "requested" means that the
 #: task is running; its worker will signal it to stop, and it will not be retried. "finished" means that the task had
@@ -77,14 +78,15 @@ FROM changed
 _CANCELED = "SELECT id, 'CANCELED' AS state FROM changed WHERE state IN ('PENDING', 'HELD')"
 
 #: Reviving a task resets its counters and removes its expiry time, but keeps the rows of earlier attempts.
-_REVIVE = """/* dhara:revive */
+_REVIVE = f"""/* dhara:revive */
 WITH held AS MATERIALIZED (
     SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND state IN ('DEAD', 'CANCELED')
-    ORDER BY id FOR NO KEY UPDATE {skip_locked}
-){reopen}
+    ORDER BY id FOR NO KEY UPDATE {{skip_locked}}
+){{reopen}}
 UPDATE dhara_task AS task
-SET state = {waiting_state}, run_at = statement_timestamp(), finished_at = NULL, cancel_requested_at = NULL,
-    worker_id = NULL, lease_until = NULL, failures = 0, lost = 0, interrupted = 0, snoozed = 0, progress = NULL{reset}
+SET state = {{waiting_state}}, run_at = statement_timestamp(), finished_at = NULL, cancel_requested_at = NULL,
+    worker_id = NULL, lease_until = NULL, failures = 0, lost = 0, interrupted = 0, snoozed = 0, progress = NULL,
+    error_fingerprint = nullif(replace(error_fingerprint, '{RESOLVED}', ''), ''){{reset}}
 FROM held WHERE task.id = held.id AND task.state IN ('DEAD', 'CANCELED')
 RETURNING task.id, 'revived', task.backend, task.queue
 """

@@ -1,7 +1,7 @@
 """Marks a dead task as *resolved* once a copy of it has completed, so that it no longer counts as a problem.
 
 The mark is a prefix of the task's `error_fingerprint`. That column is in the index of dead tasks, so counting the
-unresolved ones still needs no table rows. The mark outlasts the copy, and is overwritten if the task dies again.
+unresolved ones still needs no table rows. The mark outlasts the copy, and is removed if the task is retried.
 
 A worker sets the mark right after it has settled a copy. In case it has crashed in between, or is of the previous
 release, the mark is also set before a copy is deleted.

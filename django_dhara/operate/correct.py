@@ -134,8 +134,8 @@ def _save(locked: LockedTask, new_row: Row, new: StoredCall, changed: list[str],
     options, values = dict(metadata.get(payload.OPTIONS_KEY) or {}), private.read(old.encoded.text)
     if changed or old.unmatched:
         [[now]] = sql.on(database)("SELECT statement_timestamp()", {})
-        correction = corrections.Correction(now, by, dict.fromkeys(changed), old.unmatched)
-        options[corrections.KEY], values = corrections.add_entry(options.get(corrections.KEY), old, new, correction)
+        entries = options.get(corrections.KEY)
+        options[corrections.KEY], values = corrections.add_entry(entries, old, new, changed, by, now)
     if changed and options.pop(rare_options.REPLACE_KEY, None) and new_row.replaces and new_row.twin_key:
         options[rare_options.REPLACE_KEY] = new_row.twin_key.hex()
     text = (private.add(new_row.encoded, values) if values else new_row.encoded).text

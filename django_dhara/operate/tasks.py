@@ -238,7 +238,7 @@ def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False
         "cancel": lifecycle.cancel_all,
         "revive": lifecycle.revive_all,
         "retry_from": partial(_retry_all_from, database),
-        "run_now": _run_now_all,
+        "run_now": lifecycle.run_now_all,
         "skip_sleep": lifecycle.skip_sleep_all,
         "copy": _copy_all,
         "change_queue": lifecycle.change_queue_all,
@@ -349,18 +349,6 @@ def _retry_all_from(database: str, execute: Any, ids: Sequence[UUID], *, step: s
             # The stronger lock waits for a run that has lost its lease while it was committing a later try of the step.
             with lock_tasks(database, [id_], "UPDATE"):
                 forget_failure(database, id_, step)
-    return tally
-
-
-def _run_now_all(execute: Any, ids: Sequence[UUID], *, wait: bool) -> Tally:
-    """Make tasks due. Those whose wait is not over are counted as "woken", because they will go back to sleep."""
-    from django_dhara import lifecycle
-    from django_dhara.steps.waiting import current_waits
-
-    waiting_ids = {id_ for id_, found in current_waits(execute, ids).items() if found.record.state == "OPEN"}
-    tally = lifecycle.run_now_all(execute, ids, wait=wait)
-    for id_ in tally.changed.pop("hastened", ()):
-        tally.changed.setdefault("woken" if id_ in waiting_ids else "hastened", []).append(id_)
     return tally
 
 

@@ -18,6 +18,7 @@ from django_dhara.database.sql import Execute, array
 from django_dhara.database.times import to_utc
 from django_dhara.encoding import payload
 from django_dhara.lifecycle.insert import CALLS, NewTask, column_parameters, insert_from_sql
+from django_dhara.models.tasks import IS_UNRESOLVED
 from django_dhara.results import missing_task
 from django_dhara.schedules.define import Definition, decode_task_options, load_recurrence, next_slot_and_start
 from django_dhara.schedules.slots import TaskSlot, as_metadata
@@ -111,11 +112,12 @@ _IS_BUSY = """(
                  AND (SELECT finished_at IS NULL FROM dhara_task WHERE id = slot.task_id)))"""
 
 #: An SQL condition that is true if the schedule's last task died because a model instance among its arguments had been
-#: deleted, and the schedule has not changed since. Only the run can tell, since its hooks may select a tenant. Workers
-#: of earlier releases store the same message.
-LACKS_ROW = """EXISTS (
+#: deleted, the schedule has not changed since, and no copy of the task has completed. Only the run can tell, since its
+#: hooks may select a tenant. Workers of earlier releases store the same message.
+LACKS_ROW = f"""EXISTS (
     SELECT FROM dhara_task AS last
     WHERE last.id = schedule.last_task_id AND last.state = 'DEAD' AND last.enqueued_at >= schedule.changed_at
+      AND {IS_UNRESOLVED}
       AND starts_with((SELECT message FROM dhara_attempt WHERE task_id = last.id ORDER BY id DESC LIMIT 1),
                       'An argument of this task is unavailable.') OFFSET 0)"""
 

@@ -22,6 +22,7 @@ from django_dhara.database import sql
 from django_dhara.database.schema import supports_held_tasks
 from django_dhara.lifecycle.waits import has_table
 from django_dhara.models import Worker
+from django_dhara.models.tasks import RESOLVED
 from django_dhara.search import language
 from django_dhara.search.language import PAYLOAD, TEXT, Search, Term, is_id
 from django_dhara.search.times import parse_moment
@@ -137,7 +138,8 @@ def _match_error(value: language.Value) -> Q:
 
 
 def _match_fingerprint(value: language.Value) -> Q:
-    return _match_name("error_fingerprint", value, plain=Q(error_fingerprint__startswith=value.text))
+    plain = Q(error_fingerprint__startswith=value.text) | Q(error_fingerprint__startswith=RESOLVED + value.text)
+    return _match_name("error_fingerprint", value, plain)
 
 
 def _match_column(column: str, value: language.Value) -> Q:

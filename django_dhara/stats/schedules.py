@@ -123,7 +123,7 @@ class ScheduleProblem(NamedTuple):
 #: schedule's previous task is also DEAD or has been deleted, or the schedule lacks a row.
 _LAST_TASK_DIED_AT = f"""(
     SELECT last.finished_at FROM dhara_task AS last
-    WHERE last.id = schedule.last_task_id AND last.state = 'DEAD' AND (lacks_row OR {IS_UNRESOLVED} AND coalesce((
+    WHERE last.id = schedule.last_task_id AND last.state = 'DEAD' AND {IS_UNRESOLVED} AND (lacks_row OR coalesce((
         SELECT before.state FROM dhara_slot AS slot JOIN dhara_task AS before ON before.id = slot.task_id
         WHERE slot.schedule_id = schedule.id AND slot.task_id <> last.id
         ORDER BY slot.slot DESC LIMIT 1), 'DEAD') = 'DEAD'))

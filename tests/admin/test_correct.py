@@ -189,6 +189,34 @@ def copy_of(row):
     return Task.objects.get(pk=change("copy", [row.pk], database="default").copies[row.pk])
 
 
+@pytest.fixture
+def resolved():
+    dead = dead_task(pay.bind(Decimal(1), "EUD"))
+    Task.objects.filter(pk=copy_of(dead).pk).update(payload={"args": [1], "kwargs": {}})
+    run_all()
+    return dead
+
+
+@pytest.mark.parametrize("action", ["retry", "copy", "edit", "correct"])
+def test_each_way_to_run_a_resolved_task_again_warns_first(client, resolved, action):
+    if action in ("edit", "correct"):
+        pages = [client.get(button(action, resolved))]
+    else:
+        selection = {"action": action, "_selected_action": [resolved.pk]}
+        pages = [client.post(button(action, resolved)), client.post(LIST, selection)]
+    assert all("a second time" in shown(page) for page in pages)
+
+
+def test_a_resolved_task_is_still_found_by_the_fingerprint_of_its_error(client, resolved):
+    def found(value):
+        return [row.pk for row in client.get(LIST, {"q": f"fingerprint:{value}"}).context["cl"].result_list]
+
+    assert found(resolved.error_fingerprint[:6]) == found("resolved") == [resolved.pk]
+    assert found(f'"{resolved.error_fingerprint}"') == []  # this is how a group of dead letters is retried
+    change("revive", [resolved.pk], database="default")
+    assert (found("resolved"), fresh(resolved).error_fingerprint) == ([], resolved.error_fingerprint)
+
+
 def test_a_copy_of_a_copy_resolves_both_but_a_subtask_resolves_nothing():
     first, parent = a_task(State.DEAD), a_task(State.DEAD)
     second = copy_of(first)

@@ -11,6 +11,7 @@ from django_dhara import Context, search, stats, task
 from django_dhara.admin.task_page import step_list
 from django_dhara.compat import task_backends
 from django_dhara.models import Step, Task
+from django_dhara.operate import tasks
 from django_dhara.testing import run_one
 from tests.app.steps import echo
 from tests.support.admin import LIST, a_client, button, messages, page_of, shown
@@ -212,6 +213,11 @@ def test_run_now_says_that_a_waiting_task_goes_on_waiting(client):
     assert LogEntry.objects.get(object_id=sleeping.id).change_message == "Woken, without ending its wait."
 
 
+def test_programs_get_one_outcome_from_run_now_whether_or_not_the_task_waits(db):
+    sleeping = a_waiting_task("pause", "SLEEP", DAY)
+    assert tasks.change("run_now", [sleeping.id], database="default").changed == {"hastened": [sleeping.id]}
+
+
 def a_refunded_task(name="ship"):
     row = a_task("DEAD")
     a_step(row, "charge", age=70)
@@ -244,7 +250,7 @@ def test_a_retry_from_a_failure_first_lists_the_steps_that_are_kept(db):
     name = "before\N{NO-BREAK SPACE}refund"
     row, client = a_refunded_task(name), a_client("view_task", "revive_task")
     page = shown(client.get(page_of(row)))
-    assert ("Code before refund ✕ Failed" in page, "A retry keeps the stored failures" in page) == (True, True)
+    assert ("Code before refund ✕ Failed" in page, "stored failure again" in page) == (True, True)
     page, answers = confirm(client, "retry_from", row, name)
     assert ("charge: Done before refund: will run again refund: Done" in page, answers) == (True, ["1 task retried."])
     assert LogEntry.objects.get().change_message == "Retried from the step “before refund”."

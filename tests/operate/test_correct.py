@@ -174,7 +174,7 @@ def test_the_history_keeps_no_redacted_or_erased_value(settings):
     settings.DHARA = REDACT
     revive(result, arguments={"card": "third", "currency": "EUR"})
     assert [changes for _, changes, _ in history(result.id)] == [
-        {"card": None, "currency": ['"EUD"', '"EUT"']},
+        {"card": None, "currency": None},  # stored before REDACT was set
         {"card": None, "currency": ['"EUT"', '"EUR"']},
     ]
     assert "third" not in Task.objects.get().payload["private"]
@@ -183,6 +183,15 @@ def test_the_history_keeps_no_redacted_or_erased_value(settings):
     erase_all(sql.on("default"), "default")
     assert [changes for _, changes, _ in history(result.id)] == [{"card": None, "currency": None}] * 2
     assert not any(text in str(Task.objects.values().get()) for text in ("EU", "first", "second", "third"))
+
+
+@pytest.mark.parametrize("is_redacting_before", [False, True])
+def test_the_history_hides_an_old_value_even_if_the_new_one_is_shown(settings, is_redacting_before):
+    settings.DHARA = REDACT if is_redacting_before else {}
+    cancel(result := pay.enqueue(Decimal(1), card="4111"))
+    revive(result, arguments={"card": ""})
+    settings.DHARA = REDACT
+    assert [changes for _, changes, _ in history(result.id)] == [{"card": None}]
 
 
 def test_a_copy_does_not_show_the_corrections_of_its_original():

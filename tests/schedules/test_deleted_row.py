@@ -6,6 +6,7 @@ from django_dhara import Discard, cron, revive, schedules, task
 from django_dhara.database import sql
 from django_dhara.errors import ScheduleError
 from django_dhara.models import Schedule, Slot, Task
+from django_dhara.operate.tasks import change
 from django_dhara.stats.problems import schedule_problem_item
 from django_dhara.stats.schedules import find_schedule_problems
 from django_dhara.testing import fire, fire_all, run_all
@@ -60,6 +61,13 @@ def test_it_continues_once_the_row_is_restored_and_the_task_is_retried(key):
     run_all()
     assert Task.objects.get().state == "DEAD"  # for another reason, which does not stop a schedule
     assert (run_next_slot(), run_next_slot()) == (1, 1)
+
+
+def test_it_continues_once_a_copy_of_the_dead_task_has_completed(key):
+    Parcel.objects.create(pk=key)
+    change("copy", [Task.objects.get().id], database="default")
+    run_all()
+    assert (run_next_slot(), find_schedule_problems(sql.on("default"), "default")) == (1, [])
 
 
 def test_the_overview_advises_to_change_or_delete_it(key):

@@ -63,7 +63,6 @@ class CorrectAdmin(RunAdmin):
             "summary": list_errors(form),
             "hidden": {"version": version},
             "is_unreadable": stored is None,
-            "is_resolved": row.is_resolved,
             "has_steps": has_steps,
             "has_failure": has_steps
             and Step.objects.using(row.database).filter(task_id=row.pk, state=StepState.FAILED).exists(),

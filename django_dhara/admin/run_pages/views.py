@@ -121,6 +121,7 @@ class RunAdmin(ReadOnlyAdmin):
             "back": page,
             "trail": self.breadcrumbs((str(load_call(row)), page)),
             "database": row.database,
+            "is_resolved": row.is_resolved,
             "handlers": show_handlers(row.database, failure_handlers(row.database, [row.pk])),
         }
         return view(request, task, row, context)

@@ -30,7 +30,7 @@ from django_dhara.admin.task_list.copies import describe_copying
 from django_dhara.admin.task_list.operations import BUTTONS, VERBS, Outcome, RequestedChange, TaskAction
 from django_dhara.admin.task_page.step_list import confirmation_context
 from django_dhara.admin.text import missing_task_message, state_badge, visible
-from django_dhara.models import Task
+from django_dhara.models.tasks import RESOLVED, Task
 from django_dhara.operate import fleet, handlers, tasks
 from django_dhara.states import FINAL, REVIVABLE, State
 
@@ -85,10 +85,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         }
         requested_change, errors = parse_requested_change(request, verb)
         if requested_change is None:
-            retried_ids = [id_ for id_, state in states.items() if verb.is_retry and state in REVIVABLE]
-            context["handlers"] = show_handlers(alias, handlers.failure_handlers(alias, retried_ids))
-            context["copying"] = [*describe_copying(alias, retried_ids if verb is operations.COPY else [])]
-            return self._render_confirmation(request, verb, context, errors)
+            return self._render_confirmation(request, verb, context | _retry_warnings(alias, verb, states), errors)
         self._perform(request, requested_change, alias, sorted(states), missing=len(selected_ids) - len(states))
         return HttpResponseRedirect(request.get_full_path())
 
@@ -153,15 +150,8 @@ class TaskActionsAdmin(ReadOnlyAdmin):
             return HttpResponseRedirect(self.object_url(task.pk))
 
     def _apply_to_task(self, request: HttpRequest, action: TaskAction, task: Any) -> HttpResponse:
-        found = handlers.failure_handlers(
-            task.database, [task.pk] if action.is_retry and task.state in REVIVABLE else []
-        )
-        is_copied = action is operations.COPY and task.state in REVIVABLE
-        copying = [*describe_copying(task.database, [task.pk] if is_copied else [])]
-        is_resolved = action.is_retry and task.is_resolved
-        needs_confirmation = (
-            action.argument or action is operations.DELETE or found.needs_warning or copying or is_resolved
-        )
+        warnings = _retry_warnings(task.database, action, {task.pk: task.state})
+        needs_confirmation = action.argument or action is operations.DELETE or any(warnings.values())
         requested_change, errors = parse_requested_change(request, action, confirmed=not needs_confirmation)
         page = self.object_url(task.pk)
         if requested_change is None:
@@ -169,9 +159,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
             context = {
                 **_question(request, action, task),
                 "states": [(state_badge(task.state), call.html)],
-                "handlers": show_handlers(task.database, found),
-                "copying": copying,
-                "is_resolved": is_resolved,
+                **warnings,
                 "back": _safe_return_url(request) or page,
                 "trail": self.breadcrumbs((str(call), page)),
             }
@@ -213,6 +201,17 @@ class TaskActionsAdmin(ReadOnlyAdmin):
     # Old names, kept for backward compatibility.
     allowed = allowed_actions
     posted = handle_list_action
+
+
+def _retry_warnings(alias: str, action: TaskAction, states: Mapping[UUID, str]) -> dict[str, Any]:
+    """Return the context of the warnings before these tasks run again. A value is false if its warning is not due."""
+    ids = [id_ for id_, state in states.items() if action.is_retry and state in REVIVABLE]
+    found = handlers.failure_handlers(alias, ids)
+    return {
+        "handlers": found.needs_warning and show_handlers(alias, found),
+        "copying": [*describe_copying(alias, ids if action is operations.COPY else [])],
+        "is_resolved": Task.objects.using(alias).filter(pk__in=ids, error_fingerprint__startswith=RESOLVED).exists(),
+    }
 
 
 def _question(request: HttpRequest, action: TaskAction, task: Any) -> dict[str, Any]:

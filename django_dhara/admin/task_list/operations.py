@@ -14,11 +14,14 @@ from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext, ngettext_lazy
 
 from django_dhara.admin.text import format_number, visible
+from django_dhara.database import sql
 from django_dhara.lifecycle import Tally
 from django_dhara.models import Task
 from django_dhara.operate import bulk
 from django_dhara.operate import tasks as operations
+from django_dhara.states import StepState
 from django_dhara.steps.records import display_name
+from django_dhara.steps.waiting import current_waits
 
 #: The maximum number of tasks to change in one statement. Each statement runs in its own transaction.
 CHUNK_SIZE = 1000
@@ -299,7 +302,11 @@ def apply_change(wish: RequestedChange, alias: str, ids: Sequence[UUID], *, miss
         chunk = ids[start : start + CHUNK_SIZE]
         with transaction.atomic(using=alias):
             deleted_functions = _functions_to_log(wish, alias, chunk)
+            waits = current_waits(sql.on(alias), chunk) if wish.verb is RUN_NOW else {}
             tally = operations.change(wish.verb.change, chunk, database=alias, **wish.arguments)
+            for id_ in tally.changed.pop("hastened", ()):
+                goes_on_waiting = id_ in waits and waits[id_].record.state == StepState.OPEN
+                tally.changed.setdefault("woken" if goes_on_waiting else "hastened", []).append(id_)
             _merge_tally(total, tally)
             log_changes(wish, alias, tally, deleted_functions)
     summary_text = format_summary(
