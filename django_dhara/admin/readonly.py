@@ -108,6 +108,11 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         return False
 
+    def check_read_access(self, request: HttpRequest) -> None:
+        """Raise `PermissionDenied` unless this is a GET or HEAD request of a user with the view permission."""
+        if request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
+            raise PermissionDenied
+
     def lookup_allowed(self, lookup: str, value: Any, request: Any = None) -> bool:
         """Allow only the declared filters, because other lookups could scan the whole table."""
         return lookup in {filter_.parameter_name for filter_ in self.list_filter}  # type: ignore[union-attr]
@@ -161,17 +166,14 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     def changelist_url(self) -> str:
         return reverse(f"admin:dhara_{self.opts.model_name}_changelist", current_app=self.admin_site.name)
 
-    def object_url(self, key: Any) -> str:
-        """Return the URL of an object's detail page."""
-        return reverse(f"admin:dhara_{self.opts.model_name}_change", args=[key], current_app=self.admin_site.name)
+    def object_url(self, key: Any, view: str = "change") -> str:
+        """Return the URL of an object's detail page, or of another of its views."""
+        return reverse(f"admin:dhara_{self.opts.model_name}_{view}", args=[key], current_app=self.admin_site.name)
 
-    def redirect_with_warning(self, request: HttpRequest, told: str) -> HttpResponse:
-        """Redirect to the list page with a warning, for example when an object no longer exists.
-
-        The `told` argument is the text of the warning.
-        """
+    def redirect_with_warning(self, request: HttpRequest, told: str, url: str = "") -> HttpResponse:
+        """Redirect to `url`, or else to the list page, and show the text `told` there as a warning."""
         self.message_user(request, told, messages.WARNING)
-        return HttpResponseRedirect(self.changelist_url)
+        return HttpResponseRedirect(url or self.changelist_url)
 
     def handle_non_post(self, request: HttpRequest, page: str) -> HttpResponse:
         """Respond to a non-POST request for a URL that only accepts POST.
@@ -182,12 +184,8 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         """
         if request.method != "GET":
             return HttpResponseNotAllowed(["POST"])
-        self.message_user(
-            request,
-            _("Nothing was changed. If you were just asked to log in, click the button again."),
-            messages.WARNING,
-        )
-        return HttpResponseRedirect(page)
+        message = _("Nothing was changed. If you were just asked to log in, click the button again.")
+        return self.redirect_with_warning(request, message, page)
 
     def escape_object(self, row: Model) -> Model:
         """Escape invisible characters in an object's fields, because Django's own templates do not escape them."""
@@ -227,3 +225,21 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     gone = redirect_with_warning
     not_pressed = handle_non_post
     shown = escape_object
+
+
+class DetailAdmin(ReadOnlyAdmin):
+    """Replaces Django's change form with `detail_view()`, a page that also shows the object's history."""
+
+    def changeform_view(
+        self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
+    ) -> HttpResponse:
+        self.check_read_access(request)
+        if object_id is None:
+            raise PermissionDenied
+        return self.detail_view(request, object_id, extra_context or {})
+
+    def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
+        raise NotImplementedError
+
+    def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
+        return HttpResponseRedirect(self.object_url(object_id))

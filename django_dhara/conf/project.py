@@ -154,15 +154,11 @@ def read_with_fallbacks() -> ProjectSettings:
     return ProjectSettings(**values)
 
 
-def admin_patterns() -> tuple[str, ...]:
-    """Return `DHARA["ADMIN_FUNCTIONS"]`. If that setting may be misspelled or is invalid, nothing is allowed."""
-    if any(problem.kind != "value" or problem.option == "ADMIN_FUNCTIONS" for problem in find_problems()):
-        return ()
-    return read_with_fallbacks().admin_functions
-
-
 def is_admin_function(name: str) -> bool:
-    return any(fnmatchcase(name, pattern) for pattern in admin_patterns())
+    """Return whether `ADMIN_FUNCTIONS` allows a function. If that setting may be misspelled or is invalid, none is."""
+    if any(problem.kind != "value" or problem.option == "ADMIN_FUNCTIONS" for problem in find_problems()):
+        return False
+    return any(fnmatchcase(name, pattern) for pattern in read_with_fallbacks().admin_functions)
 
 
 def _parse_value(name: str, raw: Any) -> Any:

@@ -142,7 +142,7 @@ class Session:
         except (psycopg.Error, OSError) as error:
             connection.close()
             counters.DATABASE_ERRORS.add(self._metric_label, "connect")
-            raise Disconnected(_one_line(error)) from error
+            raise Disconnected(one_line(error)) from error
         self._connection = connection
         counters.CONNECTS.add(self._metric_label)
 
@@ -168,11 +168,11 @@ class Session:
                 self.prepares = False
             if error.sqlstate in TRY_AGAIN | NOT_PREPARED:
                 counters.DATABASE_ERRORS.add(self._metric_label, "busy")
-                raise Busy(_one_line(error)) from error
+                raise Busy(one_line(error)) from error
             if self.raw.closed or _is_server_side(error):  # a statement that exceeded its deadline also ends up here
                 counters.DATABASE_ERRORS.add(self._metric_label, "lost")
                 self.close()
-                raise Disconnected(_one_line(error)) from error
+                raise Disconnected(one_line(error)) from error
             counters.DATABASE_ERRORS.add(self._metric_label, "refused")
             raise
 
@@ -251,7 +251,7 @@ def _connect(session: Session) -> _Connection:
     except ImproperlyConfigured:
         raise
     except Exception as error:  # the service's client library may raise any exception
-        raise Disconnected(_one_line(error)) from error
+        raise Disconnected(one_line(error)) from error
     parameters |= {"cursor_factory": psycopg.Cursor, "prepare_threshold": 5, "application_name": session.name}
     if session.dsn:
         parameters = {"conninfo": session.dsn, "application_name": session.name, "context": parameters["context"]}
@@ -260,7 +260,7 @@ def _connect(session: Session) -> _Connection:
         parameters |= _timeout_parameters(user_parameters, session.deadline_seconds)
         connection = _Connection.connect(autocommit=True, **failover.sort_hosts(parameters))
     except (psycopg.Error, OSError) as error:
-        raise Disconnected(_one_line(error)) from error
+        raise Disconnected(one_line(error)) from error
     connection.session = session
     connection.add_notice_handler(connection.on_notice)
     if not session.dsn:
@@ -350,5 +350,5 @@ def _is_server_side(error: psycopg.Error) -> bool:
     return error.sqlstate[:3] == "57P" or error.sqlstate[:2] in ("08", "53") or error.sqlstate == READ_ONLY
 
 
-def _one_line(error: BaseException) -> str:
+def one_line(error: BaseException) -> str:
     return " ".join(str(error).split()) or type(error).__name__

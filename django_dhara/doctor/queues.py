@@ -102,16 +102,13 @@ def check_dead_letters(case: BackendContext) -> Iterator[Finding]:
         FROM {case.aggregates}
         WHERE backend = %(backend)s AND dead > 0 AND start > statement_timestamp() - interval '25 hours'""")
     hourly_average = row.before / 24
-    if _is_spike(case, row.now, hourly_average) and _is_spike(case, row.now - _count_resolved(case), hourly_average):
+    unresolved = row.now and row.now - _count_resolved(case)
+    if unresolved >= case.limits.dead_count and unresolved > case.limits.dead_factor * hourly_average:
         description = (
             f"{row.now} tasks died in the last hour, "
             f"compared with {hourly_average:.3g} per hour over the previous 24 hours"
         )
         yield DEAD_TASK_SPIKE.finding(description, backend=case.alias, now=row.now)
-
-
-def _is_spike(case: BackendContext, count: int, hourly_average: float) -> bool:
-    return count >= case.limits.dead_count and count > case.limits.dead_factor * hourly_average
 
 
 def _count_resolved(case: BackendContext) -> int:

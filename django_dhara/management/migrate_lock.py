@@ -24,6 +24,8 @@ from django.db import Error, OperationalError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.conninfo import conninfo_to_dict
 
+from django_dhara.database.session import one_line
+
 #: The advisory lock's key ("dhara_mg" in ASCII). It must never change between releases. The lock is per database.
 LOCK_KEY = int.from_bytes(b"dhara_mg", "big")
 #: The delay between attempts to acquire the lock.
@@ -72,14 +74,14 @@ def _ensure_connection(connection: BaseDatabaseWrapper) -> None:
     try:
         connection.ensure_connection()
     except OperationalError as error:
-        raise CommandError(f"DATABASES[{connection.alias!r}] cannot be reached: {_one_line(error)}") from error
+        raise CommandError(f"DATABASES[{connection.alias!r}] cannot be reached: {one_line(error)}") from error
 
 
 def _redirect_connection(connection: Any, dsn: str) -> None:
     try:
         overrides = conninfo_to_dict(dsn)
     except (psycopg.ProgrammingError, UnicodeEncodeError) as error:
-        raise CommandError(f"--dsn is not valid: {_one_line(error)}") from None
+        raise CommandError(f"--dsn is not valid: {one_line(error)}") from None
     _close(connection)
     get_original_params = connection.get_connection_params
     connection.get_connection_params = lambda: {**get_original_params(), **overrides}
@@ -119,7 +121,7 @@ class Lock:
             CommandError: this session does not hold the lock.
         """
         if not self.is_held():
-            reason = f" ({_one_line(error)})" if error else ""
+            reason = f" ({one_line(error)})" if error else ""
             raise CommandError(_LOCK_LOST_MESSAGE.format(alias=self._connection.alias, reason=reason)) from error
 
     def release(self) -> None:
@@ -186,7 +188,3 @@ def _wait_for_lock(lock: Lock, seconds: float, print_message: Callable[[str], No
             print_message(f"Another dhara_migrate is running ({holder}): waiting up to {seconds:g} s.")
         has_reported = True
         sleep(min(PAUSE_SECONDS, remaining_seconds))
-
-
-def _one_line(error: BaseException) -> str:
-    return " ".join(str(error).split()) or type(error).__name__

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from time import monotonic
-from typing import Any
+from typing import cast
 from uuid import UUID
 
 from django.db import transaction
@@ -107,7 +107,7 @@ def _advance(
     counts = Counter(change.counts)
     for ids, cursor in _next_batches(alias, change, batch):
         if ids:
-            tally = tasks.change(_get_verb(change), ids, database=alias, **change.arguments)
+            tally = tasks.change(cast("tasks.Verb", change.verb), ids, database=alias, **change.arguments)
             if (revived_ids := tally.changed.get("revived")) and supports_held_tasks(sql.on(alias)):
                 # Tasks are processed newest first, so an earlier batch may already have revived tasks that depend on
                 # the tasks in this batch.
@@ -140,10 +140,6 @@ def _next_batches(alias: str, change: BulkChange, batch: int) -> Iterator[tuple[
             yield chunk, chunk[-1]
         yield chunks[-1], scan.last
         cursor, is_first = scan.last, False
-
-
-def _get_verb(change: BulkChange) -> Any:
-    return change.verb
 
 
 def count_outcomes(tally: Tally) -> dict[str, int]:

@@ -114,7 +114,11 @@ def _find_by_key(task: DjangoTask, key: str) -> tuple[Any, UUID] | None:
     Raises:
         ShardError: several shards have a task with this key.
     """
-    backends = [backend_of(on_shard(task, shard)) for shard in shards.expand(task.backend)] if _is_storable(key) else []
+    try:
+        check_text(key, "key", max_length=len(key))
+    except ValueError:  # such a key cannot be stored
+        return None
+    backends = [backend_of(on_shard(task, shard)) for shard in shards.expand(task.backend)]
     found = [(backend, id_) for backend in backends if (id_ := backend.find_by_key(registry.names_of(task), key))]
     if len({id_ for _, id_ in found}) > 1:
         raise ShardError(
@@ -122,11 +126,3 @@ def _find_by_key(task: DjangoTask, key: str) -> tuple[Any, UUID] | None:
             f"{', '.join(backend.alias for backend, _ in found)}. Name the shard with using(backend=...)."
         )
     return found[0] if found else None
-
-
-def _is_storable(key: str) -> bool:
-    try:
-        check_text(key, "key", max_length=len(key))
-    except ValueError:
-        return False
-    return True

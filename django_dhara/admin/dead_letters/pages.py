@@ -23,7 +23,7 @@ from django_dhara.admin.dead_letters import grouping
 from django_dhara.admin.lists import Choice, Group, MemoryList
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.task_list import bulk_changes
-from django_dhara.admin.task_list.operations import DELETE, RETRY, RequestedChange, TaskAction
+from django_dhara.admin.task_list.operations import DELETE, RETRY, RequestedChange
 from django_dhara.admin.text import (
     NAME_LENGTH,
     attempts_allowed,
@@ -185,8 +185,8 @@ class DeadLettersAdmin(ReadOnlyAdmin):
         return {
             "in_list": self._build_url("changelist", list_params),
             "here": request.get_full_path(),
-            "may_retry": _has_permission(request, RETRY),
-            "may_discard": _has_permission(request, DELETE),
+            "may_retry": bulk_changes.has_action_permission(request, RETRY),
+            "may_discard": bulk_changes.has_action_permission(request, DELETE),
             "retry": RETRY,
             "discard": self._build_url("dead_discard", {**_group_params(request.GET), **_database_param(request)}),
             "reason_length": MAX_REASON_LENGTH,
@@ -197,7 +197,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
         group = {**_group_params(request.GET), **_database_param(request)}
         if request.method != "POST":
             return self.handle_non_post(request, self._build_url("dead_group", group))
-        if not (self.has_view_permission(request) and _has_permission(request, DELETE)):
+        if not (self.has_view_permission(request) and bulk_changes.has_action_permission(request, DELETE)):
             raise PermissionDenied
         query, reason = (
             search_for_group(_parse_group_key(request.GET)),
@@ -209,8 +209,8 @@ class DeadLettersAdmin(ReadOnlyAdmin):
                 "unavailable on this site."
             )
         if not reason:
-            self.message_user(request, _("Nothing was discarded. Please enter a reason."), messages.WARNING)
-            return HttpResponseRedirect(self._build_url("dead_group", group))
+            message = _("Nothing was discarded. Please enter a reason.")
+            return self.redirect_with_warning(request, message, self._build_url("dead_group", group))
         requested_change = RequestedChange(DELETE, request.user.pk, reason=reason)
         change = bulk_changes.start_bulk_change(request, databases.selected_alias(request), requested_change, query)
         return HttpResponseRedirect(bulk_changes.detail_url(self.admin_site.name, change))
@@ -266,10 +266,6 @@ def _error_message_context(sample: grouping.Sample | None) -> dict[str, str]:
     text = str(sample.attempt.message_text)
     message = first_line(text)
     return {"message": message, "rest": visible_lines(text) if message != text.strip() else ""}
-
-
-def _has_permission(request: HttpRequest, verb: TaskAction) -> bool:
-    return bool(request.user.has_perm(f"dhara.{verb.permission}"))
 
 
 def search_for_group(key: grouping.Key) -> search.Search | None:

@@ -25,7 +25,7 @@ from django_dhara.admin.event_pages.event_data import MAX_COUNTED, MAX_TASKS_SHO
 from django_dhara.admin.lists import CappedPaginator, MemoryList
 from django_dhara.admin.migrated import needs_tables
 from django_dhara.admin.queue_pages import history
-from django_dhara.admin.readonly import TIMEOUT_SECONDS, ReadOnlyAdmin
+from django_dhara.admin.readonly import TIMEOUT_SECONDS, DetailAdmin
 from django_dhara.admin.schedule_pages.profile import task_badge
 from django_dhara.admin.text import NAME_LENGTH, exact_time, format_name, indent_json, relative_time_html, visible
 from django_dhara.compat import InvalidTask
@@ -65,7 +65,7 @@ class ReplayForm(forms.Form):
 
 
 @admin.register(Event)
-class EventAdmin(ReadOnlyAdmin):
+class EventAdmin(DetailAdmin):
     """The admin for topics. Topics have no table: a topic is just a name used by events and subscriptions."""
 
     names = (gettext_lazy("event"), gettext_lazy("events"))
@@ -84,8 +84,7 @@ class EventAdmin(ReadOnlyAdmin):
     @needs_tables
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         """Show the list of topics. POST requests are not allowed."""
-        if request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
-            raise PermissionDenied
+        self.check_read_access(request)
         alias = databases.selected_alias(request)
         subscriptions = event_data.load_subscriptions()
         now = databases.now(alias)
@@ -115,7 +114,7 @@ class EventAdmin(ReadOnlyAdmin):
 
     def _topic_row(self, row: TopicRow, now: Any) -> dict[str, Any]:
         return {
-            "topic": links.link_or_text(self._topic_url(row.key), format_name(row.name, NAME_LENGTH)),
+            "topic": links.link_or_text(self.object_url(quote(row.key)), format_name(row.name, NAME_LENGTH)),
             "backend": format_name(row.backend),
             "last": relative_time_html(row.last_at, now),
             "day": format_capped_count(row.day, MAX_COUNTED),
@@ -124,12 +123,8 @@ class EventAdmin(ReadOnlyAdmin):
         }
 
     @needs_tables
-    def changeform_view(
-        self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
-    ) -> HttpResponse:
+    def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
         """Show a topic with its subscribers and events."""
-        if object_id is None or request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
-            raise PermissionDenied
         location = event_data.locate_topic(unquote(object_id), databases.selected_alias(request))
         if location is None:
             return self.redirect_with_warning(request, _("Topic %s does not exist.") % visible(unquote(object_id)))
@@ -138,7 +133,7 @@ class EventAdmin(ReadOnlyAdmin):
                 context = self._topic_context(request, unquote(object_id), *location)
         except databases.TooSlow:
             return self.redirect_with_warning(request, _timeout_message(location[2]))
-        return self.render_page(request, "admin/dhara/event/page.html", {**context, **(extra_context or {})})
+        return self.render_page(request, "admin/dhara/event/page.html", {**context, **extra_context})
 
     def _topic_context(self, request: HttpRequest, key: str, alias: str, backend: str, topic: str) -> dict[str, Any]:
         subscriptions, now = event_data.load_subscriptions(), databases.now(alias)
@@ -157,7 +152,7 @@ class EventAdmin(ReadOnlyAdmin):
             "backend": format_name(backend),
             "is_kept": has_arguments,
             "form": ReplayForm(subscribers) if can_replay else None,
-            "replay": self._topic_url(key, "replay"),
+            "replay": self.object_url(quote(key), "replay"),
             "max_replayed": format_number(MAX_REPLAYED),
             "page": page,
             "events": [*_format_events(alias, rows, subscribers, now, site)],
@@ -170,15 +165,11 @@ class EventAdmin(ReadOnlyAdmin):
         url = url and f"{url}?{urlencode({'function': path})}"
         return links.link_or_text(url, format_name(path)), visible(getattr(registry.known(path), "queue_name", ""))
 
-    def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
-        """Redirect to the topic's detail page, which includes the history."""
-        return HttpResponseRedirect(self._topic_url(unquote(object_id)))
-
     @needs_tables
     def replay_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
         """Ask for confirmation, then send a subscriber the stored events that it has not received yet."""
         key = unquote(object_id)
-        page_url = self._topic_url(key)
+        page_url = self.object_url(quote(key))
         if request.method != "POST":
             return self.handle_non_post(request, page_url)
         if not self.may_replay(request):
@@ -241,9 +232,6 @@ class EventAdmin(ReadOnlyAdmin):
             return messages.ERROR, _("Not all events were sent: %s") % visible(error)
         audit.log_change(request.user, Event, key, topic, f"Sent {count} events to {path}.", databases.now(alias))
         return messages.SUCCESS, ngettext("%s event sent.", "%s events sent.", count) % format_number(count)
-
-    def _topic_url(self, key: str, verb: str = "change") -> str:
-        return links.admin_url(self.admin_site.name, f"event_{verb}", quote(key))
 
 
 def _timeout_message(topic: str) -> str:

@@ -97,17 +97,13 @@ class FlowAdmin(TaskActionsAdmin):
         if task is None:
             return self.redirect_with_warning(request, missing_task_message(task_id))
         if not flow.is_linked(task.database, task.pk):
-            return self._redirect_to_task_with_warning(request, task, _("This task is not part of a flow."))
+            return self.redirect_with_warning(request, _("This task is not part of a flow."), self.object_url(task.pk))
         try:
             return self._handle_flow_button(request, task, action) if action else self._flow_page(request, task)
         except databases.TooSlow:
-            return self._redirect_to_task_with_warning(request, task, str(_TOO_LARGE))
+            return self.redirect_with_warning(request, str(_TOO_LARGE), self.object_url(task.pk))
         except TaskResultDoesNotExist:
             return self.redirect_with_warning(request, missing_task_message(task_id))
-
-    def _redirect_to_task_with_warning(self, request: HttpRequest, task: Any, message: str) -> HttpResponse:
-        self.message_user(request, message, messages.WARNING)
-        return HttpResponseRedirect(self.object_url(task.pk))
 
     def _flow_page(self, request: HttpRequest, task: Any) -> HttpResponse:
         site = self.admin_site.name
@@ -150,7 +146,7 @@ class FlowAdmin(TaskActionsAdmin):
             text = _(
                 "The backend {} is not in this project's TASKS setting. It was removed, or belongs to another project."
             )
-            return self._redirect_to_task_with_warning(request, task, text.format(task.backend))
+            return self.redirect_with_warning(request, text.format(task.backend), self.object_url(task.pk))
         requested_change, errors = parse_requested_change(request, action.verb)
         if requested_change is None:
             with databases.time_limit(task.database, TIMEOUT_SECONDS, jit="off"):
@@ -167,7 +163,7 @@ class FlowAdmin(TaskActionsAdmin):
         try:
             count = _apply_flow_action(action, requested_change, task)
         except ValueError:
-            return self._redirect_to_task_with_warning(request, task, _not_deleted_message(task))
+            return self.redirect_with_warning(request, _not_deleted_message(task), self.object_url(task.pk))
         self.message_user(
             request, format_summary(action.verb, {next(iter(action.verb.answers)): count}), messages.SUCCESS
         )

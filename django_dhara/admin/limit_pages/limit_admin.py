@@ -24,7 +24,7 @@ from django_dhara.admin.limit_pages import changes, limit_text
 from django_dhara.admin.limit_pages.changes import FORMS, FUNCTIONS_LOG_ID, ChangeForm
 from django_dhara.admin.lists import MemoryList
 from django_dhara.admin.queue_pages import queue_data
-from django_dhara.admin.readonly import TIMEOUT_SECONDS, ReadOnlyAdmin
+from django_dhara.admin.readonly import TIMEOUT_SECONDS, DetailAdmin
 from django_dhara.admin.text import format_name, relative_time_html, visible
 from django_dhara.database import sql
 from django_dhara.database.schema import supports_held_tasks
@@ -41,7 +41,7 @@ KEYS_PER_PAGE, MAX_TASKS_SHOWN = 25, 20
 
 
 @admin.register(Limit)
-class LimitAdmin(ReadOnlyAdmin):
+class LimitAdmin(DetailAdmin):
     """The admin for limits.
 
     URLs identify a limit by name rather than by primary key, because a limit can have several database rows (one for
@@ -66,7 +66,7 @@ class LimitAdmin(ReadOnlyAdmin):
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         """Show the list of limits and paused functions. POST requests are not allowed."""
-        self._check_read_access(request)
+        self.check_read_access(request)
         alias = databases.selected_alias(request)
         if not supports_held_tasks(sql.on(alias)):
             return self.render_page(request, "admin/dhara/no_tables.html", {"title": _("Limits"), "alias": alias})
@@ -108,13 +108,8 @@ class LimitAdmin(ReadOnlyAdmin):
             "entries": [*changes.history_entries(FUNCTIONS_LOG_ID, now)],
         }
 
-    def changeform_view(
-        self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
-    ) -> HttpResponse:
+    def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
         """Show the detail page of a limit, or of one of its keys if the URL has a `key` parameter."""
-        self._check_read_access(request)
-        if object_id is None:
-            raise PermissionDenied
         if (limit := _parse_limit_id(object_id)) is None:
             return self._limit_not_found(request, object_id)
         requested_key, page_number = _requested_key(request), _requested_page(request)
@@ -142,7 +137,7 @@ class LimitAdmin(ReadOnlyAdmin):
             "requested_key": requested_key,
             "page": page,
         }
-        return self.render_page(request, "admin/dhara/limit/page.html", {**context, **(extra_context or {})})
+        return self.render_page(request, "admin/dhara/limit/page.html", {**context, **extra_context})
 
     def _detail_context(self, request: HttpRequest, alias: str, detail: LimitWithKeys) -> dict[str, Any]:
         limit, now = detail.limit, databases.now(alias)
@@ -206,10 +201,6 @@ class LimitAdmin(ReadOnlyAdmin):
             for task in tasks
         ]
 
-    def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
-        """Redirect to the limit's detail page, which includes the history."""
-        return HttpResponseRedirect(self.object_url(object_id))
-
     def change_limit_view(self, request: HttpRequest, object_id: str, verb: str) -> HttpResponse:
         """Change, reset, pause or resume a limit or one of its keys."""
         if not self._has_form_permission(request, verb):
@@ -261,10 +252,6 @@ class LimitAdmin(ReadOnlyAdmin):
             return self.handle_non_post(request, back_url)
         self.message_user(request, message, level)
         return HttpResponseRedirect(back_url)
-
-    def _check_read_access(self, request: HttpRequest) -> None:
-        if request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
-            raise PermissionDenied
 
     def _has_form_permission(self, request: HttpRequest, verb: str) -> bool:
         return request.user.has_perm(FORMS[verb].permission) and self.has_view_permission(request)

@@ -26,7 +26,7 @@ from django_dhara.admin.drawing.charts import HATCH
 from django_dhara.admin.lists import MemoryList
 from django_dhara.admin.queue_pages import history, queue_data
 from django_dhara.admin.queue_pages.queue_data import RECENT_POINTS, QueueData, QueueRow
-from django_dhara.admin.readonly import ReadOnlyAdmin
+from django_dhara.admin.readonly import DetailAdmin
 from django_dhara.admin.text import NAME_LENGTH, colored_label, exact_time, format_name, span, visible, worker_name
 from django_dhara.humanize import NO_BREAK, format_number, format_rate, format_short_time
 from django_dhara.models import Queue
@@ -42,7 +42,7 @@ _READY, _SCHEDULED = {"is": "ready"}, {"is": "scheduled"}
 
 
 @admin.register(Queue)
-class QueueAdmin(ReadOnlyAdmin):
+class QueueAdmin(DetailAdmin):
     """The admin for queues. A queue is just a name stored on each task, so most queues have no row in `dhara_queue`."""
 
     names = (gettext_lazy("queue"), gettext_lazy("queues"))
@@ -62,8 +62,7 @@ class QueueAdmin(ReadOnlyAdmin):
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         """Show the list of queues. POST requests are not allowed."""
-        if request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
-            raise PermissionDenied
+        self.check_read_access(request)
         alias = databases.selected_alias(request)
         queues = queue_data.load_queues(alias)
         statuses = {
@@ -84,16 +83,11 @@ class QueueAdmin(ReadOnlyAdmin):
         }
         return self.render_page(request, "admin/dhara/queue/list.html", context)
 
-    def changeform_view(
-        self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
-    ) -> HttpResponse:
-        """Show the detail page of a queue. POST requests are not allowed."""
-        if object_id is None or request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
-            raise PermissionDenied
+    def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
+        """Show the detail page of a queue."""
         queues, row = self._find_queue(request, unquote(object_id))
         if row is None:
-            self.message_user(request, _("Queue %s does not exist.") % visible(unquote(object_id)), messages.WARNING)
-            return HttpResponseRedirect(self._reverse("changelist"))
+            return self.redirect_with_warning(request, _("Queue %s does not exist.") % visible(unquote(object_id)))
         formatted_queue = self._format_queue(request, queues, row)
         context = {
             "title": visible(row.queue),
@@ -103,18 +97,14 @@ class QueueAdmin(ReadOnlyAdmin):
             "hatch": HATCH,
             "functions": self._function_rows(request, queues.database, row),
             "entries": [*history.log_rows(Queue, row.key, queues.now)],
-            **(extra_context or {}),
+            **extra_context,
         }
         return self.render_page(request, "admin/dhara/queue/page.html", context)
-
-    def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
-        """Redirect to the queue's detail page, which includes the history."""
-        return HttpResponseRedirect(self._reverse("change", object_id))
 
     def button_view(self, request: HttpRequest, object_id: str, *, paused: bool) -> HttpResponse:
         """Pause or resume a queue. Only POST requests make a change, and `admin_view()` checks their CSRF token."""
         if request.method != "POST":
-            return self.handle_non_post(request, self._reverse("change", object_id))
+            return self.handle_non_post(request, self.object_url(object_id))
         if not self.may_pause(request):
             raise PermissionDenied
         queues, row = self._find_queue(request, unquote(object_id))
@@ -125,9 +115,7 @@ class QueueAdmin(ReadOnlyAdmin):
         message = _pause_message(paused=paused, changed=was_changed, removed=was_removed) % visible(row.queue)
         self.message_user(request, message, messages.SUCCESS if was_changed else messages.WARNING)
         if "list" in request.POST or was_removed:
-            return HttpResponseRedirect(
-                f"{self._reverse('changelist')}?{urlencode({databases.PARAMETER: queues.database})}"
-            )
+            return HttpResponseRedirect(f"{self.changelist_url}?{urlencode({databases.PARAMETER: queues.database})}")
         return HttpResponseRedirect(self._detail_url(queues, row))
 
     def _find_queue(self, request: HttpRequest, key: str) -> tuple[QueueData, QueueRow | None]:
@@ -144,8 +132,8 @@ class QueueAdmin(ReadOnlyAdmin):
 
     def _format_queue(self, request: HttpRequest, queues: QueueData, row: QueueRow) -> FormattedQueue:
         may_view_tasks = request.user.has_perm(f"{self.opts.app_label}.view_task")
-        tasks_url = self._model_url("task", "changelist") if may_view_tasks else ""
-        button_url = self._reverse("resume" if row.paused_at else "pause", quote(row.key))
+        tasks_url = links.admin_url(self.admin_site.name, "task_changelist") if may_view_tasks else ""
+        button_url = self.object_url(quote(row.key), "resume" if row.paused_at else "pause")
         return FormattedQueue(
             row,
             queues.now,
@@ -162,7 +150,7 @@ class QueueAdmin(ReadOnlyAdmin):
             totals = stats.totals(alias, row.backend, RANGES["1h"], "function", queue=row.queue)
         except stats.TooSlow:
             return []
-        url, params = self._model_url("task", "changelist"), databases.query_params(alias)
+        url, params = links.admin_url(self.admin_site.name, "task_changelist"), databases.query_params(alias)
         return [
             {
                 "name": format_name(function),
@@ -175,7 +163,7 @@ class QueueAdmin(ReadOnlyAdmin):
         ]
 
     def _detail_url(self, queues: QueueData, row: QueueRow) -> str:
-        return self._with_database(queues, row, self._reverse("change", quote(row.key)))
+        return self._with_database(queues, row, self.object_url(quote(row.key)))
 
     def _with_database(self, queues: QueueData, row: QueueRow, url: str) -> str:
         """Add the database alias to `url` if the queue's backend is not in TASKS.
@@ -185,12 +173,6 @@ class QueueAdmin(ReadOnlyAdmin):
         if queue_data.database_for_backend(row.backend):
             return url
         return f"{url}?{urlencode({databases.PARAMETER: queues.database})}"
-
-    def _reverse(self, view: str, *arguments: Any) -> str:
-        return self._model_url("queue", view, *arguments)
-
-    def _model_url(self, model: str, view: str, *arguments: Any) -> str:
-        return links.admin_url(self.admin_site.name, f"{model}_{view}", *arguments)
 
 
 def set_paused(user: Any, database: str, row: QueueRow, *, paused: bool) -> bool:

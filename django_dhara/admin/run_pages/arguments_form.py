@@ -131,13 +131,13 @@ class ArgumentField(forms.CharField):
         return isinstance(self.input, inputs.TextInput) and issubclass(self.input.cls, Model)
 
     def clean(self, value: Any) -> Any:
-        if self.stored and self.is_kept(value):
-            return self._restore(self.stored)
-        text = _with_newlines(super().clean(value))
-        if not text.strip():
-            return self._empty_value()
         try:
-            return self._convert(self.input.to_json(text))
+            if self.stored and self.is_kept(value):
+                return self.stored.restore(self.parameter, self.declared)
+            text = _with_newlines(super().clean(value))
+            return self._convert(self.input.to_json(text)) if text.strip() else self._empty_value()
+        except InvalidEdit as error:
+            raise ValidationError(error.detail) from None
         except PayloadError as error:
             raise ValidationError(_as_sentence(str(error).removeprefix(f"{self.parameter.name}: "))) from None
 
@@ -147,12 +147,6 @@ class ArgumentField(forms.CharField):
         if self.input.is_optional:
             return None
         raise ValidationError(self.error_messages["required"], code="required")
-
-    def _restore(self, stored: StoredArgument) -> Any:
-        try:
-            return stored.restore(self.parameter, self.declared)
-        except InvalidEdit as error:
-            raise ValidationError(error.detail) from None
 
     def _convert(self, value: Any) -> Any:
         if self.is_variadic and not isinstance(

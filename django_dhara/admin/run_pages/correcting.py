@@ -14,7 +14,7 @@ from django.utils.translation import gettext as _
 from django.views.decorators.http import require_http_methods
 
 from django_dhara.access import steps
-from django_dhara.admin import audit, databases, links
+from django_dhara.admin import audit, databases
 from django_dhara.admin.forms import list_errors
 from django_dhara.admin.readonly import TIMEOUT_SECONDS
 from django_dhara.admin.run_pages.arguments_form import ArgumentsForm
@@ -38,7 +38,7 @@ class CorrectAdmin(RunAdmin):
         """Return the URL of "Correct and retry", or "" if that does not apply or is not available to the user."""
         is_offered = row.state in REVIVABLE and self.edit_url(request, row)
         has_parameters = is_offered and parameters.parameters_of(find_offered_task(row.function))
-        return links.admin_url(self.admin_site.name, "task_correct", row.pk) if has_parameters else ""
+        return self.object_url(row.pk, "correct") if has_parameters else ""
 
     def correct_view(self, request: HttpRequest, task_id: UUID) -> HttpResponse:
         return self.with_original(request, task_id, self._handle_correction)
@@ -93,5 +93,4 @@ class CorrectAdmin(RunAdmin):
 
     def _refuse(self, request: HttpRequest, row: Any) -> HttpResponse:
         message = _("Nothing was changed. The task is neither dead nor canceled, or has been retried in the meantime.")
-        self.message_user(request, message, messages.WARNING)
-        return HttpResponseRedirect(self.object_url(row.pk))
+        return self.redirect_with_warning(request, message, self.object_url(row.pk))

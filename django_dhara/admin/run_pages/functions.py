@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from fnmatch import fnmatchcase
 from inspect import cleandoc
 from typing import Any, NamedTuple
 
@@ -18,21 +17,21 @@ from django_dhara.tasks.shards import expand
 def offered_tasks() -> dict[str, Any]:
     """Return the tasks that may be run by hand or scheduled, sorted by name."""
     tasks = sorted(registry.importable(), key=lambda task: task.module_path)
-    patterns, followers = project.admin_patterns(), _follower_names()
-    return {task.module_path: task for task in tasks if _is_offered(task, patterns, followers)}
+    followers = _follower_names()
+    return {task.module_path: task for task in tasks if _is_offered(task, followers)}
 
 
 def find_offered_task(name: str) -> Any:
     """Return the offered task with this name or alias, or None."""
     task = registry.find(name)
-    return task if task and _is_offered(task, project.admin_patterns(), _follower_names()) else None
+    return task if task and _is_offered(task, _follower_names()) else None
 
 
-def _is_offered(task: Any, patterns: tuple[str, ...], followers: set[str]) -> bool:
+def _is_offered(task: Any, followers: set[str]) -> bool:
     name = task.module_path
     if name in registry.internal or name in celery_hints.BUILT_IN_TASKS or name in followers:
         return False
-    return any(fnmatchcase(name, pattern) for pattern in patterns) and bool(find_backend(expand(task.backend)[0]))
+    return project.is_admin_function(name) and bool(find_backend(expand(task.backend)[0]))
 
 
 def find_backend(alias: str) -> DharaBackend | None:

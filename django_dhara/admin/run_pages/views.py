@@ -20,7 +20,7 @@ from django.views.decorators.http import require_http_methods
 
 from django_dhara import enqueue_many
 from django_dhara.access.stored_call import StoredCall
-from django_dhara.admin import databases, links
+from django_dhara.admin import databases
 from django_dhara.admin.calls import ShownCall, load_call, show_handlers
 from django_dhara.admin.forms import list_errors
 from django_dhara.admin.queue_pages.queue_data import database_for_backend
@@ -66,9 +66,7 @@ class RunAdmin(ReadOnlyAdmin):
     def edit_url(self, request: HttpRequest, row: Any) -> str:
         """Return the URL of "Edit and run again" for a finished task, or "" if that is not available to the user."""
         task = find_offered_task(row.function) if row.state in FINAL and self.may_run(request) else None
-        return (
-            links.admin_url(self.admin_site.name, "task_edit", row.pk) if task and self.may_run(request, task) else ""
-        )
+        return self.object_url(row.pk, "edit") if task and self.may_run(request, task) else ""
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         return super().changelist_view(request, {"may_run": self.may_run(request), **(extra_context or {})})
@@ -81,8 +79,7 @@ class RunAdmin(ReadOnlyAdmin):
             return self._render_functions(request)
         task = find_offered_task(request.GET["function"])
         if task is None or not self.may_run(request, task):
-            self.message_user(request, _not_offered_message(request.GET["function"]), messages.WARNING)
-            return HttpResponseRedirect(request.path)
+            return self.redirect_with_warning(request, _not_offered_message(request.GET["function"]), request.path)
         context = {"title": _("Run %s") % ShownCall(task.module_path).name, "back": request.path}
         return self._handle_run_form(
             request, task, {**context, "trail": self.breadcrumbs((_("Run a task"), request.path))}
@@ -115,8 +112,7 @@ class RunAdmin(ReadOnlyAdmin):
             return self.redirect_with_warning(request, missing_task_message(task_id))
         row.database, page, task = found.database, self.object_url(task_id), find_offered_task(row.function)
         if task is None or not self.may_run(request, task) or database_for_backend(row.backend) != row.database:
-            self.message_user(request, _not_offered_message(row.function), messages.WARNING)
-            return HttpResponseRedirect(page)
+            return self.redirect_with_warning(request, _not_offered_message(row.function), page)
         context = {
             "back": page,
             "trail": self.breadcrumbs((str(load_call(row)), page)),
@@ -132,7 +128,7 @@ class RunAdmin(ReadOnlyAdmin):
             "title": _("Edit and run again"),
             "notices": [*_describe_original(row, stored)],
             "copying": [*describe_copying(row.database, [row.pk])],
-            "correct": row.state in REVIVABLE and links.admin_url(self.admin_site.name, "task_correct", row.pk),
+            "correct": row.state in REVIVABLE and self.object_url(row.pk, "correct"),
         }
         return self._handle_run_form(request, task, context, row, stored)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from django.contrib import messages
+from django.contrib.admin.utils import quote, unquote
 from django.core.exceptions import PermissionDenied
 from django.db import IntegrityError, transaction
 from django.db.models import F
@@ -15,7 +16,7 @@ from django.utils.translation import gettext as _
 from django_dhara.admin import audit, databases
 from django_dhara.admin.forms import list_errors
 from django_dhara.admin.migrated import needs_tables
-from django_dhara.admin.readonly import ReadOnlyAdmin
+from django_dhara.admin.readonly import DetailAdmin
 from django_dhara.admin.schedule_pages import schedule_data, schedule_text
 from django_dhara.admin.schedule_pages.schedule_form import ScheduleForm, duplicate_name_message
 from django_dhara.admin.text import visible
@@ -37,7 +38,7 @@ class Conflict(Exception):
         self.field, self.message = field, message
 
 
-class EditingAdmin(ReadOnlyAdmin):
+class EditingAdmin(DetailAdmin):
     """The views for adding and editing schedules. Only schedules that were added in the admin can be edited."""
 
     add_form_template = "admin/dhara/schedule/form.html"
@@ -106,14 +107,12 @@ class EditingAdmin(ReadOnlyAdmin):
     def render_schedule_page(self, request: HttpRequest, template: str, **context: Any) -> HttpResponse:
         return self.render_page(request, f"admin/dhara/schedule/{template}.html", context)
 
-    # The subclass `ScheduleAdmin` implements the following methods.
-
     def find(self, request: HttpRequest, object_id: str) -> Any:
-        raise NotImplementedError
+        return schedule_data.find(unquote(object_id), databases.selected_alias(request))
 
     def schedule_url(self, key: str, verb: str = "change") -> str:
         """Return the URL of the view named by `verb` for the schedule with this key."""
-        raise NotImplementedError
+        return self.object_url(quote(key), verb)
 
     # Old names, kept for backward compatibility.
     answer = render_schedule_page

@@ -7,7 +7,7 @@ from typing import Any
 
 from django.contrib import admin
 from django.contrib.admin.options import IncorrectLookupParameters
-from django.contrib.admin.utils import quote, unquote
+from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied
 from django.db.models import Q, QuerySet
 from django.db.models.functions import Now
@@ -213,15 +213,6 @@ class ScheduleAdmin(EditingAdmin):
             *super().get_urls(),
         ]
 
-    def find(self, request: HttpRequest, object_id: str) -> Any:
-        return schedule_data.find(unquote(object_id), databases.selected_alias(request))
-
-    def schedule_url(self, key: str, verb: str = "change") -> str:
-        return links.admin_url(self.admin_site.name, f"schedule_{verb}", quote(key))
-
-    # Old names, kept for backward compatibility.
-    address = schedule_url
-
     @needs_tables
     def button_view(self, request: HttpRequest, object_id: str, verb: str) -> HttpResponse:
         """Handle the POST request from a button on the detail page. `admin_view()` checks the CSRF token."""
@@ -240,17 +231,9 @@ class ScheduleAdmin(EditingAdmin):
         self._apply_and_report(request, ACTIONS[verb], [row])
         return HttpResponseRedirect(back_url if self.find(request, object_id) else self.changelist_url)
 
-    def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
-        """Redirect to the schedule's detail page, which includes the history."""
-        return HttpResponseRedirect(self.schedule_url(unquote(object_id)))
-
     @needs_tables
-    def changeform_view(
-        self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
-    ) -> HttpResponse:
-        """Show the detail page of a schedule. POST requests are not allowed."""
-        if object_id is None or request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
-            raise PermissionDenied
+    def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
+        """Show the detail page of a schedule."""
         row = self.find(request, object_id)
         if row is None:
             return self.redirect_with_warning(request, missing_schedule_message(unquote(object_id)))
@@ -265,4 +248,4 @@ class ScheduleAdmin(EditingAdmin):
             ],
             "edit": self.schedule_url(row.key, "edit") if self.may_edit(request, row) else "",
         }
-        return self.render_schedule_page(request, "page", **context, **(extra_context or {}))
+        return self.render_schedule_page(request, "page", **context, **extra_context)

@@ -66,10 +66,8 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         if verb and not self.may(request, verb):
             raise PermissionDenied
         if not verb or not (ids or _is_select_across(request)):
-            self.message_user(
-                request, _("Nothing was changed. Select at least one task and an action."), messages.WARNING
-            )
-            return HttpResponseRedirect(request.get_full_path())
+            message = _("Nothing was changed. Select at least one task and an action.")
+            return self.redirect_with_warning(request, message, request.get_full_path())
         if _is_select_across(request):
             return self._apply_to_all_matches(request, verb)
         return self._apply_to_selection(request, verb, ids)
@@ -146,8 +144,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         except ValueError as error:
             if action.argument != "step":
                 raise
-            self.message_user(request, visible(capfirst(str(error))), messages.WARNING)
-            return HttpResponseRedirect(self.object_url(task.pk))
+            return self.redirect_with_warning(request, visible(capfirst(str(error))), self.object_url(task.pk))
 
     def _apply_to_task(self, request: HttpRequest, action: TaskAction, task: Any) -> HttpResponse:
         warnings = _retry_warnings(task.database, action, {task.pk: task.state})

@@ -25,7 +25,7 @@ from django.utils.translation import gettext_lazy, override
 from django_dhara import search
 from django_dhara.admin import databases, links
 from django_dhara.admin.lists import DatabaseFilter
-from django_dhara.admin.readonly import ReadOnlyAdmin
+from django_dhara.admin.readonly import DetailAdmin, ReadOnlyAdmin
 from django_dhara.admin.task_list import operations
 from django_dhara.admin.task_list.operations import VERBS, RequestedChange, TaskAction
 from django_dhara.admin.text import colored_label, exact_time, format_name, format_number, relative_time_html, visible
@@ -114,10 +114,11 @@ def _to_requested_change(change: BulkChange, author: Any) -> RequestedChange:
 
 
 @admin.register(BulkChange)
-class BulkChangeAdmin(ReadOnlyAdmin):
+class BulkChangeAdmin(DetailAdmin):
     """The admin for bulk changes. Any user who may view tasks may also view bulk changes."""
 
     names = (gettext_lazy("bulk change"), gettext_lazy("bulk changes"))
+    history_view = ReadOnlyAdmin.history_view
     list_display = ("verb_", "status_", "search_", "summary_", "reason_", "who_", "began_")
     list_display_links = None
     list_filter = (DatabaseFilter,)
@@ -179,12 +180,8 @@ class BulkChangeAdmin(ReadOnlyAdmin):
 
     # The detail page
 
-    def changeform_view(
-        self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
-    ) -> HttpResponse:
-        """Show the detail page of a bulk change. Only GET and HEAD requests are allowed."""
-        if object_id is None or request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
-            raise PermissionDenied
+    def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
+        """Show the detail page of a bulk change."""
         change = self.get_object(request, object_id)
         if change is None:
             raise Http404
@@ -192,7 +189,7 @@ class BulkChangeAdmin(ReadOnlyAdmin):
             "title": action_label(change),
             "database": change.database,
             **self._progress_context(request, change),
-            **(extra_context or {}),
+            **extra_context,
         }
         return self.render_page(request, "admin/dhara/bulkchange/page.html", context)
 

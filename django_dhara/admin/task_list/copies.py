@@ -13,10 +13,12 @@ from django_dhara.lifecycle.resolve import BY_HAND, COPY_OF
 from django_dhara.lifecycle.waits import has_table
 from django_dhara.models import Step, Task
 from django_dhara.states import StepKind, StepState
+from django_dhara.steps.failures import step_name
 from django_dhara.tasks import registry
 
 #: The number of steps to read, and the number of names to list.
 MAX_STEPS, MAX_NAMES = 10_000, 20
+_ARRIVED = (StepState.SENT, StepState.DONE)
 
 
 def describe_copying(alias: str, ids: Sequence[UUID]) -> Iterator[str]:
@@ -38,9 +40,6 @@ def describe_copying(alias: str, ids: Sequence[UUID]) -> Iterator[str]:
             yield _("The checkpoint of %s will not follow.") % visible(function)
 
 
-_ARRIVED = (StepState.SENT, StepState.DONE)
-
-
 def _read_steps(alias: str, ids: Sequence[UUID]) -> list[tuple[str, str, str]]:
     if not has_table(sql.on(alias)):
         return []
@@ -49,5 +48,5 @@ def _read_steps(alias: str, ids: Sequence[UUID]) -> list[tuple[str, str, str]]:
 
 
 def _join(names: list[str]) -> str:
-    names = [*dict.fromkeys(name.partition("\u00a0")[0] for name in names)]  # without the number of a later try
+    names = [*dict.fromkeys(map(step_name, names))]
     return ", ".join([*(visible(name) for name in names[:MAX_NAMES]), *["…"] * (len(names) > MAX_NAMES)])

@@ -81,8 +81,7 @@ class SendAdmin(ReadOnlyAdmin):
         if task is None:
             return self.redirect_with_warning(request, missing_task_message(task_id))
         if obstacle := _find_obstacle(task):
-            self.message_user(request, obstacle, messages.WARNING)
-            return HttpResponseRedirect(self.object_url(task.pk))
+            return self.redirect_with_warning(request, obstacle, self.object_url(task.pk))
         form = MessageForm(request.POST) if request.method == "POST" else MessageForm(initial=_initial_values(task))
         if form.is_valid() and (response := self._submit(request, task, form)):
             return response

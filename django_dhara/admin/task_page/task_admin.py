@@ -6,15 +6,14 @@ from collections.abc import Iterator
 from typing import Any, ClassVar, NamedTuple
 
 from django.contrib import admin
-from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse
-from django.urls import reverse
 
 from django_dhara.admin import entries
 from django_dhara.admin.calls import show_handlers
 from django_dhara.admin.dead_letters.pages import DeadLettersAdmin
 from django_dhara.admin.flow_page.views import FlowAdmin
 from django_dhara.admin.model_actions.page import ProgressAdmin
+from django_dhara.admin.readonly import DetailAdmin, ReadOnlyAdmin
 from django_dhara.admin.run_pages.correcting import CorrectAdmin
 from django_dhara.admin.task_list.change_list import TaskListAdmin
 from django_dhara.admin.task_list.operations import (
@@ -40,9 +39,12 @@ from django_dhara.states import FINAL, QUEUED, REVIVABLE, State, StepKind
 
 
 @admin.register(Task)
-class TaskAdmin(RunLogAdmin, SendAdmin, CorrectAdmin, FlowAdmin, ProgressAdmin, DeadLettersAdmin, TaskListAdmin):
+class TaskAdmin(
+    RunLogAdmin, SendAdmin, CorrectAdmin, FlowAdmin, ProgressAdmin, DeadLettersAdmin, TaskListAdmin, DetailAdmin
+):
     change_form_template = "admin/dhara/task/page.html"
     escaped_fields = ("function", "queue", "backend")
+    history_view = ReadOnlyAdmin.history_view
 
     class Media:
         css: ClassVar = {"all": ("dhara/task.css", "dhara/log.css")}
@@ -54,18 +56,11 @@ class TaskAdmin(RunLogAdmin, SendAdmin, CorrectAdmin, FlowAdmin, ProgressAdmin, 
 
     # The detail page of a task
 
-    def changeform_view(
-        self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
-    ) -> HttpResponse:
-        """Show the detail page of a task. Only GET and HEAD requests are allowed."""
-        if object_id is None or request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
-            raise PermissionDenied
+    def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
+        """Show the detail page of a task."""
         task = self.get_object(request, object_id)
         if task is None:
             return self.redirect_with_warning(request, missing_task_message(object_id))
-        return self._render_task_page(request, task, extra_context)
-
-    def _render_task_page(self, request: HttpRequest, task: Any, extra_context: Any) -> HttpResponse:
         full_task = task_data.first_task(task_data.with_documents(Task.objects.using(task.database)).filter(pk=task.pk))
         if full_task is None:
             raise Http404
@@ -85,16 +80,16 @@ class TaskAdmin(RunLogAdmin, SendAdmin, CorrectAdmin, FlowAdmin, ProgressAdmin, 
             "original": task,
             "database": task.database,
             "buttons": [*self._buttons(request, data, corrects_first=corrects_first)],
-            "send": self._reverse("send", task.pk) if may_send else "",
+            "send": self.object_url(task.pk, "send") if may_send else "",
             "step_actions": [verb for verb in (RETRY_FROM, SKIP_SLEEP) if self.may(request, verb)],
             "awaits_message": data.wait and data.wait.record.kind == StepKind.MESSAGE,
-            "flow": self._reverse("flow", task.pk),
-            "history": self._reverse("history", task.pk),
+            "flow": self.object_url(task.pk, "flow"),
+            "history": self.object_url(task.pk, "history"),
             **fields.page_context(data),
             **step_list.steps_context(data, request.GET.get(step_list.PARAMETER, "")),
             **self.live_context(request, full_task),
             **self.log_context(request, full_task),
-            **(extra_context or {}),
+            **extra_context,
         }
         return self.render_page(request, self.change_form_template, context)
 
@@ -105,10 +100,7 @@ class TaskAdmin(RunLogAdmin, SendAdmin, CorrectAdmin, FlowAdmin, ProgressAdmin, 
                 # A waiting task needs no help, so none of its buttons stands out.
                 is_plain = data.wait or (verb is RETRY and (corrects_first or data.task.is_resolved))
                 look = "" if is_plain else _BUTTON_CLASSES.get(verb.name, "")
-                yield Button(verb, self._reverse(verb.name, data.task.pk), look)
-
-    def _reverse(self, view: str, *arguments: Any) -> str:
-        return reverse(f"admin:dhara_task_{view}", args=arguments, current_app=self.admin_site.name)
+                yield Button(verb, self.object_url(data.task.pk, verb.name), look)
 
 
 class Button(NamedTuple):

@@ -26,7 +26,7 @@ from django_dhara.admin.calls import ShownCall, load_calls
 from django_dhara.admin.drawing.charts import HATCH
 from django_dhara.admin.lists import MAX_ROWS, BoundedChangeList, DatabaseFilter, Filter
 from django_dhara.admin.queue_pages import history
-from django_dhara.admin.readonly import ReadOnlyAdmin
+from django_dhara.admin.readonly import DetailAdmin
 from django_dhara.admin.text import age_html, grouped, relative_time_html, visible, worker_name
 from django_dhara.admin.worker_pages import worker_data
 from django_dhara.admin.worker_pages.profile import (
@@ -109,7 +109,7 @@ def _attach_calls(request: HttpRequest, alias: str, tasks: list[Any]) -> None:
 
 
 @admin.register(Worker)
-class WorkerAdmin(ReadOnlyAdmin):
+class WorkerAdmin(DetailAdmin):
     names = (gettext_lazy("worker"), gettext_lazy("workers"))
     escaped_fields = ("name",)
     list_display = (
@@ -148,7 +148,7 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("worker"))
     def worker_(self, worker: Any) -> SafeString:
-        name = worker_name(worker, self._reverse("change", worker.pk))
+        name = worker_name(worker, self.object_url(worker.pk))
         return format_html('{} <span class="dhara-quiet">{}</span>', name, format_uptime(worker))
 
     @admin.display(description=gettext_lazy("queues"))
@@ -175,7 +175,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         return format_html_join("", '<li>{} <span class="dhara-quiet">{}</span></li>', rows)
 
     def _running_tasks_url(self, worker: Any) -> str:
-        url = self._reverse("changelist", model="task")
+        url = links.admin_url(self.admin_site.name, "task_changelist")
         query = {"state": State.RUNNING, "worker": worker.pk, **databases.query_params(worker.database)}
         return f"{url}?{urlencode(query)}" if url else ""
 
@@ -260,13 +260,13 @@ class WorkerAdmin(ReadOnlyAdmin):
     def button_view(self, request: HttpRequest, worker_id: UUID, verb: Command.Verb) -> HttpResponse:
         """Handle the POST request from a button on a worker's page. `admin_view()` checks the CSRF token."""
         if request.method != "POST":
-            return self.handle_non_post(request, self._reverse("change", worker_id))
+            return self.handle_non_post(request, self.object_url(worker_id))
         if not self.may(request, verb):
             raise PermissionDenied
         worker = self.get_object(request, str(worker_id))
         if worker is None:
             return self.redirect_with_warning(request, _missing_worker_message(worker_id))
-        page_url = self._reverse("change", worker.pk)
+        page_url = self.object_url(worker.pk)
         if verb == Command.Verb.DRAIN and "confirmed" not in request.POST:
             return self._render_confirmation(
                 request, [worker], back=page_url, trail=self.breadcrumbs((worker.name, page_url))
@@ -274,20 +274,12 @@ class WorkerAdmin(ReadOnlyAdmin):
         self._send_command(request, worker.database, verb, [worker.pk])
         return HttpResponseRedirect(page_url)
 
-    def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
-        """Redirect to the worker's detail page, which includes the history."""
-        return HttpResponseRedirect(self._reverse("change", object_id))
-
-    def changeform_view(
-        self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
-    ) -> HttpResponse:
-        """Show the detail page of a worker. POST requests are not allowed."""
-        if object_id is None or request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
-            raise PermissionDenied
+    def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
+        """Show the detail page of a worker."""
         worker = self.get_object(request, object_id)
         if worker is None:
             return self.redirect_with_warning(request, _missing_worker_message(object_id))
-        context = {**self._page_context(request, worker), **(extra_context or {})}
+        context = {**self._page_context(request, worker), **extra_context}
         return self.render_page(request, "admin/dhara/worker/page.html", context)
 
     def _page_context(self, request: HttpRequest, worker: Any) -> dict[str, Any]:
@@ -314,7 +306,7 @@ class WorkerAdmin(ReadOnlyAdmin):
             "is_in_trouble": worker.status in (Status.LATE, Status.LOST),
             "status_sentences": describe_status(worker),
             "buttons": [
-                (LABELS[verb], self._reverse(verb.lower(), worker.pk), verb in pending_verbs)
+                (LABELS[verb], self.object_url(worker.pk, verb.lower()), verb in pending_verbs)
                 for verb, is_applicable in available_commands.items()
                 if is_applicable and self.may(request, verb)
             ],
@@ -330,9 +322,6 @@ class WorkerAdmin(ReadOnlyAdmin):
             "stacks_at": relative_time_html(stack_replies[0].answered_at, worker.now) if stack_replies else "",
             "entries": [*history.log_rows(Worker, str(worker.pk), worker.now)],
         }
-
-    def _reverse(self, view: str, *arguments: Any, model: str = "worker") -> str:
-        return links.admin_url(self.admin_site.name, f"{model}_{view}", *arguments)
 
 
 #: The permission that each command requires. See `Worker.Meta.permissions`.
