@@ -58,17 +58,18 @@ def _start_change(request: HttpRequest, verb: tasks.Verb, selection: Any, status
 
 
 def _run_step(alias: str, change: BulkChange, caller: Caller) -> schemas.Change:
-    retried_ids: list[UUID] = []
+    tallies: list[Tally] = []
 
     def on_changed(change: BulkChange, tally: Tally) -> None:
-        retried_ids.extend(tally.changed.get("revived", ()))
+        tallies.append(tally)
         if not decision.allows(caller, decision.AllQueues()):
             error = unavailable_error("A task was moved to another queue during this request. Try again.")
             decision.require_tasks(caller, alias, chain.from_iterable(tally.changed.values()), error)
 
     with scope.time_limited_transaction(alias):
         answer = _serialize_change(bulk.step(alias, change.pk, on_changed=on_changed))
-        answer.warnings = retry_warnings(alias, retried_ids, caller)
+        retried_ids = [id_ for tally in tallies for id_ in tally.changed.get("revived", ())]
+        answer.warnings = retry_warnings(alias, retried_ids, caller, sum(tally.resolved for tally in tallies))
     return answer
 
 

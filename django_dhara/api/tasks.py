@@ -188,7 +188,7 @@ def change_task(operation: tasks.Verb, task_id: UUID, caller: Caller, **argument
     with scope.time_limited_transaction(alias):
         tally = tasks.change(operation, [task_id], database=alias, wait=True, **arguments)
         decision.require_tasks(caller, alias, [task_id], task_not_found(task_id))
-        warnings = retry_warnings(alias, tally.changed.get("revived", ()), caller)
+        warnings = retry_warnings(alias, tally.changed.get("revived", ()), caller, tally.resolved)
     if tally.missing:
         raise task_not_found(task_id)
     log_changes(operation, caller, tally)

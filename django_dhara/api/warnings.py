@@ -9,7 +9,6 @@ from pydantic import BaseModel, Field
 
 from django_dhara.api import decision
 from django_dhara.api.access import VIEW_TASKS, Caller
-from django_dhara.models.tasks import RESOLVED, Task
 from django_dhara.operate.handlers import Handler, failure_handlers
 
 
@@ -19,12 +18,16 @@ class WithWarnings(BaseModel):
     )
 
 
-def retry_warnings(database: str, ids: Sequence[UUID], caller: Caller) -> list[str]:
-    """Return a warning for each task that has reacted to the failure of one of these tasks, or has done its work."""
+def retry_warnings(database: str, ids: Sequence[UUID], caller: Caller, resolved: int = 0) -> list[str]:
+    """Return a warning for each task that has reacted to the failure of one of these tasks.
+
+    Args:
+        resolved: how many of the tasks have a completed copy.
+    """
     handlers = failure_handlers(database, ids)
     warnings = list(dict.fromkeys(_describe(handler, caller) for handler in handlers.tasks))
-    if count := Task.objects.using(database).filter(id__in=ids, error_fingerprint__startswith=RESOLVED).count():
-        warnings.append(f"Copies of {count} of these tasks have completed, so that work is done again.")
+    if resolved:
+        warnings.append(f"Copies of {resolved} of these tasks have completed, so that work is done again.")
     if handlers.has_more:
         warnings.append("More failure handlers are not listed.")
     if not handlers.is_complete:

@@ -21,7 +21,7 @@ from django_dhara.lifecycle.remove import IS_REMOVABLE, remove
 from django_dhara.lifecycle.resolve import COPY_OF
 from django_dhara.lifecycle.wait_again import wait_for_revived
 from django_dhara.lifecycle.waits import has_table
-from django_dhara.models.tasks import RESOLVED
+from django_dhara.models.tasks import IS_UNRESOLVED, RESOLVED
 
 #: The result of `cancel()`. "canceled" means that the task was waiting and will not start. "requested" means that the
 #: task is running; its worker will signal it to stop, and it will not be retried. "finished" means that the task had
@@ -45,6 +45,8 @@ class Tally:
     missing: int = 0
     #: For `copy_all`: maps the id of each copied task to the id of its copy.
     copies: dict[UUID, UUID] = field(default_factory=dict)
+    #: For `revive_all`: the number of revived tasks whose copy had already completed.
+    resolved: int = 0
 
 
 #: Canceling does not change the state of a running task. Instead, a row is inserted into `dhara_command`, which
@@ -90,6 +92,9 @@ SET state = {{waiting_state}}, run_at = statement_timestamp(), finished_at = NUL
 FROM held WHERE task.id = held.id AND task.state IN ('DEAD', 'CANCELED')
 RETURNING task.id, 'revived', task.backend, task.queue
 """
+
+_RESOLVED = f"""/* dhara:find_resolved */
+SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND NOT ({IS_UNRESOLVED})"""
 
 _RUN_NOW = """/* dhara:run_now */
 WITH held AS MATERIALIZED (
@@ -234,8 +239,11 @@ def revive_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
     If a task is revived together with one of its dependencies, it goes back to waiting on that dependency. Call this in
     a transaction, so that no worker can claim the task before it is put back on hold.
     """
-    tally = _apply_change(execute, _REVIVE, list(ids), "state IN ('DEAD', 'CANCELED')", wait=wait)
-    if len(revived_ids := tally.changed.get("revived", ())) > 1 and supports_held_tasks(execute):
+    ids = list(ids)
+    resolved_ids = {id_ for (id_,) in execute(_RESOLVED, {"id": ids})}
+    tally = _apply_change(execute, _REVIVE, ids, "state IN ('DEAD', 'CANCELED')", wait=wait)
+    tally.resolved = len(resolved_ids.intersection(revived_ids := tally.changed.get("revived", ())))
+    if len(revived_ids) > 1 and supports_held_tasks(execute):
         wait_for_revived(execute, revived_ids)
     return tally
 

@@ -190,9 +190,7 @@ def _execute_atomic(run: Run) -> Outcome:
     alias = run.options.database
     with transaction.atomic(using=alias):
         outcome = _execute_plain(run)
-        if not isinstance(outcome, Completed):  # the function has swallowed the refusal of a step
-            transaction.set_rollback(True, using=alias)
-            return outcome
+        # If the function has swallowed the refusal of a step, the task cannot be completed, and this raises too.
         ending = Ending(*run.key, outcome, run.seconds)
         state = lifecycle.settle_in_transaction(sql.on(alias), run.worker, ending)
         transaction.on_commit(lambda: setattr(run, "settled", state), using=alias)

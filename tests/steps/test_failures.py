@@ -595,6 +595,18 @@ def test_no_step_runs_after_the_cleanup_for_an_exception_of_plain_code(effects, 
     assert [effect for effect in effects if effect != "check"] == ["check!", "release"]
 
 
+def test_the_same_exception_at_an_earlier_step_is_not_taken_for_the_one_that_was_cleaned_up(effects):
+    def use(context):
+        if context.lease == 2:
+            raise Declined
+        effects.step(context, "use")
+        raise Declined
+
+    result = finish(lambda c: in_finally(lambda: use(c), lambda: effects.step(c, "release")), max_attempts=1)
+    revive(result), work(), result.refresh()
+    assert "This run has failed on another path" in last_error(result)
+
+
 def refund_after_lookup(context, effects):
     try:
         effects.do("lookup", 1)()

@@ -59,6 +59,20 @@ def test_a_canceled_task_does_not_complete_and_skips_nothing_when_it_is_revived(
     assert (outcome(result), notes()) == (None, ["0", "1", "2"])
 
 
+@pytest.mark.parametrize("reaction", ["returns", "raises"])
+def test_a_canceled_run_stores_nothing_about_how_it_has_ended(reaction):
+    def body(context):
+        try:
+            run.canceled = cancel(result) == "requested"
+            return None if reaction == "returns" else fail()
+        finally:
+            context.sleep("cool down", 3600)
+
+    result = enqueue(body, max_attempts=1)
+    settle(call(run := claim()))
+    assert (outcome(result), steps(result)) == ("CANCELED", {})
+
+
 @pytest.mark.parametrize("name", METHODS)
 def test_no_method_lets_the_function_swallow_a_mistake(name):
     method = getattr(StepMethods, name)
