@@ -33,6 +33,7 @@ from django_dhara.errors import (
     InstanceMissing,
     PayloadError,
     Snooze,
+    StepError,
     Suspended,
     TaskCanceled,
     TaskInterrupted,
@@ -365,6 +366,8 @@ def _outcome_of_steps(run: Run, steps: Steps, error: BaseException | None) -> Ou
             log_lines.WAIT_CAUGHT.log_throttled(run.claim.function, exc_info=error, **fields)
         run.exception = refusal
         return Snoozed(refusal.delay, refusal.step)
+    if isinstance(refusal, StepError):
+        steps.failures.explain_detour(refusal)
     if refusal is not None:
         return _outcome_of_error(run, refusal)
     if error is not None and not isinstance(error, Cancel) and steps.failures.explain_if_final(error):

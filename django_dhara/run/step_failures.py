@@ -45,8 +45,9 @@ MAX_REMEMBERED = 8
 
 _FINAL = (
     "A retry cannot take another path, because the task's stored steps depend on this exception. To try again all the "
-    "same, retry the task from its failed step."
+    "same, retry the task from its failed step. That does not undo the steps that have followed it."
 )
+_INTERRUPTED = "a step was interrupted, although it may have succeeded"
 _REMEDY = "Catch exceptions inside a step's function, and return what the task needs to know."
 
 
@@ -71,6 +72,8 @@ class Failures:
         #: The exception of the most recent step, until the next step starts, and the name of that step.
         self._latest: _Failure | None = None
         self._latest_name = ""
+        #: The failures that are not stored, because their handlers will snooze so that those steps are tried again.
+        self._snoozing: list[_Failure] = []
         #: The most recent exceptions that a step has followed, by their `id()`.
         self._followed: dict[int, _Failure] = {}
         #: How often each step has failed, and the names of the rows that this run has come to.
@@ -147,7 +150,7 @@ class Failures:
         Args:
             find: returns the step's record.
         """
-        if self._latest or self.handling or self.interruption:
+        if self._latest or self.handling or self.interruption or self._snoozing:
             self._follow(name, is_new=find() is None)
         self._reach(name)
         self._reach(self.row_name(name))
@@ -161,15 +164,19 @@ class Failures:
     def _follow(self, name: str, *, is_new: bool) -> None:
         self._resolve_interruption()
         latest, self._latest, handling = self._latest, None, self.handling
+        missed: list[_Failure] = []
         if handling is not None and handling.snoozes:  # the function asks to try again after this step
-            is_tried_again = latest is not None and latest.store and latest.error is handling.error
-            latest, handling = None if is_tried_again else latest, None
+            if latest is not None and latest.store and latest.error is handling.error:
+                self._snoozing, latest = [*self._snoozing, latest], None
+            handling = None
+        else:  # the function has gone on without snoozing
+            missed, self._snoozing = self._snoozing, []
         is_plain_error = handling is not None and self._follow_handled(handling, latest, name, is_new=is_new)
-        if latest is not None:
-            self._remember(_Failure(latest.error, attempt := self._attempt_of(latest), is_final=True))
-            if latest.store:
+        for failure in filter(None, [*missed, latest]):
+            self._remember(_Failure(failure.error, attempt := self._attempt_of(failure), is_final=True))
+            if failure.store:
                 self._steps.stop_if_canceled()  # the cancellation may have caused the failure
-                latest.store({"attempt": attempt})
+                failure.store({"attempt": attempt})
         if handling is not None and is_plain_error and not handling.is_condition:
             self._mark(name, handling.error)
 
@@ -185,7 +192,7 @@ class Failures:
             self.catch(self._latest_name, error or TimeoutError(), is_exact=error is not None)
         elif interruption is not None:  # the step may have succeeded, so only a new run can tell how to go on
             self._steps.stop_if_canceled()
-            error = interruption if isinstance(interruption, SoftTimeout) else TimeoutError("a step was interrupted")
+            error = interruption if isinstance(interruption, SoftTimeout) else TimeoutError(_INTERRUPTED)
             raise self._steps.decision.refuse(error)
 
     def _follow_handled(self, handling: Handling, latest: _Failure | None, name: str, *, is_new: bool) -> bool:
@@ -262,7 +269,7 @@ class Failures:
                     f"cannot be restored. If that class has been renamed, keep its old name as an alias. {_REMEDY}"
                 )
             if not (details["is_exact"] and exceptions.is_exact(error)):
-                self._expect_all(f"The step {name!r} has failed with {record.value}, whose class could not be restored")
+                self._expect_all(f"The step {name!r} has failed with {record.value}, which cannot be replayed exactly")
         self._latest = _Failure(error, Attempt(*details["attempt"]) if details else None, is_final=True)
         return error
 
@@ -300,6 +307,18 @@ class Failures:
         # After a failed step, the attempt is stored with the failure, and that keeps the promise.
         self.has_promised_end |= promises and current.is_last and not (latest and latest.store)
         return current
+
+    def check_return(self) -> None:
+        """Refuse to complete if the function has taken another path, or has not seen the value of its last step."""
+        if divergence := self.divergence("returns"):
+            self._steps.decision.refuse(StepError(divergence))
+        if isinstance(self.interruption, CancelledError) and self._latest is None and not self._steps.run.canceled:
+            self._steps.decision.refuse(TimeoutError(_INTERRUPTED))
+
+    def explain_detour(self, mistake: StepError) -> None:
+        """If the function has made a mistake on a path that it should not have taken, say that too."""
+        if _REMEDY not in str(mistake) and (note := self.divergence("has failed")):
+            add_note(mistake, note)
 
     def explain_if_final(self, error: BaseException) -> bool:
         """Return whether a retry is pointless or unsafe after this exception, and if so, say why in a note."""

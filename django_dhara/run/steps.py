@@ -107,8 +107,7 @@ class Steps:
         """Return the exception that decides the run, although the function has returned."""
         if self._awaited is not None:
             self.decision.refuse(StepError(f"The function returned while {self._awaited!r} was in progress. Await it."))
-        if divergence := self.failures.divergence("returns"):
-            self.decision.refuse(StepError(divergence))
+        self.failures.check_return()
         return self.decision.refusal()
 
     def call_function(self, name: str, function: Callable[..., Any], *args: Any) -> Any:

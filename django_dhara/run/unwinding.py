@@ -152,7 +152,13 @@ def _after(node: Any, frame: FrameType, error: BaseException) -> BaseException |
         suppressed = [argument for call in calls if _resolve(call.func, frame) is suppress for argument in call.args]
         return None if any(_catches(argument, frame, error) for argument in suppressed) else error
     handler = next((handler for handler in node.handlers if _catches(handler.type, frame, error)), None)
-    return error if handler is None else _raised_by(handler, frame, error, handler.lineno)
+    return error if handler is None or _is_filter(handler) else _raised_by(handler, frame, error, handler.lineno)
+
+
+def _is_filter(handler: ast.ExceptHandler) -> bool:
+    """Whether the handler begins like `if error.is_temporary: raise`. Such an exception must keep its retries."""
+    first = handler.body[0]
+    return isinstance(first, ast.If) and any(isinstance(node, ast.Raise) and not node.exc for node in ast.walk(first))
 
 
 def _catches(expression: ast.expr | None, frame: FrameType, error: BaseException) -> bool:
@@ -190,8 +196,13 @@ def _evaluate(raised: Any, frame: FrameType, handler: ast.ExceptHandler, error: 
 
 
 def _is_in_block_of(line: int, statement: ast.stmt, outer: ast.AST) -> bool:
-    blocks = (block for node in ast.walk(outer) for _, block in ast.iter_fields(node) if isinstance(block, list))
-    return any(statement in block and _contains(block, line) for block in blocks)
+    """Whether the line is in the same block as the statement. In `if step(): raise`, it is in the condition instead."""
+    for node in ast.walk(outer):
+        for _, block in ast.iter_fields(node):
+            if isinstance(block, list) and statement in block:
+                header = [child for child in ast.iter_child_nodes(node) if isinstance(child, ast.expr)]
+                return _contains(block, line) and not any(_contains([child], line) for child in header)
+    return False
 
 
 def _exits(node: ast.AST, line: int, *, in_loop: bool = False) -> Iterator[ast.stmt]:

@@ -232,6 +232,8 @@ LOGGED = {
     "cancel_task": ("api.changed", {"verb": "cancel", "answer": "canceled", "task_id": "pending"}),
     "retry_task": ("api.changed", {"verb": "revive", "answer": "revived", "task_id": "dead"}),
     "correct_task": ("api.changed", {"verb": "correct", "answer": "revived", "task_id": "dead"}),
+    "skip_sleep": ("api.changed", {"verb": "skip_sleep", "task_id": "pending"}),
+    "retry_from_step": ("api.changed", {"verb": "retry_from", "task_id": "dead"}),
     "send_message": ("api.changed", {"verb": "send", "answer": "sent", "task_id": "pending"}),
     "send_keyed_message": ("api.changed", {"verb": "send", "answer": "sent", "task_id": "pending"}),
     "cancel_tasks": ("api.bulk_begun", {"verb": "cancel"}),

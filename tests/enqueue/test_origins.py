@@ -415,7 +415,7 @@ EXCEPTIONS = {
         ),
     },
     "edit": {
-        f"using {name}": manual_says("admin.md", "without the original's start time, expiry, keys and place in a flow")
+        f"using {name}": manual_says("admin.md", "not the original's start time, expiry, keys and place in a flow")
         for name in (*ONE_CALL, "run_after", "expires")
     },
     "import": {

@@ -5,6 +5,7 @@ import gc
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from threading import Event
 from uuid import uuid4
 from weakref import WeakSet
 
@@ -27,6 +28,7 @@ from django_dhara.errors import (
     WaitTimeout,
 )
 from django_dhara.models import Link, Step
+from django_dhara.run.steps import Steps
 from django_dhara.testing import run_all, steps_of
 from tests.app.models import Book, Parcel
 from tests.app.tasks import add
@@ -308,7 +310,7 @@ def test_a_replay_that_cannot_find_a_generated_class_does_not_take_another_path(
     work()
     Step.objects.update(types=Replace("types", Value("Generated"), Value("Gone")))
     pass_deadlines(), work(), result.refresh()
-    assert "whose class could not be restored" in last_error(result)
+    assert "which cannot be replayed exactly" in last_error(result)
     assert effects == ["card!", "audit", "ask"]
 
 
@@ -360,7 +362,67 @@ def test_a_handler_that_snoozes_runs_its_steps_and_tries_again(effects, replay):
     )
 
 
+def test_a_raise_on_the_line_of_a_fallback_is_conditional(effects):
+    def body(context):
+        try:
+            effects.step(context, "card", 1)
+        except Declined:
+            if effects.step(context, "wallet"): raise Snooze(60) from None  # fmt: skip  # noqa: E701
+        context.sleep("pause", 3600)
+
+    assert (finish(body, replay=True).state, effects) == ("COMPLETED", ["card!", "wallet"])
+
+
+def test_a_failure_is_stored_if_its_handler_does_not_get_to_its_snooze(effects):
+    def body(context):
+        with suppress(KeyError):
+            try:
+                effects.step(context, "download", 1)
+            except Declined:
+                effects.step(context, "request", ALWAYS, KeyError)
+                raise Snooze(60) from None
+        effects.step(context, "give up")
+        context.sleep("pause", 3600)
+
+    assert (finish(body).state, effects) == ("COMPLETED", ["download!", "request!", "give up"])
+
+
+def test_a_task_does_not_complete_without_the_value_of_a_step_that_has_succeeded(effects, monkeypatch):
+    def committed(self, record, **options):
+        original(self, record, **options)
+        loop, deadline, has_expired = deadlines[0]
+        loop.call_soon_threadsafe(deadline.reschedule, 0)
+        loop.call_soon_threadsafe(loop.call_later, 0.05, has_expired.set)
+        assert has_expired.wait(10)
+
+    async def body(context):
+        try:
+            async with asyncio.timeout(None) as deadline:
+                deadlines.append((asyncio.get_running_loop(), deadline, Event()))
+                await context.astep("card", effects.do("card"))
+        except TimeoutError:
+            return "unpaid"
+        return "paid"
+
+    deadlines, original = [], Steps.committed
+    monkeypatch.setattr(Steps, "committed", committed)
+    result = finish(body, ascripted)
+    assert (result.return_value, effects, len(result.errors)) == ("paid", ["card"], 1)
+
+
 # ---------------------------------------------------------------------------------------------------------- cleanup
+
+
+def test_cleanup_keeps_the_retries_of_an_exception_that_an_outer_handler_may_let_pass(effects):
+    def body(context):
+        try:
+            in_finally(lambda: effects.step(context, "use", 1), lambda: effects.step(context, "release"))
+        except Declined as error:
+            if error.code == 51:
+                raise
+            effects.step(context, "fallback")
+
+    assert (finish(body).state, effects) == ("COMPLETED", ["use!", "use", "release"])
 
 
 def in_finally(work, release):
