@@ -41,9 +41,10 @@ class W22(Workload):
 
     def measure(self, lane: Lane, part: str, scale: Scale, told: Told) -> Outcome:
         tasks = scale.count(self._STEPS, lane.contender) // self._PER_TASK
-        left = f"SELECT {tasks * self._PER_TASK} - count(*) FROM {_STEP_TABLES[lane.contender.name]}"
+        name = US if lane.contender.commit else lane.contender.name
+        left = f"SELECT {tasks * self._PER_TASK} - count(*) FROM {_STEP_TABLES[name]}"
         with lane.trial(self.name) as trial:
-            trial.run("durables" if lane.contender.name == US else "fill", "steps", tasks)
+            trial.run("durables" if name == US else "fill", "steps", tasks)
             with trial.workers(1, _SLOTS) as workers:
                 return Outcome({"rate": rate(trial.drain(workers, told, lambda: trial.number(left)), 0.1, 0.9)})
 
