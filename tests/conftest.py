@@ -18,6 +18,7 @@ from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines
 
 pytest.register_assert_rewrite("tests.support")
+pytest_plugins = ["tests.support.second_tries"]
 
 from tests.support.effort import examples  # noqa: E402
 from tests.support.sessions import Caller, Session  # noqa: E402

@@ -9,7 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from time import sleep
 
-from tests.support.processes import Process, until
+from tests.support.polling import WaitExpired, until
+from tests.support.processes import Process
 
 
 class Slot:
@@ -101,7 +102,7 @@ class Fleet:
     def _await_end(self, slot, seconds):
         try:
             until(lambda: not slot.process.lives, seconds)
-        except AssertionError:
+        except WaitExpired:
             self._summary.write("stuck", slot=slot.name, pid=slot.pid)
             slot.process.kill()
         self._note_end(slot)

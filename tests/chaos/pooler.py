@@ -10,7 +10,7 @@ from pathlib import Path
 import psycopg
 
 from tests.chaos.server import DATABASE, ROLE
-from tests.support.processes import until
+from tests.support.polling import until
 
 _CONFIG = """
 [databases]

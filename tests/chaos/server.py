@@ -15,7 +15,8 @@ import psycopg
 
 from example_project.localdb.place import Place
 from example_project.localdb.server import Server
-from tests.support.processes import Process, until, url_of
+from tests.support.polling import until
+from tests.support.processes import Process, url_of
 
 DATABASE, ROLE = "dhara", "app"
 

@@ -18,7 +18,8 @@ from tests.chaos.monitor import Monitor
 from tests.chaos.pooler import Pooler
 from tests.chaos.server import DATABASE, ROLE, ChaosServer
 from tests.chaos.standby import Pair
-from tests.support.processes import Process, Proxy, until
+from tests.support.polling import until
+from tests.support.processes import Process, Proxy
 
 #: Draining may take as long as the load plus this many seconds, because faults can leave over half of it undone.
 DRAIN_SECONDS = 120.0

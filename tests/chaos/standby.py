@@ -7,7 +7,7 @@ from itertools import count
 import psycopg
 
 from example_project.localdb import binaries
-from tests.support.processes import until
+from tests.support.polling import until
 
 
 class Pair:

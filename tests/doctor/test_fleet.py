@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.doctor import worker  # noqa: F401
-from tests.support.processes import until
+from tests.support.polling import until
 
 
 @pytest.fixture

@@ -11,7 +11,8 @@ from django_dhara.doctor import examine, server
 from django_dhara.tasks import registry
 from tests.support.clocks import FAKED, needs_faketime
 from tests.support.doctor import an_alias
-from tests.support.processes import free_port, until
+from tests.support.polling import until
+from tests.support.processes import free_port
 
 
 @pytest.mark.fast

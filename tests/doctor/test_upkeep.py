@@ -5,7 +5,7 @@ import pytest
 from django_dhara.backend import DharaBackend
 from django_dhara.doctor import Limits, examine
 from tests.support.doctor import an_alias
-from tests.support.processes import until
+from tests.support.polling import until
 
 TASKS = """INSERT INTO dhara_task (id, backend, queue, function, payload)
     SELECT gen_random_uuid(), 'default', 'default', 'tests.app.tasks.count', '{{"args": [1], "kwargs": {{}}}}'

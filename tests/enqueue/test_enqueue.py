@@ -52,7 +52,7 @@ from django_dhara.tasks import task
 from django_dhara.testing import run_all
 from tests.app.models import Note
 from tests.app.tasks import add
-from tests.support.processes import until
+from tests.support.polling import until
 from tests.support.rows import a_task, ago, an_attempt, fresh
 from tests.support.sessions import wait
 from tests.support.verbs import look_then_insert

@@ -17,7 +17,8 @@ from django_dhara.models import Queue, Task
 from django_dhara.tasks import registry
 from django_dhara.worker import Worker, claim_scope
 from django_dhara.worker.claimed_runs import Demand
-from tests.support.plans import fill, wait_for
+from tests.support.plans import fill
+from tests.support.polling import until
 from tests.support.rows import WORKER, a_task, ago, ahead, fresh
 
 WANTED = [
@@ -64,7 +65,7 @@ def test_partial_scan_prefers_a_higher_priority_task_in_a_new_lane(execute, want
 def test_partial_scan_finds_a_scheduled_task_once_it_is_due(execute):
     task = a_task(run_at=ahead(0.3))
     view = look(execute).view
-    wait_for(lambda: fresh(task).run_at < now())
+    until(lambda: fresh(task).run_at < now(), 30)
     assert ids(look(execute, view)) == [task.id]
 
 
@@ -216,9 +217,9 @@ def test_idle_worker_finds_a_late_task_in_its_next_full_scan(commits, monkeypatc
     thread.start()
     try:
         first = a_task(run_at=Now())
-        wait_for(lambda: fresh(first).state == "COMPLETED")
+        until(lambda: fresh(first).state == "COMPLETED", 30)
         late = a_task(run_at=ago(5))
-        wait_for(lambda: fresh(late).state == "COMPLETED")
+        until(lambda: fresh(late).state == "COMPLETED", 30)
     finally:
         worker.stop()
         thread.join(30)

@@ -18,7 +18,7 @@ from django_dhara.worker.claimed_runs import ClaimedRuns
 from django_dhara.worker.leases import Leases
 from django_dhara.worker.reports import Reports
 from django_dhara.worker.waker import Waker
-from tests.support.processes import until
+from tests.support.polling import until
 from tests.support.rows import MAX_LOST, OTHER_WORKER, WORKER, a_task, ahead, an_ending, fresh, row
 from tests.support.sessions import at_once, wait
 from tests.support.verbs import VERBS, claim, settle

@@ -22,7 +22,7 @@ from django_dhara.models import Attempt, Command, Minute, Task
 from django_dhara.states import State
 from django_dhara.worker import Worker
 from django_dhara.worker.maintenance import Pruner, get_retention_periods, prune
-from tests.support.plans import wait_for
+from tests.support.polling import until
 from tests.support.rows import a_task, an_attempt
 from tests.support.verbs import claim
 
@@ -247,9 +247,9 @@ def test_workers_that_start_together_do_not_poll_in_step(commits, monkeypatch, p
     poll, number = 0.4, 12
     crowd = Overheard(number, poll_seconds=poll, notify=False)
     with crowd.run():
-        wait_for(lambda: sum(name == "claim" for _, name in list(crowd.sent)) >= number)
+        until(lambda: sum(name == "claim" for _, name in list(crowd.sent)) >= number, 30)
         began = monotonic()
-        wait_for(lambda: monotonic() - began > 10 * poll)
+        until(lambda: monotonic() - began > 10 * poll, 30)
     polls = [at for at, name in crowd.sent if name == "claim"]
     last = [at for at in polls if at > began + 7 * poll]
     assert most_at_once(polls[:number], poll / 4) == number, "they did not start together"

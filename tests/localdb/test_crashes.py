@@ -8,7 +8,8 @@ import time
 
 import pytest
 
-from tests.support.localdb import USER, Lab, end, heard, leave, until
+from tests.support.localdb import USER, Lab, end, heard, leave
+from tests.support.polling import until
 
 QUERY = """
 from example_project.localdb import server

@@ -6,7 +6,8 @@ import sys
 
 import pytest
 
-from tests.support.localdb import USER, heard, leave, until
+from tests.support.localdb import USER, heard, leave
+from tests.support.polling import until
 
 
 def test_last_clean_exit_stops_the_server(lab):

@@ -8,7 +8,7 @@ from django.contrib.auth.models import User
 from django_dhara.models import LimitKey
 from django_dhara.models import Task as Row
 from tests.support.mail import parse
-from tests.support.processes import until
+from tests.support.polling import until
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from textwrap import dedent
 
 import pytest
 
-from tests.support.processes import until
+from tests.support.polling import until
 
 ROOT = Path(__file__).resolve().parents[2]
 TIMEOUT = 60

@@ -7,7 +7,7 @@ from subprocess import TimeoutExpired
 import pytest
 
 from tests.moving.shop import TIMEOUT, needs
-from tests.support.processes import until
+from tests.support.polling import until
 
 pytestmark = [pytest.mark.peers, needs("django_celery_beat")]
 

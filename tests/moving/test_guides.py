@@ -8,7 +8,7 @@ import django
 import pytest
 
 from tests.moving.shop import TIMEOUT, Process, needs
-from tests.support.processes import until
+from tests.support.polling import until
 
 pytestmark = pytest.mark.peers
 

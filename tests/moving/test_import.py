@@ -14,7 +14,7 @@ from django_dhara.management.importers import report, tables
 from django_dhara.models import Task
 from django_dhara.tasks.rows import Row
 from tests.moving.tables import JOBS, TASKS_DB, add, column, create, dhara_import, sql
-from tests.support.processes import until
+from tests.support.polling import until
 
 LATER = datetime(2090, 1, 1, tzinfo=UTC)
 

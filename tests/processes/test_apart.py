@@ -8,7 +8,7 @@ from django_dhara import cancel
 from django_dhara.run import suspects
 from tests.support.children import lives, where
 from tests.support.commands import ask
-from tests.support.processes import until
+from tests.support.polling import until
 
 
 @pytest.mark.parametrize("name", ["obey", "aobey"])

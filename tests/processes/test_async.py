@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from tests.support.processes import until
+from tests.support.polling import until
 
 
 @pytest.mark.fast

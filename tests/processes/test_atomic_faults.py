@@ -7,7 +7,7 @@ from contextlib import suppress
 import psycopg
 import pytest
 
-from tests.support.processes import until
+from tests.support.polling import until
 
 SLOW = pytest.mark.slow
 ENV = {"DHARA_BACKOFF_BASE_SECONDS": 0.05, "DHARA_MAX_ATTEMPTS": 50, "DHARA_MAX_LOST": 50, "DHARA_MAX_INTERRUPTED": 500}

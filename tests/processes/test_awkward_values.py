@@ -5,7 +5,8 @@ import pytest
 
 from django_dhara.compat import task_backends
 from tests.app.awkward import _RETURNED, receive
-from tests.support.processes import DJANGOS_LOGGER, until
+from tests.support.polling import until
+from tests.support.processes import DJANGOS_LOGGER
 
 
 def add(database, name, *args, **columns):

@@ -7,7 +7,7 @@ import pytest
 from django_dhara import cancel
 from tests.app.stops import HOWS
 from tests.support.children import lives, where
-from tests.support.processes import for_as_long_as, until
+from tests.support.polling import for_as_long_as, until
 
 SLOW = pytest.mark.slow
 #: For each way of running functions: the worker's flags, and a function that reacts to a cancel.

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.children import cancel, children_of, lives, where
-from tests.support.processes import for_as_long_as, until
+from tests.support.polling import for_as_long_as, until
 
 
 @pytest.fixture

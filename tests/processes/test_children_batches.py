@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.children import cancel
-from tests.support.processes import until
+from tests.support.polling import until
 
 NAMES = "abcdefgh"
 #: The position of the run that misbehaves.

@@ -18,7 +18,7 @@ from django_dhara.run.child_main import Child
 from django_dhara.worker import health
 from example_project.localdb.place import PROJECT
 from tests.support.children import cancel, children_of, lives, where
-from tests.support.processes import for_as_long_as, until
+from tests.support.polling import for_as_long_as, until
 
 SLOW = pytest.mark.slow
 

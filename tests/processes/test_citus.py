@@ -11,7 +11,8 @@ import pytest
 
 from example_project.localdb import binaries
 from example_project.localdb.place import Place
-from tests.support.processes import Crew, Process, until
+from tests.support.polling import until
+from tests.support.processes import Crew, Process
 from tests.support.servers import OwnServer
 
 #: As in tests/app/distributed.py, which only the processes import, because it subscribes to a topic.

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.clocks import FAKED, needs_faketime
-from tests.support.processes import Crew, for_as_long_as, until
+from tests.support.polling import for_as_long_as, until
+from tests.support.processes import Crew
 from tests.support.servers import an_own_server
 
 #: `wait` uses select(), because libfaketime does not support the clock that time.sleep() uses.

@@ -9,7 +9,7 @@ import pytest
 
 from django_dhara import cancel, pause, resume
 from tests.support.commands import answer
-from tests.support.processes import for_as_long_as, until
+from tests.support.polling import for_as_long_as, until
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.support.processes import for_as_long_as, until
+from tests.support.polling import for_as_long_as, until
 
 
 def reaped(log):

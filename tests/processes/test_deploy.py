@@ -19,7 +19,8 @@ import pytest
 from django_dhara.conf import Options
 from django_dhara.management.commands import dhara_doctor, dhara_migrate, dhara_worker
 from example_project.localdb.place import PROJECT
-from tests.support.processes import Process, until
+from tests.support.polling import until
+from tests.support.processes import Process
 
 DEPLOY = PROJECT / "deploy"
 UNIT = DEPLOY / "systemd/dhara-worker@.service"

@@ -9,7 +9,8 @@ from django_dhara.compat import task_backends
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.worker import Worker
 from tests.app.tasks import acount, count
-from tests.support.processes import Database, until
+from tests.support.polling import until
+from tests.support.processes import Database
 
 SESSIONS = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> ALL (%s)"
 

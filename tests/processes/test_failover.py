@@ -14,7 +14,8 @@ from django_dhara.conf import Options
 from django_dhara.database.session import Disconnected, Session
 from tests.support.doctor import an_alias
 from tests.support.failover import between
-from tests.support.processes import Crew, Proxy, for_as_long_as, until, url_of
+from tests.support.polling import for_as_long_as, until
+from tests.support.processes import Crew, Proxy, url_of
 
 ENQUEUE = "from tests.app.tasks import count; count.enqueue('once')"
 

@@ -15,7 +15,7 @@ from django_dhara.models import Command, Worker
 from django_dhara.operate import fleet
 from django_dhara.operate.fleet import Status
 from django_dhara.worker import memory, registration
-from tests.support.processes import for_as_long_as, until
+from tests.support.polling import for_as_long_as, until
 
 WAYS = {"threads": ("--concurrency", "4"), "processes": ("--processes", "2")}
 _FILL = """

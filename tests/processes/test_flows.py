@@ -16,7 +16,7 @@ from tests.app.limited import sync
 from tests.app.steps import echo, find_nothing, give, grow, total
 from tests.app.tasks import hold
 from tests.support.admin import a_client
-from tests.support.processes import until
+from tests.support.polling import until
 
 #: Polls and sweeps are so rare that they cannot be what advances a flow.
 PROMPT = {"DHARA_POLL_SECONDS": 60, "DHARA_SWEEP_SECONDS": 60}

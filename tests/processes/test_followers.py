@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.support.processes import until
+from tests.support.polling import until
 
 FOLLOW = """
 import time

@@ -3,7 +3,7 @@
 import psycopg
 import pytest
 
-from tests.support.processes import until
+from tests.support.polling import until
 
 #: The default settings. The test harness uses shorter intervals.
 DEFAULTS = {"DHARA_LEASE_SECONDS": 30, "DHARA_SWEEP_SECONDS": 5, "DHARA_POLL_SECONDS": 1}

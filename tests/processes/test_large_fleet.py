@@ -10,7 +10,8 @@ import pytest
 
 from django_dhara.conf import OPTIONS
 from example_project.localdb.place import PROJECT
-from tests.support.processes import DEFAULTS, until
+from tests.support.polling import until
+from tests.support.processes import DEFAULTS
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 

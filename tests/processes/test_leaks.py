@@ -6,7 +6,7 @@ import pytest
 
 from django_dhara import cancel
 from tests.app import leaky
-from tests.support.processes import until
+from tests.support.polling import until
 
 THREAD, CHILD = ("--concurrency", "1"), ("--processes", "1")
 everywhere = pytest.mark.parametrize("flags", [THREAD, CHILD], ids=["thread", "child"])

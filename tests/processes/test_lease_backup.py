@@ -5,7 +5,7 @@ import signal
 import pytest
 
 from tests.support.children import children_of, lives
-from tests.support.processes import until
+from tests.support.polling import until
 
 #: Long enough for the other process to connect on a busy machine.
 LEASE = {"DHARA_LEASE_SECONDS": 4}

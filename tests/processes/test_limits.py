@@ -5,7 +5,7 @@ from django_dhara.models import Task
 from tests.app.limited import PDF, book, call, mail, refund, render
 from tests.app.models import Effect
 from tests.app.tasks import count
-from tests.support.processes import for_as_long_as, until
+from tests.support.polling import for_as_long_as, until
 
 NO_POLL = {"DHARA_POLL_SECONDS": 60}
 

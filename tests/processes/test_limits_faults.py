@@ -19,7 +19,8 @@ from django.db import connections
 from django_dhara import enqueue_many, limits, pause, resume
 from tests.app.recorded import PACE, SLOTS, load, occupy, paced
 from tests.support.failover import between
-from tests.support.processes import Crew, until
+from tests.support.polling import WaitExpired, until
+from tests.support.processes import Crew
 from tests.support.upgrades import connected
 
 SECONDS = float(os.environ.get("FAULT_SECONDS", "600"))
@@ -73,7 +74,7 @@ class Trial:
     def wait_for(self, statement, *values):
         try:
             until(lambda: self.crew.database.value(f"SELECT {statement} FROM pg_sleep(0.04)", *values), TIMEOUT)
-        except AssertionError as error:
+        except WaitExpired as error:
             left = self.crew.database.rows("SELECT to_json(task) FROM dhara_task AS task WHERE finished_at IS NULL")
             error.add_note(f"{len(left)} tasks are left: {left[:5]}")
             raise

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.children import children_of, lives, where
-from tests.support.processes import until
+from tests.support.polling import until
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from tests.support.processes import until
+from tests.support.polling import until
 
 #: Simulates a project without LOGGING, for which Dhara logs to the terminal.
 SILENT = {"DHARA_TEST_LOGGING": "none"}

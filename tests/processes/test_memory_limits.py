@@ -6,7 +6,7 @@ import pytest
 
 from django_dhara.worker import memory, memory_limits
 from tests.support.children import lives
-from tests.support.processes import until
+from tests.support.polling import until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="memory is measured in /proc")
 

@@ -16,7 +16,8 @@ from django.test import Client
 from django.urls import include, path
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.support.processes import free_port, until
+from tests.support.polling import until
+from tests.support.processes import free_port
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 PROMTOOL = shutil.which("promtool")

@@ -11,7 +11,7 @@ from django.db import transaction
 from django_dhara import cancel, revive
 from django_dhara.models import Task
 from django_dhara.states import State
-from tests.support.processes import for_as_long_as, until
+from tests.support.polling import for_as_long_as, until
 
 STARTED = "SELECT count(*) FROM dhara_task WHERE lease > 0 OR state = 'CANCELED'"
 UNFINISHED = "SELECT count(*) FROM dhara_task WHERE state IN ('PENDING', 'RUNNING')"

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.support.processes import until
+from tests.support.polling import until
 
 
 def add_in_any_order(database, count):

@@ -8,7 +8,7 @@ import pytest
 
 from tests.app.tasks import _RAISED
 from tests.support.children import children_of
-from tests.support.processes import until
+from tests.support.polling import until
 
 SLOW = pytest.mark.slow
 

@@ -7,7 +7,7 @@ from django.db import connection
 from django.db.backends.postgresql.base import DatabaseWrapper
 
 from django_dhara.database import prepared
-from tests.support.processes import until
+from tests.support.polling import until
 
 FLOW = """
 from datetime import timedelta

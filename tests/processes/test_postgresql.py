@@ -8,7 +8,8 @@ import pytest
 
 from django_dhara import lifecycle
 from django_dhara.states import State
-from tests.support.processes import Database, for_as_long_as, until
+from tests.support.polling import for_as_long_as, until
+from tests.support.processes import Database
 
 
 def test_a_listener_is_never_in_a_transaction(crew, database):  # I05

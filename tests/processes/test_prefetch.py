@@ -3,7 +3,7 @@
 import pytest
 
 from django_dhara.worker.prefetch import MixedClaimSizer, Prefetch
-from tests.support.processes import until
+from tests.support.polling import until
 
 _FILL = """
 INSERT INTO dhara_task (id, backend, queue, function, payload, run_at)

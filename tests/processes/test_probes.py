@@ -12,7 +12,7 @@ import pytest
 from django_dhara.management.reload import Reloader
 from django_dhara.worker.heartbeat_file import HeartbeatFile
 from example_project.localdb.place import PROJECT
-from tests.support.processes import for_as_long_as, until
+from tests.support.polling import for_as_long_as, until
 
 pytestmark = pytest.mark.fast
 

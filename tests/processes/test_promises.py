@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.backlog import _FILL
-from tests.support.processes import until
+from tests.support.polling import until
 
 
 @pytest.mark.promise

@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from tests.support.processes import until
+from tests.support.polling import until
 
 WAITS = "The worker cannot start."
 #: Without cached bytecode, because Python misses an edit that keeps a file's size and is made within the same second.

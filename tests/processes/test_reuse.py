@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from tests.support.processes import until
+from tests.support.polling import until
 
 WAYS = {"threads": ("--concurrency", "1"), "processes": ("--processes", "1"), "async": ("--async-concurrency", "1")}
 

@@ -6,7 +6,7 @@ from django_dhara import enqueue_many
 from django_dhara.models import RunLog
 from tests.app import logging_tasks as tasks
 from tests.support.logs import logged
-from tests.support.processes import until
+from tests.support.polling import until
 
 
 def logs_of(result):

@@ -11,7 +11,7 @@ from django_dhara import every, schedules
 from django_dhara.models import Schedule, Slot, Task
 from tests.app.tasks import add
 from tests.support.clocks import FAKED, needs_faketime
-from tests.support.processes import until
+from tests.support.polling import until
 
 TENTH = timedelta(seconds=0.1)
 

@@ -16,7 +16,7 @@ from django_dhara.database.session import Session
 from django_dhara.run import isolation
 from django_dhara.worker.listening import ListeningSession
 from tests.app.faults import LEAVES
-from tests.support.processes import until
+from tests.support.polling import until
 
 PLAIN = ['"$user", public', "en-us", "UTC", "default"]
 OTHERS = (

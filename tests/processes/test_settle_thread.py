@@ -4,7 +4,7 @@ import pytest
 
 from django_dhara.database.session import Disconnected
 from django_dhara.worker.settle_thread import SettleThread
-from tests.support.processes import until
+from tests.support.polling import until
 
 BACKLOG = 6000
 INSERT = """

@@ -10,7 +10,8 @@ from django_dhara.database.session import Disconnected
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.worker import Worker
 from tests.app.tasks import _RETURNED, count
-from tests.support.processes import DJANGOS_LOGGER, for_as_long_as, until
+from tests.support.polling import for_as_long_as, until
+from tests.support.processes import DJANGOS_LOGGER
 
 SLOW = pytest.mark.slow
 #: A trigger that refuses the next settles with this SQLSTATE.

@@ -10,7 +10,8 @@ from urllib.request import urlopen
 
 import pytest
 
-from tests.support.processes import Crew, until
+from tests.support.polling import until
+from tests.support.processes import Crew
 from tests.support.servers import an_own_server
 
 SHARDS = ("home", "eu", "us")

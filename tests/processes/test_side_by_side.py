@@ -6,7 +6,7 @@ import pytest
 
 from tests.app import suspected
 from tests.support.children import where
-from tests.support.processes import until
+from tests.support.polling import until
 
 
 def add(database, function, *args, **columns):

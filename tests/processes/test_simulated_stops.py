@@ -5,7 +5,7 @@ import signal
 from uuid import uuid4
 
 from django_dhara import lifecycle
-from tests.support.processes import until
+from tests.support.polling import until
 from tests.support.stops import ENDINGS, ending
 
 _INSERT = "INSERT INTO dhara_task (id, backend, queue, function, payload) VALUES (%s, 'default', 'default', %s, %s)"

@@ -9,7 +9,7 @@ import pytest
 from django_dhara.models import Command
 from tests.support.admin import a_client, shown
 from tests.support.commands import answer, ask
-from tests.support.processes import for_as_long_as, until
+from tests.support.polling import for_as_long_as, until
 
 PROCESSES = ("--processes", "1")
 

@@ -8,7 +8,7 @@ from django_dhara import cancel, enqueue_many, revive, send
 from tests.app import stepped
 from tests.app.models import Book, Effect
 from tests.support.durable_runs import outcome, row, steps
-from tests.support.processes import until
+from tests.support.polling import until
 
 PLACES = pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["threads", "child processes"])
 #: With these settings, neither a poll nor the sweep can make up for a lost wake-up.

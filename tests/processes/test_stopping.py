@@ -15,7 +15,7 @@ from django_dhara.compat import task_backends
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.worker import Worker
 from example_project.localdb.place import PROJECT
-from tests.support.processes import for_as_long_as, until
+from tests.support.polling import for_as_long_as, until
 
 SLOW = pytest.mark.slow
 

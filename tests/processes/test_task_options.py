@@ -4,7 +4,7 @@ import re
 from uuid import UUID
 
 from tests.app import hooked, tasks
-from tests.support.processes import until
+from tests.support.polling import until
 
 
 def saves_its_work(database, *kinds):

@@ -13,7 +13,7 @@ from django.urls import path
 
 from tests.app.awkward import look_for
 from tests.app.models import Note
-from tests.support.processes import until
+from tests.support.polling import until
 
 
 class Undone(Exception):

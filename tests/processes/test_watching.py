@@ -23,7 +23,8 @@ from django_dhara import stats
 from django_dhara.management import overview_text, terminal
 from django_dhara.models import Worker
 from tests.support.minutes import CHARGE, a_crew, a_minute, an_afternoon
-from tests.support.processes import PROJECT, until
+from tests.support.polling import until
+from tests.support.processes import PROJECT
 from tests.support.rows import a_task, ago
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.thorough]

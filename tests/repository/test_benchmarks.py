@@ -23,7 +23,7 @@ from benchmarks.workloads.growth import statements
 from benchmarks.workloads.real import check_changes
 from benchmarks.workloads.workload import Scale
 from django_dhara.database import sql
-from tests.support.processes import until
+from tests.support.polling import until
 from tests.support.rows import a_task
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -8,7 +8,6 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 import urllib.request
 from dataclasses import replace
 from datetime import timedelta
@@ -33,6 +32,7 @@ from example_project.shop.demo.crew import Crew
 from example_project.shop.demo.screen import Screen
 from example_project.shop.management.commands.dhara_demo import Command
 from example_project.shop.models import Order, Product, Receipt
+from tests.support.polling import until
 from tests.support.rows import a_task
 
 # Marked `fast` because a change in Django would show up in the shop. The long tests are also marked `slow`.
@@ -416,13 +416,6 @@ def demo_pids():
 def lives(pid):
     line = subprocess.run(["ps", "-p", str(pid), "-o", "stat=,args="], capture_output=True, text=True).stdout
     return "dhara_worker" in line and not line.startswith("Z")
-
-
-def until(condition, seconds=20):
-    give_up = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < give_up, "waited in vain"
-        time.sleep(0.05)
 
 
 def finished(process):

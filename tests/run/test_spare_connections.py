@@ -15,7 +15,7 @@ from psycopg.types.string import TextLoader
 from django_dhara.database import prepared
 from django_dhara.run import spare_connections
 from tests.support import servers
-from tests.support.processes import until
+from tests.support.polling import until
 
 database, pooler, proxy = servers.database, servers.pooler, servers.proxy
 

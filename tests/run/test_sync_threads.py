@@ -7,7 +7,7 @@ import pytest
 
 from django_dhara.run import pace, sync_threads
 from django_dhara.run.sync_threads import BorrowedThread
-from tests.support.processes import until
+from tests.support.polling import until
 
 
 @pytest.fixture(autouse=True)

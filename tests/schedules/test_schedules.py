@@ -18,7 +18,7 @@ from django_dhara.tasks.backends import backend_of
 from django_dhara.testing import run_all
 from django_dhara.worker.scheduler import Scheduler
 from tests.app.tasks import add, by_django
-from tests.support.processes import until
+from tests.support.polling import until
 
 HOUR = timedelta(hours=1)
 

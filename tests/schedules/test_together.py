@@ -22,7 +22,7 @@ from django_dhara.worker import scheduler
 from django_dhara.worker.scheduler import Scheduler
 from tests.app.tasks import add
 from tests.support.api import Api, a_secret
-from tests.support.processes import until
+from tests.support.polling import until
 from tests.support.rows import ago
 
 HOUR, MINUTE = timedelta(hours=1), timedelta(minutes=1)

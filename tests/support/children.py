@@ -4,7 +4,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from tests.support.processes import until
+from tests.support.polling import until
 
 
 def children_of(worker):

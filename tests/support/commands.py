@@ -2,7 +2,7 @@
 
 import json
 
-from tests.support.processes import until
+from tests.support.polling import until
 
 
 def answer(database, worker_id, verb, argument=None):

@@ -5,12 +5,12 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from contextlib import suppress
 from pathlib import Path
 
 from example_project.localdb.cluster import Cluster
 from example_project.localdb.place import PROJECT, Place
+from tests.support.polling import exit_code, until
 
 ROOT = os.geteuid() == 0
 
@@ -138,12 +138,4 @@ def heard(process: subprocess.Popen, word: str = "up") -> None:
 def leave(process: subprocess.Popen) -> None:
     """Let the process end cleanly."""
     process.stdin.close()
-    assert process.wait(timeout=60) == 0, process.stderr.read()
-
-
-def until(condition, seconds: float = 20) -> None:
-    """Wait until `condition()` is true, and fail after `seconds`."""
-    give_up = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < give_up, "waited in vain"
-        time.sleep(0.01)
+    assert exit_code(process, 60) == 0, process.stderr.read()

@@ -1,8 +1,5 @@
 """Fills large tables, and measures how much of them a statement reads."""
 
-from threading import Event
-from time import monotonic
-
 import pytest
 from django.db import connection
 
@@ -86,10 +83,3 @@ def without_statistics(commits):
     run("DELETE FROM pg_statistic WHERE starelid = 'dhara_task'::regclass")
     yield
     run("ALTER TABLE dhara_task RESET (autovacuum_enabled)")
-
-
-def wait_for(condition, seconds=30):
-    deadline, never = monotonic() + seconds, Event()
-    while not condition():
-        assert monotonic() < deadline
-        never.wait(0.02)

@@ -12,7 +12,7 @@ import sys
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from threading import Event, Thread
-from time import monotonic, sleep
+from time import sleep
 from urllib.parse import quote, urlencode
 
 import django
@@ -22,29 +22,12 @@ from psycopg.types.json import Json
 
 from example_project.localdb.place import PROJECT
 from tests.support.launcher import Launchers
+from tests.support.polling import exit_code, until
 
 #: What every worker of a test runs with, unless the test says otherwise.
 DEFAULTS = {"DHARA_LEASE_SECONDS": "2", "DHARA_SWEEP_SECONDS": "0.3", "DHARA_POLL_SECONDS": "0.2"}
 
 launchers = Launchers()
-
-
-def until(condition, seconds=15.0):
-    """Poll `condition` until it returns a true value, and return that value."""
-    began = monotonic()
-    while not (answer := condition()):
-        waited = monotonic() - began
-        assert waited < seconds, f"waited {seconds:g} s in vain"
-        sleep(min(0.01 + waited / 50, 0.05))  # back off, to leave the CPU to other processes
-    return answer
-
-
-def for_as_long_as(seconds, condition):
-    """Assert repeatedly, for `seconds`, that `condition` stays true."""
-    deadline = monotonic() + seconds
-    while monotonic() < deadline:
-        assert condition()
-        sleep(0.02)
 
 
 def url_of(parameters):
@@ -103,14 +86,14 @@ class Process:
 
     def says(self, *texts, seconds=15.0):
         """Wait until all of these are in its output."""
-        until(lambda: all(text in self.log for text in texts), seconds)
+        until(lambda: all(text in self.log for text in texts), seconds, what=" and ".join(map(repr, texts)))
 
     def signal(self, number):
         os.kill(self.pid, number)
 
     def ends(self, seconds=15.0):
         """Wait for its end and return the exit code."""
-        return self.popen.wait(seconds)
+        return exit_code(self.popen, seconds)
 
     def stop(self, seconds=15.0):
         """SIGTERM; returns the exit code."""

@@ -17,7 +17,8 @@ from example_project.localdb import binaries
 from example_project.localdb.place import Place
 from example_project.localdb.server import Server
 from tests.support import processes
-from tests.support.processes import Crew, Database, Proxy, until
+from tests.support.polling import until
+from tests.support.processes import Crew, Database, Proxy
 
 
 @pytest.fixture

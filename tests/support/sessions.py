@@ -13,6 +13,7 @@ import psycopg
 from django.db import connections, transaction
 
 from django_dhara.database import sql
+from tests.support.polling import WaitExpired
 
 #: The advisory lock that a paused statement waits for.
 GATE = 7_077
@@ -149,7 +150,7 @@ def wait(future, session, watcher, seconds=20):
         if blocked:
             return False
         sleep(0.001)
-    raise AssertionError(f"neither done nor blocked after {seconds} s")
+    raise WaitExpired(f"waited {seconds} s for a call to end or to block")
 
 
 def at_once(session, watcher, function, *arguments):

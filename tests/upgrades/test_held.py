@@ -8,7 +8,7 @@ from django_dhara.testing import enqueued, run_all
 from tests.app.limited import render
 from tests.app.steps import echo
 from tests.app.tasks import add, count
-from tests.support.processes import for_as_long_as, until
+from tests.support.polling import for_as_long_as, until
 from tests.support.upgrades import migrate, migrate_with_cuts, tables
 from tests.upgrades import versions
 

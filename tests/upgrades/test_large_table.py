@@ -6,7 +6,8 @@ from time import monotonic, sleep
 
 import pytest
 
-from tests.support.processes import Database, until
+from tests.support.polling import until
+from tests.support.processes import Database
 from tests.upgrades import versions
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", [versions.SECOND], ids=["format 2"])]

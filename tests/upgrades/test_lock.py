@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from django_dhara.management.migrate_lock import LOCK_KEY
-from tests.support.processes import Proxy, for_as_long_as, until
+from tests.support.polling import for_as_long_as, until
+from tests.support.processes import Proxy
 from tests.upgrades.garden import Garden
 
 #: A migration waits here while the test has this advisory lock.

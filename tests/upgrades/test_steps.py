@@ -9,7 +9,7 @@ from django_dhara.flows import sweep
 from tests.app import stepped
 from tests.app.tasks import add
 from tests.app.typed import untyped
-from tests.support.processes import until
+from tests.support.polling import until
 from tests.support.upgrades import migrate
 from tests.upgrades import versions
 

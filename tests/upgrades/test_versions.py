@@ -12,7 +12,7 @@ from django_dhara.models import Task as Row
 from django_dhara.worker import registration
 from tests.app.listed_commands import rehearse
 from tests.app.typed import echo, untyped
-from tests.support.processes import until
+from tests.support.polling import until
 from tests.upgrades import versions
 from tests.upgrades.versions import NAMES
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.app import upgraded
-from tests.support.processes import until
+from tests.support.polling import until
 
 ENQUEUE = """
 from tests.app import stepped, upgraded

@@ -16,7 +16,7 @@ from django_dhara.worker.claimed_runs import MAX_ENDINGS, ClaimedRuns
 from django_dhara.worker.lease_backup_process import Renewer
 from django_dhara.worker.reports import Reports
 from django_dhara.worker.waker import Waker
-from tests.support.processes import until
+from tests.support.polling import until
 from tests.support.rows import WORKER, a_task
 from tests.support.verbs import claim
 

@@ -11,7 +11,7 @@ from django_dhara.worker.claimed_runs import ClaimedRuns
 from django_dhara.worker.reports import Reports
 from django_dhara.worker.settling import Settler
 from django_dhara.worker.waker import Waker
-from tests.support.processes import until
+from tests.support.polling import until
 from tests.support.rows import WORKER, a_task
 from tests.support.verbs import claim
 

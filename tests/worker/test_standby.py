@@ -12,7 +12,7 @@ from django_dhara.database.session import Busy, Session
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.worker import claim_scope, claim_timing, listening, standby
 from django_dhara.worker.prefetch import Demand
-from tests.support.processes import until
+from tests.support.polling import until
 from tests.support.rows import a_task, ago, ahead
 from tests.support.worker_rows import worker_row
 

@@ -3,11 +3,11 @@
 import json
 import secrets
 import shutil
-from time import sleep
 
 from tests.chaos.cluster.network import NUMBERS, Loopback, Namespaces
 from tests.chaos.cluster.node import DEPLOY, Node, program, spawn
 from tests.chaos.server import DATABASE, ROLE, ChaosServer
+from tests.support.polling import until
 
 #: The longest wait for the cluster to reach a state, in seconds. It only ends a run that is stuck.
 TIMEOUT = 120
@@ -16,11 +16,7 @@ _STREAMED = "SELECT (SELECT received_tli FROM pg_stat_wal_receiver WHERE status 
 
 def wait_for(condition, what):
     """Like `until`, but poll less often, because each question opens connections."""
-    for _ in range(TIMEOUT * 5):
-        if answer := condition():
-            return answer
-        sleep(0.2)
-    raise AssertionError(f"waited in vain for {what}")
+    return until(condition, TIMEOUT, what=what, pause=0.2)
 
 
 class Cluster(ChaosServer):

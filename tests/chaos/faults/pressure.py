@@ -6,7 +6,7 @@ from contextlib import closing, suppress
 import psycopg
 
 from tests.chaos.faults.arena import fault
-from tests.support.processes import until
+from tests.support.polling import until
 
 #: The size of a WAL segment in bytes.
 SEGMENT = 16 * 1024 * 1024

@@ -8,7 +8,7 @@ from time import monotonic, sleep
 import psycopg
 
 from tests.chaos.faults.arena import fault
-from tests.support.processes import until
+from tests.support.polling import until
 
 
 def _kill(arena, kind, pids):

@@ -9,7 +9,7 @@ import psycopg
 
 from tests.chaos.faults.arena import fault
 from tests.chaos.server import ROLE, STEP
-from tests.support.processes import until
+from tests.support.polling import until
 
 
 def _crash(arena, seconds, before=None):

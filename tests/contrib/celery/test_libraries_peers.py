@@ -8,7 +8,7 @@ import pytest
 
 from tests.moving.shop import TIMEOUT, needs
 from tests.support.moving import redis_url, shop  # noqa: F401
-from tests.support.processes import until
+from tests.support.polling import until
 
 pytestmark = [pytest.mark.peers, needs("tenant_schemas_celery")]
 

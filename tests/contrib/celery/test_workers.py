@@ -10,7 +10,7 @@ import pytest
 from django_dhara.contrib.celery.exceptions import TaskRevokedError, WorkerLostError
 from django_dhara.errors import ChildDied
 from django_dhara.models import Task as Row
-from tests.support.processes import until
+from tests.support.polling import until
 from tests.support.servers import crew, database  # noqa: F401
 
 SHOP = "tests.contrib.celery.shop"

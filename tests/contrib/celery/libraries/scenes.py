@@ -17,7 +17,7 @@ from health_check.contrib.celery import Ping
 from shop import tasks
 from shop.models import Tenant
 
-from tests.support.processes import until
+from tests.support.polling import until
 
 TIMEOUT = 60
 
