@@ -8,10 +8,10 @@ would thus end all retries, so they wait for the last attempt.
 from __future__ import annotations
 
 import sys
-from asyncio import CancelledError
+from asyncio import CancelledError, sleep
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -29,7 +29,7 @@ from django_dhara.errors import (
 )
 from django_dhara.run import backoff
 from django_dhara.run.state import Attempt
-from django_dhara.run.unwinding import Handling, causes, find_handling
+from django_dhara.run.unwinding import Handling, causes, find_handling, has_handler_inside_timeout
 from django_dhara.states import StepKind
 from django_dhara.steps import failures
 from django_dhara.steps.records import MAX_BYTES, Record
@@ -62,6 +62,8 @@ class _Failure:
     store: Callable[[dict[str, Any]], object] | None = None
     #: True if a step has followed it, in this run or an earlier one.
     is_final: bool = False
+    #: For the replay of a step that a timeout has canceled: how far into its run that happened, in seconds.
+    canceled_after: float | None = None
 
 
 class Failures:
@@ -91,14 +93,14 @@ class Failures:
 
     # ---------------------------------------------------------------------------------------------------- in a step
 
-    def catch(self, name: str, error: BaseException, *, is_exact: bool = True) -> None:
+    def catch(self, name: str, error: BaseException, **details: Any) -> None:
         """Treat an exception as the failure of the current step, unless it is one of Dhara's refusals.
 
         It is described at once, because the function may change it before the next step starts.
         """
         if not (isinstance(error, StepError | LeaseLost | TaskCanceled | Suspended) or self.is_result(error)):
             max_bytes = ATTRIBUTE_BYTES if self._steps.size < MAX_BYTES // 5 else BRIEF_ATTRIBUTE_BYTES
-            described = {"error": exceptions.describe(error, max_bytes=max_bytes), "is_exact": is_exact}
+            described = {"error": exceptions.describe(error, max_bytes=max_bytes), "is_exact": True, **details}
             self.raised(error, partial(self._store, name, error, described))
             self._latest_name = name
 
@@ -176,7 +178,7 @@ class Failures:
             self._remember(_Failure(failure.error, attempt := self._attempt_of(failure), is_final=True))
             if failure.store:
                 self._steps.stop_if_canceled()  # the cancellation may have caused the failure
-                failure.store({"attempt": attempt})
+                failure.store({"attempt": attempt, "next": name})
         if handling is not None and is_plain_error and not handling.is_condition:
             self._mark(name, handling.error)
 
@@ -186,10 +188,11 @@ class Failures:
     def _resolve_interruption(self) -> None:
         """A timeout cancels the function of a step, but raises another exception in the task's function."""
         latest, interruption, self.interruption = self._latest, self.interruption, None
-        if latest is not None and isinstance(latest.error, CancelledError):
+        if latest is not None and latest.store and isinstance(latest.error, CancelledError):
             seen = (self.handling and self.handling.error, interruption)
             error = next((error for error in seen if isinstance(error, TimeoutError | SoftTimeout)), None)
-            self.catch(self._latest_name, error or TimeoutError(), is_exact=error is not None)
+            seconds = None if isinstance(error, SoftTimeout) else self._steps.run.seconds or 0.0
+            self.catch(self._latest_name, error or TimeoutError(), is_exact=error is not None, canceled_after=seconds)
         elif interruption is not None:  # the step may have succeeded, so only a new run can tell how to go on
             self._steps.stop_if_canceled()
             error = interruption if isinstance(interruption, SoftTimeout) else TimeoutError(_INTERRUPTED)
@@ -270,8 +273,22 @@ class Failures:
                 )
             if not (details["is_exact"] and exceptions.is_exact(error)):
                 self._expect_all(f"The step {name!r} has failed with {record.value}, which cannot be replayed exactly")
-        self._latest = _Failure(error, Attempt(*details["attempt"]) if details else None, is_final=True)
+        if "next" in details:  # the handler may depend on the clock, as a retry loop with a time limit does
+            self._expected.setdefault(details["next"], f"The step {name!r} has failed with {record.value}")
+        attempt = Attempt(*details["attempt"]) if details else None
+        self._latest = _Failure(error, attempt, is_final=True, canceled_after=details.get("canceled_after"))
         return error
+
+    async def repeat_timeout(self, name: str) -> None:
+        """Replay a timeout by waiting for it, if raising TimeoutError at once would lead the function elsewhere."""
+        if (latest := self._latest) is None or latest.canceled_after is None or not has_handler_inside_timeout():
+            return
+        try:
+            await sleep(2 * latest.canceled_after + 1)
+        except CancelledError as error:
+            self._latest = replace(latest, error=error)
+            raise
+        raise StepError(f"The step {name!r} was canceled in an earlier run, but not in this one. {_REMEDY}")
 
     def _expect_all(self, reason: str) -> None:
         """Another handler may catch the exception now, so the replay must come to each of the remaining steps."""

@@ -99,6 +99,8 @@ class StepMethods:
         with steps.awaited(name):
             value, error = await asyncio.ensure_future(sync_to_async(call)())
         if error is not None:
+            if steps.failures.is_result(error):
+                await steps.failures.repeat_timeout(name)
             raise error
         return cast("T", value)
 

@@ -216,6 +216,64 @@ def test_a_stored_failure_that_ends_the_run_makes_the_task_dead_at_once(effects)
     assert (result.errors[-1].exception_class, len(result.errors), effects) == (Declined, 2, ["card!", "wallet"])
 
 
+@pytest.mark.parametrize("form", ["timeout", "wait_for"])
+@pytest.mark.parametrize("caught", [Exception, OSError])
+def test_a_replayed_timeout_passes_the_handlers_inside_it(effects, form, caught):
+    async def card():
+        effects.append("card!")
+        await asyncio.Event().wait()
+
+    async def pay(context):
+        try:
+            return await context.astep("card", card)
+        except caught:
+            return "declined"
+
+    async def body(context):
+        await context.astep("start", int)
+        try:
+            async with asyncio.timeout(0.3 if form == "timeout" else None):
+                answer = await (asyncio.wait_for(pay(context), 0.3) if form == "wait_for" else pay(context))
+        except TimeoutError:
+            answer = "unknown"
+        await context.astep("record", effects.do(answer))
+        await context.asleep("pause", 3600)
+        return answer
+
+    # On a busy machine, the timeout may come before the step has begun, which costs an attempt.
+    assert finish(body, ascripted, max_attempts=20).return_value == "unknown"
+    assert [effect for effect in effects if effect != "card!"] == ["unknown"]
+
+
+def test_a_replay_does_not_wait_forever_for_a_timeout(effects):
+    async def card():
+        deadlines[0].reschedule(0)
+        await asyncio.Event().wait()
+
+    async def body(context):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as deadline:
+                deadlines.append(deadline)
+                with suppress(OSError):
+                    await context.astep("card", card)
+        await context.asleep("pause", 3600)
+
+    deadlines = []
+    assert "'card' was canceled in an earlier run, but not in this one" in last_error(finish(body, ascripted))
+
+
+def test_a_loop_that_watches_the_clock_does_not_try_again_after_its_fallback(effects):
+    def body(context):
+        for _ in range(context.lease):  # a replay is quicker, so more tries fit into the time
+            with suppress(Declined):
+                return effects.step(context, "card", 1)
+        effects.step(context, "wallet")
+        return context.sleep("pause", 3600)
+
+    assert "and the step 'wallet' followed. This run starts 'card' on another path" in last_error(finish(body))
+    assert effects == ["card!", "wallet"]
+
+
 def test_a_fallback_may_snooze(effects):
     def body(context):
         try:
