@@ -29,7 +29,7 @@ from django_dhara.errors import (
 )
 from django_dhara.run import backoff
 from django_dhara.run.state import Attempt
-from django_dhara.run.unwinding import Handling, causes, find_handling, has_handler_inside_timeout
+from django_dhara.run.unwinding import Handling, causes, find_handling
 from django_dhara.states import StepKind
 from django_dhara.steps import failures
 from django_dhara.steps.records import MAX_BYTES, Record
@@ -47,7 +47,6 @@ _FINAL = (
     "A retry cannot take another path, because the task's stored steps depend on this exception. To try again all the "
     "same, retry the task from its failed step. That does not undo the steps that have followed it."
 )
-_INTERRUPTED = "a step was interrupted, although it may have succeeded"
 _REMEDY = "Catch exceptions inside a step's function, and return what the task needs to know."
 
 
@@ -193,10 +192,14 @@ class Failures:
             error = next((error for error in seen if isinstance(error, TimeoutError | SoftTimeout)), None)
             seconds = None if isinstance(error, SoftTimeout) else self._steps.run.seconds or 0.0
             self.catch(self._latest_name, error or TimeoutError(), is_exact=error is not None, canceled_after=seconds)
-        elif interruption is not None:  # the step may have succeeded, so only a new run can tell how to go on
+        elif interruption is not None:
             self._steps.stop_if_canceled()
-            error = interruption if isinstance(interruption, SoftTimeout) else TimeoutError(_INTERRUPTED)
-            raise self._steps.decision.refuse(error)
+            raise self._refuse_interruption(interruption)
+
+    def _refuse_interruption(self, error: BaseException) -> BaseException:
+        """The step may have succeeded, so only a new run can tell how to go on."""
+        is_soft = isinstance(error, SoftTimeout)
+        return self._steps.decision.refuse(error if is_soft else TimeoutError("a step was interrupted"))
 
     def _follow_handled(self, handling: Handling, latest: _Failure | None, name: str, *, is_new: bool) -> bool:
         """Make the handled exception final, unless this step is a cleanup that has to wait for a retry.
@@ -280,15 +283,17 @@ class Failures:
         return error
 
     async def repeat_timeout(self, name: str) -> None:
-        """Replay a timeout by waiting for it, if raising TimeoutError at once would lead the function elsewhere."""
-        if (latest := self._latest) is None or latest.canceled_after is None or not has_handler_inside_timeout():
-            return
-        try:
-            await sleep(2 * latest.canceled_after + 1)
-        except CancelledError as error:
-            self._latest = replace(latest, error=error)
-            raise
-        raise StepError(f"The step {name!r} was canceled in an earlier run, but not in this one. {_REMEDY}")
+        """Replay a timeout by waiting for it. A TimeoutError could meet other handlers than the cancellation did."""
+        if self._latest is not None and self._latest.canceled_after is not None:
+            await sleep(2 * self._latest.canceled_after + 1)
+            raise StepError(f"The step {name!r} was canceled in an earlier run, but not in this one. {_REMEDY}")
+
+    def interrupted(self, error: BaseException) -> None:
+        """Note that a timeout or a cancellation has ended the current step."""
+        if self._latest is not None and self._latest.canceled_after is not None and isinstance(error, CancelledError):
+            self._latest = replace(self._latest, error=error, canceled_after=None)  # see `repeat_timeout`
+        else:
+            self.interruption = error
 
     def _expect_all(self, reason: str) -> None:
         """Another handler may catch the exception now, so the replay must come to each of the remaining steps."""
@@ -329,8 +334,8 @@ class Failures:
         """Refuse to complete if the function has taken another path, or has not seen the value of its last step."""
         if divergence := self.divergence("returns"):
             self._steps.decision.refuse(StepError(divergence))
-        if isinstance(self.interruption, CancelledError) and self._latest is None and not self._steps.run.canceled:
-            self._steps.decision.refuse(TimeoutError(_INTERRUPTED))
+        if self.interruption is not None and self._latest is None and not self._steps.run.canceled:
+            self._refuse_interruption(self.interruption)
 
     def explain_detour(self, mistake: StepError) -> None:
         """If the function has made a mistake on a path that it should not have taken, say that too."""

@@ -99,7 +99,7 @@ class Steps:
         if error is None or self.failures.is_result(error):
             return
         if isinstance(error, SoftTimeout | CancelledError):  # these are meant to be caught
-            self.failures.interruption = error
+            self.failures.interrupted(error)
         else:
             self.decision.refuse(error)
 

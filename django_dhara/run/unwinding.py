@@ -10,7 +10,7 @@ from __future__ import annotations
 import ast
 import linecache
 import sys
-from asyncio import CancelledError, timeout, timeout_at
+from asyncio import CancelledError
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import lru_cache
@@ -59,22 +59,6 @@ def find_handling(is_own: Callable[[BaseException | None], bool]) -> Handling | 
             if is_own(earlier) and _head(earlier)[0] in running_frames and (outer := _predict(earlier)).may_continue:
                 return outer
     return handling
-
-
-def has_handler_inside_timeout() -> bool:
-    """Whether a TimeoutError that the current step raises would meet a handler before it has left its timeout."""
-    frames = (frame for frame, _ in walk_stack(sys._getframe()))  # noqa: SLF001
-    caller = next(frame for frame in frames if not _module(frame).startswith("django_dhara.run."))
-    for node, frame in _enclosing_blocks(caller, sys.maxsize):
-        if isinstance(node, _TRY):
-            types, errors = [handler.type for handler in node.handlers], (TimeoutError(), CancelledError())
-            if any(_catches(expression, frame, error) for expression in types for error in errors):
-                return True
-        elif any(_resolve(call.func, frame) in (timeout, timeout_at) for call in _calls(node)):
-            return False
-        elif _after(node, frame, TimeoutError()) is None:
-            return True
-    return False
 
 
 def causes(error: BaseException | None, *, by_context: bool = False) -> Iterator[BaseException]:
@@ -164,14 +148,11 @@ def _enclosing_blocks(innermost: FrameType, raised_at: int) -> Iterator[tuple[An
 def _after(node: Any, frame: FrameType, error: BaseException) -> BaseException | None:
     """Return the exception that leaves a `try` or `with` statement, or None if this one may be caught."""
     if isinstance(node, _WITH):
-        suppressed = [item for call in _calls(node) if _resolve(call.func, frame) is suppress for item in call.args]
+        calls = [item.context_expr for item in node.items if isinstance(item.context_expr, ast.Call)]
+        suppressed = [argument for call in calls if _resolve(call.func, frame) is suppress for argument in call.args]
         return None if any(_catches(argument, frame, error) for argument in suppressed) else error
     handler = next((handler for handler in node.handlers if _catches(handler.type, frame, error)), None)
     return error if handler is None or _is_filter(handler) else _raised_by(handler, frame, error, handler.lineno)
-
-
-def _calls(node: ast.With | ast.AsyncWith) -> list[ast.Call]:
-    return [item.context_expr for item in node.items if isinstance(item.context_expr, ast.Call)]
 
 
 def _is_filter(handler: ast.ExceptHandler) -> bool:

@@ -5,7 +5,9 @@ import gc
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain, repeat
 from threading import Event
+from unittest.mock import Mock
 from uuid import uuid4
 from weakref import WeakSet
 
@@ -28,6 +30,7 @@ from django_dhara.errors import (
     WaitTimeout,
 )
 from django_dhara.models import Link, Step
+from django_dhara.run import soft_timeout
 from django_dhara.run.steps import Steps
 from django_dhara.testing import run_all, steps_of
 from tests.app.models import Book, Parcel
@@ -186,7 +189,7 @@ def test_a_step_that_a_timeout_has_canceled_does_not_run_again(effects, form):
 
     async def body(context):
         try:
-            async with asyncio.timeout(None) as deadline:
+            async with asyncio.timeout(0.2 if deadlines else None) as deadline:
                 deadlines.append(deadline)
                 step = context.astep("card", card)
                 await (asyncio.wait_for(step, 60) if form == "wait_for" else step)
@@ -243,6 +246,37 @@ def test_a_replayed_timeout_passes_the_handlers_inside_it(effects, form, caught)
     # On a busy machine, the timeout may come before the step has begun, which costs an attempt.
     assert finish(body, ascripted, max_attempts=20).return_value == "unknown"
     assert [effect for effect in effects if effect != "card!"] == ["unknown"]
+
+
+@pytest.mark.parametrize("inner", ["timeout", "gather", "finally"])
+def test_a_replayed_timeout_cancels_the_step_again(effects, inner):
+    async def card():
+        deadlines[-1].reschedule(0)
+        await asyncio.Event().wait()
+
+    async def pay(context):
+        if inner == "gather":
+            return await asyncio.gather(context.astep("card", card), return_exceptions=True)
+        try:
+            return await asyncio.wait_for(context.astep("card", card), 60)
+        except TimeoutError:
+            return "inner"
+        finally:
+            if inner == "finally":
+                await context.astep("unlock", effects.do("unlock"))
+
+    async def body(context):
+        await context.astep("start", int)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0.2 if deadlines else None) as deadline:
+                deadlines.append(deadline)
+                await pay(context)
+        await context.asleep("pause", 3600)
+        return deadline.expired()
+
+    deadlines = []
+    assert finish(body, ascripted).return_value is True
+    assert effects == (["unlock"] if inner == "finally" else [])
 
 
 def test_a_replay_does_not_wait_forever_for_a_timeout(effects):
@@ -466,6 +500,18 @@ def test_a_task_does_not_complete_without_the_value_of_a_step_that_has_succeeded
     monkeypatch.setattr(Steps, "committed", committed)
     result = finish(body, ascripted)
     assert (result.return_value, effects, len(result.errors)) == ("paid", ["card"], 1)
+
+
+def test_a_task_does_not_complete_if_a_soft_timeout_has_hidden_the_value_of_a_step(effects, monkeypatch):
+    def body(context):
+        try:
+            effects.step(context, "book")
+        except SoftTimeout:
+            return "not booked"
+        return "booked"
+
+    monkeypatch.setattr(soft_timeout, "raise_if_due", Mock(side_effect=chain([SoftTimeout()], repeat(None))))
+    assert (finish(body).return_value, effects) == ("booked", ["book"])
 
 
 # ---------------------------------------------------------------------------------------------------------- cleanup
