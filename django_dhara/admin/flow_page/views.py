@@ -40,7 +40,7 @@ REFRESH_SECONDS, SLOW_REFRESH_SECONDS = 5, 30
 
 _MEDIA = Media(
     css={"all": ("dhara/flow.css",)},
-    js=(Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True)),  # type: ignore[arg-type]
+    js=(Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True)),
 )
 _TOO_LARGE = gettext_lazy(
     "This flow is too large for the admin, so nothing was changed. Use the Flow class in a Django shell instead."
