@@ -13,6 +13,7 @@ from tests.chaos import report
 from tests.chaos.app.plants import FOUND_BY
 from tests.chaos.profiles import PROFILES
 from tests.chaos.run import run
+from tests.support.polling import WaitExpired
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(400)]
 
@@ -21,17 +22,21 @@ SHORT = ("A", "B", "C")
 IN_CI = "running tasks have no slot"
 
 
+def check(result):
+    print(report.text(result))
+    assert not result.verdict.violations, report.text(result)
+    if result.verdict.word == "VACUOUS":
+        raise WaitExpired("the run ended before each fault and feature had occurred often enough")
+    assert result.verdict.word == "pass", report.text(result)
+
+
 @pytest.mark.parametrize("profile", SHORT)
 def test_nothing_is_lost_and_nothing_happens_twice(profile):
-    result = run(PROFILES[profile], seed=SEED, minutes=0.5)
-    print(report.text(result))
-    assert result.verdict.word == "pass", report.text(result)
+    check(run(PROFILES[profile], seed=SEED, minutes=0.5))
 
 
 def test_all_features_work_together():
-    result = run(PROFILES["M"], seed=SEED, minutes=0.2)
-    print(report.text(result))
-    assert result.verdict.word == "pass", report.text(result)
+    check(run(PROFILES["M"], seed=SEED, minutes=0.2))
 
 
 @pytest.mark.parametrize("bug", [pytest.param(bug, marks=[] if bug == IN_CI else pytest.mark.slow) for bug in FOUND_BY])

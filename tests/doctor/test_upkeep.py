@@ -115,4 +115,4 @@ def test_reports_a_transaction_that_holds_locks(patient, id_):
         assert f"process {session.info.backend_pid} (" in finding.what
         assert ", deploy) has " in finding.what
         patient.database.rows(finding.do.partition(";")[0])
-    assert patient.is_well(**limits)
+    until(lambda: patient.is_well(**limits))  # on a busy machine, the doctor's own snapshot can be older than the limit

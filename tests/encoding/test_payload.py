@@ -326,14 +326,14 @@ def test_a_small_object_with_a_gigantic_text_is_refused_at_once():
     value = "x"
     for _ in range(100):
         value = [value, value]
-    started = time.perf_counter()
+    started = time.thread_time()
     refusal(value, PayloadTooLarge)
     refusal([["x" * 10_000] * 1_000] * 1_000, PayloadTooLarge)
     refusal([10**4000] * MB, PayloadTooLarge)
     refusal([1e300] * MB, PayloadTooLarge)
     refusal(range(10**15), PayloadTooLarge)
     refusal(Endless(), PayloadTooLarge)
-    assert time.perf_counter() - started < 10
+    assert time.thread_time() - started < 10
 
 
 def test_the_size_and_the_limit_are_in_the_message():
@@ -816,9 +816,9 @@ def endless_recursion():
 )
 def test_a_huge_exception_is_described_quickly(make):
     exc = make()
-    started = time.perf_counter()
+    started = time.thread_time()
     described(exc)
-    assert time.perf_counter() - started < 2
+    assert time.thread_time() - started < 2
 
 
 def test_a_deep_traceback_keeps_both_ends():

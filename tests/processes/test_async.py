@@ -1,7 +1,5 @@
 """`async def` functions on the worker's event loop."""
 
-import time
-
 import pytest
 
 from tests.support.polling import until
@@ -11,9 +9,7 @@ from tests.support.polling import until
 def test_coroutines_run_side_by_side(crew, database):
     crew.start("--concurrency", "1")
     tasks = [database.add("anap", f"nap {n}", 1.0) for n in range(30)]
-    begun = time.monotonic()
-    until(lambda: database.states(*tasks) == ["COMPLETED"] * 30)
-    assert time.monotonic() - begun < 10
+    until(lambda: database.states(*tasks) == ["COMPLETED"] * 30, 10)
 
 
 @pytest.mark.slow
@@ -85,9 +81,7 @@ def test_one_slow_query_does_not_hold_up_other_coroutines(crew, database):  # J1
     crew.start()
     tasks = [database.add("asleep_in_database", 1.0) for _ in range(10)]
     until(lambda: database.effects("query") == 10)
-    begun = time.monotonic()
-    until(lambda: database.states(*tasks) == ["COMPLETED"] * 10)
-    assert time.monotonic() - begun < 5
+    until(lambda: database.states(*tasks) == ["COMPLETED"] * 10, 5)
 
 
 def test_a_canceled_coroutine_ends_at_once(crew, database):

@@ -2,7 +2,6 @@
 
 import os
 import signal
-import time
 from pathlib import Path
 
 import pytest
@@ -48,11 +47,8 @@ def test_a_hung_function_is_killed_at_its_timeout_and_frees_its_slot(crew, datab
     until(lambda: database.states(task) == ["RUNNING"])
     [child] = children_of(worker)
     until(lambda: database.states(task) == ["DEAD"])
-    killed = time.monotonic()
-    until(lambda: not lives(child))
     after = database.add("add", 1, 1)
-    until(lambda: database.states(after) == ["COMPLETED"])
-    assert time.monotonic() - killed < 5  # a second on a quiet machine
+    until(lambda: not lives(child) and database.states(after) == ["COMPLETED"], 5)
     assert database.history(task) == ["TIMED_OUT"]
     assert worker.stop() == 0
 

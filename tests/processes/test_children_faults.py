@@ -3,7 +3,6 @@
 import os
 import resource
 import signal
-import time
 from asyncio import CancelledError
 from contextlib import suppress
 from multiprocessing import Pipe
@@ -244,9 +243,7 @@ def test_an_idle_worker_with_children_stops_at_once(crew, database):
     worker = crew.start("--processes", "2")
     until(lambda: len(children_of(worker)) == 2)
     where_after(database, "ready")
-    begun = time.monotonic()
-    assert worker.stop() == 0
-    assert time.monotonic() - begun < 2
+    assert worker.stop(2) == 0
 
 
 def test_the_next_task_runs_after_a_child_is_killed_for_a_timeout(crew, database):

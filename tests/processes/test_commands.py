@@ -284,9 +284,7 @@ def test_a_function_is_told_that_the_worker_stops(crew, database):
     worker = crew.start("--drain-timeout", "10")
     task = database.add("until_told", "told", "stopping")
     until(lambda: database.effects("told") == 1)
-    begun = time.monotonic()
-    assert worker.stop() == 0
-    assert time.monotonic() - begun < 5
+    assert worker.stop(5) == 0
     assert (database.states(task), database.effects("told was told")) == (["DEAD"], 1)
 
 

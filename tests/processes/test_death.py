@@ -3,7 +3,6 @@
 import json
 import os
 import signal
-import time
 from contextlib import contextmanager
 
 import pytest
@@ -23,10 +22,8 @@ def test_the_task_of_a_killed_worker_runs_again_and_completes_once(crew, databas
     until(lambda: database.effects("once") == 1)
     first.kill()
     assert first.popen.returncode == -signal.SIGKILL
-    died = time.monotonic()
     second = crew.start()
-    until(lambda: database.effects("once") == 2)
-    assert time.monotonic() - died < 5 * (2.0 + 0.3 + 2)  # lease + sweep + start, on a busy machine
+    until(lambda: database.effects("once") == 2, 5 * (2.0 + 0.3))  # lease + sweep, on a busy machine
     until(lambda: database.states(task) == ["COMPLETED"])
     row = database.task(task)
     assert (row["lease"], row["failures"], row["lost"]) == (2, 0, 1)
@@ -414,8 +411,6 @@ def test_tasks_of_a_worker_that_died_in_an_outage_are_rescued_within_two_leases(
     victim.kill()
     server.start()
     database = crew.database = server.connect()
-    up = time.monotonic()
-    until(lambda: database.effects("once") == 2, 20)
-    assert time.monotonic() - up < 2 * 2.0 + 3
+    until(lambda: database.effects("once") == 2, 2 * 2.0 + 3)
     (tmp_path / "go").touch()
     until(lambda: database.states(task) == ["COMPLETED"])

@@ -45,9 +45,7 @@ def test_two_busy_workers_obey_a_pause_within_a_second_and_a_resume_at_once(crew
     until(lambda: database.states(other) == ["COMPLETED"])
     before = timezone.now()
     resume("mail")
-    until(lambda: database.value(STARTED_SINCE, before) > 0, 5)
-    [[first]] = database.rows("SELECT min(at) FROM app_effect WHERE task = 'mail' AND at > %s", before)
-    assert (first - before).total_seconds() < 1
+    until(lambda: database.value("SELECT count(*) FROM app_effect WHERE task = 'mail' AND at > %s", before), 1)
 
 
 @pytest.mark.parametrize("way", WAYS)
@@ -61,10 +59,8 @@ def test_idle_workers_leave_a_paused_queue_alone_and_are_woken_by_its_resume(cre
     other = database.add("count", "other")
     until(lambda: database.states(other) == ["COMPLETED"])
     for_as_long_as(1.0, lambda: database.states(waiting) == ["PENDING"])
-    before = monotonic()
     resume("mail")
-    until(lambda: database.states(waiting) == ["COMPLETED"], 10)
-    assert monotonic() - before < 1.5
+    until(lambda: database.states(waiting) == ["COMPLETED"], 1.5)
 
 
 def test_a_pause_that_is_rolled_back_blocks_no_task(crew, database):
@@ -78,12 +74,10 @@ def test_a_pause_that_is_rolled_back_blocks_no_task(crew, database):
 
 def test_an_idle_worker_that_seldom_polls_drains_as_soon_as_it_is_told(crew, database):
     worker, other = crew.start("--queues", "mail", DHARA_POLL_SECONDS=60), crew.start(DHARA_POLL_SECONDS=60)
-    before = monotonic()
     assert [asked.pid for asked in fleet.send_command("default", Command.Verb.DRAIN, [crew.id_of(worker)])] == [
         worker.pid
     ]
-    assert worker.ends(10) == 0
-    assert monotonic() - before < 3
+    assert worker.ends(3) == 0
     assert Command.objects.get().answer == "draining"
     assert {row.pid: row.status for row in fleet.workers("default")} == {
         worker.pid: Status.STOPPED,

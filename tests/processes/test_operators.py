@@ -3,7 +3,6 @@
 import random
 from collections import Counter
 from contextlib import suppress
-from time import monotonic
 
 import pytest
 from django.db import transaction
@@ -95,10 +94,8 @@ def test_a_busy_worker_without_notify_learns_of_a_cancel_in_time(crew, database)
     until(lambda: database.effects("told") == 1)
     assert database.states(task, waiting) == ["RUNNING", "PENDING"], "there was a free slot"
     assert not database.sessions("dhara listen%"), "it listens"
-    asked = monotonic()
     assert cancel(task) == "requested"
-    until(lambda: database.effects("told was told") == 1)
-    assert monotonic() - asked < 5 * 1.0  # the poll interval, on a busy machine
+    until(lambda: database.effects("told was told") == 1, 5 * 1.0)  # the poll interval, on a busy machine
     until(lambda: database.states(task, waiting) == ["CANCELED", "COMPLETED"])
     assert worker.lives
 

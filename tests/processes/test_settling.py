@@ -218,9 +218,7 @@ def test_a_worker_with_a_frozen_network_exits_in_time_and_logs_unsaved_outcomes(
     task = database.add("doze", "cut off", 60.0)
     until(lambda: database.effects("cut off") == 1)
     proxy.freeze()
-    begun = time.monotonic()
-    assert worker.stop(20) == 1
-    assert time.monotonic() - begun < 1 + 5 + 5
+    assert worker.stop(1 + 5 + 5) == 1
     assert "could not write 1 outcome(s)" in worker.log
     assert database.states(task) == ["RUNNING"]
 

@@ -2,7 +2,6 @@
 
 import json
 import re
-from time import monotonic
 
 import pytest
 
@@ -36,9 +35,7 @@ def test_the_stack_of_a_single_run_is_returned_promptly(crew, database, flags, f
     crew.start(*flags)
     task = begun(database, "here", function, 4.0)
     other = begun(database, "other", function, 4.0) if not flags and function == "nap" else None
-    asked = monotonic()
-    told = ask(database, task)
-    assert monotonic() - asked < 5.0  # a second on an idle machine
+    told = ask(database, task, seconds=5)
     assert told["where"].startswith(where)
     assert line in told["stack"]
     assert "tests/app/tasks.py" in told["stack"]
@@ -122,9 +119,8 @@ def test_an_operator_sees_what_a_task_does(crew, database):
     crew.start()
     task = begun(database, "here", "nap", 4.0)
     response = client.post(f"/admin/dhara/task/{task}/stack/")
-    asked, command = monotonic(), Command.objects.get().pk
-    until(lambda: "time.sleep(seconds)" in shown(client.get(f"/admin/dhara/task/{task}/stack/{command}/")))
-    assert monotonic() - asked < 5.0  # a second on an idle machine
+    command = Command.objects.get().pk
+    until(lambda: "time.sleep(seconds)" in shown(client.get(f"/admin/dhara/task/{task}/stack/{command}/")), 5)
     page = client.get(response["Location"]).content.decode()
     assert re.search(r'<pre class="dhara-own">[^<]*tests/app/tasks.py[^<]*time.sleep\(seconds\)', page)
     assert re.search("frames? in django_dhara", page)

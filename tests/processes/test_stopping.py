@@ -47,10 +47,8 @@ def test_sigterm_in_the_middle_of_claims_strands_nothing(crew, database, trials)
 @pytest.mark.parametrize("notify", ["true", pytest.param("false", marks=SLOW)])
 def test_an_idle_worker_stops_at_once(crew, database, number, notify):  # C02
     worker = crew.start("--poll-interval", "30", DHARA_NOTIFY=notify)
-    begun = time.monotonic()
     worker.signal(number)
-    assert worker.ends(5) == 0
-    assert time.monotonic() - begun < 2
+    assert worker.ends(2) == 0
     stopped = "SELECT draining_at <= stopped_at FROM dhara_worker WHERE pid = %s"
     assert database.value(stopped, worker.pid)
 
@@ -61,9 +59,7 @@ def test_a_worker_that_waits_for_the_database_stops_at_once(server_crew, server)
     server.stop()
     worker.says("has lost the database")
     for_as_long_as(1.5, lambda: worker.lives)  # let the reconnect delay grow
-    begun = time.monotonic()
-    assert worker.stop(5) == 0
-    assert time.monotonic() - begun < 2
+    assert worker.stop(2) == 0
 
 
 @pytest.mark.promise
@@ -75,14 +71,12 @@ def test_a_task_that_outlasts_the_drain_moves_to_another_worker(crew, database, 
     until(lambda: database.effects("held") == 1)
     old = database.task(task)
     third = crew.start()
-    begun = time.monotonic()
     worker.signal(signal.SIGTERM)
     if signals == 2:
         worker.says("is draining: 1 running task")
         worker.signal(signal.SIGTERM)
-    until(lambda: database.effects("held") == 2, 1 + 5 * 2)
-    assert worker.ends() == 0
-    assert time.monotonic() - begun < 1 + 5
+    assert worker.ends(1 + 5) == 0
+    until(lambda: database.effects("held") == 2, 5)
     row = database.task(task)
     assert (row["lease"], row["interrupted"], row["worker_id"]) == (old["lease"] + 1, 1, crew.id_of(third))
     assert unharmed(row)
@@ -282,9 +276,7 @@ def test_work_left_running_by_a_function_does_not_delay_the_exit(crew, database,
     worker = crew.start("--drain-timeout", "0.5")
     database.add(name, *arguments)
     until(lambda: database.effects() == 1)
-    begun = time.monotonic()
-    assert worker.stop(20) == 0
-    assert time.monotonic() - begun < 0.5 + 5
+    assert worker.stop(0.5 + 5) == 0
 
 
 def test_signals_at_the_very_end_do_not_change_the_exit_code(crew, database):
@@ -330,9 +322,7 @@ def test_a_worker_with_all_slots_full_takes_the_next_task_at_once(crew, database
     tasks = [database.add("nap", f"nap {n}", 0.3) for n in range(8)]
     crew.start("--concurrency", "1", "--poll-interval", "5", DHARA_NOTIFY="false")
     until(lambda: database.effects("nap 0") == 1, 10)
-    begun = time.monotonic()
-    until(lambda: database.states(*tasks) == ["COMPLETED"] * 8, 60)
-    assert time.monotonic() - begun < 5.5  # 2.4 s of work; waiting for a poll would add 5 s
+    until(lambda: database.states(*tasks) == ["COMPLETED"] * 8, 5.5)  # 2.4 s of work; a poll would add 5 s
 
 
 @pytest.mark.slow
