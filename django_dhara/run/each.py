@@ -97,7 +97,7 @@ def _check_same_rows(name: str, stored: list[int] | None, current: list[int]) ->
     """A query may differ between runs, for example by the time. But a position is useless for other arguments' rows."""
     if stored is not None and all(map(ne, stored, current)):
         raise StepError(
-            f"{name!r} is half done, but its query has changed with the task's arguments, so it would skip rows. "
+            f"{name!r} is half done, but both its query and the task's arguments have changed, so it might skip rows. "
             "Correct the arguments back, or run a new task for the other rows."
         )
 

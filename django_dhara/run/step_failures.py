@@ -136,7 +136,8 @@ class Failures:
 
     def _is_own(self, error: BaseException | None) -> bool:
         """Whether the function has raised the exception, and would be retried if it ended the run."""
-        return isinstance(error, Exception | SystemExit | CancelledError) and error is not self._steps.run.outer_error
+        is_ordinary = isinstance(error, Exception | SystemExit | CancelledError | GeneratorExit)
+        return is_ordinary and error is not self._steps.run.outer_error
 
     def loaded(self) -> None:
         """Read the marks of earlier runs; see `_mark`."""

@@ -56,10 +56,13 @@ def _guarded(method: F) -> F:
 
         @wraps(method)
         async def acall() -> Any:
+            del self._steps.unstarted[coroutine]
             with self._steps.guarded(handling):
                 return await method(self, *args, **kwargs)
 
-        return acall()
+        coroutine = acall()
+        self._steps.unstarted[coroutine] = args[0] if args else kwargs.get("name")
+        return coroutine
 
     wrapper = markcoroutinefunction(create_coroutine) if iscoroutinefunction(method) else call
     return cast("F", wraps(method)(wrapper))

@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 from asyncio import CancelledError
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from inspect import iscoroutine
+from inspect import CORO_CLOSED, getcoroutinestate, iscoroutine
 from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
@@ -75,6 +75,8 @@ class Steps:
         self.active: str | None = None
         #: The name of the step that an `async def` function is awaiting.
         self._awaited: str | None = None
+        #: The coroutines of steps that have been created but have not started, with their names.
+        self.unstarted: dict[Any, object] = {}
         self._has_progressed = False
         #: How far into the run its first new step began, in seconds.
         self._replay_seconds: float | None = None
@@ -99,6 +101,7 @@ class Steps:
         if error is None or self.failures.is_result(error):
             return
         if isinstance(error, SoftTimeout | CancelledError):  # these are meant to be caught
+            self.active = None  # a soft timeout can strike anywhere, even in the code that would do this
             self.failures.interrupted(error)
         else:
             self.decision.refuse(error)
@@ -107,6 +110,8 @@ class Steps:
         """Return the exception that decides the run, although the function has returned."""
         if self._awaited is not None:
             self.decision.refuse(StepError(f"The function returned while {self._awaited!r} was in progress. Await it."))
+        with suppress(StepError):  # it has become the decision
+            self._check_not_dropped()
         self.failures.check_return()
         return self.decision.refusal()
 
@@ -275,10 +280,18 @@ class Steps:
             self._records = {(record.kind, record.name): record for record in self.store.load()}
             self.size, self._loaded_at = sum(record.size for record in self._records.values()), monotonic()
             self.failures.loaded()
+        self._check_not_dropped()
         self.failures.before_step(name, partial(self._find, kind, name))
         if (record := self._find(kind, name)) is None:
             self._check_new(kind, name)
         return record
+
+    def _check_not_dropped(self) -> None:
+        """If its time is up, `wait_for()` cancels a step before it starts. The function must not miss a stored one."""
+        for coroutine, name in [*self.unstarted.items()]:
+            if getcoroutinestate(coroutine) == CORO_CLOSED and name in self.failures.unreached():
+                message = f"{name!r} has run, but a replay has canceled it. Put the timeout inside the step's function."
+                raise self.decision.refuse(StepError(message))
 
     def _find(self, kind: StepKind, name: str) -> Record | None:
         return self.stored(kind, self.failures.row_name(name) if kind is StepKind.STEP else name)

@@ -91,7 +91,7 @@ def _head(error: BaseException) -> tuple[FrameType | None, int]:
 def _predict(error: BaseException) -> Handling:
     frame, raised_at = _head(error)
     statement, handler = _handling_block(frame, raised_at) if frame else (None, None)
-    if frame is None or statement is None:
+    if frame is None or statement is None or isinstance(error, GeneratorExit):  # it may come from a `break`
         return Handling(error)
     # Unless the worker has canceled the function, a timeout has. That turns the cancellation into a TimeoutError.
     outgoing: BaseException | None = TimeoutError() if isinstance(error, CancelledError) else error

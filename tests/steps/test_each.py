@@ -177,7 +177,7 @@ def test_a_correction_cannot_apply_the_position_to_other_rows(changes_rows):
     result = read_books.enqueue(1, 2)
     work(), revive(result, arguments={"first": 4} if changes_rows else {"unreadable": 0}), work()
     if changes_rows:
-        assert "its query has changed with the task's arguments" in outcome(result)
+        assert "both its query and the task's arguments have changed" in outcome(result)
         revive(result, arguments={"first": 1, "unreadable": 0}), work()
     assert outcome(result) == 3
 

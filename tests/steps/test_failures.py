@@ -2,7 +2,7 @@
 
 import asyncio
 import gc
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, repeat
@@ -279,6 +279,18 @@ def test_a_replayed_timeout_cancels_the_step_again(effects, inner):
     assert effects == (["unlock"] if inner == "finally" else [])
 
 
+@pytest.mark.parametrize("goes_on", [False, True])
+def test_a_replay_may_not_cancel_a_stored_step_before_it_starts(effects, goes_on):
+    async def body(context):
+        await context.astep("start", int)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(context.astep("card", effects.do("card")), 60 if context.lease == 1 else 0)
+        if goes_on or context.lease == 1:
+            await context.asleep("pause", 3600)
+
+    assert "'card' has run, but a replay has canceled it" in last_error(finish(body, ascripted))
+
+
 def test_a_replay_does_not_wait_forever_for_a_timeout(effects):
     async def card():
         deadlines[0].reschedule(0)
@@ -515,6 +527,51 @@ def test_a_task_does_not_complete_if_a_soft_timeout_has_hidden_the_value_of_a_st
 
 
 # ---------------------------------------------------------------------------------------------------------- cleanup
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # a refusal in a discarded generator
+@pytest.mark.parametrize(
+    ("fails", "is_closed", "expected"),
+    [
+        (False, False, ("COMPLETED", ["use 0", "release"])),
+        (True, True, ("COMPLETED", ["use 0", "release"])),
+        (True, False, ("DEAD", ["release"])),
+    ],
+)
+def test_nothing_is_used_after_a_generator_has_released_it(effects, fails, is_closed, expected):
+    def pages(context):
+        try:
+            yield from range(2)
+        finally:
+            effects.step(context, "release")
+
+    def body(context):
+        with ExitStack() as stack:
+            for number in stack.enter_context(closing(pages(context))) if is_closed else pages(context):
+                if fails and context.lease == 1:
+                    raise ConnectionError
+                effects.step(context, f"use {number}")
+                break
+        context.sleep("pause", 3600)
+
+    assert (finish(body).state, effects) == expected
+
+
+def test_a_soft_timeout_does_not_leave_a_step_in_progress(effects, monkeypatch):
+    def entered(self, kind, name):
+        block = original(self, kind, name)
+        if self.run.claim.lease == 1 and name == "work":
+            raise SoftTimeout  # as if it struck just before the block was entered
+        return block
+
+    def body(context):
+        with suppress(SoftTimeout):
+            effects.step(context, "work")
+        effects.step(context, "report")
+
+    original = Steps.entered
+    monkeypatch.setattr(Steps, "entered", entered)
+    assert (finish(body).state, effects) == ("COMPLETED", ["work", "report"])
 
 
 def test_cleanup_keeps_the_retries_of_an_exception_that_an_outer_handler_may_let_pass(effects):
