@@ -8,6 +8,7 @@
     owners.py       distinguishes the schedules of the HTTP API from those of `schedules.set()`
     renames.py      prevents duplicate schedules when a function is renamed
     change.py       pauses, resumes, runs and removes schedules
+    delete.py       deletes schedules together with their history
     tick.py         enqueues the tasks of the slots that are due
     slots.py        stores a task's scheduled time in its metadata
 

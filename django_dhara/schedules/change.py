@@ -16,6 +16,7 @@ from django_dhara.database.sql import Execute
 from django_dhara.database.times import to_utc
 from django_dhara.lifecycle.insert import insert
 from django_dhara.schedules.define import load_recurrence, next_slot_and_start
+from django_dhara.schedules.delete import delete_schedules
 from django_dhara.schedules.slots import TaskSlot
 from django_dhara.schedules.tick import DueSchedule, StartedTask, build_slot_row
 from django_dhara.tasks import registry
@@ -31,17 +32,11 @@ UPDATE dhara_schedule
 SET paused_at = NULL, skipped = 0, next_slot = %(next_slot)s, due_at = %(due_at)s, revision = revision + 1
 WHERE id = %(id)s AND paused_at IS NOT NULL AND revision = %(revision)s RETURNING id
 """
-_REMOVE = """/* dhara:remove_schedule */
-WITH removed AS (DELETE FROM dhara_schedule WHERE id = %(id)s RETURNING id),
-history AS (DELETE FROM dhara_slot WHERE schedule_id IN (SELECT id FROM removed))
-SELECT id FROM removed
-"""
-#: If `_REMOVE` had to wait for a worker that was taking a slot, its snapshot did not include that slot.
-_REMOVE_LAST_SLOTS = "/* dhara:remove_slots */ DELETE FROM dhara_slot WHERE schedule_id = %(id)s RETURNING id"
+#: The lock makes a deletion wait for the slot of a manual run. It does not hold up workers that start slots.
 _READ = f"""/* dhara:schedule */
 SELECT statement_timestamp(),
        {", ".join(DueSchedule._fields).replace("payload, options", "payload::text, options::text")}
-FROM dhara_schedule WHERE id = %(id)s
+FROM dhara_schedule WHERE id = %(id)s FOR KEY SHARE
 """
 #: Records a manual run. If the task in `last_task_id` has not finished, that column is left unchanged. The next
 #: scheduled run checks the column to avoid overlapping with that task.
@@ -74,9 +69,7 @@ def resume(execute: Execute, id_: int) -> bool:
 
 def remove(execute: Execute, id_: int) -> bool:
     """Delete a schedule and its history. Its tasks are kept."""
-    is_removed = bool(execute(_REMOVE, {"id": id_}))
-    execute(_REMOVE_LAST_SLOTS, {"id": id_})
-    return is_removed
+    return bool(delete_schedules(execute, "id = %(id)s", {"id": id_}))
 
 
 def run_now(execute: Execute, backend: str, options: Options, id_: int) -> StartedTask | None:

@@ -19,6 +19,7 @@ from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.payload import OPTIONS_KEY, check_text
 from django_dhara.errors import DharaError, PayloadError, ScheduleError
 from django_dhara.schedules import owners, renames
+from django_dhara.schedules.delete import delete_schedules
 from django_dhara.schedules.options import Recurrence
 from django_dhara.schedules.renames import declared_name
 from django_dhara.tasks import Call, Task, registry
@@ -265,14 +266,7 @@ def next_slot_and_start(recurrence: Recurrence, name: str, now: datetime) -> tup
     return slot, None if slot is None else slot + recurrence.delay(name, slot)
 
 
-_DELETE_UNDECLARED = """/* dhara:end_schedules */
-WITH ended AS (
-    DELETE FROM dhara_schedule
-    WHERE backend = %(backend)s AND source = 'CODE' AND function = ANY (%(function)s) AND name <> ALL (%(name)s)
-    RETURNING id
-)
-DELETE FROM dhara_slot WHERE schedule_id IN (SELECT id FROM ended)
-"""
+_UNDECLARED = "backend = %(backend)s AND source = 'CODE' AND function = ANY (%(function)s) AND name <> ALL (%(name)s)"
 
 
 def write_declared(execute: Execute, backend: str) -> None:
@@ -300,6 +294,7 @@ def write_declared(execute: Execute, backend: str) -> None:
     # If a schedule was rejected, its existing row is not deleted. Unprintable names are left out, because PostgreSQL
     # may be unable to store them.
     names_to_keep = [*(definition.name for definition in definitions), *filter(str.isprintable, code_schedules)]
-    execute(_DELETE_UNDECLARED, {"backend": backend, "function": registry.imported(backend), "name": names_to_keep})
+    params = {"backend": backend, "function": registry.imported(backend), "name": names_to_keep}
+    delete_schedules(execute, _UNDECLARED, params)
     if problems:
         raise ScheduleError(" ".join(problems))

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from django_dhara.database.sql import Execute
+from django_dhara.schedules.delete import delete_schedules
 from django_dhara.telemetry import log_lines
 
 _HAS_COLUMN = """/* dhara:has_owners */
@@ -39,18 +40,11 @@ def is_protected(execute: Execute, backend: str, name: str) -> bool:
     return bool(execute(_HAS_COLUMN, {}) and execute(_IS_PROTECTED, {"backend": backend, "name": [name]}))
 
 
-_DELETE_API_SCHEDULES = f"""/* dhara:free_schedule_names */
-WITH removed AS (DELETE FROM dhara_schedule WHERE {_MATCHES_NAMES} AND by_api RETURNING id, name),
-history AS (DELETE FROM dhara_slot WHERE schedule_id IN (SELECT id FROM removed))
-SELECT name FROM removed
-"""
-
-
 def delete_conflicting_api_schedules(execute: Execute, backend: str, names: Sequence[str]) -> None:
     """Delete schedules created through the API if the code declares a schedule with the same name.
 
     This prevents API clients from taking a name that the code needs.
     """
     if names and execute(_HAS_COLUMN, {}):
-        for (name,) in execute(_DELETE_API_SCHEDULES, {"backend": backend, "name": list(names)}):
+        for name in delete_schedules(execute, f"by_api AND {_MATCHES_NAMES}", {"backend": backend, "name": [*names]}):
             log_lines.SCHEDULE_REPLACED.log(schedule=name)

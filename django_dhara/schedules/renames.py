@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from django_dhara.database.sql import Execute
+from django_dhara.schedules.delete import delete_late_slots
 from django_dhara.schedules.options import Recurrence
 from django_dhara.tasks import registry
 
@@ -95,7 +96,7 @@ def apply_renames(execute: Execute, backend: str) -> set[str]:
         names = {declared_name(alias, name): declared_name(task.module_path, name) for name in _get_schedules(task)}
         params = {"id": id_, "backend": backend, "name": names.get(former_name), "function": task.module_path}
         if params["name"] is None or not execute(_RENAME, params):
-            execute(_MERGE, params)
+            delete_late_slots(execute, [removed for (removed,) in execute(_MERGE, params)])
         renamed_functions.add(task.module_path)
     return renamed_functions
 

@@ -18,7 +18,6 @@ from django_dhara.tasks.backends import backend_of
 from django_dhara.testing import run_all
 from django_dhara.worker.scheduler import Scheduler
 from tests.app.tasks import add, by_django
-from tests.support.polling import until
 
 HOUR = timedelta(hours=1)
 
@@ -154,16 +153,6 @@ def test_a_removed_schedule_is_gone_with_its_history(hourly):
     assert not schedules.remove("hourly")
     assert not Slot.objects.exists()
     assert Task.objects.count() == 1
-
-
-def test_a_slot_that_is_taken_while_its_schedule_is_removed_is_deleted_too(callers):
-    schedule, [operator] = schedules.set("hourly", every(hours=1), add.bind(1)), callers(1)
-    with transaction.atomic():
-        assert run(schedule.next_slot, until_none=False)
-        removed = operator.start(schedules.remove, "hourly")
-        until(lambda: sql.on("default")("SELECT 1 WHERE pg_blocking_pids(%(pid)s) <> '{}'", {"pid": operator.pid}))
-    assert removed.result()
-    assert not Slot.objects.exists()
 
 
 def test_run_now_leaves_the_slots_as_they_are(hourly):

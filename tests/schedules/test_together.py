@@ -13,7 +13,7 @@ from django_dhara import Limit, Unique, cancel, every, schedules, task
 from django_dhara.database import sql
 from django_dhara.errors import ScheduleError
 from django_dhara.models import Schedule, Slot, Task
-from django_dhara.schedules import define, renames, tick
+from django_dhara.schedules import change, define, owners, renames, tick
 from django_dhara.stats import schedules as statistics
 from django_dhara.tasks import registry
 from django_dhara.tasks.backends import backend_of
@@ -24,6 +24,7 @@ from tests.app.tasks import add
 from tests.support.api import Api, a_secret
 from tests.support.polling import until
 from tests.support.rows import ago
+from tests.support.sessions import held, wait
 
 HOUR, MINUTE = timedelta(hours=1), timedelta(minutes=1)
 here = sql.on("default")
@@ -308,6 +309,45 @@ def test_a_former_row_is_not_merged_if_a_slot_was_taken_during_the_statement(rel
         until(lambda: keeper.execute("SELECT pg_blocking_pids(%(pid)s)", {"pid": worker.pid})[0][0])
         assert "shop.old" in [started.function for started in take(schedules.get("shop.old").next_slot)]
     assert (merge.result(20), names()) == ([], ["shop.new", "shop.old"])
+
+
+def test_a_merge_leaves_no_history_behind_if_the_former_row_is_run_by_hand_during_the_statement(release, sessions):
+    release(**NEW)
+    new_code = registry._tasks, registry._aliases
+    release(**OLD)
+    registry._tasks, registry._aliases = new_code
+    keeper, worker = sessions(2)
+    worker.planted = [(renames._MERGE, held(renames._MERGE))]
+    with keeper.gate():
+        merge = worker.start(renames.apply_renames, "default")
+        assert not wait(merge, worker, keeper)
+        assert schedules.run_now("shop.old")
+    assert (merge.result(20), names()) == ({"shop.new"}, ["shop.new"])
+    assert not Slot.objects.exclude(schedule_id=schedules.get("shop.new").id).exists()
+
+
+DELETIONS = {
+    "removed": lambda execute, row: change.remove(execute, row.id),
+    "no longer declared": lambda execute, row: define.write_declared(execute, "default"),
+    "replaced by the code": lambda execute, row: owners.delete_conflicting_api_schedules(
+        execute, "default", [row.name]
+    ),
+}
+
+
+@pytest.mark.parametrize("is_by_hand", [False, True])
+@pytest.mark.parametrize("deletion", DELETIONS)
+def test_a_slot_that_is_taken_while_its_schedule_is_deleted_is_deleted_too(release, sessions, deletion, is_by_hand):
+    release(add, schedule=())
+    row, (deleter, watcher) = hourly(add.bind(1), overlap="allow"), sessions(2)
+    schedules.run_now("hourly")  # while this task is waiting, another run by hand does not update the schedule
+    Schedule.objects.update(source="CODE" if deletion == "no longer declared" else "PROGRAM", by_api=True)
+    with transaction.atomic():
+        assert schedules.run_now("hourly") if is_by_hand else take(row.next_slot)
+        deleted = deleter.start(DELETIONS[deletion], row)
+        wait(deleted, deleter, watcher)
+    deleted.result(20)
+    assert (names(), Slot.objects.count()) == ([], 0)
 
 
 def test_a_schedule_that_the_renamed_function_dropped_is_removed_if_an_old_worker_recreates_it(release):
