@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 from uuid import UUID, uuid4
 
@@ -136,7 +135,7 @@ def check_upstreams_on_commit(
     An upstream that ends before the commit cannot see the new links, so it does not update them.
     """
     transaction.on_commit(
-        partial(_follow_up_ended_upstreams, database, owners, without_links, parts), using=database, robust=True
+        lambda: _follow_up_ended_upstreams(database, owners, without_links, parts), using=database, robust=True
     )
 
 

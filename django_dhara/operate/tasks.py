@@ -259,13 +259,13 @@ def _follow_up_at_commit(database: str, tally: Tally) -> None:
     for alias, queue in tally.wake:
         wake_at_commit(database, alias, queue)
     if canceled_ids := tally.changed.get("canceled"):
-        transaction.on_commit(partial(announce_canceled, database, canceled_ids), using=database, robust=True)
+        transaction.on_commit(lambda: announce_canceled(database, canceled_ids), using=database, robust=True)
     if tally.copies:
         _announce_copies(database, list(tally.copies.values()))
     ended_ids = [*(canceled_ids or ()), *tally.changed.get("deleted", ()), *tally.changed.get("discarded", ())]
     waiters = [*tally.changed.get("revived", ()), *tally.copies.values()]
     if ended_ids or waiters:
-        transaction.on_commit(partial(follow_up, database, ended_ids, waiters), using=database, robust=True)
+        transaction.on_commit(lambda: follow_up(database, ended_ids, waiters), using=database, robust=True)
 
 
 def check_arguments(verb: Verb, arguments: Mapping[str, object]) -> dict[str, object]:
@@ -365,7 +365,7 @@ def _announce_copies(database: str, ids: Sequence[UUID]) -> None:
     if has_active_receivers(task_enqueued, logging.DEBUG):
         announce_all(task_enqueued, database, ids)
     if task_committed.receivers:
-        transaction.on_commit(partial(announce_all, task_committed, database, ids), using=database, robust=True)
+        transaction.on_commit(lambda: announce_all(task_committed, database, ids), using=database, robust=True)
 
 
 @blocking()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 from uuid import UUID
 
@@ -133,7 +132,7 @@ def store_message(database: str, task: UUID, name: str, value: str, types: str |
         if is_full:
             raise PayloadTooLarge(f"Task {task} already has {MAX_STEPS:,} steps and messages, which is the maximum.")
         if is_answered:
-            transaction.on_commit(partial(_wake, database, task), using=database, robust=True)
+            transaction.on_commit(lambda: _wake(database, task), using=database, robust=True)
         if is_answered or is_early:
             return "finished" if task_state in REVIVABLE else "sent"
         if known_state not in (None, "OPEN"):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
@@ -51,7 +50,7 @@ def backend_of(task: DjangoTask) -> Any:
 
 def wake_at_commit(database: str, alias: str, queue: str) -> None:
     """Wake the workers that serve a queue of the backend `alias` when the current transaction commits."""
-    transaction.on_commit(partial(wake, database, alias, queue), using=database, robust=True)
+    transaction.on_commit(lambda: wake(database, alias, queue), using=database, robust=True)
 
 
 def dhara_backends() -> Iterator[DharaBackend]:

@@ -9,10 +9,11 @@ from uuid import UUID, uuid4
 
 import pytest
 from django.core.exceptions import ImproperlyConfigured
-from django.db import transaction
+from django.db import OperationalError, transaction
 
 import django_dhara
 from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backends, task_enqueued
+from django_dhara.flows import follow_up
 from django_dhara.models import Queue
 from django_dhara.operate import tasks
 from django_dhara.signals import task_canceled, task_committed
@@ -218,3 +219,15 @@ def test_a_copy_is_announced_as_an_enqueue(commits):
         for signal in (task_enqueued, task_committed):
             signal.disconnect(receive)
     assert seen == [(False, str(tally.copies[task.id])), (True, str(tally.copies[task.id]))]
+
+
+def test_a_cancellation_succeeds_if_the_database_fails_after_its_commit(commits, monkeypatch, caplog):
+    def fail(*arguments):
+        raise OperationalError("the connection is lost")
+
+    for name in ("announce_canceled", "follow_up"):
+        monkeypatch.setattr(follow_up, name, fail)
+    row = a_task()
+    assert django_dhara.cancel(row.id) == "canceled"
+    assert fresh(row).state == State.CANCELED
+    assert caplog.text.count("in on_commit() (the connection is lost)") == 2
