@@ -1,11 +1,17 @@
-"""Imports Django's tasks API from Django itself or, on Django 5.2, from the `django-tasks` backport."""
+"""Hides the differences between versions: where Django's tasks API is, and when Python evaluates annotations."""
 
 from __future__ import annotations
 
+import inspect
+import sys
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import django
 from django.core.exceptions import ImproperlyConfigured
+
+if sys.version_info >= (3, 14):
+    from annotationlib import Format
 
 __all__ = [
     "BaseTaskBackend",
@@ -17,8 +23,10 @@ __all__ = [
     "TaskResultDoesNotExist",
     "TaskResultMismatch",
     "TaskResultStatus",
+    "get_annotations",
     "is_callable",
     "module_level",
+    "signature",
     "task_backends",
     "task_enqueued",
     "task_finished",
@@ -69,3 +77,24 @@ else:
 def is_callable(value: object) -> bool:
     """Like `callable()`, but false for a task, whose `__call__` only raises an error."""
     return callable(value) and not isinstance(value, _Task)
+
+
+def signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Like `inspect.signature()`, but if an annotation cannot be evaluated, all of them are returned as strings.
+
+    Python 3.14 evaluates annotations when they are read, which fails for a name that is imported under `TYPE_CHECKING`.
+    Strings are what `from __future__ import annotations` gives on every version.
+    """
+    try:
+        return inspect.signature(function, follow_wrapped=follow_wrapped)
+    except Exception:
+        if sys.version_info >= (3, 14):
+            return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.STRING)
+        raise
+
+
+def get_annotations(cls: type) -> dict[str, Any]:
+    """Like `inspect.get_annotations()`, but the parts that cannot be evaluated are returned as forward references."""
+    # Strings would not do here, because a TypedDict also has the fields that it inherits from other modules.
+    options: dict[str, Any] = {"format": Format.FORWARDREF} if sys.version_info >= (3, 14) else {}
+    return inspect.get_annotations(cls, **options)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
-from inspect import Parameter, signature
+from inspect import Parameter
 from typing import Any
 
 from django.apps import apps
@@ -15,7 +15,7 @@ from django_dhara import conf
 from django_dhara.backend import DharaBackend, QueueBackend
 from django_dhara.checks.undiscovered import check_undiscovered
 from django_dhara.commands import definition as commands
-from django_dhara.compat import DjangoTask, InvalidTask, task_backends
+from django_dhara.compat import DjangoTask, InvalidTask, signature, task_backends
 from django_dhara.database.times import to_utc
 from django_dhara.errors import ArgumentsError, DharaError
 from django_dhara.events import topics

@@ -11,7 +11,7 @@ from django.core.management import CommandError, call_command
 
 from django_dhara.commands.arguments import Declaration
 from django_dhara.commands.streams import Output, redirect
-from django_dhara.compat import InvalidTask, TaskResult
+from django_dhara.compat import InvalidTask, TaskResult, get_annotations
 from django_dhara.signals import current_run
 from django_dhara.tasks import Task, task
 from django_dhara.tasks.arguments import value_checks
@@ -64,7 +64,7 @@ def _check_declaration(command_name: object, options: Iterable[str]) -> None:
             f"command() takes the name of a management command, not {command_name!r}. Pass each of the command's "
             'arguments separately, as in command("check", "--deploy").'
         )
-    known = [*TaskOptions.__annotations__, "takes_arguments"]
+    known = [*get_annotations(TaskOptions), "takes_arguments"]
     for option in options:
         if option not in known:
             matches = [] if option == "takes_context" else get_close_matches(option, known, n=1)

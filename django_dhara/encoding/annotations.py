@@ -12,10 +12,12 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from enum import Enum
 from functools import cached_property, lru_cache
-from inspect import Parameter, get_annotations, signature, unwrap
+from inspect import Parameter, unwrap
 from typing import Any, TypeVar, get_args, get_origin, get_type_hints, is_typeddict
 
 from django.apps import apps
+
+from django_dhara.compat import get_annotations, signature
 
 
 class UnresolvedAnnotation(TypeError):
@@ -162,16 +164,30 @@ def evaluate(source: object, namespace: dict[str, Any], label: str) -> Any:
             name = error.name or ""
             match = _find_model_or_app(name)
             if match is None or name in models:
-                raise UnresolvedAnnotation(
-                    f"the annotation of {label} uses {error.name!r}, which is not defined at run time; import it at "
-                    "the top of the module, outside of `if TYPE_CHECKING`"
-                ) from error
+                raise _undefined_name(label, error) from error
             models[name] = match
         except Exception as error:
             app_label = _shadowed_app_label(error, namespace)
             if app_label is None or app_label in models:
                 raise UnresolvedAnnotation(f"the annotation of {label} cannot be evaluated: {error}") from error
             models[app_label] = _AppModels(app_label, namespace)
+
+
+def underlying_types(hint: Any, label: str) -> tuple[Any, ...]:
+    """Return the value of a type alias, or the bound or constraints of a type variable. Python evaluates them now."""
+    try:
+        if isinstance(hint, TypeVar):
+            return (hint.__bound__,) if hint.__bound__ else hint.__constraints__
+        return (hint.__value__,)  # noqa: TRY300 - this is what raises
+    except NameError as error:
+        raise _undefined_name(label, error) from error
+
+
+def _undefined_name(label: str, error: NameError) -> UnresolvedAnnotation:
+    return UnresolvedAnnotation(
+        f"the annotation of {label} uses {error.name!r}, which is not defined at run time; import it at the top of the "
+        "module, outside of `if TYPE_CHECKING`"
+    )
 
 
 def _find_model_or_app(name: str) -> object:
@@ -227,11 +243,8 @@ def _iter_parts(annotation: Any, namespace: dict[str, Any], label: str, seen: li
 
 def _iter_definition(annotation: Any, namespace: dict[str, Any], label: str) -> Iterator[object]:
     """Yield the annotations underlying an alias, a NewType, a type variable, a TypedDict or a generic model."""
-    if type(annotation).__name__ == "TypeAliasType":
-        yield evaluate(annotation.__value__, namespace, label)
-    elif isinstance(annotation, TypeVar):
-        for bound in filter(None, [annotation.__bound__, *annotation.__constraints__]):
-            yield evaluate(bound, namespace, label)
+    if type(annotation).__name__ == "TypeAliasType" or isinstance(annotation, TypeVar):
+        yield from (evaluate(source, namespace, label) for source in underlying_types(annotation, label))
     # `is_typeddict()` does not recognize the TypedDict from typing_extensions, so check the metaclass name too.
     elif is_typeddict(annotation) or type(annotation).__name__ == "_TypedDictMeta":
         for source in get_annotations(annotation).values():

@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from dataclasses import MISSING, fields
-from inspect import get_annotations
 from types import UnionType
 from typing import Any, ForwardRef, Literal, LiteralString, NamedTuple, TypeVar, Union, get_args, get_origin
 
 from django.apps import apps
 
+from django_dhara.compat import get_annotations
 from django_dhara.encoding import spellings, typed
-from django_dhara.encoding.annotations import Annotation, UnresolvedAnnotation
+from django_dhara.encoding.annotations import Annotation, UnresolvedAnnotation, underlying_types
 from django_dhara.encoding.jsonb import Refused, Walk, key_path, normalised, storable
 from django_dhara.errors import PayloadError, PayloadTooLarge
 
@@ -109,7 +109,7 @@ class _Reader:
             return hint
         key = (hint, location.annotation)
         if key not in self._definitions:
-            source = _definition_of(hint)
+            source = _definition_of(hint, location.annotation.label)
             self._definitions[key] = (
                 hint if source is MISSING else self._resolve(location.annotation.evaluate(source), location)
             )
@@ -282,13 +282,13 @@ _CONTAINERS: tuple[tuple[type, str], ...] = (
 )
 
 
-def _definition_of(hint: Any) -> Any:
+def _definition_of(hint: Any, label: str) -> Any:
     """Return the annotation that a hint refers to, or MISSING if the hint is already fully resolved."""
     alias = get_origin(hint) or hint
     if type(alias).__name__ == "TypeAliasType":
-        return _substitute(alias.__value__, hint)
+        return _substitute(underlying_types(alias, label)[0], hint)
     if isinstance(hint, TypeVar):
-        return hint.__bound__ or (Union[hint.__constraints__] if hint.__constraints__ else Any)  # noqa: UP007
+        return Union[underlying_types(hint, label) or Any]  # noqa: UP007
     if isinstance(hint, ForwardRef):
         return hint.__forward_arg__
     if isinstance(hint, str) or hint is None:

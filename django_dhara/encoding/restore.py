@@ -10,7 +10,6 @@ from dataclasses import MISSING, fields
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import lru_cache, partial
-from inspect import signature
 from itertools import repeat
 from typing import Any
 from uuid import UUID
@@ -22,6 +21,7 @@ from django.db import DatabaseError, InterfaceError, router
 from django.db.models import Model
 from django.utils.dateparse import parse_duration
 
+from django_dhara.compat import signature
 from django_dhara.encoding.annotations import Annotation
 from django_dhara.encoding.ordered import SortedSet, restore_set
 from django_dhara.encoding.typed import ONE_OF_SEVERAL, Note, field_adapter, kind_of

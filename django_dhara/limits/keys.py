@@ -12,11 +12,11 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
-from inspect import signature
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db.models import Model
 
+from django_dhara.compat import signature
 from django_dhara.encoding.calls import restore_call
 from django_dhara.encoding.payload import Types
 from django_dhara.encoding.typed import to_plain

@@ -15,13 +15,13 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import closing
 from copy import copy
 from datetime import timedelta
-from inspect import Parameter, signature
+from inspect import Parameter
 from math import isnan
 from typing import Any
 
 from asgiref.sync import sync_to_async
 
-from django_dhara.compat import DjangoTask, is_callable
+from django_dhara.compat import DjangoTask, is_callable, signature
 from django_dhara.database.blocking import blocking
 from django_dhara.durations import to_seconds
 from django_dhara.encoding.payload import check_text

@@ -19,7 +19,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
-from inspect import signature
 from math import ceil, log2
 from typing import Any, Literal, NamedTuple, NoReturn
 
@@ -28,7 +27,7 @@ from django.utils.connection import ConnectionDoesNotExist
 from psycopg.errors import QueryCanceled
 
 from django_dhara.access.redaction import is_redacting
-from django_dhara.compat import DjangoTask
+from django_dhara.compat import DjangoTask, signature
 from django_dhara.conf import Options
 from django_dhara.database import sql
 from django_dhara.encoding import payload, private
@@ -200,11 +199,6 @@ class _Comparison:
             task = registry.resolve(function)
         except Exception as error:  # noqa: BLE001 - importing a module can raise anything
             self._add("function", function, " ".join(str(error).removeprefix(f"{function}: ").split()), "", count)
-            return None
-        try:
-            annotations_of(task)
-        except (NameError, ValueError) as error:  # since Python 3.14, reading a signature evaluates its annotations
-            self._note(f"could not read the signature of {function} ({error})")
             return None
         return task
 

@@ -6,12 +6,12 @@ import json
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
-from inspect import Signature, signature, unwrap
+from inspect import Signature, unwrap
 from typing import Any
 
 from django.db.models import Model
 
-from django_dhara.compat import TaskResult
+from django_dhara.compat import TaskResult, signature
 from django_dhara.encoding import payload, typed
 from django_dhara.encoding.annotations import Annotation
 from django_dhara.encoding.calls import TypedResult

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from inspect import Signature, signature
+from inspect import Signature
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from django_dhara.compat import DjangoTask
+from django_dhara.compat import DjangoTask, signature
 from django_dhara.errors import ArgumentsError
 
 #: The maximum size of `_CachedSignature.forms`, which could otherwise grow without limit for a function with

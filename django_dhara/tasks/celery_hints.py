@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable
 from functools import wraps
-from inspect import signature
 from typing import Any, Never, ParamSpec, TypeVar
+
+from django_dhara.compat import signature
 
 P = ParamSpec("P")
 R = TypeVar("R")

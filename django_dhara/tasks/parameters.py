@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable
 from functools import lru_cache
-from inspect import Parameter, signature
+from inspect import Parameter
 from typing import Any
 
-from django_dhara.compat import DjangoTask
+from django_dhara.compat import DjangoTask, signature
 from django_dhara.tasks import registry
 
 POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from heapq import merge
-from inspect import Signature, signature
+from inspect import Signature
 from typing import Any
 
 from django_dhara.backend import DharaBackend
-from django_dhara.compat import DjangoTask, task_backends
+from django_dhara.compat import DjangoTask, signature, task_backends
 from django_dhara.conf import Options
 from django_dhara.flows import inputs
 from django_dhara.models import Task

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from hashlib import blake2b
-from inspect import Parameter, signature
+from inspect import Parameter
 from typing import Any, Literal
 
+from django_dhara.compat import signature
 from django_dhara.durations import to_seconds
 from django_dhara.encoding import payload, typed
 from django_dhara.tasks.options import UniqueOption

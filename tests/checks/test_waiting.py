@@ -166,12 +166,6 @@ def test_reports_a_malformed_payload(payload):
     assert "the payload is not of the form" in check()[0]
 
 
-def test_says_so_if_a_signature_cannot_be_read(monkeypatch):
-    add.enqueue(1)
-    monkeypatch.setattr(compatibility, "annotations_of", lambda task: Sequence)  # noqa: F821 - as on Python 3.14
-    assert "could not read the signature of tests.app.tasks.add (name 'Sequence' is not defined)" in check()[0]
-
-
 # Types and rows
 
 

@@ -20,6 +20,7 @@ from django.utils import timezone
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
+from django_dhara.compat import get_annotations
 from django_dhara.encoding.annotations import Annotation
 from django_dhara.encoding.typed import to_plain
 
@@ -201,8 +202,8 @@ def _input_for_member(hint: Any) -> Input:
 
 def _input_for_container(cls: type, items: tuple[Any, ...]) -> Input:
     if issubclass(cls, Mapping) or hasattr(cls, "__dataclass_fields__") or hasattr(cls, "__pydantic_fields__"):
-        attributes = ("__dataclass_fields__", "__pydantic_fields__", "__annotations__")  # the last is for TypedDict
-        return ObjectInput(next((getattr(cls, name) for name in attributes if hasattr(cls, name)), ()))
+        fields = getattr(cls, "__dataclass_fields__", getattr(cls, "__pydantic_fields__", None))
+        return ObjectInput(get_annotations(cls) if fields is None else fields)  # a TypedDict has only annotations
     if issubclass(cls, Iterable) and not issubclass(cls, str | bytes | Enum):
         return ListInput(_input_for(items[0]) if len({*items} - {...}) == 1 else Input())
     return Input()

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from inspect import Parameter, Signature, signature
+from inspect import Parameter, Signature
 from typing import TYPE_CHECKING, Any
 
+from django_dhara.compat import signature
 from django_dhara.contrib.celery import _lookup, _metadata, _order, _values
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ def accepted_signature(task: Task) -> Signature:
     checks_arguments = task.app.strict_typing if task.typing is None else task.typing
     try:
         return signature(task.__wrapped__, follow_wrapped=False) if checks_arguments else _ANY_SIGNATURE
-    except (AttributeError, NameError, ValueError):  # raised for class-based tasks, lazy annotations and builtins
+    except (AttributeError, ValueError):  # raised for class-based tasks and builtins
         return _ANY_SIGNATURE
 
 

@@ -11,9 +11,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from inspect import Parameter, ismethod
-from inspect import signature as signature_of
 from typing import TYPE_CHECKING, Any
 
+from django_dhara.compat import signature as signature_of
 from django_dhara.contrib.celery import _arguments, _graph, _loading, _lookup, _metadata, _options, _sending, _status
 from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._request import Context, ExceptionInfo

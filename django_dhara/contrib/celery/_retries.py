@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
-from inspect import Parameter, ismethod, signature
+from inspect import Parameter, ismethod
 from typing import TYPE_CHECKING, Any
 
+from django_dhara.compat import signature
 from django_dhara.contrib.celery.exceptions import Ignore, Retry
 from django_dhara.contrib.celery.utils.time import get_exponential_backoff_interval
 from django_dhara.errors import Cancel, ChildDied, Discard, Snooze
@@ -97,7 +98,7 @@ def _positional_names(task: Task) -> list[Any]:
     """Return the names of the positional parameters, with None for each positional-only parameter."""
     try:
         parameters = signature(task.run).parameters.values()
-    except (NameError, ValueError):  # the function has a lazy annotation, or is a builtin
+    except ValueError:  # the function is a builtin
         return []
     positional_or_keyword = Parameter.POSITIONAL_OR_KEYWORD
     return [

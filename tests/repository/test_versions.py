@@ -1,0 +1,63 @@
+"""Rules for the whole package that keep it working on every supported version of Python and Django."""
+
+import ast
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.fast
+
+PACKAGE = Path(__file__).resolve().parents[2] / "django_dhara"
+#: These evaluate annotations on Python 3.14.
+READERS = {
+    *(f"inspect.{name}" for name in ("signature", "get_annotations", "getfullargspec", "getcallargs")),
+    *("annotationlib.get_annotations", "typing.get_type_hints", "Signature.from_callable"),
+    *("__annotations__", "__annotate__"),
+}
+
+
+@pytest.fixture(scope="module")
+def nodes():
+    """The imports, attributes, constants, calls and functions of the package, each with the path of its file."""
+    return [
+        (path.relative_to(PACKAGE).as_posix(), node)
+        for path in PACKAGE.rglob("*.py")
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        if isinstance(node, ast.ImportFrom | ast.Attribute | ast.Constant | ast.Call | ast.FunctionDef)
+    ]
+
+
+def names_in(node):
+    match node:
+        case ast.ImportFrom(module=module, names=names):
+            return {f"{module}.{name.name}" for name in names}
+        case ast.Attribute(value=ast.Name(id=owner) | ast.Attribute(attr=owner), attr=name):
+            return {name, f"{owner}.{name}"}
+        case ast.Attribute(attr=name) | ast.Constant(value=str(name)):
+            return {name}
+    return set()
+
+
+def test_only_compat_reads_signatures_and_annotations(nodes):
+    found = {(path, name) for path, node in nodes if path != "compat.py" for name in names_in(node) & READERS}
+    # `evaluate()` puts an annotation that has already been read into a class of its own.
+    allowed = {("encoding/annotations.py", "typing.get_type_hints"), ("encoding/annotations.py", "__annotations__")}
+    assert found == allowed, "use signature() or get_annotations() from django_dhara.compat"
+
+
+def test_every_robust_commit_callback_has_a_name(nodes):
+    """If a callback fails, Django 5.2 logs its `__qualname__`. For a `partial`, that raises AttributeError."""
+    functions = {(path, node.name) for path, node in nodes if isinstance(node, ast.FunctionDef)}
+    callbacks = [
+        (path, node.args[0])
+        for path, node in nodes
+        if isinstance(node, ast.Call) and "on_commit" in ast.unparse(node.func)
+        if any(keyword.arg == "robust" for keyword in node.keywords)
+    ]
+    unnamed = [
+        f"{path}:{callback.lineno}"
+        for path, callback in callbacks
+        if not isinstance(callback, ast.Lambda) and (path, ast.unparse(callback)) not in functions
+    ]
+    assert callbacks
+    assert unnamed == [], "pass a lambda or a function"
