@@ -15,7 +15,7 @@ from django_dhara import conf
 from django_dhara.backend import DharaBackend, QueueBackend
 from django_dhara.checks.undiscovered import check_undiscovered
 from django_dhara.commands import definition as commands
-from django_dhara.compat import DjangoTask, InvalidTask, signature, task_backends
+from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.database.times import to_utc
 from django_dhara.errors import ArgumentsError, DharaError
 from django_dhara.events import topics
@@ -26,6 +26,7 @@ from django_dhara.schedules.options import Recurrence
 from django_dhara.schedules.renames import declared_name
 from django_dhara.tasks import Task, registry
 from django_dhara.tasks.arguments import bind_arguments
+from django_dhara.tasks.parameters import parameters_of
 from django_dhara.tasks.shards import can_store, expand
 
 _KEYWORD_KINDS = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
@@ -253,9 +254,5 @@ def _check_subscriber_arguments(topic: str, subscribers: list[Task]) -> Iterator
 
 
 def _required_parameters(task: Task) -> list[str]:
-    parameters = list(signature(task.func).parameters.values())[bool(task.takes_context) :]
-    return [
-        parameter.name
-        for parameter in parameters
-        if parameter.kind in _KEYWORD_KINDS and parameter.default is Parameter.empty
-    ]
+    required = [parameter for parameter in parameters_of(task) if parameter.default is Parameter.empty]
+    return [parameter.name for parameter in required if parameter.kind in _KEYWORD_KINDS]

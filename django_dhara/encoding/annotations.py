@@ -184,10 +184,8 @@ def underlying_types(hint: Any, label: str) -> tuple[Any, ...]:
 
 
 def _undefined_name(label: str, error: NameError) -> UnresolvedAnnotation:
-    return UnresolvedAnnotation(
-        f"the annotation of {label} uses {error.name!r}, which is not defined at run time; import it at the top of the "
-        "module, outside of `if TYPE_CHECKING`"
-    )
+    problem = f"the annotation of {label} uses {error.name!r}, which is not defined at run time"
+    return UnresolvedAnnotation(f"{problem}; import it at the top of the module, outside of `if TYPE_CHECKING`")
 
 
 def _find_model_or_app(name: str) -> object:

@@ -15,19 +15,19 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import closing
 from copy import copy
 from datetime import timedelta
-from inspect import Parameter
 from math import isnan
 from typing import Any
 
 from asgiref.sync import sync_to_async
 
-from django_dhara.compat import DjangoTask, is_callable, signature
+from django_dhara.compat import DjangoTask, is_callable
 from django_dhara.database.blocking import blocking
 from django_dhara.durations import to_seconds
 from django_dhara.encoding.payload import check_text
 from django_dhara.encoding.typed import to_plain
 from django_dhara.limits.keys import MAX_LINE_BYTES, MAX_VALUE_BYTES, format_key_value, line_of, make_limit_key
 from django_dhara.tasks.options import LimitOption, TaskLimits
+from django_dhara.tasks.parameters import VARIADIC, parameters_of
 
 MAX_NUMBER, MAX_NAME_LENGTH, MAX_SECONDS = 10**9, 255, 366 * 86_400
 
@@ -204,12 +204,7 @@ def of_task(task: DjangoTask, given: Any) -> TaskLimits:
 
 
 def _copy_with_name(task: DjangoTask, original: AnyLimit) -> AnyLimit:
-    parameters = list(signature(task.func).parameters.values())[bool(task.takes_context) :]
-    names = [
-        parameter.name
-        for parameter in parameters
-        if parameter.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
-    ]
+    names = [parameter.name for parameter in parameters_of(task) if parameter.kind not in VARIADIC]
     if isinstance(original.per, str) and original.per not in names:
         raise ValueError(f"per={original.per!r} is not one of the task's arguments ({', '.join(names)}).")
     limit = copy(original)

@@ -18,7 +18,7 @@ MAX_FORMS = 100
 class _CachedSignature(NamedTuple):
     """The arguments that a function accepts."""
 
-    signature: Signature | None
+    signature: Signature
     #: The argument patterns that have already passed the check. Each is the number of positional arguments followed by
     #: the keyword names.
     forms: set[tuple[object, ...]]
@@ -43,9 +43,9 @@ def bind_arguments(task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str,
     """
     cached = _signature_cache.get(task.func)
     if cached is None:
-        cached = _signature_cache[task.func] = _CachedSignature(_get_signature(task.func), set())
+        cached = _signature_cache[task.func] = _CachedSignature(signature(task.func), set())
     form = (len(args) + bool(task.takes_context), *kwargs)
-    if form in cached.forms or cached.signature is None:
+    if form in cached.forms:
         return
     context = (None,) if task.takes_context else ()
     try:
@@ -72,10 +72,3 @@ def _has_options(kwargs: Mapping[str, Any], function: Signature) -> bool:
 def _without_context(full: Signature) -> Signature:
     """Return the signature without the `context` parameter, which the worker supplies."""
     return full.replace(parameters=[*full.parameters.values()][1:])
-
-
-def _get_signature(func: Callable[..., Any]) -> Signature | None:
-    try:
-        return signature(func)
-    except ValueError:
-        return None  # some built-in functions have no signature

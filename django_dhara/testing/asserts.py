@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from heapq import merge
-from inspect import Signature
 from typing import Any
 
 from django_dhara.backend import DharaBackend
@@ -137,13 +136,9 @@ def _bind_arguments(task: DjangoTask, args: list[Any], kwargs: dict[str, Any]) -
     """Map the arguments to their parameter names, if they can be bound to the function's signature."""
     context = (None,) if task.takes_context else ()
     try:
-        return _signature(task).bind_partial(*context, *args, **kwargs).arguments
+        return signature(registry.resolve(task.module_path).func).bind_partial(*context, *args, **kwargs).arguments
     except (TypeError, ValueError):
         return args, kwargs
-
-
-def _signature(task: DjangoTask) -> Signature:
-    return signature(registry.resolve(task.module_path).func)
 
 
 def _format_enqueued(task: DjangoTask | str | None, backend: str | None) -> str:

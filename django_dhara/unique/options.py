@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from hashlib import blake2b
-from inspect import Parameter
 from typing import Any, Literal
 
 from django_dhara.compat import signature
 from django_dhara.durations import to_seconds
 from django_dhara.encoding import payload, typed
 from django_dhara.tasks.options import UniqueOption
+from django_dhara.tasks.parameters import VARIADIC
 
 #: The size limit for the arguments in a key. They may be as large as a task's whole payload.
 MAX_BYTES = 50_000_000
@@ -64,11 +64,7 @@ class Unique(UniqueOption):
         Raises:
             ValueError: a parameter is missing. The message names it and lists the function's parameters.
         """
-        names = [
-            parameter.name
-            for parameter in signature(function).parameters.values()
-            if parameter.kind not in _VARIADIC_KINDS
-        ]
+        names = [name for name, parameter in signature(function).parameters.items() if parameter.kind not in VARIADIC]
         for name in self.arguments:
             if name not in names:
                 raise ValueError(f"unique={name!r} is not an argument of {function.__qualname__}({', '.join(names)}).")
@@ -105,6 +101,3 @@ class Unique(UniqueOption):
         }
         encoded = payload.encode(values, classes, max_bytes=MAX_BYTES)
         return blake2b(path.encode() + b"\0" + payload.canonical_hash(encoded), digest_size=16).digest()
-
-
-_VARIADIC_KINDS = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)

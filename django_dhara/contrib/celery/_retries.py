@@ -100,12 +100,8 @@ def _positional_names(task: Task) -> list[Any]:
         parameters = signature(task.run).parameters.values()
     except ValueError:  # the function is a builtin
         return []
-    positional_or_keyword = Parameter.POSITIONAL_OR_KEYWORD
-    return [
-        parameter.name if parameter.kind == positional_or_keyword else None
-        for parameter in parameters
-        if parameter.kind <= positional_or_keyword
-    ]
+    positional = [parameter for parameter in parameters if parameter.kind <= Parameter.POSITIONAL_OR_KEYWORD]
+    return [None if parameter.kind == Parameter.POSITIONAL_ONLY else parameter.name for parameter in positional]
 
 
 def record_retry(request: Context, retry: Retry) -> None:
