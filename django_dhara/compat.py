@@ -95,6 +95,6 @@ def signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> i
 
 def get_annotations(cls: type) -> dict[str, Any]:
     """Like `inspect.get_annotations()`, but the parts that cannot be evaluated are returned as forward references."""
-    # Strings would not do here, because a TypedDict also has the fields that it inherits from other modules.
-    options: dict[str, Any] = {"format": Format.FORWARDREF} if sys.version_info >= (3, 14) else {}
-    return inspect.get_annotations(cls, **options)
+    if sys.version_info >= (3, 14):  # not as strings, because a TypedDict may inherit fields from another module
+        return inspect.get_annotations(cls, format=Format.FORWARDREF)
+    return inspect.get_annotations(cls)

@@ -14,7 +14,7 @@ _DELETE_SLOTS = "/* dhara:remove_slots */ DELETE FROM dhara_slot WHERE schedule_
 
 def delete_schedules(execute: Execute, condition: str, params: dict[str, Any]) -> list[str]:
     """Delete the schedules that match an SQL condition, and return their names. Their tasks are kept."""
-    names = dict(execute(_DELETE.format(condition=condition), params))
+    names: dict[int, str] = dict(execute(_DELETE.format(condition=condition), params))
     delete_late_slots(execute, list(names))
     return list(names.values())
 
