@@ -117,7 +117,7 @@ def test_an_operator_sees_what_a_task_does(crew, database):
     """Click the admin's button, and see the stack that a real worker in another process returns."""
     client = a_client("view_task", "view_stacks")
     crew.start()
-    task = begun(database, "here", "nap", 4.0)
+    task = begun(database, "here", "nap", 600.0)
     response = client.post(f"/admin/dhara/task/{task}/stack/")
     command = Command.objects.get().pk
     until(lambda: "time.sleep(seconds)" in shown(client.get(f"/admin/dhara/task/{task}/stack/{command}/")), 5)
