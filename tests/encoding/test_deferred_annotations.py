@@ -18,9 +18,12 @@ from django_dhara.events import topics
 from django_dhara.models import Task
 from django_dhara.tasks import registry
 from django_dhara.testing import assert_enqueued, run_all
+from example_project.localdb.place import PROJECT
 from tests.app.models import Parcel
 from tests.support.admin import LIST, a_client, page_of, shown
 from tests.support.api import Api, a_secret, problem
+from tests.support.polling import until
+from tests.support.servers import crew, database  # noqa: F401
 
 pytestmark = [pytest.mark.fast, pytest.mark.django_db]
 
@@ -170,6 +173,15 @@ def test_models_and_classes_arrive_as_they_were_sent(shop):
     run_all()
     result.refresh()
     assert (shop.calls, type(shop.calls[0][2]), result.return_value) == ([sent], shop.Pair, parcel)
+
+
+def test_a_child_process_restores_the_arguments(shop, crew, tmp_path):
+    parcel = Parcel.objects.create()
+    result = shop.ship.enqueue(parcel, shop.Box(parcel), shop.Pair(parcel, Decimal(2)), {"price": Decimal(3)})
+    crew.start("--processes", "1", PYTHONPATH=f"{tmp_path}:{PROJECT}")
+    until(lambda: Task.objects.exclude(finished_at=None).exists(), 60)
+    result.refresh()
+    assert result.return_value == parcel
 
 
 def test_the_value_of_a_step_has_the_type_of_its_return_annotation(shop):
