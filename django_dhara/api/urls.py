@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from django.db import connections
+from django.db import connections, transaction
 from django.http import HttpRequest, HttpResponse
 from django.urls import include, path, re_path
 from django.utils.cache import get_conditional_response, set_response_etag
+from django.views.decorators.csrf import csrf_exempt
 
 from django_dhara.api import (
     access,
@@ -58,12 +59,11 @@ def guard_view(view: View, *, is_open: Callable[[], bool] = lambda: False) -> Vi
         request.method = original_method
         return response
 
-    # `access.authenticate` does the CSRF check itself for requests that use a session.
-    wrapper.csrf_exempt = True  # type: ignore[attr-defined]
+    guarded: View = csrf_exempt(wrapper)  # `access.authenticate` does the CSRF check for requests that use a session
     # Opt out of ATOMIC_REQUESTS on all databases, so that a response only reports changes that are already committed.
-    # This sets the same attribute as Django's `non_atomic_requests` decorator.
-    wrapper._non_atomic_requests = set(connections)  # type: ignore[attr-defined]  # noqa: SLF001
-    return wrapper
+    for alias in connections:
+        guarded = transaction.non_atomic_requests(alias)(guarded)
+    return guarded
 
 
 def _raise_for_405(response: HttpResponse) -> HttpResponse:

@@ -125,7 +125,7 @@ class TaskManager(_Manager["Task"]):
 
     def get_queryset(self) -> TaskQuerySet:
         """Defer `NEW_COLUMNS`, so that queries work before those columns exist. Use `defer(None)` to load them."""
-        return TaskQuerySet(self.model, using=self._db, hints=self._hints).defer(*NEW_COLUMNS)  # type: ignore[attr-defined]
+        return super().get_queryset().defer(*NEW_COLUMNS)
 
 
 class Task(models.Model):
