@@ -115,10 +115,14 @@ def calls_user_code(signal: Signal) -> bool:
 
 #: A cache for `_get_receiver_loggers`. For each signal, it holds the receivers that were last seen and their loggers.
 _loggers: dict[Signal, tuple[list[Any], list[logging.Logger | None]]] = {}
+#: Whether `Signal.receivers` has the expected format. If not, every signal counts as having a receiver of the project.
+can_read_receivers = True
 
 
 def _get_receiver_loggers(signal: Signal) -> list[logging.Logger | None]:
     """Return the logger that each receiver writes to, or None for a receiver that is user code."""
+    if not can_read_receivers:
+        return [None]
     cached = _loggers.get(signal)
     if cached is None or cached[0] != signal.receivers:
         receivers = list(signal.receivers)

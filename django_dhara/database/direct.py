@@ -5,14 +5,15 @@ For a statement such as the one that completes an atomic task, the cursor would 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from typing import Any
 
 import psycopg
-from psycopg.errors import error_from_result
 from psycopg.pq import ExecStatus, TransactionStatus
 
 from django_dhara.database.prepared import number_parameters
+from django_dhara.telemetry.optimizations import expect, is_usable
 
 
 class DirectStatement(str):
@@ -24,7 +25,8 @@ class DirectStatement(str):
 def run(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[tuple[str, ...]] | None:
     """Run the statement with its parameters as text. Return None, without running it, if it needs a cursor."""
     raw = connection.connection
-    if not isinstance(raw, psycopg.Connection) or _needs_cursor(connection, raw):
+    is_possible = isinstance(raw, psycopg.Connection) and is_usable("direct statements", _probe, connection, raw)
+    if not is_possible or _needs_cursor(connection, raw):
         return None
     (text, names), encoding = number_parameters(statement), raw.info.encoding
     values = [None if (value := parameters[name]) is None else str(value).encode(encoding) for name in names]
@@ -33,12 +35,18 @@ def run(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[
         if result.status != ExecStatus.TUPLES_OK:
             if raw.closed:  # libpq reports a lost connection as a result without an error code
                 raise psycopg.OperationalError(result.error_message.decode(encoding, "replace"))
-            raise error_from_result(result, encoding)
+            raise psycopg.errors.error_from_result(result, encoding)
     columns = range(result.nfields)
     return [
         tuple((result.get_value(row, column) or b"").decode(encoding) for column in columns)
         for row in range(result.ntuples)
     ]
+
+
+def _probe(connection: Any, raw: psycopg.Connection[Any]) -> None:
+    expect(connection, queries_logged=object, execute_wrappers=list, _cursor=Callable)
+    expect(raw, lock=AbstractContextManager)
+    expect(psycopg.errors.error_from_result(raw.pgconn.make_empty_result(ExecStatus.FATAL_ERROR), "ascii"), args=tuple)
 
 
 def _needs_cursor(connection: Any, raw: psycopg.Connection[Any]) -> bool:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any, Self
 
 import psycopg
+
+from django_dhara.telemetry.optimizations import expect, is_usable
 
 #: A connection starts using prepared statements only after it has run this many statements. If the connection lasts for
 #: a single request, preparing would cost more time than it saves.
@@ -20,6 +22,8 @@ def run(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[
     Returns None, without running the query, if this connection does not support prepared statements or has not run
     enough statements yet.
     """
+    if not is_usable("prepared enqueues", _probe, connection):
+        return None
     if connection.health_check_enabled:
         connection.close_if_health_check_failed()
     connection.ensure_connection()
@@ -36,6 +40,11 @@ def run(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[
     cursor: _Cursor = cursors[statement]
     connection._prepare_cursor(cursor).execute(statement, parameters)  # noqa: SLF001 - wrap it as `cursor()` does
     return cursor.fetchall()
+
+
+def _probe(connection: Any) -> None:
+    expect(connection, health_check_enabled=object, close_if_health_check_failed=Callable)
+    expect(connection._prepare_cursor(None), execute=Callable)  # noqa: SLF001
 
 
 def forget(raw: psycopg.Connection[Any]) -> bool:

@@ -33,7 +33,7 @@ from django_dhara.flows.link_tasks import link_new_tasks
 from django_dhara.lifecycle.insert import insert, insert_similar
 from django_dhara.models import Task as TaskRow
 from django_dhara.results import TaskResult, read_results
-from django_dhara.signals import current_task, has_active_receivers, send_signal, task_committed
+from django_dhara.signals import calls_user_code, current_task, has_active_receivers, send_signal, task_committed
 from django_dhara.states import State
 from django_dhara.tasks import Call
 from django_dhara.tasks.after import After, after_from_ids
@@ -89,7 +89,7 @@ class Enqueued(Sequence[TaskResult]):
 
     def forget(self) -> None:
         """Free the memory of the calls, which is otherwise held until the commit. The results are invalid afterward."""
-        if not task_committed.receivers and isinstance(self._rows, list):
+        if not calls_user_code(task_committed) and isinstance(self._rows, list):
             # Without receivers, `_after_commit` only counts the rows, so one row can stand for all that are like it.
             first_rows: dict[tuple[Any, bool], Row] = {}
             self._rows[:] = [
@@ -409,7 +409,7 @@ def _after_commit(backend: DharaBackend, rows: list[Row], is_alone: bool) -> Non
     inserted_rows = [row for row in rows if row.enqueued_at is not None]
     for (queue, function), group in groupby(inserted_rows, _QUEUE_AND_FUNCTION):
         counters.ENQUEUED.add(backend.alias, queue, function, amount=len(list(group)))
-    if task_committed.receivers:
+    if calls_user_code(task_committed):
         for result in Enqueued(backend, inserted_rows):
             send_signal(task_committed, type(backend), task_result=result)
     if inserted_rows and backend.settings.notify:

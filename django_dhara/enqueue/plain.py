@@ -22,7 +22,7 @@ from django_dhara.enqueue.general import on_commit, warn_if_other_transaction
 from django_dhara.errors import PayloadError
 from django_dhara.lifecycle.insert import INSERT_PLAIN
 from django_dhara.results import TaskResult, new_task_result
-from django_dhara.signals import current_task, has_active_receivers, send_signal, task_committed
+from django_dhara.signals import calls_user_code, current_task, has_active_receivers, send_signal, task_committed
 from django_dhara.tasks import Task
 from django_dhara.tasks.arguments import bind_arguments
 from django_dhara.tasks.instances import check_instances
@@ -84,7 +84,7 @@ def _after_commit(backend: DharaBackend, function: str, result: TaskResult, is_a
     options, queue = backend.settings, result.task.queue_name
     object.__setattr__(result, "committed", True)
     counters.ENQUEUED.add(backend.alias, queue, function)
-    if task_committed.receivers:
+    if calls_user_code(task_committed):
         send_signal(task_committed, type(backend), task_result=result)
     if options.notify:
         only_task = result.id if is_alone else ""

@@ -22,7 +22,7 @@ from django_dhara.database.blocking import blocking
 from django_dhara.database.locking import lock_tasks
 from django_dhara.database.sql import chunks
 from django_dhara.encoding.ids import new_id
-from django_dhara.signals import has_active_receivers, task_committed
+from django_dhara.signals import calls_user_code, has_active_receivers, task_committed
 from django_dhara.tasks import shards
 from django_dhara.tasks.backends import dhara_backends, get_dhara_backend, wake_at_commit
 from django_dhara.tasks.calls import resolve_key, to_task_id
@@ -364,7 +364,7 @@ def _announce_copies(database: str, ids: Sequence[UUID]) -> None:
 
     if has_active_receivers(task_enqueued, logging.DEBUG):
         announce_all(task_enqueued, database, ids)
-    if task_committed.receivers:
+    if calls_user_code(task_committed):
         transaction.on_commit(lambda: announce_all(task_committed, database, ids), using=database, robust=True)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dis import opmap
+from dis import opname
 from functools import partial
 from types import FrameType
 from typing import Any, ClassVar
@@ -29,7 +29,7 @@ from django_dhara.run.context import build_run_result
 from django_dhara.run.state import Run
 from django_dhara.run.steps import FOREVER
 from django_dhara.schedules.tick import StartedTask
-from django_dhara.signals import has_active_receivers, send_signal
+from django_dhara.signals import calls_user_code, has_active_receivers, send_signal
 from django_dhara.states import QUEUED, Discarded, Failed, Outcome, Snoozed, State, TimedOut
 
 Call = Callable[[], Any]
@@ -91,8 +91,7 @@ def _clear_frame(frame: FrameType) -> None:
 
     Before Python 3.13, clearing a generator's frame closes the generator.
     """
-    last_opcode = frame.f_code.co_code[frame.f_lasti] if frame.f_lasti >= 0 else None
-    if last_opcode != opmap["YIELD_VALUE"]:
+    if frame.f_lasti < 0 or opname[frame.f_code.co_code[frame.f_lasti]] != "YIELD_VALUE":
         with suppress(RuntimeError):
             frame.clear()
 
@@ -126,7 +125,9 @@ def _build_signal_calls(run: Run, outcome: Outcome, state: State, source: Run | 
             calls.append(lambda: _send_failure_signals(run, outcome, state, source))
         case _:
             pass
-    if state is State.DEAD and (has_active_receivers(task_finished, logging.ERROR) or signals.task_dead.receivers):
+    if state is State.DEAD and (
+        has_active_receivers(task_finished, logging.ERROR) or calls_user_code(signals.task_dead)
+    ):
         calls.append(lambda: _send_finished_signals(run, outcome, state, source))
     elif state is State.CANCELED and has_active_receivers(signals.task_canceled, logging.INFO):
         calls.append(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import threading
-from collections.abc import Coroutine
+from collections.abc import Coroutine, MutableMapping
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
@@ -215,9 +215,12 @@ async def call_coroutine(run: Run) -> Outcome:
 
 async def _call_with_thread(thread: BorrowedThread, run: Run) -> Outcome:
     isolation.reset_decimal_context()
-    async with ThreadSensitiveContext() as context:
-        threads: Any = SyncToAsync.context_to_thread_executor
-        run.sync_context, threads[context] = context, thread
+    # The public `executor` argument is only a fallback. Older releases of asgiref lack it, and it rejects the calls of
+    # asyncio tasks that outlive the function.
+    threads: Any = getattr(SyncToAsync, "context_to_thread_executor", None)
+    threads, options = (threads, {}) if isinstance(threads, MutableMapping) else ({}, {"executor": thread})
+    async with ThreadSensitiveContext(**options) as context:
+        run.sync_context = threads[context] = thread
         try:
             return await execution.aexecute(run)
         finally:

@@ -30,6 +30,7 @@ from django_dhara.compat import task_backends
 from django_dhara.database import failover
 from django_dhara.run import commits, overdue, soft_timeout, spare_connections
 from django_dhara.telemetry import log_lines
+from django_dhara.telemetry.optimizations import expect, is_usable
 
 #: Matches statements whose effect on the session may outlast the transaction. DO and CALL match, because they can run
 #: anything. `SET LOCAL` does not match. The SQL may contain several statements, each preceded by comments.
@@ -62,7 +63,7 @@ def watch_connections() -> None:
     """
     global _watching
     connection_created.connect(_watch_connection, dispatch_uid="django_dhara.run.isolation")
-    if not _watching:
+    if not _watching and is_usable("primary first", lambda: expect(connections, create_connection=Callable)):
         # Django has no signal before a thread's first connection attempt.
         create = connections.create_connection
         connections.create_connection = lambda alias: _try_primary_first(create(alias))  # type: ignore[method-assign]

@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from asgiref.sync import SyncToAsync
-
 from django_dhara.errors import TaskTimeout
 from django_dhara.run import commits, soft_timeout
 from django_dhara.signals import current_run
@@ -35,11 +33,10 @@ def allow_cleanup_queries(run: Run) -> None:
     The function gets a CancelledError, so only a `sync_to_async` call that is already running needs to be stopped.
     Later calls belong to the function's cleanup. All of them run on one thread, in the order they were submitted.
     """
-    thread = SyncToAsync.context_to_thread_executor.get(run.sync_context) if run.sync_context else None
-    if thread is None:
+    if run.sync_context is None:
         run.was_stopped = True
     else:
-        thread.submit(setattr, run, "was_stopped", True)
+        run.sync_context.submit(setattr, run, "was_stopped", True)
 
 
 def raise_if_superseded() -> None:

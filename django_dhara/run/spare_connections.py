@@ -13,8 +13,9 @@ import os
 import select
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from dataclasses import dataclass
+from inspect import signature
 from time import monotonic
 from typing import Any
 
@@ -27,6 +28,7 @@ from psycopg.pq import ExecStatus
 from django_dhara.database import prepared
 from django_dhara.run import commits
 from django_dhara.telemetry import log_lines
+from django_dhara.telemetry.optimizations import expect, is_usable
 
 #: A spare is closed if no run has taken it after this many seconds.
 IDLE_SECONDS = 0.5
@@ -43,7 +45,9 @@ _RESET = (
     b"SELECT pg_catalog.pg_advisory_unlock_all(); DISCARD TEMP; DISCARD SEQUENCES"
 )
 #: The attributes in which a psycopg connection keeps callbacks and unread notifications.
-_CLIENT_STATE = ("_notice_handlers", "_notify_handlers", "_notifies_backlog")
+_CLIENT_STATE = ["_notice_handlers", "_notify_handlers"]
+if psycopg.__version__ not in ("3.2.2", "3.2.3"):
+    _CLIENT_STATE.append("_notifies_backlog")
 
 
 @dataclass(slots=True, eq=False)
@@ -101,10 +105,18 @@ def _connects_directly(connection: Any) -> bool:
     """Whether the connection uses Django's own code to connect to PostgreSQL, without a pool."""
     backend = type(connection)
     return (
-        backend.get_new_connection is DatabaseWrapper.get_new_connection
+        isinstance(connection.connection, psycopg.Connection)
+        and is_usable("reused connections", _probe, connection, connection.connection)
+        and backend.get_new_connection is DatabaseWrapper.get_new_connection
         and backend._close is DatabaseWrapper._close  # type: ignore[attr-defined]  # noqa: SLF001
         and not connection.settings_dict["OPTIONS"].get("pool")
     )
+
+
+def _probe(connection: Any, raw: psycopg.Connection[Any]) -> None:
+    signature(DatabaseWrapper.get_new_connection).bind(connection, {})
+    expect(connection, _close=Callable, errors_occurred=bool, timezone_name=str | None)
+    expect(raw, _adapters=AdaptersMap | None, **dict.fromkeys(_CLIENT_STATE, Sized | None))
 
 
 def _can_be_reset(session: _Session) -> bool:
@@ -117,7 +129,7 @@ def _can_be_reset(session: _Session) -> bool:
         session.opened_at > max(monotonic() - MAX_AGE_SECONDS, _forked_at)
         and session.raw.prepare_threshold is None
         and prepared.forget(session.raw)
-        and not any(getattr(session.raw, name, None) for name in _CLIENT_STATE)
+        and not any(getattr(session.raw, name) for name in _CLIENT_STATE)
         and sys.getrefcount(session.raw) == session.references
     )
 
@@ -138,7 +150,7 @@ def _take_or_connect(connection: Any, connect: Callable[[dict[str, Any]], Any], 
     session = _take(connection.alias, parameters)
     if session is not None and _finish_reset(session, RESET_SECONDS):
         # Drop the adapters that were registered on the connection. psycopg has no public method for that.
-        session.raw._adapters = AdaptersMap(parameters["context"].adapters)  # noqa: SLF001
+        session.raw._adapters = AdaptersMap(parameters.get("context", psycopg).adapters)  # noqa: SLF001
     else:
         session = _Session(connect(parameters), connection.alias, parameters, monotonic())
         if not _is_own_session(session.raw):
@@ -165,15 +177,15 @@ def _is_own_session(raw: psycopg.Connection[Any]) -> bool:
 
 def _finish_reset(session: _Session, seconds: float) -> bool:
     """Wait for the response to the reset. Return whether the session can be used; if it cannot, close it."""
-    is_usable = False
+    is_reset = False
     try:
-        is_usable = _read_reset_response(session, seconds)
+        is_reset = _read_reset_response(session, seconds)
     except (psycopg.Error, OSError):  # the server has closed the session, so the caller opens a new one
         return False
     finally:
-        if not is_usable:
+        if not is_reset:
             session.raw.close()
-    return is_usable
+    return is_reset
 
 
 def _read_reset_response(session: _Session, seconds: float) -> bool:

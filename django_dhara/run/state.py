@@ -114,7 +114,7 @@ class Run:
     is_superseded: bool = False
     #: True once an exception has been raised in the function to stop a superseded run; see `overdue.py`.
     was_stopped: bool = False
-    #: For an `async def` function: the key by which asgiref identifies the thread for its `sync_to_async` calls.
+    #: While an `async def` function runs: the `BorrowedThread` for its `sync_to_async` calls.
     sync_context: Any = None
     #: True if the run has lost its lease: the database rejected a renewal or another write.
     lost: bool = False

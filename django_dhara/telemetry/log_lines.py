@@ -260,6 +260,9 @@ CONNECTION_STUCK = _worker_event(
 RESET_FAILED = _worker_event(
     "connection.not_reset", WARNING, "Could not reset a session of '%(database)s', so it was closed: %(reason)s"
 )
+OPTIMIZATION_OFF = _task_event(
+    "optimization.off", WARNING, "Turned off the optimization '%(optimization)s', as a library has changed: %(reason)s"
+)
 CONNECTIONS_STUCK = _worker_event(
     "run.connections_not_closed", WARNING, "Could not close the connections opened by %(function)s"
 )

@@ -15,11 +15,12 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from django.dispatch import receiver
+from django.dispatch import Signal, receiver
 
 from django_dhara import signals
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.log_lines import Event, LogThrottle
+from django_dhara.telemetry.optimizations import is_usable
 
 #: Identical failures of a function are logged in full at most once in this many seconds.
 SAME_FAILURE_SECONDS = 60.0
@@ -126,3 +127,11 @@ def install() -> None:
     """Add the filter to the loggers of `django.tasks` and the django-tasks backport. Repeated calls have no effect."""
     for name in ("django.tasks", "django_tasks"):
         logging.getLogger(name).addFilter(_event_fields_filter)
+    signals.can_read_receivers = is_usable("skipped signals", _probe_receivers)
+
+
+def _probe_receivers() -> None:
+    signal = Signal()
+    signal.connect(function := lambda **kwargs: None)
+    if [reference() for _, reference, *_ in signal.receivers] != [function]:
+        raise ValueError("Signal.receivers has another format")

@@ -136,7 +136,7 @@ class Worker:
         return self.exit_code
 
     def _send_signal(self, signal: Signal) -> None:
-        if signal.receivers:
+        if signals.calls_user_code(signal):
             signals.send_signal(
                 signal, type(self.backend), worker=self.registration.name, processes=self.options.processes
             )
