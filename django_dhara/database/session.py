@@ -8,6 +8,7 @@ arrives, not even the server's own timeout error.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from selectors import PollSelector
 from time import monotonic
 from typing import Any
 
@@ -221,7 +222,7 @@ class _Connection(psycopg.Connection[Any]):
 
     def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
         try:
-            return super().wait(_enforce_deadline(self.session, gen), *args, **kwargs)
+            return super().wait(_enforce_deadline(self, gen), *args, **kwargs)
         except _DeadlineExceeded:
             # A primary that is cut off from its standbys accepts connections, but completes no commit.
             failover.try_last(self.info.host, failover.address_of(self)[1])
@@ -231,17 +232,25 @@ class _Connection(psycopg.Connection[Any]):
         self.is_unconfirmed |= notice.source_function == _WAITS_FOR_STANDBY
 
 
-def _enforce_deadline(session: Session, gen: Any) -> Any:
+def _enforce_deadline(connection: _Connection, gen: Any) -> Any:
     """Wrap psycopg's generator to enforce the deadline. While it waits, psycopg resumes the generator every 0.1 s."""
-    started_at = monotonic()
+    session, started_at = connection.session, monotonic()
     try:
-        ready = yield next(gen)
+        events = next(gen)
         while True:
-            if not ready and session.is_overdue(started_at):
+            ready = yield events
+            if session.is_overdue(started_at) and not _is_ready(connection, events):
                 raise _DeadlineExceeded(f"no response within {session.deadline_seconds:g} s")
-            ready = yield gen.send(ready)
+            events = gen.send(ready)
     except StopIteration as end:
         return end.value
+
+
+def _is_ready(connection: _Connection, events: int) -> bool:
+    """Ask the socket itself. Before version 3.2.11, psycopg's C extension also reports it as ready after a timeout."""
+    with PollSelector() as selector:
+        selector.register(connection.fileno(), events)
+        return bool(selector.select(0))
 
 
 def _connect(session: Session) -> _Connection:

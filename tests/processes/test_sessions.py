@@ -4,15 +4,19 @@ import fcntl
 import json
 import os
 import resource
+import select
 import socket
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
+import psycopg
 import pytest
+from django.db import connection, transaction
 
 from django_dhara.compat import task_backends
-from django_dhara.database.session import Session
+from django_dhara.database.session import Disconnected, Session
 from django_dhara.run import isolation
 from django_dhara.worker.listening import ListeningSession
 from tests.app.faults import LEAVES
@@ -314,3 +318,27 @@ def test_a_connection_to_sqlite_is_also_cleaned_after_a_run(crew, database, tmp_
 def _plain_database(database):
     yield
     database.rows(f"ALTER DATABASE {database.parameters['dbname']} RESET ALL")
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize("is_always_ready", [False, True])
+def test_a_statement_without_a_response_reaches_its_deadline(db, monkeypatch, is_always_ready):
+    """Before version 3.2.11, psycopg's C extension reports a socket as ready even if nothing has arrived."""
+
+    def wait(generator, fileno, *args, **kwargs):
+        try:
+            events = next(generator)
+            while True:
+                select.select([fileno], [], [], 0.01)
+                events = generator.send(events)
+        except StopIteration as end:
+            return end.value
+
+    with transaction.atomic(), closing(Session("default", "dhara test", deadline_seconds=15)) as session:
+        connection.cursor().execute("SELECT pg_advisory_xact_lock(45)")
+        session.open()
+        session.deadline_seconds = 0.05  # the server's own timeout remains much longer
+        if is_always_ready:
+            monkeypatch.setattr(psycopg.waiting, "wait", wait)
+        with pytest.raises(Disconnected, match=r"no response within 0\.05 s"):
+            session.execute("SELECT pg_advisory_xact_lock(45)")

@@ -18,6 +18,7 @@ import inspect
 import logging
 import re
 import select
+import selectors
 import smtplib
 import subprocess
 import sys
@@ -892,10 +893,12 @@ def test_a_waiting_connection_resumes_its_generator_without_input(own):
     raw, wait = own.connection, own.connection.wait
 
     def give_up(generator):
-        ready = yield next(generator)
-        while ready:
-            ready = yield generator.send(ready)
-        raise TimeoutError
+        events = next(generator)
+        while True:
+            ready = yield events
+            if events == selectors.EVENT_READ and not select.select([raw], [], [], 0)[0]:
+                raise TimeoutError
+            events = generator.send(ready)
 
     connection.cursor().execute("SELECT pg_advisory_xact_lock(45)")
     raw.wait = lambda generator, *args, **kwargs: wait(give_up(generator), *args, **kwargs)
