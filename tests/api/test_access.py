@@ -8,7 +8,8 @@ from uuid import uuid4
 import pytest
 from django.contrib.auth.models import User
 from django.core.cache import cache
-from django.db import connection
+from django.core.handlers.base import BaseHandler
+from django.db import connection, connections
 from django.db.models.functions import Now
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
@@ -16,7 +17,7 @@ from django.urls import get_resolver
 from django.views.debug import ExceptionReporter
 
 from django_dhara.access import tokens
-from django_dhara.api import service
+from django_dhara.api import service, urls
 from django_dhara.api.openapi import document, operations
 from django_dhara.models import Token
 from tests.support.api import BASE, Api, a_secret, a_session, problem, rows
@@ -373,3 +374,12 @@ def test_the_page_has_no_script_no_style_and_no_foreign_host(api):
     assert not re.search(r"(src|href)=\"(https?:)?//", page)
     for operation in operations(document(f"{BASE}/")):
         assert f'id="{operation.id}"' in page
+
+
+def test_no_view_runs_in_the_transaction_of_a_request(monkeypatch):
+    """A response may only report changes that are already committed."""
+    for alias in connections:
+        monkeypatch.setitem(connections.settings[alias], "ATOMIC_REQUESTS", True)
+    views = [pattern.callback for pattern in urls.urlpatterns[0].url_patterns]
+    assert views
+    assert [BaseHandler().make_view_atomic(view) for view in views] == views
