@@ -151,4 +151,7 @@ current_log_fields: ContextVar[Mapping[str, Any]] = ContextVar("dhara_facts", de
 
 def send_signal(signal: Signal, sender: type | None, **kwargs: Any) -> None:
     """Send a signal. Django logs any exception that a receiver raises to the logger `django.dispatch`."""
-    signal.send_robust(sender, **kwargs)
+    try:
+        signal.send_robust(sender, **kwargs)
+    except AttributeError:  # Django's message needs the receiver's `__qualname__`, which a `partial` does not have
+        logging.getLogger("django.dispatch").exception("A receiver has failed, and the later ones were not called")

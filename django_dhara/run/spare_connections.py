@@ -15,7 +15,6 @@ import sys
 import threading
 from collections.abc import Callable, Sized
 from dataclasses import dataclass
-from inspect import signature
 from time import monotonic
 from typing import Any
 
@@ -25,6 +24,7 @@ from psycopg import sql
 from psycopg.adapt import AdaptersMap
 from psycopg.pq import ExecStatus
 
+from django_dhara.compat import signature
 from django_dhara.database import prepared
 from django_dhara.run import commits
 from django_dhara.telemetry import log_lines

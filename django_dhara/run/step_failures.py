@@ -286,12 +286,17 @@ class Failures:
     async def repeat_timeout(self, name: str) -> None:
         """Replay a timeout by waiting for it. A TimeoutError could meet other handlers than the cancellation did."""
         if self._latest is not None and self._latest.canceled_after is not None:
-            await sleep(2 * self._latest.canceled_after + 1)
-            raise StepError(f"The step {name!r} was canceled in an earlier run, but not in this one. {_REMEDY}")
+            run = self._steps.run
+            await sleep(min(2 * self._latest.canceled_after + 1, 0.9 * run.timeout - (run.seconds or 0.0)))
+            raise StepError(
+                f"The step {name!r} was canceled in an earlier run, but not in this one, or not within the task's "
+                "timeout. Each replay waits for the timeouts around steps again, so put them inside the steps."
+            )
 
     def interrupted(self, error: BaseException) -> None:
         """Note that a timeout or a cancellation has ended the current step."""
-        if self._latest is not None and self._latest.canceled_after is not None and isinstance(error, CancelledError):
+        is_timeout = isinstance(error, CancelledError) and not (self._steps.run.canceled or self._steps.run.abandoned)
+        if is_timeout and self._latest is not None and self._latest.canceled_after is not None:
             self._latest = replace(self._latest, error=error, canceled_after=None)  # see `repeat_timeout`
         else:
             self.interruption = error

@@ -39,6 +39,12 @@ def test_assertion(): assert is_second_try()
 def test_crash(): is_second_try() or os._exit(1)
 def test_teardown(bad_end): until(is_second_try, 0)
 def test_other(): assert False
+def test_missing_error():
+    try:
+        with pytest.raises(ZeroDivisionError):
+            1 / (not is_second_try())
+    finally:
+        until(lambda: False, 0)
 def test_cleanup():
     try:
         assert is_second_try()
@@ -83,6 +89,7 @@ def test_a_wait_gets_no_third_try(run):
         ("-k", "test_crash", "-n", "1"),
         ("-k", "test_teardown"),
         ("-k", "test_cleanup"),
+        ("-k", "test_missing_error"),
         ("-k", "test_wait or test_other"),
         ("-k", "test_wait or test_other", "-x"),
     ],

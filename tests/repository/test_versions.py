@@ -1,9 +1,13 @@
 """Rules for the whole package that keep it working on every supported version of Python and Django."""
 
 import ast
+from functools import partial
 from pathlib import Path
 
 import pytest
+from django.dispatch import Signal
+
+from django_dhara.signals import send_signal
 
 pytestmark = pytest.mark.fast
 
@@ -61,3 +65,10 @@ def test_every_robust_commit_callback_has_a_name(nodes):
     ]
     assert callbacks
     assert unnamed == [], "pass a lambda or a function"
+
+
+def test_a_failing_receiver_without_a_name_is_logged(caplog):
+    signal = Signal()
+    signal.connect(partial(lambda **named: 1 / 0), weak=False)
+    send_signal(signal, None)
+    assert "ZeroDivisionError" in caplog.text

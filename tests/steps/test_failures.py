@@ -38,7 +38,7 @@ from tests.app.tasks import add
 from tests.support import durable_runs as runs
 from tests.support.durable_runs import ascripted, bind, enqueue, outcome, pass_deadlines, row, steps, work
 
-pytestmark = pytest.mark.usefixtures("db")
+pytestmark = [pytest.mark.usefixtures("db"), pytest.mark.fast]  # frames and asyncio differ between versions
 ALWAYS = 100
 REPLAY = pytest.mark.parametrize("replay", [False, True], ids=["plain", "replay"])
 
@@ -306,6 +306,24 @@ def test_a_replay_does_not_wait_forever_for_a_timeout(effects):
 
     deadlines = []
     assert "'card' was canceled in an earlier run, but not in this one" in last_error(finish(body, ascripted))
+
+
+def test_replayed_timeouts_that_exceed_that_of_the_task_are_explained(effects):
+    async def card():
+        deadlines[0].reschedule(0)
+        await asyncio.Event().wait()
+
+    async def body(context):
+        if deadlines:
+            context._run.started -= 0.9 * context._run.timeout  # as if earlier timeouts had been replayed
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0.9 if deadlines else None) as deadline:
+                deadlines.append(deadline)
+                await context.astep("card", card)
+        await context.asleep("pause", 3600)
+
+    deadlines = []
+    assert "so put them inside the steps" in last_error(finish(body, ascripted))
 
 
 def test_a_loop_that_watches_the_clock_does_not_try_again_after_its_fallback(effects):

@@ -23,7 +23,7 @@ class SecondTries:
     def __init__(self):
         #: The reports of waits that have run out, by the id of their test.
         self._expired = {}
-        self._has_failed = False
+        self._count = 0
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(self, call):
@@ -35,11 +35,7 @@ class SecondTries:
     def pytest_runtest_logreport(self, report):
         if hasattr(report, "expired_wait"):
             self._expired[report.nodeid] = report
-        elif report.failed:
-            self._has_failed = True
-
-    def pytest_collectreport(self, report):
-        self._has_failed |= report.failed
+            self._count += 1
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_report_teststatus(self, report):
@@ -59,7 +55,7 @@ class SecondTries:
         if self._expired and not hasattr(session.config, "workerinput"):
             # With --maxfail or -x, the run has stopped early, so it must not pass.
             is_complete = session.exitstatus == pytest.ExitCode.TESTS_FAILED and not session.shouldfail
-            if is_complete and not self._has_failed:
+            if is_complete and session.testsfailed == self._count:
                 session.exitstatus = self._run_again(session.config)
                 self._list("passed at their second try" if session.exitstatus == 0 else "got a second try")
             else:
@@ -79,8 +75,8 @@ class SecondTries:
 
 
 def _has_only_expired(error):
-    """A wait in a `finally` block may run out after an assertion has failed."""
+    """A wait in a `finally` block may run out after something else has failed."""
     earlier = error.__context__
-    while earlier is not None and not isinstance(earlier, AssertionError):
+    while isinstance(earlier, WaitExpired | subprocess.TimeoutExpired):
         earlier = earlier.__context__
     return isinstance(error, WaitExpired) and earlier is None
