@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from itertools import product
+from pathlib import Path
 from typing import ClassVar
 from uuid import UUID
 
@@ -420,7 +421,7 @@ BUGS = {
         ("AND task.lease = held.lease AND", "AND"),
     ],
     "a lost run does not count": [("lost = task.lost + 1 - held.free,", "")],
-    "losses have no end": [("OR held.lost + 1 >= %(max_lost)s::int", "")],
+    "losses have no end": [("WHEN is_last AND NOT is_free THEN 'DEAD'", "")],
     "a lease is by the clock of a worker that is slow": [
         ("lease_until = statement_timestamp() +", "lease_until = now() - interval '1 hour' +")
     ],
@@ -433,11 +434,18 @@ BUGS = {
         ("is_open AND run_at <= statement_timestamp()", "is_open"),
         (_IS_DUE, "true"),
     ],
-    "a run that was told to stop tries again": [("WHEN task.cancel_requested_at IS NOT NULL THEN 'CANCELED'", "")],
+    "a run that was told to stop tries again": [("WHEN task.cancel_requested_at IS NOT NULL OR", "WHEN")],
     "a first run begins again and again": [
         ("started_at = CASE WHEN task.started_at IS DISTINCT FROM task.attempted_at", "started_at = CASE WHEN false")
     ],
 }
+
+
+def test_each_bug_can_be_planted():
+    """Most of them are planted only in slow tests, which would notice late that the SQL has changed."""
+    source = "".join(path.read_text() for path in Path(lifecycle.__file__).parent.glob("*.py"))
+    texts = {old for changes in BUGS.values() for old, _ in changes} - {_IS_DUE, "LIMIT %(suspects)s"}  # from the ORM
+    assert {text for text in texts if text not in source} == set()
 
 
 @pytest.mark.thorough
