@@ -174,11 +174,13 @@ class Failures:
         else:  # the function has gone on without snoozing
             missed, self._snoozing = self._snoozing, []
         is_plain_error = handling is not None and self._follow_handled(handling, latest, name, is_new=is_new)
+        # If an exception of plain code has led here, its mark checks the path, and a replay may not raise it again.
+        path = {} if is_plain_error else {"next": name}
         for failure in filter(None, [*missed, latest]):
             self._remember(_Failure(failure.error, attempt := self._attempt_of(failure), is_final=True))
             if failure.store:
                 self._steps.stop_if_canceled()  # the cancellation may have caused the failure
-                failure.store({"attempt": attempt, "next": name})
+                failure.store({"attempt": attempt, **path})
         if handling is not None and is_plain_error and not handling.is_condition:
             self._mark(name, handling.error)
 

@@ -56,4 +56,5 @@ def test_a_task_has_the_effects_of_one_plain_execution(dhara_manual, replay):
             problems.append(str(problem))
     print(dict(endings.most_common()))
     if problems:
-        pytest.fail(f"{len(problems)} programs went wrong. The shortest:\n\n{min(problems, key=len)}", pytrace=False)
+        headlines = "\n".join(problem.partition("\n")[0] for problem in problems)
+        pytest.fail(f"{headlines}\n\nThe shortest of these programs:\n\n{min(problems, key=len)}", pytrace=False)
