@@ -198,6 +198,7 @@ def rows_read():
 
 
 def test_tasks_with_a_long_keep_are_not_read_again(monkeypatch):
+    connection.cursor().execute("TRUNCATE dhara_task CASCADE")  # dead rows affect the plans and the count of reads
     monkeypatch.setattr(prune_cursor, "MAX_TASKS", 1000)
     needed = a_finished(days=30)
     follower = a_task(State.PENDING, parent_id=needed.id, payload={"ended": str(needed.id)})

@@ -222,7 +222,7 @@ def test_a_canceled_task_is_notified_and_does_not_run_again(crew, database):
 def test_a_queue_stays_paused_across_worker_restarts(crew, database):
     worker = crew.start()
     pause("default")
-    until(lambda: database.value("SELECT paused_at IS NOT NULL FROM dhara_queue"))
+    until(lambda: database.value("SELECT count(paused_at) FROM dhara_queue"))
     task, other = database.add("count", "paused"), database.add("count", "other", queue="other")
     until(lambda: database.states(other) == ["COMPLETED"])
     assert worker.stop() == 0

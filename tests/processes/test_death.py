@@ -262,7 +262,8 @@ def test_a_reaper_that_starts_after_an_outage_spares_the_tasks_of_live_workers(c
     proxy.freeze()
     until(lambda: database.value("SELECT lease_until < now() - interval '6 s' FROM dhara_task"), 30)
     reaper = crew.run("dhara_reaper", "--once", **lease)
-    until(lambda: not reaper.lives or database.value("SELECT seen_at > now() - interval '1 s' FROM dhara_reaper"), 30)
+    has_begun = "SELECT FROM dhara_reaper WHERE seen_at > now() - interval '1 s'"  # the table may still be empty
+    until(lambda: not reaper.lives or database.value(f"SELECT EXISTS ({has_begun})"), 30)
     proxy.thaw()
     assert reaper.ends(30) == 0
     reaper.says("0 rescued")

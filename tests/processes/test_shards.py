@@ -146,7 +146,7 @@ def test_a_signal_to_all_processes_counts_once_and_the_second_interrupts(crew, s
     call(crew, "sleep_long.enqueue('eu:a')")
     until(lambda: servers["eu"].database.effects("sleep_long"))
     os.kill(worker_pid(servers["eu"]), signal.SIGTERM)
-    command.says("is draining: 1 running")
+    command.says("is draining")  # a task of the schedule may be running too
     command.signal(signal.SIGTERM)
     until(lambda: worker_pid(servers["us"]) is None)
     assert "is releasing" not in command.log

@@ -36,6 +36,8 @@ class SecondTries:
         if hasattr(report, "expired_wait"):
             self._expired[report.nodeid] = report
             self._count += 1
+        elif report.when == "teardown" and report.nodeid in self._expired:  # fixtures print their processes' output
+            self._expired[report.nodeid].sections = report.sections
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_report_teststatus(self, report):
