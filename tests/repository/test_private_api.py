@@ -516,7 +516,8 @@ def test_admin_sites_can_be_listed_and_reordered(rf, admin_user):
     assert admin.site._registry[Group] is admin.site.get_model_admin(Group)
     request = rf.get("/")
     request.user = admin_user
-    with spy(admin.site, "get_app_list") as get_app_list:
+    # Patching the lazy `admin.site` would remove our own wrapper afterward.
+    with spy(admin.site.app_index.__self__, "get_app_list") as get_app_list:
         [app] = admin.site.app_index(request, "auth").context_data["app_list"]
     get_app_list.assert_any_call(request, "auth")
     assert (app["app_label"], app["models"][0]["object_name"], app["models"][0]["name"]) == ("auth", "Group", "Groups")
