@@ -5,6 +5,7 @@ import json
 import logging
 import re
 import sys
+import threading
 import uuid
 from pathlib import Path
 
@@ -95,7 +96,7 @@ def test_the_text_of_an_event_takes_its_fields(event, caplog):
     caplog.set_level(logging.DEBUG)
     event.log(**{name: 1 if f"%({name})s" not in event.text else EVIL for name in event.fields})
     if event.logger.name.startswith("django_dhara"):
-        [record] = caplog.records
+        [record] = [record for record in caplog.records if record.thread == threading.get_ident()]
         assert record.dhara_event == event.name
         assert record.getMessage().isprintable()
 
