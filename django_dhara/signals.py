@@ -1,8 +1,8 @@
 """The signals that django_dhara sends, in addition to Django's `task_enqueued`, `task_started` and `task_finished`.
 
 The sender is the backend's class. Receivers get the keyword arguments listed here. Signals are sent with `send_robust`:
-if a receiver raises, the exception is logged and has no other effect. Workers send a signal after the database has
-accepted the change. They send it from the threads that run task functions, never from the control loop.
+if a receiver raises, the exception is logged and does not affect the task. Workers send a signal after the database
+has accepted the change. They send it from the threads that run task functions, never from the control loop.
 """
 
 from __future__ import annotations

@@ -575,6 +575,21 @@ def test_nothing_is_used_after_a_generator_has_released_it(effects, fails, is_cl
     assert (finish(body).state, effects) == expected
 
 
+def test_a_failed_step_keeps_its_retries_in_a_loop_over_a_closed_generator(effects):
+    def pages(context):
+        try:
+            yield 1
+        finally:
+            effects.step(context, "release")
+
+    def body(context):
+        with closing(pages(context)) as numbers:
+            for _ in numbers:
+                effects.step(context, "use", 1)
+
+    assert (finish(body).state, effects) == ("COMPLETED", ["use!", "use", "release"])
+
+
 def test_a_soft_timeout_does_not_leave_a_step_in_progress(effects, monkeypatch):
     def entered(self, kind, name):
         block = original(self, kind, name)
