@@ -23,6 +23,7 @@ from django.db import connection, connections
 
 from django_dhara import pause
 from django_dhara.management.commands import dhara_worker
+from django_dhara.management.supervisor import INTERRUPT
 from django_dhara.states import State
 from django_dhara.worker import Worker
 from tests.app.limited import API
@@ -144,7 +145,7 @@ def snapshot():
 @contextmanager
 def left_as_it_was():
     """Restores the process state that a command changes: signal handlers, stdin and connections."""
-    handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT, INTERRUPT)}
     stdin, sys.stdin = sys.stdin, io.StringIO()
     try:
         yield
@@ -179,6 +180,8 @@ def scene(commits, monkeypatch, settings, tmp_path):
     pause("paused")
     monkeypatch.setattr(Worker, "run", lambda worker: 0)
     monkeypatch.setattr(dhara_worker, "_end_process", sys.exit)
+    # With any number after --supervisor, the worker would find its supervisor gone and stop the process of the tests.
+    monkeypatch.setattr(dhara_worker, "stop_with", lambda supervisor: None)
     for name in COMMANDS:
         for variable in filter(
             None, (variable_of(action) for _, parser in parsers(name) for action in parser._actions)

@@ -1,4 +1,4 @@
-"""Sets how many cases the randomized tests try. By default they are quick and, for Hypothesis, deterministic.
+"""Sets how many cases the randomized tests try. By default they are quick, and try the same cases in each run.
 
     EFFORT=50 .venv/bin/pytest -m "not slow" tests/lifecycle/test_model.py
 
@@ -7,6 +7,7 @@ tries fifty times as many cases, and different ones on each run.
 
 import os
 import random
+from functools import lru_cache
 
 from hypothesis import HealthCheck, settings
 
@@ -19,9 +20,15 @@ def times(number):
 
 
 def some(cases, number):
-    """A random sample of `number` cases (scaled by EFFORT), or all of them if there are fewer."""
+    """A sample of `number` cases (scaled by EFFORT), or all of them if there are fewer."""
     cases = list(cases)
-    return random.sample(cases, min(len(cases), times(number)))
+    draw = _generator_of(os.environ["PYTEST_CURRENT_TEST"]) if EFFORT == 1 else random
+    return draw.sample(cases, min(len(cases), times(number)))
+
+
+@lru_cache(maxsize=1)
+def _generator_of(test):
+    return random.Random(test)
 
 
 def examples(number, **options):
