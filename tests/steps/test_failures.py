@@ -326,6 +326,48 @@ def test_replayed_timeouts_that_exceed_that_of_the_task_are_explained(effects):
     assert "so put them inside the steps" in last_error(finish(body, ascripted))
 
 
+def test_a_cancellation_during_a_replayed_timeout_is_not_taken_for_the_timeout(effects):
+    async def card():
+        deadlines[0].reschedule(0)
+        await asyncio.Event().wait()
+
+    async def cancel_like_a_worker(run, function):
+        while run.steps.failures._latest is None:
+            await asyncio.sleep(0.001)
+        run.canceled = True
+        function.cancel()
+
+    async def body(context):
+        await context.astep("start", int)
+        if deadlines:
+            tasks.append(asyncio.create_task(cancel_like_a_worker(context._run, asyncio.current_task())))
+        with suppress(TimeoutError, asyncio.CancelledError):
+            async with asyncio.timeout(None) as deadline:
+                deadlines.append(deadline)
+                await context.astep("card", card)
+        await context.astep("wallet", effects.do("wallet"))
+        effects.append("went on")
+        await context.asleep("pause", 3600)
+
+    deadlines, tasks = [], []
+    finish(body, ascripted)
+    assert effects == ["wallet", "went on"]
+
+
+def test_a_mistake_on_a_path_that_a_replay_should_not_have_taken_names_both(effects):
+    def body(context):
+        with suppress(Declined):
+            effects.step(context, "card", 1)
+        if context.lease > 1:
+            context.step("label", "not a function")
+        effects.step(context, "wallet")
+        context.sleep("pause", 3600)
+
+    error = last_error(finish(body))
+    assert "'label' needs a function" in error
+    assert "the step 'wallet' followed. This run has failed on another path" in error
+
+
 def test_a_loop_that_watches_the_clock_does_not_try_again_after_its_fallback(effects):
     def body(context):
         for _ in range(context.lease):  # a replay is quicker, so more tries fit into the time
