@@ -30,6 +30,7 @@ def runs(request):
         reports = Reports(waker.ring)
         with closing(ClaimedRuns(WORKER, backend, options, reports, alarm=waker, fail=pytest.fail)) as runs:
             yield runs
+            gather_all(runs)  # otherwise, its threads would go on running tasks during the next tests
 
 
 @pytest.fixture
