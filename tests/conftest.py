@@ -70,11 +70,37 @@ LONG_FILES = (
 QUICK_CASES = 5
 
 
+def pytest_collection():
+    """Collecting creates millions of objects and hardly any garbage."""
+    gc.disable()
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Do not import the long files for a run that would leave out all their tests."""
+    name = collection_path.relative_to(config.rootpath).as_posix()
+    is_quick = _is_whole_suite(config) and config.option.markexpr.startswith("(promise or not thorough) and not slow")
+    return (is_quick and name in (*LONG_FILES, "tests/browser")) or None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """Each process of pytest-xdist begins with another folder, so that in a new clone, they share the compiling."""
+    report = yield
+    is_sorted_later = collector.config.getoption("randomly_reorganize", False)  # all must agree on the final order
+    if collector.nodeid == "tests" and is_sorted_later and (worker := getattr(collector.config, "workerinput", None)):
+        start = len(report.result) * int(worker["workerid"].removeprefix("gw")) // worker["workercount"]
+        report.result = report.result[start:] + report.result[:start]
+    return report
+
+
+def _is_whole_suite(config):
+    return config.args == config.getini("testpaths") and "fast" not in config.option.markexpr
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
     """Leave the tests that take long to CI. Those marked `promise` run everywhere."""
-    is_whole_suite = config.args == config.getini("testpaths") and "fast" not in config.option.markexpr
-    cases = defaultdict(list)
+    is_whole_suite, cases = _is_whole_suite(config), defaultdict(list)
     for item in items:
         if STARTERS & set(item.fixturenames) or (is_whole_suite and item.nodeid.startswith(LONG_FILES)):
             item.add_marker("thorough")
@@ -101,6 +127,7 @@ def pytest_take_part(config, items):
 def pytest_collection_finish():
     """What exists by now stays, so the garbage collector need not look at it again and again."""
     gc.freeze()
+    gc.enable()
     gc.set_threshold(20_000)
 
 

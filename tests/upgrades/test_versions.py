@@ -30,10 +30,20 @@ def test_workers_require_only_the_migrations_of_format_2(folders):
 
 
 @pytest.mark.promise
-@with_either_release
 @pytest.mark.parametrize("tables", NAMES)
 def test_both_versions_enqueue_and_run_on_the_tables_of_either(both, crews, database, tables, make_tables):  # C15
     make_tables(tables)
+    enqueue_and_run(both, crews, database)
+
+
+@with_format_2
+@pytest.mark.parametrize("tables", NAMES)
+def test_so_do_this_version_and_that_of_format_2(both, crews, database, tables, make_tables):
+    make_tables(tables)
+    enqueue_and_run(both, crews, database)
+
+
+def enqueue_and_run(both, crews, database):
     asked = {
         (enqueuer.name, name): enqueuer.enqueue(f"{enqueuer.name} to {name}") for enqueuer in both for name in NAMES
     }
