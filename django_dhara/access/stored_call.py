@@ -100,6 +100,10 @@ class StoredCall:
         self.results = [name for name in values if name not in self.arguments]
         #: The number of arguments for which the function no longer has a parameter.
         self.unmatched = unmatched
+        #: The parameters whose positional arguments cannot be told apart any more, and have to be given again.
+        self.unplaced: list[str] = []
+        if not _fits_positions(task, encoded.args, encoded.kwargs):
+            self.unplaced = [name for name in parameters.positional_names(task) if name not in values]
 
     def to_call(self) -> Call:
         """Return the call, with the original types if they still fit."""
@@ -210,20 +214,29 @@ def hidden_parameters(task: Any, call: payload.Encoded) -> set[str] | None:
 
 def _by_parameter(task: Any, args: list[Any], kwargs: dict[str, Any]) -> tuple[dict[str, Any], int]:
     """Return the arguments by the name of their parameter, and the number of arguments that have no parameter."""
-    names = parameters.positional_names(task)
+    names, unmatched = parameters.positional_names(task), 0
+    if not _fits_positions(task, args, kwargs):
+        args, unmatched = [], len(args)
     by_kind = defaultdict(list)
     for parameter in parameters.parameters_of(task):
         by_kind[parameter.kind].append(parameter.name)
     keywords = {*by_kind[Parameter.POSITIONAL_OR_KEYWORD], *by_kind[Parameter.KEYWORD_ONLY]}
     values = {name: value for name, value in kwargs.items() if name in keywords} | dict(zip(names, args, strict=False))
     other_keywords = {name: value for name, value in kwargs.items() if name not in keywords}
-    unmatched = 0
     for kind, rest in (Parameter.VAR_POSITIONAL, args[len(names) :]), (Parameter.VAR_KEYWORD, other_keywords):
         if rest and by_kind[kind]:
             values[by_kind[kind][0]] = rest
         else:
             unmatched += len(rest)
     return values, unmatched
+
+
+def _fits_positions(task: Any, args: list[Any], kwargs: dict[str, Any]) -> bool:
+    """If there are too many positional arguments, a parameter has been removed. But it need not be the last one."""
+    declared = parameters.parameters_of(task)
+    is_named = [each.kind is Parameter.POSITIONAL_OR_KEYWORD and each.name in kwargs for each in declared[: len(args)]]
+    takes_more = any(each.kind is Parameter.VAR_POSITIONAL for each in declared)
+    return (takes_more or len(args) <= len(parameters.positional_names(task))) and not any(is_named)
 
 
 def _shown_values(task: Any, function: str, call: payload.Encoded) -> dict[str, Any]:

@@ -110,6 +110,8 @@ def correct(
 def _build_row(locked: LockedTask, changes: Mapping[str, Any], *, is_input: bool) -> Row:
     stored, alias = locked.stored, locked.row.backend
     stored.check_names(changes)
+    if missing := [name for name in stored.unplaced if name not in changes]:
+        raise InvalidEdit(f"The positional arguments no longer match the parameters. Give {', '.join(missing)} again.")
     values = {name: stored.restore(name) for name in stored.arguments if name not in changes} | dict(changes)
     for parameter in parameters.parameters_of(stored.task):
         is_required = parameter.default is OMITTED and parameter.kind not in parameters.VARIADIC

@@ -53,7 +53,7 @@ REMEDIES: dict[Kind, str] = {
     "function": "If the function was renamed or moved, add its old path to @task(aliases=[...]). Otherwise keep it "
     "until its tasks have run, or cancel them and remove its schedules. If it belongs to another codebase, add it to "
     "the backend's option UNCHECKED_FUNCTIONS.",
-    "signature": f"Give new parameters a default, and keep old ones {_UNTIL}",
+    "signature": f"Add new parameters at the end, with a default, and keep old ones {_UNTIL}",
     "type": f"Give new fields a default, and keep old classes and enum members in the annotation {_UNTIL}",
     "row": "Restore the rows, or cancel the tasks and edit or remove the schedules. If a row may be deleted, pass its "
     "primary key instead of the instance.",

@@ -70,6 +70,14 @@ def test_correcting_is_the_first_choice_and_continues_the_task(client, order):
     assert "Nothing was changed" in shown(client.get(button("correct", order), follow=True))
 
 
+def test_the_form_does_not_guess_which_positional_argument_was_removed(client):
+    stale = a_task(State.DEAD, function=fulfill.module_path, payload={"args": [26, "a fee", "DHL"], "kwargs": {}})
+    assert "The positional arguments no longer match" in shown(client.get(button("correct", stale)))
+    assert "This field is required" in shown(submit(client, "correct", stale))
+    assert messages(submit(client, "correct", stale, order_id="26", carrier="DHL")) == DONE
+    assert fresh(stale).payload["args"] == [26, "DHL"]
+
+
 def test_the_form_warns_of_a_stored_failure(client, order):
     assert "Retry from here" not in shown(client.get(button("correct", order)))
     assert "Retry from here" in shown(client.get(button("correct", dead_task(rent.bind(0)))))

@@ -127,6 +127,23 @@ def test_arguments_that_no_longer_fit_the_function_are_repaired():
     assert revive(broken, arguments={"parcel": "8"})
 
 
+@pytest.mark.parametrize(
+    ("stored", "missing"),
+    [
+        ({"args": [26, "a fee", "DHL"], "kwargs": {}}, {"carrier": "DHL"}),
+        ({"args": [26, "a fee"], "kwargs": {"carrier": "DHL"}}, {}),
+    ],
+)
+def test_positional_arguments_are_not_guessed_after_a_parameter_was_removed(stored, missing):
+    stale = a_task(State.DEAD, function=fulfill.module_path, payload=stored)
+    with pytest.raises(
+        ArgumentsError, match=f"no longer match the parameters. Give {', '.join(['order_id', *missing])} "
+    ):
+        revive(stale, arguments={})
+    assert revive(stale, arguments={"order_id": 26, **missing})
+    assert fulfill.get_result(stale.id).args == [26, "DHL"]
+
+
 def test_parameters_of_every_kind_are_corrected():
     cancel(result := variadic.enqueue(1, 2, 3, 4))
     revive(result, arguments={"first": True, "more": (5, 6), "named": {"a": None}})

@@ -217,7 +217,9 @@ class ArgumentsForm(forms.Form):
                 yield _("%s is the result of another task.") % name
         for name in self.stored.results if self.stored else ():
             yield _("%s was the result of another task. Enter its value.") % name
-        if count := self.stored and self.stored.unmatched:
+        if self.stored and self.stored.unplaced:
+            yield _("The positional arguments no longer match the parameters. Enter them again.")
+        elif count := self.stored and self.stored.unmatched:
             message = ngettext(
                 "%s argument is left out, because the function no longer takes it.",
                 "%s arguments are left out, because the function no longer takes them.",
