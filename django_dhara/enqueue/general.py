@@ -6,6 +6,7 @@ on the caller's own connection. It commits or rolls back together with the calle
 
 from __future__ import annotations
 
+import json
 import logging
 import warnings
 from collections import defaultdict
@@ -356,6 +357,8 @@ def _has_arguments(existing: Any, row: Row) -> bool:
 
 
 def _truncate(text: str) -> str:
+    if payload.NEEDS_NEWER_WORKER in text:
+        text = json.dumps(payload.without_types(json.loads(text)), ensure_ascii=False)
     return text if len(text) <= 200 else f"{text[:200]}…"
 
 

@@ -152,8 +152,11 @@ def test_an_idempotency_key_compares_the_stored_values(each_backend):
     keyed, ids = untyped.using(idempotency_key="k"), [uuid4() for _ in range(9)]
     keyed.enqueue(set(ids))
     assert keyed.enqueue({*ids[5:], *ids[:5]}).duplicate
-    with pytest.raises(IdempotencyConflict):
+    with pytest.raises(IdempotencyConflict) as conflict:
         keyed.enqueue(set(ids[1:]))
+    with pytest.raises(IdempotencyConflict) as short_conflict:
+        keyed.enqueue(Decimal(1))
+    assert "ended" not in f"{conflict.value} {short_conflict.value}"
 
 
 @task(unique=Unique("subject", "color"), takes_context=True)
