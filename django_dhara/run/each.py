@@ -11,7 +11,7 @@ from functools import partial
 from inspect import iscoroutine
 from operator import contains, ne
 from time import monotonic
-from types import SimpleNamespace
+from types import AsyncGeneratorType, GeneratorType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
@@ -210,6 +210,8 @@ class _Pager:
             if value is not None and iscoroutine(value):
                 value.close()
                 raise StepError(f"The function of {self._record.name!r} is async. Use `await context.aeach(...)`.")
+            if isinstance(value, GeneratorType | AsyncGeneratorType):
+                raise StepError(f"The function of {self._record.name!r} returns a generator, which nothing would run.")
             self._last_key, self._count = key, self._count + 1
         return True
 

@@ -30,7 +30,7 @@ from django_dhara.errors import (
 from django_dhara.run import backoff
 from django_dhara.run.state import Attempt
 from django_dhara.run.unwinding import Handling, causes, find_handling
-from django_dhara.states import StepKind
+from django_dhara.states import StepKind, StepState
 from django_dhara.steps import failures
 from django_dhara.steps.records import MAX_BYTES, Record
 
@@ -47,6 +47,7 @@ _FINAL = (
     "A retry cannot take another path, because the task's stored steps depend on this exception. To try again all the "
     "same, retry the task from its failed step. That does not undo the steps that have followed it."
 )
+_MOVE = "Move code that may fail into a step."
 _REMEDY = "Catch exceptions inside a step's function, and return what the task needs to know."
 
 
@@ -219,11 +220,19 @@ class Failures:
         if origin is None and not is_marked:
             if not is_new:
                 return False  # a replay of a stored step has no effect
-            if handling.outgoing is None and handling.skips_steps and self.unreached():
-                # An earlier run got past this place, so a fallback would contradict the steps that it has stored.
-                raise self._steps.decision.refuse(error, keeps_traceback=True)
+            self._check_not_behind(handling, name)
         self._remember(_Failure(error, None if origin is None else self._attempt_of(origin), is_final=True))
         return origin is None and mark is None
+
+    def _check_not_behind(self, handling: Handling, name: str) -> None:
+        """If an earlier run got past the code that has failed, a fallback or a compensation would contradict it."""
+        error = handling.error
+        if not handling.skips_steps or (handling.outgoing is error and isinstance(error, Cancel | Discard)):
+            return
+        if any(each.name not in self._reached and not _is_unread(each) for each in self._steps.records):
+            error = (handling.outgoing or error) if isinstance(error, CancelledError) else error
+            add_note(error, f"The step {name!r} was not run, because an earlier run got past this place. {_MOVE}")
+            raise self._steps.decision.refuse(error, keeps_traceback=True)
 
     def _wait_for_retry(self, handling: Handling) -> None:
         run, error = self._steps.run, handling.outgoing
@@ -357,6 +366,11 @@ class Failures:
         if note := self.divergence("has failed") or (is_final and _FINAL):
             add_note(error, note)
         return is_final
+
+
+def _is_unread(record: Record) -> bool:
+    """A message may arrive early, so it does not show how far a run has come."""
+    return record.kind is StepKind.MESSAGE and record.state is StepState.SENT
 
 
 def add_note(error: BaseException, note: str) -> None:

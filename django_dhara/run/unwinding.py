@@ -2,7 +2,7 @@
 
 A fallback and a cleanup look alike at run time: both are steps that start while an exception is being handled. Only the
 source code shows the difference. The prediction chooses between two safe courses: retrying first, or storing the
-failure. Without source code, the failure is stored.
+failure. If the source code is missing, or has changed since it was imported, the task is retried first.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from traceback import walk_stack, walk_tb
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
 from django_dhara.encoding.exceptions import linked
@@ -90,11 +90,13 @@ def _head(error: BaseException) -> tuple[FrameType | None, int]:
 
 def _predict(error: BaseException) -> Handling:
     frame, raised_at = _head(error)
-    statement, handler = _handling_block(frame, raised_at) if frame else (None, None)
-    if frame is None or statement is None or isinstance(error, GeneratorExit):  # it may come from a `break`
+    if frame is None or isinstance(error, GeneratorExit):  # it may come from a `break`
         return Handling(error)
     # Unless the worker has canceled the function, a timeout has. That turns the cancellation into a TimeoutError.
     outgoing: BaseException | None = TimeoutError() if isinstance(error, CancelledError) else error
+    statement, handler = _handling_block(frame, raised_at)
+    if statement is None:
+        return Handling(error) if _read_source(frame) else Handling(error, outgoing, may_continue=True)
     if handler is not None:
         exits = [*_exits(handler, frame.f_lineno)]
         if not any(isinstance(node, ast.Raise) for node in exits):
@@ -104,7 +106,9 @@ def _predict(error: BaseException) -> Handling:
     snooze = outgoing if isinstance(outgoing, Snooze) and outgoing is not error else None
     for outer, outer_frame in _enclosing_blocks(frame, raised_at):
         outgoing = None if outgoing is None else _after(outer, outer_frame, outgoing)
-    return Handling(error, outgoing, may_continue=True, snoozes=snooze is not None and outgoing is snooze)
+    snoozes = snooze is not None and outgoing is snooze
+    skips_steps = handler is None or outgoing is None or _skips_steps(statement, frame, error)
+    return Handling(error, outgoing, may_continue=True, skips_steps=skips_steps, snoozes=snoozes)
 
 
 def _skips_steps(statement: Any, frame: FrameType, error: BaseException) -> bool:
@@ -177,7 +181,18 @@ def _raised_by(handler: ast.ExceptHandler, frame: FrameType, error: BaseExceptio
             return None
         if node in handler.body or _is_in_block_of(line, node, handler):
             return _evaluate(node.exc, frame, handler, error)
-    return None
+    return error if _always_raises(handler.body) else None
+
+
+def _always_raises(block: list[ast.stmt]) -> bool:
+    match block[-1:]:
+        case [ast.If(body=body, orelse=orelse)]:
+            return _always_raises(body) and _always_raises(orelse)
+        case [ast.Match(cases=cases)]:
+            return all(_always_raises(case.body) for case in cases)
+        case [ast.With(body=body) | ast.AsyncWith(body=body) | ast.Try(body=body, handlers=[])]:
+            return _always_raises(body)
+    return bool(block) and isinstance(block[-1], ast.Raise)
 
 
 def _evaluate(raised: Any, frame: FrameType, handler: ast.ExceptHandler, error: BaseException) -> BaseException | None:
@@ -228,18 +243,38 @@ def _resolve(expression: ast.expr | None, frame: FrameType) -> Any:
 
 def _nodes_around(frame: FrameType) -> list[Any]:
     """Return the `try` and `with` statements of the frame's function around its current line, from the inside out."""
-    code = frame.f_code
-    nodes = _statements("".join(linecache.getlines(code.co_filename, frame.f_globals)))
-    return [node for node in nodes if code.co_firstlineno < node.lineno <= frame.f_lineno <= node.end_lineno]
+    nodes = source.statements if (source := _read_source(frame)) else []
+    return [node for node in nodes if frame.f_code.co_firstlineno < node.lineno <= frame.f_lineno <= node.end_lineno]
+
+
+class _Source(NamedTuple):
+    #: The `try` and `with` statements of a file, from the last to the first.
+    statements: list[Any]
+    #: The numbers of the lines of each of its functions.
+    layouts: set[frozenset[int | None]]
+
+
+def _read_source(frame: FrameType) -> _Source | None:
+    """Return the frame's file, unless a deploy has moved the lines of its function since the import."""
+    with suppress(SyntaxError, ValueError):
+        source = _parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
+        return source if next(_layouts(frame.f_code)) in source.layouts else None
+    return None
 
 
 @lru_cache(maxsize=32)
-def _statements(source: str) -> list[Any]:
-    try:
-        nodes = [node for node in ast.walk(ast.parse(source)) if isinstance(node, _TRY | _WITH)]
-    except (SyntaxError, ValueError):  # the file has changed since it was imported
-        return []
-    return sorted(nodes, key=lambda node: -node.lineno)
+def _parse(text: str) -> _Source:
+    tree = ast.parse(text)
+    nodes = [node for node in ast.walk(tree) if isinstance(node, _TRY | _WITH)]
+    code = compile(tree, "<task>", "exec", dont_inherit=True)
+    return _Source(sorted(nodes, key=lambda node: -node.lineno), {*_layouts(code)})
+
+
+def _layouts(code: CodeType) -> Iterator[frozenset[int | None]]:
+    """Yield the line numbers of the code, and of each function in it. Tools such as pytest change all the rest."""
+    yield frozenset(line for _, _, line in code.co_lines() if line)
+    for constant in code.co_consts:
+        yield from _layouts(constant) if isinstance(constant, CodeType) else ()
 
 
 def _contains(block: list[Any], line: int) -> bool:

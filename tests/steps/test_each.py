@@ -211,3 +211,11 @@ def test_a_mistake_is_explained(name):
     error = finish(lambda context: context.each("all", **{"queryset": Book.objects, "function": id, **arguments}))
     assert "StepError" in error
     assert message in error
+
+
+def test_a_generator_function_is_refused_instead_of_skipping_every_row():
+    def visit(book):
+        yield book
+
+    Book.objects.create()
+    assert "returns a generator" in finish(lambda context: context.each("books", Book.objects.all(), visit))

@@ -332,7 +332,7 @@ def test_a_cancellation_during_a_replayed_timeout_is_not_taken_for_the_timeout(e
         await asyncio.Event().wait()
 
     async def cancel_like_a_worker(run, function):
-        while run.steps.failures._latest is None:
+        while run.steps.failures._latest is None:  # noqa: ASYNC110 - another thread sets it
             await asyncio.sleep(0.001)
         run.canceled = True
         function.cancel()
@@ -726,6 +726,23 @@ def in_except_star(work, release):
     release()
 
 
+def in_except_whose_branches_all_raise(work, release):
+    try:
+        work()
+    except Declined as error:
+        release()
+        match error.code:
+            case 0:
+                with ExitStack():
+                    raise Discard from error
+            case _:
+                if error.code:
+                    raise
+                else:  # noqa: RET506
+                    raise ValueError from error
+    release()
+
+
 def below_handlers_that_do_not_recover(work, release):
     try:
         in_finally(work, release)
@@ -745,6 +762,7 @@ CLEANUPS = pytest.mark.parametrize(
         in_exit,
         in_except,
         in_except_with_another_error,
+        in_except_whose_branches_all_raise,
         below_handlers_that_do_not_recover,
     ],
 )
@@ -951,7 +969,78 @@ def test_an_exception_of_plain_code_in_a_replay_does_not_start_a_fallback(effect
     assert (finish(body).state, effects) == ("COMPLETED", ["ship"])
 
 
-@pytest.mark.parametrize("ending", ["return", "Cancel"])
+def refund_and_raise(work, refund):
+    try:
+        work()
+    except Declined:
+        refund()
+        raise
+
+
+def refund_and_discard(work, refund):
+    try:
+        work()
+    except Declined as error:
+        refund()
+        raise Discard from error
+
+
+def refund_in_an_exit_stack(work, refund):
+    with ExitStack() as undo:
+        undo.callback(refund)
+        work()
+        undo.pop_all()
+
+
+@pytest.mark.parametrize("compensate", [refund_and_raise, refund_and_discard, refund_in_an_exit_stack])
+@pytest.mark.parametrize("fails", [1, ALWAYS])
+def test_an_exception_of_plain_code_in_a_replay_does_not_start_a_compensation(effects, compensate, fails):
+    def body(context):
+        def ship():
+            if 1 < context.lease <= 1 + fails:
+                raise Declined
+            effects.step(context, "ship")
+
+        compensate(ship, lambda: effects.step(context, "refund"))
+        context.sleep("pause", 3600)
+
+    result = finish(body)
+    assert (result.state, effects) == ("COMPLETED" if fails == 1 else "DEAD", ["ship"])
+    assert fails == 1 or "'refund' was not run, because an earlier run got past" in last_error(result)
+
+
+def test_a_message_that_has_arrived_early_does_not_prevent_a_compensation(effects):
+    def body(context):
+        def ship():
+            effects.do("lookup", ALWAYS)()
+            context.receive("paid")
+
+        refund_and_discard(ship, lambda: effects.step(context, "refund"))
+
+    send(result := enqueue(body), "paid", 1), work(), result.refresh()
+    assert (result.state, effects) == ("DEAD", ["lookup!", "refund"])
+
+
+SHIP_OR_REFUND = """
+def body(context):
+    try:
+        effects.step(context, "ship", 1)
+    except Declined:
+        effects.step(context, "refund")
+        raise
+"""
+
+
+@pytest.mark.parametrize("now", [SHIP_OR_REFUND, "#\n" * 12 + SHIP_OR_REFUND, "#\n" + SHIP_OR_REFUND, "def (", None])
+def test_a_compensation_waits_even_if_the_file_has_changed_since_the_import(effects, tmp_path, now):
+    path, namespace = tmp_path / "tasks.py", {"effects": effects, "Declined": Declined}
+    exec(compile(SHIP_OR_REFUND, path, "exec"), namespace)
+    if now is not None:
+        path.write_text(now)
+    assert (finish(namespace["body"]).state, effects) == ("COMPLETED", ["ship!", "ship"])
+
+
+@pytest.mark.parametrize("ending", ["return", "Cancel", "Cancel in except"])
 def test_a_task_may_clean_up_when_a_replay_finds_that_its_row_is_gone(effects, ending):
     def body(context):
         if ending == "return":
@@ -959,6 +1048,12 @@ def test_a_task_may_clean_up_when_a_replay_finds_that_its_row_is_gone(effects, e
                 Book.objects.get()
             except Book.DoesNotExist:
                 return effects.step(context, "release")
+        elif ending == "Cancel in except":
+            try:
+                Book.objects.get()
+            except Book.DoesNotExist as error:
+                effects.step(context, "release")
+                raise Cancel from error
         try:
             if not Book.objects.exists():
                 raise Cancel

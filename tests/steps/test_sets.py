@@ -31,6 +31,12 @@ def test_a_stored_set_is_iterated_in_sorted_order(db, source, cls):
     assert finish(body) == [True, True, NAMES]
 
 
+@pytest.mark.parametrize(("cls", "text"), [(SortedSet, "{%s}"), (SortedFrozenset, "frozenset({%s})")])
+def test_the_text_of_a_stored_set_is_sorted_too(cls, text):
+    assert str(cls(NAMES)) == text % ", ".join(map(repr, NAMES))
+    assert repr(cls()) == repr(cls.stands_for())
+
+
 @pytest.mark.parametrize("item", [lambda n: date(2026, 1, n), lambda n: (n, "a")], ids=["date", "tuple"])
 def test_all_items_with_a_random_hash_are_sorted(db, item):
     items = [item(number) for number in range(10, 30)]
