@@ -2,9 +2,14 @@
 
 import json
 import os
+import signal
 
 # Before localdb reads it: a cluster apart from the demo's, without fsync.
 os.environ.setdefault("LOCALDB_PROFILE", "test")
+# Each process of pytest-xdist gets its own. An open transaction keeps dead rows in all databases of its cluster, and
+# would change how much the statements of other tests read.
+if not os.environ["LOCALDB_PROFILE"].endswith(_process := os.environ.get("PYTEST_XDIST_WORKER", "")):
+    os.environ["LOCALDB_PROFILE"] += f"-{_process}"
 
 from example_project.settings import *  # noqa: F403
 from example_project.settings import DATABASES, INSTALLED_APPS, TASKS
@@ -36,6 +41,9 @@ if "DHARA_TEST_DB" in os.environ:
             "root": {"handlers": ["stderr"], "level": os.environ.get("DHARA_TEST_LOG_LEVEL", "INFO")},
         }
     )
+if "COVERAGE_PROCESS_START" in os.environ:
+    # Sent in place of SIGKILL when a test ends. coverage.py has patched `_exit()` to save its data first.
+    signal.signal(signal.SIGXCPU, lambda *_: os._exit(128 + signal.SIGKILL))
 if path := os.environ.get("DHARA_TEST_SPANS"):
     from tests.support.observers import trace_to
 

@@ -106,6 +106,13 @@ class Process:
             os.killpg(self.pid, signal.SIGKILL)
         self.popen.wait(15)
 
+    def save_coverage(self):
+        """Let a process that is about to be killed write down what it has run, if that is being measured."""
+        if "COVERAGE_PROCESS_START" in os.environ and self.lives and self._stat()[0] != "T":
+            with suppress(ProcessLookupError, subprocess.TimeoutExpired):  # it may have just ended, or be stuck
+                self.signal(signal.SIGXCPU)  # see tests/settings.py
+                self.popen.wait(3)
+
     @contextmanager
     def frozen(self):
         """Suspend the process with SIGSTOP for the duration of the block."""
@@ -227,6 +234,7 @@ class Crew:
     def end(self):
         """Kill what is left, and print what was written: pytest shows it when the test has failed."""
         for process in self._processes:
+            process.save_coverage()
             process.kill()
             print(f"--- {process.popen.args}, exit code {process.popen.returncode}:\n{process.log}")
         if self.database.connection.closed:
