@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import MISSING
 from inspect import Parameter
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 from django.utils.translation import gettext as _
@@ -86,9 +87,13 @@ class StoredCall:
 
     def __init__(self, task: Any, function: str, text: str, *, keeps_results: bool = False) -> None:
         self.encoded = encoded = payload.read(text)
-        self.task, self.positional_count = task, len(encoded.args)
-        values, unmatched = _by_parameter(task, encoded.args, encoded.kwargs)
-        notes = _by_parameter(task, *(encoded.types or ([], {})))[0]
+        #: The parameters whose positional arguments cannot be told apart any more, and have to be given again.
+        self.unplaced = _find_unplaced(task, encoded) or []
+        args = encoded.args if _find_unplaced(task, encoded) is None else []
+        self.task, self.positional_count = task, len(args or self.unplaced)
+        values, unmatched = _by_parameter(task, args, encoded.kwargs)
+        types = encoded.types or payload.Types([], {})
+        notes = _by_parameter(task, types.args[: len(args)], types.kwargs)[0]
         self._shown = _shown_values(task, function, encoded)
         self._parameters = {parameter.name: parameter for parameter in parameters.parameters_of(task)}
         arguments = {
@@ -99,11 +104,7 @@ class StoredCall:
         #: The parameters that received the result of another task. A new call cannot refer to that result.
         self.results = [name for name in values if name not in self.arguments]
         #: The number of arguments for which the function no longer has a parameter.
-        self.unmatched = unmatched
-        #: The parameters whose positional arguments cannot be told apart any more, and have to be given again.
-        self.unplaced: list[str] = []
-        if not _fits_positions(task, encoded.args, encoded.kwargs):
-            self.unplaced = [name for name in parameters.positional_names(task) if name not in values]
+        self.unmatched = unmatched + len(encoded.args) - self.positional_count
 
     def to_call(self) -> Call:
         """Return the call, with the original types if they still fit."""
@@ -215,8 +216,6 @@ def hidden_parameters(task: Any, call: payload.Encoded) -> set[str] | None:
 def _by_parameter(task: Any, args: list[Any], kwargs: dict[str, Any]) -> tuple[dict[str, Any], int]:
     """Return the arguments by the name of their parameter, and the number of arguments that have no parameter."""
     names, unmatched = parameters.positional_names(task), 0
-    if not _fits_positions(task, args, kwargs):
-        args, unmatched = [], len(args)
     by_kind = defaultdict(list)
     for parameter in parameters.parameters_of(task):
         by_kind[parameter.kind].append(parameter.name)
@@ -231,12 +230,13 @@ def _by_parameter(task: Any, args: list[Any], kwargs: dict[str, Any]) -> tuple[d
     return values, unmatched
 
 
-def _fits_positions(task: Any, args: list[Any], kwargs: dict[str, Any]) -> bool:
-    """If there are too many positional arguments, a parameter has been removed. But it need not be the last one."""
-    declared = parameters.parameters_of(task)
-    is_named = [each.kind is Parameter.POSITIONAL_OR_KEYWORD and each.name in kwargs for each in declared[: len(args)]]
-    takes_more = any(each.kind is Parameter.VAR_POSITIONAL for each in declared)
-    return (takes_more or len(args) <= len(parameters.positional_names(task))) and not any(is_named)
+def _find_unplaced(task: Any, call: payload.Encoded) -> list[str] | None:
+    """Return the parameters that are left for too many positional arguments, or None if there are not too many."""
+    names = parameters.positional_names(task)
+    keywords = {each.name for each in parameters.parameters_of(task) if each.kind is Parameter.POSITIONAL_OR_KEYWORD}
+    left = [*takewhile(lambda name: name not in keywords or name not in call.kwargs, names)]
+    takes_more = any(each.kind is Parameter.VAR_POSITIONAL for each in parameters.parameters_of(task))
+    return None if len(call.args) <= len(left) or (takes_more and left == [*names]) else left
 
 
 def _shown_values(task: Any, function: str, call: payload.Encoded) -> dict[str, Any]:
@@ -245,7 +245,8 @@ def _shown_values(task: Any, function: str, call: payload.Encoded) -> dict[str, 
     match json.loads(shown.text or "null"):
         case {"args": list(args), "kwargs": dict(kwargs)}:
             # If REDACT has added or removed positional arguments, none of them can be matched with its parameter.
-            return _by_parameter(task, args if len(args) == len(call.args) else [], kwargs)[0]
+            is_matched = len(args) == len(call.args) and _find_unplaced(task, call) is None
+            return _by_parameter(task, args if is_matched else [], kwargs)[0]
     return {}
 
 

@@ -18,6 +18,8 @@ from traceback import walk_stack, walk_tb
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
+from django.core.exceptions import ObjectDoesNotExist
+
 from django_dhara.encoding.exceptions import linked
 from django_dhara.errors import Cancel, Discard, Snooze
 from django_dhara.run.step_methods import StepMethods
@@ -96,18 +98,19 @@ def _predict(error: BaseException) -> Handling:
     outgoing: BaseException | None = TimeoutError() if isinstance(error, CancelledError) else error
     statement, handler = _handling_block(frame, raised_at)
     if statement is None:
-        return Handling(error) if _read_source(frame) else Handling(error, outgoing, may_continue=True)
+        return Handling(error, outgoing, may_continue=True) if _read_source(frame) is None else Handling(error)
+    exits = [*_exits(handler, frame.f_lineno)] if handler else []
+    # A handler that leaves also skips the steps after the `try`. But a task may clean up once its row has been deleted.
+    leaves = handler is None or (bool(exits) and not isinstance(error, ObjectDoesNotExist))
+    skips_steps = leaves or _skips_steps(statement, frame, error)
     if handler is not None:
-        exits = [*_exits(handler, frame.f_lineno)]
         if not any(isinstance(node, ast.Raise) for node in exits):
-            skips_steps = _skips_steps(statement, frame, error)
             return Handling(error, skips_steps=skips_steps, is_condition=not (exits or skips_steps))
         outgoing = _raised_by(handler, frame, outgoing or error, frame.f_lineno)
     snooze = outgoing if isinstance(outgoing, Snooze) and outgoing is not error else None
     for outer, outer_frame in _enclosing_blocks(frame, raised_at):
         outgoing = None if outgoing is None else _after(outer, outer_frame, outgoing)
     snoozes = snooze is not None and outgoing is snooze
-    skips_steps = handler is None or outgoing is None or _skips_steps(statement, frame, error)
     return Handling(error, outgoing, may_continue=True, skips_steps=skips_steps, snoozes=snoozes)
 
 
@@ -181,18 +184,20 @@ def _raised_by(handler: ast.ExceptHandler, frame: FrameType, error: BaseExceptio
             return None
         if node in handler.body or _is_in_block_of(line, node, handler):
             return _evaluate(node.exc, frame, handler, error)
-    return error if _always_raises(handler.body) else None
+    nodes = _final_raises(handler.body)
+    finals = [_evaluate(node.exc, frame, handler, error) for node in nodes if node] if all(nodes) else [None]
+    retried = (each for each in finals if not isinstance(each, Discard | Cancel | Snooze))
+    return next(retried, finals[0])
 
 
-def _always_raises(block: list[ast.stmt]) -> bool:
+def _final_raises(block: list[ast.stmt]) -> list[ast.Raise | None]:
+    """Return the `raise` at the end of each branch of a block, or None for a branch without one."""
     match block[-1:]:
         case [ast.If(body=body, orelse=orelse)]:
-            return _always_raises(body) and _always_raises(orelse)
-        case [ast.Match(cases=cases)]:
-            return all(_always_raises(case.body) for case in cases)
-        case [ast.With(body=body) | ast.AsyncWith(body=body) | ast.Try(body=body, handlers=[])]:
-            return _always_raises(body)
-    return bool(block) and isinstance(block[-1], ast.Raise)
+            return _final_raises(body) + _final_raises(orelse)
+        case [ast.Match(cases=[*_, ast.match_case(pattern=ast.MatchAs(pattern=None), guard=None)] as cases)]:
+            return [node for case in cases for node in _final_raises(case.body)]
+    return [block[-1] if block and isinstance(block[-1], ast.Raise) else None]
 
 
 def _evaluate(raised: Any, frame: FrameType, handler: ast.ExceptHandler, error: BaseException) -> BaseException | None:
@@ -243,38 +248,32 @@ def _resolve(expression: ast.expr | None, frame: FrameType) -> Any:
 
 def _nodes_around(frame: FrameType) -> list[Any]:
     """Return the `try` and `with` statements of the frame's function around its current line, from the inside out."""
-    nodes = source.statements if (source := _read_source(frame)) else []
+    nodes = _read_source(frame) or []
     return [node for node in nodes if frame.f_code.co_firstlineno < node.lineno <= frame.f_lineno <= node.end_lineno]
 
 
-class _Source(NamedTuple):
-    #: The `try` and `with` statements of a file, from the last to the first.
-    statements: list[Any]
-    #: The numbers of the lines of each of its functions.
-    layouts: set[frozenset[int | None]]
-
-
-def _read_source(frame: FrameType) -> _Source | None:
-    """Return the frame's file, unless a deploy has moved the lines of its function since the import."""
+def _read_source(frame: FrameType) -> list[Any] | None:
+    """Return the `try` and `with` statements of the frame's file, or None if its function's lines have moved."""
     with suppress(SyntaxError, ValueError):
-        source = _parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
-        return source if next(_layouts(frame.f_code)) in source.layouts else None
+        nodes, asserts, layouts = _parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
+        return nodes if next(_layouts(frame.f_code, asserts)) in layouts else None
     return None
 
 
 @lru_cache(maxsize=32)
-def _parse(text: str) -> _Source:
+def _parse(text: str) -> tuple[list[Any], set[int], set[frozenset[int]]]:
     tree = ast.parse(text)
-    nodes = [node for node in ast.walk(tree) if isinstance(node, _TRY | _WITH)]
-    code = compile(tree, "<task>", "exec", dont_inherit=True)
-    return _Source(sorted(nodes, key=lambda node: -node.lineno), {*_layouts(code)})
+    spans = (range(node.lineno, (node.end_lineno or 0) + 1) for node in ast.walk(tree) if isinstance(node, ast.Assert))
+    asserts = {line for span in spans for line in span}
+    nodes = sorted((node for node in ast.walk(tree) if isinstance(node, _TRY | _WITH)), key=lambda node: -node.lineno)
+    return nodes, asserts, {*_layouts(compile(tree, "<task>", "exec", dont_inherit=True), asserts)}
 
 
-def _layouts(code: CodeType) -> Iterator[frozenset[int | None]]:
-    """Yield the line numbers of the code, and of each function in it. Tools such as pytest change all the rest."""
-    yield frozenset(line for _, _, line in code.co_lines() if line)
+def _layouts(code: CodeType, asserts: set[int]) -> Iterator[frozenset[int]]:
+    """Yield the line numbers of the code and of each function in it, except for those that pytest may rewrite."""
+    yield frozenset(line for _, _, line in code.co_lines() if line and line not in asserts)
     for constant in code.co_consts:
-        yield from _layouts(constant) if isinstance(constant, CodeType) else ()
+        yield from _layouts(constant, asserts) if isinstance(constant, CodeType) else ()
 
 
 def _contains(block: list[Any], line: int) -> bool:

@@ -141,7 +141,16 @@ def test_positional_arguments_are_not_guessed_after_a_parameter_was_removed(stor
     ):
         revive(stale, arguments={})
     assert revive(stale, arguments={"order_id": 26, **missing})
-    assert fulfill.get_result(stale.id).args == [26, "DHL"]
+    corrected = fulfill.get_result(stale.id)
+    assert ([*corrected.args, *corrected.kwargs.values()], corrected.kwargs) == ([26, "DHL"], stored["kwargs"])
+    assert history(stale.id)[0][2] == 1
+
+
+def test_a_kept_keyword_does_not_get_the_type_of_a_removed_argument():
+    cancel(result := untyped.enqueue(26, Decimal("1.5"), carrier="4111"))
+    Task.objects.update(function=fulfill.module_path)
+    revive(result.id, arguments={"order_id": 26})
+    assert fulfill.get_result(result.id).kwargs == {"carrier": "4111"}
 
 
 def test_parameters_of_every_kind_are_corrected():

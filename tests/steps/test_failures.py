@@ -733,8 +733,7 @@ def in_except_whose_branches_all_raise(work, release):
         release()
         match error.code:
             case 0:
-                with ExitStack():
-                    raise Discard from error
+                raise Discard from error
             case _:
                 if error.code:
                     raise
@@ -1007,6 +1006,52 @@ def test_an_exception_of_plain_code_in_a_replay_does_not_start_a_compensation(ef
     result = finish(body)
     assert (result.state, effects) == ("COMPLETED" if fails == 1 else "DEAD", ["ship"])
     assert fails == 1 or "'refund' was not run, because an earlier run got past" in last_error(result)
+
+
+@pytest.mark.parametrize("ending", ["raise", "Discard", "return"])
+def test_a_handler_that_leaves_does_not_undo_the_steps_after_its_try(effects, ending):
+    def check_stock(lease):
+        if lease > 1:
+            raise Declined
+
+    def body(context):
+        lease = context.lease
+        try:
+            check_stock(lease)
+        except Declined as error:
+            if ending == "return":
+                return effects.step(context, "refund")
+            effects.step(context, "refund")
+            raise Discard if ending == "Discard" else error from None
+        effects.step(context, "ship")
+        return context.sleep("pause", 3600)
+
+    assert (finish(body).state, effects) == ("DEAD", ["ship"])
+
+
+def test_a_fallback_runs_at_once_unless_every_branch_would_be_retried(effects):
+    def body(context):
+        try:
+            effects.step(context, "card", 1)
+        except Declined as error:
+            effects.step(context, "wallet")
+            match error.code:
+                case "fraud":
+                    raise
+        assert effects[:2] == [  # pytest rewrites this, which must not count as a change of the source
+            "card!",
+            "wallet",
+        ]
+        try:
+            effects.step(context, "ship", 1)
+        except Declined as error:
+            effects.step(context, "refund")
+            if error.code:
+                raise Discard from error
+            else:  # noqa: RET506
+                raise Cancel from error
+
+    assert (finish(body).state, effects) == ("DEAD", ["card!", "wallet", "ship!", "refund"])
 
 
 def test_a_message_that_has_arrived_early_does_not_prevent_a_compensation(effects):

@@ -38,7 +38,7 @@ def test_both_versions_enqueue_and_run_on_the_tables_of_either(both, crews, data
 
 @with_format_2
 @pytest.mark.parametrize("tables", NAMES)
-def test_so_do_this_version_and_that_of_format_2(both, crews, database, tables, make_tables):
+def test_this_version_also_works_beside_the_release_of_format_2(both, crews, database, tables, make_tables):
     make_tables(tables)
     enqueue_and_run(both, crews, database)
 
