@@ -87,17 +87,23 @@ def _check_queryset(name: str, rows: object, atomic_database: str | None) -> Any
 def _digests(steps: Steps, queryset: QuerySet[Any]) -> list[int]:
     """Return checksums of the task's arguments and of the query."""
     try:
-        query = str(queryset.query)
+        query = str(_without_lock(queryset).query)
     except EmptyResultSet:
         query = ""
     return [crc32(text.encode(errors="replace")) for text in (steps.run.claim.payload or "", query)]
+
+
+def _without_lock(queryset: QuerySet[Any]) -> QuerySet[Any]:
+    plain = queryset.all().prefetch_related(None)
+    plain.query.select_for_update = False
+    return plain
 
 
 def _check_same_rows(name: str, stored: list[int] | None, current: list[int]) -> None:
     """A query may differ between runs, for example by the time. But a position is useless for other arguments' rows."""
     if stored is not None and all(map(ne, stored, current)):
         raise StepError(
-            f"{name!r} is half done, but both its query and the task's arguments have changed, so it might skip rows. "
+            f"{name!r} has begun, but both its query and the task's arguments have changed, so it might skip rows. "
             "Correct the arguments back, or run a new task for the other rows."
         )
 
@@ -132,8 +138,7 @@ def _key_from_text(model: type[Model], texts: list[str]) -> Any:
 def _begin(steps: Steps, name: str, queryset: QuerySet[Any]) -> Record:
     """Store the largest key, at which the step ends. Otherwise it might never catch up with new rows."""
     steps.stop_if_needed()
-    plain = queryset.all().prefetch_related(None)
-    plain.query.select_for_update = False
+    plain = _without_lock(queryset)
     last_row, count = plain.last(), plain.order_by()[: MAX_COUNTED + 1].count()
     position: dict[str, Any] = {"done": 0, "of": count if count <= MAX_COUNTED else None, "after": None}
     position["last"] = None if last_row is None else _key_as_text(queryset.model, last_row.pk)

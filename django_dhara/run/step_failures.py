@@ -133,7 +133,7 @@ class Failures:
 
     def find_handling(self) -> Handling | None:
         """Return the exception that the function is handling. Call this on the function's own thread."""
-        return find_handling(self._is_own)
+        return find_handling(self._is_own, self._latest.error if self._latest else None)
 
     def _is_own(self, error: BaseException | None) -> bool:
         """Whether the function has raised the exception, and would be retried if it ended the run."""

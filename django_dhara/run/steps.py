@@ -195,7 +195,7 @@ class Steps:
         name = record.name
         annotation = partial(values.annotation_for, name, returns, getattr(self.run.task, "func", None))
         try:
-            return values.decode_message(record.value, record.types, returns, annotation)
+            return values.decode_message(record.value, record.types, returns, annotation, partial(self.change, record))
         except PayloadError as error:
             if isinstance(error, InstanceMissing) and self.failures.unreached():  # they have relied on the message
                 raise StepError(f"The message {name!r} cannot be restored. {error}") from error

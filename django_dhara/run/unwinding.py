@@ -47,20 +47,25 @@ class Handling(NamedTuple):
     snoozes: bool = False
 
 
-def find_handling(is_own: Callable[[BaseException | None], bool]) -> Handling | None:
-    """Return the exception that this thread or coroutine is handling.
+def find_handling(is_own: Callable[[BaseException | None], bool], latest: BaseException | None) -> Handling | None:
+    """Return the exception that this thread or coroutine is handling. `latest` is that of the most recent step.
 
     If the function recovers from that exception, but is in the cleanup for an earlier one, return the earlier one.
     """
+    if latest is not None and (frame := _head(latest)[0]) and _module(frame) == "contextlib." and _is_running(frame):
+        return _predict(latest)  # an `ExitStack` holds it back until it has called its other callbacks
     if (error := sys.exception()) is None or not is_own(error):
         return None
     handling = _predict(error)
     if not handling.may_continue:
-        running_frames = [frame for frame, _ in walk_stack(sys._getframe())]  # noqa: SLF001
         for earlier in causes(linked(error, "__context__"), by_context=True):
-            if is_own(earlier) and _head(earlier)[0] in running_frames and (outer := _predict(earlier)).may_continue:
+            if is_own(earlier) and _is_running(_head(earlier)[0]) and (outer := _predict(earlier)).may_continue:
                 return outer
     return handling
+
+
+def _is_running(frame: FrameType | None) -> bool:
+    return any(frame is running for running, _ in walk_stack(sys._getframe()))  # noqa: SLF001
 
 
 def causes(error: BaseException | None, *, by_context: bool = False) -> Iterator[BaseException]:
@@ -97,7 +102,7 @@ def _predict(error: BaseException) -> Handling:
     # Unless the worker has canceled the function, a timeout has. That turns the cancellation into a TimeoutError.
     outgoing: BaseException | None = TimeoutError() if isinstance(error, CancelledError) else error
     statement, handler = _handling_block(frame, raised_at)
-    if statement is None:
+    if statement is None and _module(frame) != "contextlib.":
         return Handling(error, outgoing, may_continue=True) if _read_source(frame) is None else Handling(error)
     exits = [*_exits(handler, frame.f_lineno)] if handler else []
     # A handler that leaves also skips the steps after the `try`. But a task may clean up once its row has been deleted.

@@ -51,12 +51,22 @@ def decode(text: str | None, types: str | None, annotation: GetAnnotation) -> An
     return restore(plain, json.loads(types), annotation(), load=True) if types else plain
 
 
-def decode_message(text: str | None, types: str | None, returns: object, annotation: GetAnnotation) -> Any:
-    """Like `decode`, but convert a value that is not of the type `returns` yet."""
+def decode_message(
+    text: str | None, types: str | None, returns: object, annotation: GetAnnotation, store: Callable[..., object]
+) -> Any:
+    """Like `decode`, but convert plain JSON, as the admin and the HTTP API send it, to the type `returns`.
+
+    The result goes to `store`, because validators and defaults may give another one in a replay.
+    """
     value = decode(text, types, annotation)
     if returns is None or (types and not _has_other_class(value, returns)):
         return value
-    return convert(json.loads(text or "null"), annotation())
+    value = convert_value(json.loads(text or "null"), annotation(), "value")
+    if converted := typed.convert(value, annotation(), "value", Walk(2**31)):
+        text, types = (payload.encode_value(part, "value", max_bytes=2**31) for part in converted)
+        value = decode(text, types, annotation)
+        store(value=text, types=types)
+    return value
 
 
 def _has_other_class(value: object, returns: object) -> bool:
@@ -64,12 +74,6 @@ def _has_other_class(value: object, returns: object) -> bool:
         return isinstance(returns, type) and not isinstance(value, returns)
     except TypeError:  # Any and TypedDict are classes, but do not support isinstance()
         return False
-
-
-def convert(plain: Any, annotation: Annotation) -> Any:
-    """Convert plain JSON, as the admin and the HTTP API send it, to the annotated type. Model instances are loaded."""
-    converted = typed.convert(value := convert_value(plain, annotation, "value"), annotation, "value", Walk(2**31))
-    return restore(*converted, annotation, load=True) if converted else value
 
 
 def encode_results(results: Sequence[Any]) -> tuple[str, str | None]:

@@ -124,6 +124,7 @@ def test_a_slow_batch_is_cut_short_and_a_huge_table_has_no_total(monkeypatch):
     assert reports_of(lambda context: context.each("all", Book.objects, id)) == [(1, None), (2, None), (3, 3)]
 
 
+@pytest.mark.django_db(transaction=True)  # a test's transaction would allow the lock anywhere
 def test_rows_can_be_locked_and_prefetched():
     for code in "abcd":
         Book.objects.create(shelf=Shelf.objects.create(code=code))

@@ -2,15 +2,17 @@
 
 import asyncio
 import gc
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, repeat
 from threading import Event
+from typing import ClassVar
 from unittest.mock import Mock
-from uuid import uuid4
+from uuid import UUID, uuid4
 from weakref import WeakSet
 
+import pydantic
 import pytest
 from asgiref.sync import sync_to_async
 from django.db import IntegrityError
@@ -1052,6 +1054,58 @@ def test_a_fallback_runs_at_once_unless_every_branch_would_be_retried(effects):
                 raise Cancel from error
 
     assert (finish(body).state, effects) == ("DEAD", ["card!", "wallet", "ship!", "refund"])
+
+
+@REPLAY
+@pytest.mark.parametrize("function", [runs.scripted, ascripted], ids=["plain", "async"])
+@pytest.mark.parametrize("ship_fails", [0, ALWAYS])
+def test_each_callback_of_an_exit_stack_has_attempts_of_its_own(effects, function, ship_fails, replay):
+    def body(context):
+        with ExitStack() as undo:
+            undo.callback(effects.step, context, "release")
+            undo.callback(context.step, "refund", effects.do("refund", 2))
+            effects.step(context, "ship", ship_fails)
+
+    async def abody(context):
+        async with AsyncExitStack() as undo:
+            undo.push_async_callback(context.astep, "release", effects.do("release"))
+            undo.push_async_callback(context.astep, "refund", effects.do("refund", 2))
+            await context.astep("ship", effects.do("ship", ship_fails))
+
+    result = finish(abody if function is ascripted else body, function, replay=replay)
+    assert effects == [*(["ship!"] * 3 if ship_fails else ["ship"]), "refund!", "refund!", "refund", "release"]
+    assert result.state == ("DEAD" if ship_fails else "COMPLETED")
+
+
+class Slot(pydantic.BaseModel):
+    id: UUID = pydantic.Field(default_factory=uuid4)
+    hour: int
+    checked: ClassVar[list] = []
+
+    @pydantic.field_validator("hour")
+    @classmethod
+    def is_free(cls, hour):
+        if hour in cls.checked:
+            raise ValueError("taken")
+        cls.checked.append(hour)
+        return hour
+
+
+@REPLAY
+def test_a_message_is_converted_and_validated_only_once(effects, replay, monkeypatch):
+    def body(context):
+        try:
+            slot = context.receive("slot", returns=Slot)
+        except PayloadError:
+            return effects.step(context, "refund")
+        effects.step(context, f"ship {slot.id}")
+        context.sleep("pause", 3600)
+        return slot.hour
+
+    monkeypatch.setattr(Slot, "checked", [])
+    send(result := enqueue(body), "slot", {"hour": "9"})
+    run_all(replay=replay, include_scheduled=True)
+    assert (outcome(result), [effect.split()[0] for effect in effects]) == (9, ["ship"])
 
 
 def test_a_message_that_has_arrived_early_does_not_prevent_a_compensation(effects):
