@@ -138,6 +138,14 @@ def nap_in_database(name, seconds):
 
 
 @task
+def seem_fast():
+    """Make this worker prefetch from now on, however slow the machine makes its functions."""
+    from django_dhara.worker.prefetch import Prefetch
+
+    Prefetch.record_duration = lambda prefetch, seconds: setattr(prefetch, "_mean_seconds", 0.0001)
+
+
+@task
 def wait_for_socket(name):
     """Block in a system call that never returns."""
     mark(name)

@@ -154,8 +154,9 @@ def test_the_metrics_port_responds_while_the_database_is_unreachable(scraped, da
 def test_unknown_paths_return_404_and_malformed_requests_do_no_harm(scraped, database):
     worker = scraped()
     for what in ("/", "/metrics/../../etc/passwd", "/%00"):
-        with pytest.raises(urllib.error.HTTPError, match="404"):
+        with pytest.raises(urllib.error.HTTPError, match="404") as raised:
             fetch(worker.port, what)
+        raised.value.close()
     for words in (b"", b"\0\0\0", b"GET /" + b"x" * 70_000 + b"\r\n\r\n", b"POST /metrics HTTP/1.1\r\n\r\n", b"GET"):
         with socket.create_connection(("127.0.0.1", worker.port), 5) as client:
             client.sendall(words)

@@ -40,7 +40,9 @@ def test_suspects_run_side_by_side_up_to_a_bound(crew, database, tmp_path, funct
     go = tmp_path / "go"
     tasks = [add(database, function, str(go), lost=1) for _ in range(4)]
     worker = crew.start(*flags, DHARA_MAX_SUSPECTS=3, DHARA_LEASE_SECONDS=30)
-    until(lambda: database.effects("waits") == 3, 40)
+    # If a child takes too long to start, the worker runs the suspect itself.
+    in_children = "SELECT count(*) FROM app_effect WHERE task = 'waits' AND worker <> %s"
+    until(lambda: database.value(in_children, str(worker.pid)) >= 3, 40)
     pass_by(database)
     pids = {int(pid) for (pid,) in database.rows("SELECT worker FROM app_effect WHERE task = 'waits'")}
     assert (running(database), len(pids - {worker.pid})) == (3, 3)

@@ -114,7 +114,7 @@ def test_a_function_that_the_listener_lacks_runs_on_a_worker_on_standby(crew, da
 
 def test_prefetched_tasks_that_are_handed_back_wake_other_workers(crew, database):
     start_group(crew, "--concurrency", "1", size=1)
-    add_burst(database, 150, "brief", 0)  # after these, the worker prefetches
+    database.add("seem_fast")
     until(lambda: database.states() == {"COMPLETED"}, 60)
     with psycopg.connect(**database.parameters, autocommit=True) as other:
         other.execute("LISTEN dhara_default")

@@ -15,6 +15,7 @@ import signal
 import socket
 import subprocess
 import sys
+import weakref
 from contextlib import suppress
 
 from example_project.localdb.place import PROJECT
@@ -96,6 +97,7 @@ class Forked:
     def __init__(self, args, status):
         self.args, self.returncode = args, None
         self._status = status
+        weakref.finalize(self, status.close)  # if a wait has run out, the open socket must not fail a later test
         self.pid = int.from_bytes(status.recv(4))
 
     def poll(self):

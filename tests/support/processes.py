@@ -108,10 +108,10 @@ class Process:
 
     def save_coverage(self):
         """Let a process that is about to be killed write down what it has run, if that is being measured."""
-        if "COVERAGE_PROCESS_START" in os.environ and self.lives and self._stat()[0] != "T":
-            with suppress(ProcessLookupError, subprocess.TimeoutExpired):  # it may have just ended, or be stuck
+        if "COVERAGE_PROCESS_START" in os.environ and self.lives:
+            with suppress(OSError, subprocess.TimeoutExpired):  # it may have just ended, or be stuck
                 self.signal(signal.SIGXCPU)  # see tests/settings.py
-                self.popen.wait(3)
+                self.popen.wait(0 if self._stat()[0] == "T" else 2)
 
     @contextmanager
     def frozen(self):
