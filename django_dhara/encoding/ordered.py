@@ -62,8 +62,8 @@ class _Sorted:
         return iter(sorted(self.stands_for.__iter__(self), key=_sort_key))
 
     def __repr__(self) -> str:
-        text = f"{{{repr([*self])[1:-1]}}}"
-        return (text if self.stands_for is set else f"frozenset({text})") if self else repr(self.stands_for())
+        text = f"{{{', '.join(map(repr, self))}}}"
+        return repr(self.stands_for()) if text == "{}" else text if self.stands_for is set else f"frozenset({text})"
 
 
 class SortedSet(_Sorted, set[Any]):

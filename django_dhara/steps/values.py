@@ -23,6 +23,8 @@ from django_dhara.tasks import Call, registry
 
 #: Returns the annotation that lists the classes of a value. It is only called for values that are not plain JSON.
 GetAnnotation = Callable[[], Annotation]
+#: Stores a converted message, because its validators and defaults might give another result in a replay.
+Store = Callable[..., object]
 
 
 def encode(value: object, annotation: GetAnnotation, *, max_bytes: int) -> tuple[str, str | None]:
@@ -52,21 +54,13 @@ def decode(text: str | None, types: str | None, annotation: GetAnnotation) -> An
 
 
 def decode_message(
-    text: str | None, types: str | None, returns: object, annotation: GetAnnotation, store: Callable[..., object]
+    text: str | None, types: str | None, returns: object, annotation: GetAnnotation, store: Store | None = None
 ) -> Any:
-    """Like `decode`, but convert plain JSON, as the admin and the HTTP API send it, to the type `returns`.
-
-    The result goes to `store`, because validators and defaults may give another one in a replay.
-    """
+    """Like `decode`, but convert a value that is not of the type `returns` yet."""
     value = decode(text, types, annotation)
     if returns is None or (types and not _has_other_class(value, returns)):
         return value
-    value = convert_value(json.loads(text or "null"), annotation(), "value")
-    if converted := typed.convert(value, annotation(), "value", Walk(2**31)):
-        text, types = (payload.encode_value(part, "value", max_bytes=2**31) for part in converted)
-        value = decode(text, types, annotation)
-        store(value=text, types=types)
-    return value
+    return convert(json.loads(text or "null"), annotation(), store)
 
 
 def _has_other_class(value: object, returns: object) -> bool:
@@ -74,6 +68,17 @@ def _has_other_class(value: object, returns: object) -> bool:
         return isinstance(returns, type) and not isinstance(value, returns)
     except TypeError:  # Any and TypedDict are classes, but do not support isinstance()
         return False
+
+
+def convert(plain: Any, annotation: Annotation, store: Store | None = None) -> Any:
+    """Convert plain JSON, as the admin and the HTTP API send it, to the annotated type. Model instances are loaded."""
+    value = convert_value(plain, annotation, "value")
+    if converted := typed.convert(value, annotation, "value", Walk(2**31)):
+        text, types = (payload.encode_value(part, "value", max_bytes=2**31) for part in converted)
+        value = decode(text, types, lambda: annotation)
+        if store:
+            store(value=text, types=types)
+    return value
 
 
 def encode_results(results: Sequence[Any]) -> tuple[str, str | None]:
