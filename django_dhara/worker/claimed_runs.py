@@ -343,7 +343,7 @@ class ClaimedRuns:
                 self._time_out(run)
         self._check_waiting(self._plain, self._prefetch, now)
         self._check_waiting(self._loop, self._async_prefetch, now)
-        for run in self._suspects.check(now):
+        for run in () if self._suspended else self._suspects.check(now):  # a suspended run would look like a crash
             self._submit(run)
         self._check_receivers()
         self._check_event_loop()

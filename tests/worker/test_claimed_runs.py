@@ -4,6 +4,7 @@ from contextlib import closing
 from dataclasses import replace
 from math import inf
 from threading import Event
+from time import monotonic
 from uuid import uuid4
 
 import pytest
@@ -11,7 +12,8 @@ import pytest
 from django_dhara import task
 from django_dhara.compat import task_backends
 from django_dhara.errors import TaskTimeout
-from django_dhara.run import overdue
+from django_dhara.run import overdue, suspects
+from django_dhara.run.process_executor import ProcessExecutor
 from django_dhara.worker.claimed_runs import MAX_ENDINGS, ClaimedRuns
 from django_dhara.worker.lease_backup_process import Renewer
 from django_dhara.worker.reports import Reports
@@ -80,6 +82,20 @@ def test_the_lease_backup_sees_all_runs_while_outcomes_wait_for_the_database(run
     gather_all(runs)
     seen = Renewer({"memory": runs._lease_backup._shared_runs.file})._get_active_runs()
     assert sorted(seen) == sorted(run.key for run in runs.runs)
+
+
+def test_a_suspect_process_that_is_not_ready_during_an_outage_does_not_stop_the_worker(runs, execute, monkeypatch):
+    monkeypatch.setattr(ProcessExecutor, "_new_child", lambda self: None)
+    runs.take(claim(execute, a_task(lost=1), WORKER), inf)
+    too_late = monotonic() + suspects.MAX_WAIT_SECONDS + 1
+    runs.suspend()
+    try:
+        runs.check(too_late)
+    finally:
+        runs.resume()
+    runs.check(too_late)
+    gather_all(runs)
+    assert [ending.outcome.verb for ending in runs.endings.values()] == ["complete"]
 
 
 steps = {}
