@@ -232,11 +232,10 @@ def _by_parameter(task: Any, args: list[Any], kwargs: dict[str, Any]) -> tuple[d
 
 def _find_unplaced(task: Any, call: payload.Encoded) -> list[str] | None:
     """Return the parameters that are left for too many positional arguments, or None if there are not too many."""
-    names = parameters.positional_names(task)
-    keywords = {each.name for each in parameters.parameters_of(task) if each.kind is Parameter.POSITIONAL_OR_KEYWORD}
-    left = [*takewhile(lambda name: name not in keywords or name not in call.kwargs, names)]
-    takes_more = any(each.kind is Parameter.VAR_POSITIONAL for each in parameters.parameters_of(task))
-    return None if len(call.args) <= len(left) or (takes_more and left == [*names]) else left
+    names, kinds = parameters.positional_names(task), {each.name: each.kind for each in parameters.parameters_of(task)}
+    left = [*takewhile(lambda name: kinds[name] is Parameter.POSITIONAL_ONLY or name not in call.kwargs, names)]
+    takes_more = Parameter.VAR_POSITIONAL in kinds.values() and len(left) == len(names)
+    return None if takes_more or len(call.args) <= len(left) else left
 
 
 def _shown_values(task: Any, function: str, call: payload.Encoded) -> dict[str, Any]:

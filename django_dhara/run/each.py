@@ -104,7 +104,7 @@ def _check_same_rows(name: str, stored: list[int] | None, current: list[int]) ->
     if stored is not None and all(map(ne, stored, current)):
         raise StepError(
             f"{name!r} has begun, but both its query and the task's arguments have changed, so it might skip rows. "
-            "Correct the arguments back, or run a new task for the other rows."
+            "Keep the query as it was, including any time in it, or run a new task for the other rows."
         )
 
 
@@ -138,8 +138,7 @@ def _key_from_text(model: type[Model], texts: list[str]) -> Any:
 def _begin(steps: Steps, name: str, queryset: QuerySet[Any]) -> Record:
     """Store the largest key, at which the step ends. Otherwise it might never catch up with new rows."""
     steps.stop_if_needed()
-    plain = _without_lock(queryset)
-    last_row, count = plain.last(), plain.order_by()[: MAX_COUNTED + 1].count()
+    last_row, count = _without_lock(queryset).last(), _without_lock(queryset).order_by()[: MAX_COUNTED + 1].count()
     position: dict[str, Any] = {"done": 0, "of": count if count <= MAX_COUNTED else None, "after": None}
     position["last"] = None if last_row is None else _key_as_text(queryset.model, last_row.pk)
     position["digests"] = _digests(steps, queryset)

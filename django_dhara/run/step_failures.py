@@ -47,7 +47,6 @@ _FINAL = (
     "A retry cannot take another path, because the task's stored steps depend on this exception. To try again all the "
     "same, retry the task from its failed step. That does not undo the steps that have followed it."
 )
-_MOVE = "Move code that may fail into a step."
 _REMEDY = "Catch exceptions inside a step's function, and return what the task needs to know."
 
 
@@ -217,21 +216,24 @@ class Failures:
         if not is_marked and (origin is None or origin.store):
             self._steps.stop_if_canceled()
             self._wait_for_retry(handling)
-        if origin is None and not is_marked:
-            if not is_new:
-                return False  # a replay of a stored step has no effect
-            self._check_not_behind(handling, name)
+        if is_new and not is_marked:
+            self._check_not_behind(handling, name, is_plain=origin is None)
+        elif origin is None and not is_marked:
+            return False  # a replay of a stored step has no effect
         self._remember(_Failure(error, None if origin is None else self._attempt_of(origin), is_final=True))
         return origin is None and mark is None
 
-    def _check_not_behind(self, handling: Handling, name: str) -> None:
+    def _check_not_behind(self, handling: Handling, name: str, *, is_plain: bool) -> None:
         """If an earlier run got past the code that has failed, a fallback or a compensation would contradict it."""
-        error = handling.error
-        if not handling.skips_steps or (handling.outgoing is error and isinstance(error, Cancel | Discard)):
+        error, early = handling.error, (StepKind.MESSAGE, StepState.SENT)  # a message may have arrived early
+        ahead = {each.name for each in self._steps.records if (each.kind, each.state) != early} - self._reached
+        if not (ahead and handling.skips_steps) or (handling.outgoing is error and isinstance(error, Cancel | Discard)):
             return
-        if any(each.name not in self._reached and not _is_unread(each) for each in self._steps.records):
+        # A deploy may have added the step that has failed. But it may also have removed those that were not reached.
+        if is_plain or not ahead.isdisjoint(handling.find_skipped()):
             error = (handling.outgoing or error) if isinstance(error, CancelledError) else error
-            add_note(error, f"The step {name!r} was not run, because an earlier run got past this place. {_MOVE}")
+            remedy = "Move code that may fail into a step." if is_plain else "Skip the new step in older tasks."
+            add_note(error, f"The step {name!r} was not run, because an earlier run got past this place. {remedy}")
             raise self._steps.decision.refuse(error, keeps_traceback=True)
 
     def _wait_for_retry(self, handling: Handling) -> None:
@@ -366,11 +368,6 @@ class Failures:
         if note := self.divergence("has failed") or (is_final and _FINAL):
             add_note(error, note)
         return is_final
-
-
-def _is_unread(record: Record) -> bool:
-    """A message may arrive early, so it does not show how far a run has come."""
-    return record.kind is StepKind.MESSAGE and record.state is StepState.SENT
 
 
 def add_note(error: BaseException, note: str) -> None:

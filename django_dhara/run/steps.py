@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from inspect import CORO_CLOSED, getcoroutinestate, iscoroutine
+from inspect import CORO_CLOSED, CORO_CREATED, getcoroutinestate, iscoroutine
 from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
@@ -112,6 +112,8 @@ class Steps:
             self.decision.refuse(StepError(f"The function returned while {self._awaited!r} was in progress. Await it."))
         with suppress(StepError):  # it has become the decision
             self._check_not_dropped()
+        for name in (name for each, name in self.unstarted.items() if getcoroutinestate(each) == CORO_CREATED):
+            self.decision.refuse(StepError(f"{name!r} was never awaited, so it has not run."))
         self.failures.check_return()
         return self.decision.refusal()
 

@@ -11,9 +11,10 @@ import ast
 import linecache
 import sys
 from asyncio import CancelledError
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import lru_cache
+from dis import get_instructions
+from functools import lru_cache, partial
 from traceback import walk_stack, walk_tb
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
@@ -45,6 +46,8 @@ class Handling(NamedTuple):
     is_condition: bool = False
     #: Whether the `except` block ends the run with a `Snooze` of its own.
     snoozes: bool = False
+    #: Returns the string literals, such as names of steps, in the code that the exception keeps from running.
+    find_skipped: Callable[[], Iterable[str]] = tuple
 
 
 def find_handling(is_own: Callable[[BaseException | None], bool], latest: BaseException | None) -> Handling | None:
@@ -107,16 +110,27 @@ def _predict(error: BaseException) -> Handling:
     exits = [*_exits(handler, frame.f_lineno)] if handler else []
     # A handler that leaves also skips the steps after the `try`. But a task may clean up once its row has been deleted.
     leaves = handler is None or (bool(exits) and not isinstance(error, ObjectDoesNotExist))
-    skips_steps = leaves or _skips_steps(statement, frame, error)
+    find_skipped = partial(_skipped_literals, error, frame, statement, leaves=leaves)
+    handling = Handling(error, skips_steps=leaves or _skips_steps(statement, frame, error), find_skipped=find_skipped)
     if handler is not None:
         if not any(isinstance(node, ast.Raise) for node in exits):
-            return Handling(error, skips_steps=skips_steps, is_condition=not (exits or skips_steps))
+            return handling._replace(is_condition=not (exits or handling.skips_steps))
         outgoing = _raised_by(handler, frame, outgoing or error, frame.f_lineno)
     snooze = outgoing if isinstance(outgoing, Snooze) and outgoing is not error else None
     for outer, outer_frame in _enclosing_blocks(frame, raised_at):
         outgoing = None if outgoing is None else _after(outer, outer_frame, outgoing)
-    snoozes = snooze is not None and outgoing is snooze
-    return Handling(error, outgoing, may_continue=True, skips_steps=skips_steps, snoozes=snoozes)
+    return handling._replace(outgoing=outgoing, may_continue=True, snoozes=snooze is not None and outgoing is snooze)
+
+
+def _skipped_literals(error: BaseException, head: FrameType, statement: Any, *, leaves: bool) -> Iterator[str]:
+    for frame, raised_at in walk_tb(error.__traceback__):
+        for each in () if _module(frame).startswith(_CALLERS) else get_instructions(frame.f_code):
+            line = (each.positions and each.positions.lineno) or 0
+            if each.opname != "LOAD_CONST" or not isinstance(each.argval, str) or line <= raised_at:
+                continue
+            is_handler = frame is head and _contains(getattr(statement, "handlers", []), line)
+            if not is_handler and (frame is not head or leaves or line <= statement.end_lineno):
+                yield each.argval
 
 
 def _skips_steps(statement: Any, frame: FrameType, error: BaseException) -> bool:
@@ -191,8 +205,7 @@ def _raised_by(handler: ast.ExceptHandler, frame: FrameType, error: BaseExceptio
             return _evaluate(node.exc, frame, handler, error)
     nodes = _final_raises(handler.body)
     finals = [_evaluate(node.exc, frame, handler, error) for node in nodes if node] if all(nodes) else [None]
-    retried = (each for each in finals if not isinstance(each, Discard | Cancel | Snooze))
-    return next(retried, finals[0])
+    return next((each for each in finals if not isinstance(each, Discard | Cancel | Snooze)), finals[0])
 
 
 def _final_raises(block: list[ast.stmt]) -> list[ast.Raise | None]:
@@ -253,8 +266,8 @@ def _resolve(expression: ast.expr | None, frame: FrameType) -> Any:
 
 def _nodes_around(frame: FrameType) -> list[Any]:
     """Return the `try` and `with` statements of the frame's function around its current line, from the inside out."""
-    nodes = _read_source(frame) or []
-    return [node for node in nodes if frame.f_code.co_firstlineno < node.lineno <= frame.f_lineno <= node.end_lineno]
+    first = frame.f_code.co_firstlineno
+    return [node for node in _read_source(frame) or () if first < node.lineno <= frame.f_lineno <= node.end_lineno]
 
 
 def _read_source(frame: FrameType) -> list[Any] | None:

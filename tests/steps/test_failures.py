@@ -1108,6 +1108,79 @@ def test_a_message_is_converted_and_validated_only_once(effects, replay, monkeyp
     assert (outcome(result), [effect.split()[0] for effect in effects]) == (9, ["ship"])
 
 
+def added_in_the_try(context, effects, check):
+    try:
+        check()
+        context.step("ship", effects.do("ship"))
+    except (Declined, WaitTimeout):
+        effects.step(context, "refund")
+
+
+def added_before_a_return(context, effects, check):
+    try:
+        check()
+    except (Declined, WaitTimeout):
+        effects.step(context, "refund")
+        return
+    context.step("ship", effects.do("ship"))
+
+
+def added_in_a_helper(context, effects, check):
+    def deliver():
+        check()
+        context.step("ship", effects.do("ship"))
+
+    try:
+        deliver()
+    except (Declined, WaitTimeout):
+        effects.step(context, "refund")
+        raise
+
+
+@pytest.mark.parametrize("program", [added_in_the_try, added_before_a_return, added_in_a_helper])
+@pytest.mark.parametrize("added", ["step", "wait"])
+def test_the_failure_of_a_step_that_a_deploy_has_added_does_not_undo_stored_steps(effects, program, added):
+    def body(context):
+        def check():
+            if context.lease > 1 and added == "step":
+                effects.step(context, "check", ALWAYS)
+            elif context.lease > 1:
+                context.receive("approved", timeout=0)
+
+        program(context, effects, check)
+        context.sleep("pause", 3600)
+
+    assert "'refund' was not run, because an earlier run got past" in last_error(finish(body))
+    assert [effect for effect in effects if effect != "check!"] == ["ship"]
+
+
+def test_a_deploy_may_remove_a_step_and_add_one_with_a_fallback_that_skips_nothing(effects):
+    def body(context):
+        if context.lease == 1:
+            effects.step(context, "removed")
+        else:
+            try:
+                effects.step(context, "sms", 1)
+            except Declined:
+                effects.step(context, "mail")
+        effects.step(context, "ship")
+        context.sleep("pause", 3600)
+        refund_and_discard(lambda: effects.step(context, "bill", 1), lambda: effects.step(context, "refund"))
+
+    finish(body)
+    assert effects == ["removed", "ship", "sms!", "mail", "bill!", "refund"]
+
+
+def test_a_task_does_not_complete_with_a_step_that_it_has_not_awaited():
+    def body(context):
+        coroutines.append(context.asleep("pause", 3600))
+
+    coroutines = []
+    result = finish(body)
+    coroutines[0].close()
+    assert "'pause' was never awaited" in last_error(result)
+
+
 def test_a_message_that_has_arrived_early_does_not_prevent_a_compensation(effects):
     def body(context):
         def ship():
