@@ -1123,6 +1123,14 @@ def test_a_cursor_adds_to_the_reference_count_of_its_connection(own):
     assert before == after < during
 
 
+@relies_on("Python", "dis.get_instructions", "run/unwinding.py")
+def test_the_string_literals_of_a_function_can_be_listed_with_their_lines():
+    """They show whether an exception skips a step that is already stored."""
+    instructions = dis.get_instructions(compile("step(1)\nstep('ship')", "<task>", "exec"))
+    found = [(each.opname, each.positions.lineno) for each in instructions if each.argval == "ship"]
+    assert found == [("LOAD_CONST", 2)]
+
+
 @relies_on("Python", "dis.opname", "run/announcements.py")
 def test_a_suspended_generator_survives_the_clearing_of_frames():
     """The frames of an error are cleared to free memory. Before Python 3.13, that would close a suspended generator."""
