@@ -10,6 +10,7 @@ from zlib import crc32
 import pytest
 from django.apps import apps
 from django.db import connection, connections, transaction
+from django.db.backends.signals import connection_created
 from django.test import TransactionTestCase
 from hypothesis import settings as hypothesis_settings
 
@@ -156,6 +157,15 @@ def _nothing_is_throttled(monkeypatch):
     monkeypatch.setattr(
         log_lines, "_throttle", log_lines.LogThrottle(log_lines.PAUSE_SECONDS, log_lines.MAX_PAUSE_SECONDS)
     )
+
+
+@pytest.fixture(autouse=True)
+def _no_worker_watches_queries():
+    """A worker that a test has run in this process would go on inspecting the queries of all later tests."""
+    yield
+    if connection_created.disconnect(dispatch_uid="django_dhara.run.isolation"):
+        for each in connections.all(initialized_only=True):
+            each.execute_wrappers.clear()
 
 
 @pytest.fixture

@@ -208,8 +208,7 @@ def test_an_execute_wrapper_can_be_installed_for_good(own):
     with own.execute_wrapper(print):
         own.execute_wrappers.insert(0, wrapper)
     own.cursor().execute("SELECT 1")
-    assert own.execute_wrappers[0] is wrapper  # a test that ran a worker may have left the worker's wrapper behind it
-    assert print not in own.execute_wrappers
+    assert own.execute_wrappers == [wrapper]
     assert wrapper.call_args.args[1] == "SELECT 1"
 
 
