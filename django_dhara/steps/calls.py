@@ -20,7 +20,7 @@ from django_dhara.lifecycle.pins import pin
 from django_dhara.lifecycle.waits import step_id_sql
 from django_dhara.models import Task
 from django_dhara.results import describe_failure, read_results
-from django_dhara.states import ERASED, State
+from django_dhara.states import ERASED, REPLACED, State
 
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
@@ -121,6 +121,8 @@ def _read_statuses(database: str, task: UUID, name: str) -> dict[str, int]:
 def result_or_failure(id_: str, result: TaskResult | None, status: int) -> TaskResult | str:
     if result is None:
         return f"Task {id_} was deleted."
+    if result.reason == REPLACED:  # the newer call may well succeed, so the caller must not compensate
+        raise StepError(f"A newer call has replaced task {id_}, so its outcome is unknown. Do not use replace=True.")
     if result.state != State.COMPLETED:
         return f"Task {describe_failure(result)}"
     if status != COMPLETED:

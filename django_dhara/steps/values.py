@@ -23,8 +23,6 @@ from django_dhara.tasks import Call, registry
 
 #: Returns the annotation that lists the classes of a value. It is only called for values that are not plain JSON.
 GetAnnotation = Callable[[], Annotation]
-#: Stores a converted message, because its validators and defaults might give another result in a replay.
-Store = Callable[..., object]
 
 
 def encode(value: object, annotation: GetAnnotation, *, max_bytes: int) -> tuple[str, str | None]:
@@ -54,7 +52,7 @@ def decode(text: str | None, types: str | None, annotation: GetAnnotation) -> An
 
 
 def decode_message(
-    text: str | None, types: str | None, returns: object, annotation: GetAnnotation, store: Store | None = None
+    text: str | None, types: str | None, returns: object, annotation: GetAnnotation, store: Any = None
 ) -> Any:
     """Like `decode`, but convert a value that is not of the type `returns` yet."""
     value = decode(text, types, annotation)
@@ -70,13 +68,13 @@ def _has_other_class(value: object, returns: object) -> bool:
         return False
 
 
-def convert(plain: Any, annotation: Annotation, store: Store | None = None) -> Any:
+def convert(plain: Any, annotation: Annotation, store: Callable[..., object] | None = None) -> Any:
     """Convert plain JSON, as the admin and the HTTP API send it, to the annotated type. Model instances are loaded."""
     value = convert_value(plain, annotation, "value")
     if converted := typed.convert(value, annotation, "value", Walk(2**31)):
         text, types = (payload.encode_value(part, "value", max_bytes=2**31) for part in converted)
         value = decode(text, types, lambda: annotation)
-        if store:
+        if store:  # a validator or a default might give another result in a replay
             store(value=text, types=types)
     return value
 

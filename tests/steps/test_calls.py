@@ -387,3 +387,23 @@ def test_a_durable_task_may_have_any_origin(origin, monkeypatch):
         add.enqueue(1)
     work(), prune(), resume()
     assert notes() == ["first", "last 3" if origin == "follower" else "last None"]
+
+
+@task(unique=Unique("order", replace=True), backoff=3600)
+def ship_to(order, address):
+    assert address == "new"
+
+
+def test_a_caller_does_not_compensate_for_a_task_that_a_newer_call_has_replaced():
+    def body(context):
+        try:
+            context.run("ship", ship_to.bind(1, "old"))
+        except TaskFailed:
+            context.step("refund", note("refund"))
+
+    result = enqueue(body)
+    runs.work()
+    ship_to.enqueue(1, "new")
+    runs.work(), pass_deadlines(), runs.work()
+    assert "A newer call has replaced task" in outcome(result)
+    assert notes() == []
