@@ -67,25 +67,31 @@ class Actor:
         weights = catalog.ACTIONS[role]
         firsts = self.draw.sample(list(weights), len(weights))
         while not self._stops:
-            self._perform(firsts.pop() if firsts else self.draw.choices(list(weights), weights.values())[0], role)
+            if not firsts:
+                self._perform(self.draw.choices(list(weights), weights.values())[0], role)
+            elif self._perform(firsts[-1], role):
+                firsts.pop()
             sleep(self.draw.expovariate(rate))
 
     def _stop(self, *_):
         self._stops = True
 
     def _perform(self, act, role):
+        """Return False if a backlog, a rollback or an outage has kept the action from taking effect."""
         self.made = []
         try:
             if role == "user" and self.tasks.filter(finished_at=None).exclude(queue=BURSTS).count() > BACKLOG:
-                return
+                return False
             act(self)
         except _RolledBack:
             event("undone", action=act.__name__, made=self.made)
+            return False
         except Exception as error:
             event("unknown", action=act.__name__, where=traceback.format_exc(-4), **described(error))
             connection.close()
-        else:
-            event("done", action=act.__name__, made=self.made)
+            return not described(error)["is_outage"]
+        event("done", action=act.__name__, made=self.made)
+        return True
 
 
 def main():
