@@ -532,6 +532,13 @@ def a_large_child_is_replaced_during_its_run(s, wrong):
     s.add("a").start("a").event("child leaked").change("a", "PENDING", failures=1, error_class=error)
 
 
+@breaks(expiry.a_task_that_was_handed_back_still_expires)
+def a_prefetch_counts_as_a_start(s, wrong):
+    s.add("a", columns={"expires_at": 0.025}).change("a", "RUNNING", lease=1, started_at=s.t).change("a", "PENDING")
+    s.event("settle", runs=[["a", 1, "hand back", "PENDING"]])
+    s.run("a") if wrong else s.change("a", "RUNNING", lease=2).change("a", "CANCELED", reason=EXPIRED)
+
+
 @breaks(tidiness.tables_empty)
 def a_link_is_left(s, wrong):
     s.event("rows", tables={"dhara_link": int(wrong), "dhara_sweep": 1})

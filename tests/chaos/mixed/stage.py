@@ -8,7 +8,7 @@ import psycopg
 from tests.chaos import history
 from tests.chaos.checker import Verdict
 from tests.chaos.mixed import audit, catalog, verdict
-from tests.chaos.mixed.capabilities import sessions, standby
+from tests.chaos.mixed.capabilities import expiry, sessions, standby
 from tests.chaos.mixed.evidence import MixedEvidence
 from tests.chaos.mixed.plants import PLANTS
 from tests.chaos.stage import Stage
@@ -37,6 +37,7 @@ class MixedStage(Stage):
     def _cast(self):
         self.server.ask(audit.TRIGGERS)
         self.server.ask(sessions.SCHEMA)
+        self.server.ask(expiry.SCHEMA)
         self._cast_workers()
         for number in range(self.profile.enqueuers):
             self._add("enqueuer", number, *ACTOR, "user")

@@ -65,11 +65,11 @@ def drawn(draw, uid, function=None, using=(), **given):
     [does] = draw.choices(list(BEHAVIORS), [weight for _, weight in BEHAVIORS.values()])
     [seconds] = draw.choices([0, 0.02, 0.15, 0.6], [8, 8, 3, 1])
     call, using = {"uid": uid, "key": draw.choice(KEYS), "does": does, "seconds": seconds, **given}, dict(using)
-    if draw.random() < 0.1:
+    if draw.random() < 0.1 and "expires" not in given:
         call["expires"] = draw.choice([0.05, 0.3, 2])
         using["expires"] = timedelta(seconds=call["expires"])
     if draw.random() < 0.1:
-        using["run_after"] = timedelta(seconds=draw.uniform(0, call.get("expires", 0.5)) / 2)
+        using["run_after"] = timedelta(seconds=draw.uniform(0, min(call.get("expires", 0.5), 2)) / 2)
     if draw.random() < 0.2:
         call["keep"] = using["keep"] = draw.choice([0, 4])
     if draw.random() < (0.7 if call.get("keep") else 0.2):  # without a longer keep, most are pruned before that

@@ -9,7 +9,7 @@ from tests.chaos.mixed import catalog
 catalog.load()
 
 #: Occurrences that are expected in a minute, by name.
-FLOORS = {name: floor for name, (_, floor) in catalog.OCCURRENCES.items()}
+FLOORS = {name: floor for name, (_, floor) in catalog.OCCURRENCES.items() if floor}
 #: The rules of the other profiles that need only the history of processes.
 SHARED = (recovery.unasked_exits, bounds.sessions, bounds.memory)
 

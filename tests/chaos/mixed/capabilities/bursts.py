@@ -6,11 +6,13 @@ A worker only prefetches while nearly all of its functions are short, so the bur
 
 import os
 import random
+from datetime import timedelta
 from functools import wraps
 from math import inf
 
 from django_dhara import enqueue_many
 from tests.chaos.faults.batches import wait_if_trapped
+from tests.chaos.mixed.capabilities.expiry import AFTER_ITS_CLAIM
 from tests.chaos.mixed.capabilities.sessions import changes_session, changes_session_atomically
 from tests.chaos.mixed.catalog import IS_IN_A_RUN, action, function, occurrence, rule
 from tests.chaos.mixed.evidence import grouped
@@ -38,7 +40,10 @@ def _short_step(draw, uid):
     """A few steps do not succeed, and a few are slow enough that the worker takes the rest of their batch back."""
     [chosen] = draw.choices([brief, changes_session, changes_session_atomically], [5, 4, 1])
     given = {"seconds": 0.1 if draw.random() < 0.01 else 0} | ({"does": "succeeds"} if draw.random() < 0.9 else {})
-    return drawn(draw, uid, chosen, {"queue_name": BURSTS}, **given)
+    using = {"queue_name": BURSTS}
+    if draw.random() < 0.5:
+        given["expires"], using["expires"] = AFTER_ITS_CLAIM, timedelta(seconds=AFTER_ITS_CLAIM)
+    return drawn(draw, uid, chosen, using, **given)
 
 
 def _record_batches():

@@ -1,7 +1,28 @@
-"""Expiry: a task that has not started in time never starts. `steps.drawn` gives some steps an expiry."""
+"""Expiry: a claim starts no task that has expired. `steps.drawn` gives some steps an expiry.
+
+A task may also expire after its claim, while it is prefetched. Workers do not check that, so late starts are
+only counted.
+"""
+
+from itertools import pairwise
 
 from django_dhara.states import EXPIRED
 from tests.chaos.mixed.catalog import cause, occurrence, rule
+
+#: The value of `expires` for a task that is to expire just after its claim.
+AFTER_ITS_CLAIM = 86_400
+#: No fixed expiry falls between a claim and a start on machines of every speed, so the claim itself moves it there.
+SCHEMA = f"""
+CREATE FUNCTION chaos_expire() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    NEW.expires_at = statement_timestamp() + interval '1 ms';
+    RETURN NEW;
+END $$;
+CREATE TRIGGER chaos_expire BEFORE UPDATE ON dhara_task FOR EACH ROW
+    WHEN (OLD.lease = 0 AND NEW.state = 'RUNNING' AND NEW.expires_at IS NOT NULL
+          AND NEW.payload #>> '{{kwargs,expires}}' = '{AFTER_ITS_CLAIM}')
+    EXECUTE FUNCTION chaos_expire();
+"""
 
 
 @rule("expiry")
@@ -21,6 +42,26 @@ def expired_tasks_do_not_start(e):
             yield f"task {claim.id} started {claim.stated - waiting.expires_at:.3f} s after its expiry", claim
 
 
+@rule("expiry")
+def a_task_that_was_handed_back_still_expires(e):
+    """The rule above trusts `started_at`, which a claim sets even if the task is only prefetched."""
+    for claim in _late_claims_after_hand_backs(e):
+        if (claim.id, claim.lease) in e.start_of:
+            yield f"task {claim.id} was handed back, and claimed and started after its expiry", e.lives[claim.id]
+
+
+def _late_claims_after_hand_backs(e):
+    """The claims of expired tasks whose earlier claims have all ended with a hand-back that the worker saw commit."""
+    outcomes = (run for settle in e.of("settle") for run in settle["runs"])
+    returned = {(id_, n) for id_, n, verb, state in outcomes if verb == "hand back" and state in ("PENDING", "HELD")}
+    for id_ in {id_ for id_, _ in returned}:
+        for earlier, claim in pairwise(e.lives[id_].claims):
+            if (id_, earlier.lease) not in returned:
+                break
+            if claim.expires_at is not None and claim.expires_at <= claim.stated:
+                yield claim
+
+
 @cause
 def has_expired(e, version):
     """Retries and revived tasks do not expire."""
@@ -34,3 +75,27 @@ def has_expired(e, version):
 @occurrence("expired", 4)
 def expired(e):
     return sum(end.reason == EXPIRED for life in e.lives.values() for end in life.ends)
+
+
+def _expired_in_batches(e):
+    """The first claims of the tasks that had expired by the time that a child received them in a batch."""
+    offsets = {hello["p"]: hello["wall"] - hello["t"] for hello in e.of("hello")}
+    received = {tuple(run): batch["t"] + offsets[batch["p"]] for batch in e.of("batch") for run in batch["runs"]}
+    firsts = (claim for life in e.lives.values() for claim in life.claims[:1] if claim.expires_at)
+    return [claim for claim in firsts if claim.stated < claim.expires_at < received.get((claim.id, claim.lease), 0)]
+
+
+@occurrence("expired while prefetched", 2)
+def expired_while_prefetched(e):
+    return len(_expired_in_batches(e))
+
+
+@occurrence("started although expired while prefetched", 0)
+def started_late(e):
+    return sum(claim.id in e.starts_of for claim in _expired_in_batches(e))
+
+
+@occurrence("expired after a hand-back", 0)
+def expired_after_a_hand_back(e):
+    ends = (end for life in e.lives.values() for end in life.ends if end.reason == EXPIRED)
+    return sum(end.lease > (end.was == "RUNNING") for end in ends)
