@@ -15,6 +15,7 @@ class Plan:
         plant: the name of a bug in `app/plants.py`, or an empty string.
         lease: the length of a lease in seconds.
         calm: the number of seconds before the first poison tasks.
+        smtp_port: the port of the run's mail server, in the mixed profile.
     """
 
     profile: str
@@ -23,6 +24,7 @@ class Plan:
     plant: str = ""
     lease: float = 2.0
     calm: float = 0.0
+    smtp_port: int = 0
 
     @classmethod
     def here(cls):

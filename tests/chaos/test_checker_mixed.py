@@ -24,6 +24,7 @@ from tests.chaos.mixed.capabilities import (
     followers,
     limits,
     logs,
+    mail,
     memory,
     operations,
     pauses,
@@ -537,6 +538,34 @@ def a_prefetch_counts_as_a_start(s, wrong):
     s.add("a", columns={"expires_at": 0.025}).change("a", "RUNNING", lease=1, started_at=s.t).change("a", "PENDING")
     s.event("settle", runs=[["a", 1, "hand back", "PENDING"]])
     s.run("a") if wrong else s.change("a", "RUNNING", lease=2).change("a", "CANCELED", reason=EXPIRED)
+
+
+@breaks(mail.each_committed_message_has_one_task)
+def a_message_outlives_a_rollback(s, wrong):
+    (s if wrong else s.note("mailed", subject="m")).add("a", mail.SEND, subject="m")
+
+
+@breaks(mail.each_recipient_gets_the_message_once)
+def a_deferred_recipient_is_dropped(s, wrong):
+    s.add("a", mail.SEND, subject="m").run("a").event("mail", subject="m", to=mail.recipients_of("m")[: 2 - wrong])
+
+
+@breaks(mail.each_recipient_gets_the_message_once)
+def a_retry_mails_everyone_again(s, wrong):
+    s.add("a", mail.SEND, subject="m").start("a").event("mail", subject="m", to=mail.recipients_of("m")[:1])
+    s.end("a", "PENDING", mail.DEFERRED) if wrong else s.change("a", "PENDING", verb="rescue")
+    s.run("a").event("mail", subject="m", to=mail.recipients_of("m"))
+
+
+@breaks(mail.every_copy_has_the_same_id_and_text)
+def a_retry_gets_a_new_message_id(s, wrong):
+    for message_id in ("1", "2" if wrong else "1"):
+        s.event("mail", subject="m", message_id=message_id, body=mail.body_of("m"))
+
+
+@breaks(basics.no_unexpected_exceptions)
+def a_function_raises_what_only_another_may(s, wrong):
+    s.add("a", basics.plain if wrong else mail.SEND).start("a").end("a", "PENDING", mail.DEFERRED)
 
 
 @breaks(tidiness.tables_empty)

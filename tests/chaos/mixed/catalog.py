@@ -19,6 +19,8 @@ RETENTION = {"COMPLETED": 1, "CANCELED": 3, "DEAD": 3, "KEYED": 3}
 
 #: The options of each function, by its path. The rules for limits and `atomic` apply to every function that has them.
 OPTIONS = {}
+#: The names of the exceptions that only one function may raise, by its path.
+RAISES = {}
 #: The weight of each action, by role.
 ACTIONS = defaultdict(dict)
 #: The functions to call in each phase.
@@ -50,6 +52,8 @@ def function(**options):
 
 def path_of(declared):
     """The name of a function in the task table."""
+    if isinstance(declared, str):
+        return declared
     body = getattr(declared, "func", declared)
     return f"{body.__module__}.{body.__name__}"
 

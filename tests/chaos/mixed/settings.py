@@ -1,8 +1,11 @@
 """Settings of the mixed profile. It omits the shop and contrib apps, and keeps finished tasks for only seconds."""
 
+from django_dhara.retry import exponential
 from tests.chaos.mixed.catalog import RETENTION
+from tests.chaos.plan import Plan
 from tests.chaos.settings import *  # noqa: F403
 from tests.chaos.settings import INSTALLED_APPS, TASKS
+from tests.support.mail_settings import mail_settings
 
 INSTALLED_APPS = [app for app in INSTALLED_APPS if app != "example_project.shop" and ".contrib." not in app]
 INSTALLED_APPS += ["tests.chaos.mixed"]
@@ -14,3 +17,7 @@ TASKS["tenants"] = {
     "BACKEND": "django_dhara.shards.ShardedBackend",
     "OPTIONS": {"SHARDS": ["default"], "DEFAULT_SHARD": "default"},
 }
+
+_MAIL = mail_settings(Plan.here().smtp_port)
+_MAIL.setdefault("DHARA_EMAIL", {})["backoff"] = exponential(base=0.2, cap=0.5)
+globals().update(_MAIL)

@@ -1,18 +1,20 @@
 """One run of the mixed profile: its processes, the duration of its load, and how its evidence is collected."""
 
 import sys
+from contextlib import contextmanager
+from dataclasses import replace
 from time import monotonic, sleep
 
 import psycopg
 
 from tests.chaos import history
 from tests.chaos.checker import Verdict
-from tests.chaos.mixed import audit, catalog, verdict
+from tests.chaos.mixed import audit, catalog, smtp, verdict
 from tests.chaos.mixed.capabilities import expiry, sessions, standby
 from tests.chaos.mixed.evidence import MixedEvidence
 from tests.chaos.mixed.plants import PLANTS
 from tests.chaos.stage import Stage
-from tests.support.processes import Process
+from tests.support.processes import Process, free_port
 
 ACTOR = ("-m", "tests.chaos.mixed.actor")
 #: A short load is extended, up to this many seconds in total, until every expected event has occurred.
@@ -30,9 +32,14 @@ class MixedStage(Stage):
     check = staticmethod(verdict.check)
 
     def __init__(self, plan, profile, minutes):
-        super().__init__(plan, profile, minutes)
+        super().__init__(replace(plan, smtp_port=free_port()), profile, minutes)
         if not self.has_extra_workers:  # the group is too small for standby
             del self.floors[standby.BEGUN], self.floors[standby.FOUND]
+
+    @contextmanager
+    def built(self):
+        with smtp.serving(self.plan.smtp_port, self.ledger), super().built():
+            yield
 
     def _cast(self):
         self.server.ask(audit.TRIGGERS)

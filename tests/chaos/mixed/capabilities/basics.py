@@ -137,7 +137,12 @@ def failures_have_a_cause(e):
 
 @cause
 def raised_by_the_function(e, version):
-    return version.was == "RUNNING" and e.end_of.get((version.id, version.lease), {}).get("error") in ON_PURPOSE
+    return version.was == "RUNNING" and _is_on_purpose(e, e.end_of.get((version.id, version.lease), {}))
+
+
+def _is_on_purpose(e, event):
+    life = e.lives.get(event.get("id"))
+    return event.get("error") in {*ON_PURPOSE, *catalog.RAISES.get(life and life[0].function, ())}
 
 
 @cause
@@ -150,7 +155,8 @@ def harmed_by_a_fault(e, version):
 def no_unexpected_exceptions(e):
     """Users, operators and functions see no errors except lost connections and those that their own code expects."""
     for event in e.of("unknown", "end"):
-        if "error" in event and not event["is_outage"] and event["error"] not in {*ON_PURPOSE, *STOPPED, "Suspended"}:
+        is_expected = event.get("error") in {None, *STOPPED, "Suspended"} or _is_on_purpose(e, event)
+        if not (is_expected or event["is_outage"]):
             who = event.get("action") or f"task {event['id']}"
             yield f"{who} met {event['error']}: {event['message']}", *event.get("where", "").splitlines()[-12::2]
 

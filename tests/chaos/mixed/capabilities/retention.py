@@ -41,7 +41,7 @@ def nothing_is_erased_or_pruned_while_it_is_needed(e):
 def only_completed_tasks_that_ask_for_it_are_erased(e):
     for version in filter(_is_erasure, e.versions):
         life = e.lives[version.id]
-        if version.state != "COMPLETED" or not life.kwargs.get("erase") or version.kwargs:
+        if version.state != "COMPLETED" or not (life.options | life.kwargs).get("erase") or version.kwargs:
             yield f"task {life.id} was erased wrongly", life, version
 
 
