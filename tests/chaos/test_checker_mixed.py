@@ -16,6 +16,7 @@ from tests.chaos.mixed.capabilities import (
     bursts,
     celery,
     checkpoints,
+    commands,
     durable,
     events,
     expiry,
@@ -566,6 +567,12 @@ def a_retry_gets_a_new_message_id(s, wrong):
 @breaks(basics.no_unexpected_exceptions)
 def a_function_raises_what_only_another_may(s, wrong):
     s.add("a", basics.plain if wrong else mail.SEND).start("a").end("a", "PENDING", mail.DEFERRED)
+
+
+@breaks(commands.the_result_is_the_output_of_the_last_run)
+def a_command_captures_the_output_of_another(s, wrong):
+    lines = ["Report a 1\n", "Report b 1\n" if wrong else "Report a 1\n", "Report a 1\n"]
+    s.add("a", commands.REPORT).start("a").change("a", "COMPLETED", result="".join(lines))
 
 
 @breaks(tidiness.tables_empty)

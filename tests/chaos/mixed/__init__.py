@@ -5,6 +5,7 @@ catalog.py      the decorators with which these modules register all that
 steps.py        the calls of which graphs are made
 actor.py        the processes of users and operators
 records.py      what functions and users write down
+management/     the command that runs as a task
 smtp.py         the mail server of a run
 audit.py        a copy of every version of every task, since rows are pruned
 evidence.py     what the rules look at

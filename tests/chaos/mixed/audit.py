@@ -114,6 +114,7 @@ class Version(Stamp):
     parent_id: str | None = field(default=None, repr=False)
     payload: dict = field(default_factory=dict, repr=False)
     metadata: dict | None = field(default=None, repr=False)
+    result: object = field(default=None, repr=False)
     #: The version before this one.
     before: "Version | None" = field(default=None, repr=False)
 
@@ -133,7 +134,7 @@ def read(connection):
     for row in _rows(connection, "chaos_version", Version):
         version = Version(*row)
         version.before = before = newest.get(version.id)
-        for name in ("payload", "metadata"):
+        for name in ("payload", "metadata", "result"):
             if before and getattr(before, name) == getattr(version, name):
                 setattr(version, name, getattr(before, name))
         versions.append(version)

@@ -39,21 +39,22 @@ def recorded(body, *, is_atomic):
 
     @wraps(body)
     def runs(context, *args, **kwargs):
-        with _recording(context):
+        with recording(context):
             if is_atomic:
                 note("effect", **run_of(context))
             return body(context, *args, **kwargs)
 
     @wraps(body)
     async def awaits(context, *args, **kwargs):
-        with _recording(context):
+        with recording(context):
             return await body(context, *args, **kwargs)
 
     return awaits if iscoroutinefunction(body) else runs
 
 
 @contextmanager
-def _recording(context):
+def recording(context):
+    """Record the start and the end of a run."""
     event("start", **run_of(context))
     try:
         yield
