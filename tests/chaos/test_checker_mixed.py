@@ -14,6 +14,7 @@ from tests.chaos.mixed.capabilities import (
     arguments,
     basics,
     bursts,
+    by_hand,
     celery,
     checkpoints,
     commands,
@@ -573,6 +574,33 @@ def a_function_raises_what_only_another_may(s, wrong):
 def a_command_captures_the_output_of_another(s, wrong):
     lines = ["Report a 1\n", "Report b 1\n" if wrong else "Report a 1\n", "Report a 1\n"]
     s.add("a", commands.REPORT).start("a").change("a", "COMPLETED", result="".join(lines))
+
+
+@breaks(by_hand.the_response_names_the_task)
+def a_response_names_a_task_that_was_rolled_back(s, wrong):
+    (s if wrong else s.add("a", by_hand.refund)).event("by hand", uid="a", is_valid=True, status=201, task="a")
+
+
+@breaks(by_hand.the_response_names_the_task)
+def a_mistyped_day_is_accepted(s, wrong):
+    s.event("by hand", uid="a", is_valid=False, status=201 if wrong else 400, task=None)
+
+
+@breaks(by_hand.the_response_names_the_task)
+def a_repeated_request_conflicts_with_itself(s, wrong):
+    s.add("a", by_hand.refund).run("a").delete("a")
+    s.event("by hand", uid="a", is_valid=True, status=409, task=None, at=s.t + (-0.005 if wrong else 0.005))
+
+
+@breaks(by_hand.a_repeated_request_adds_no_task)
+def a_request_is_enqueued_twice(s, wrong):
+    s.add("a", by_hand.refund).run("a")
+    (s if wrong else s.delete("a")).add("b", by_hand.refund).rows["b"].kwargs["uid"] = "a"
+
+
+@breaks(by_hand.text_arrives_as_the_annotated_types)
+def an_amount_arrives_as_text(s, wrong):
+    s.event("refund", id="a", received=repr(("9.90", "2030-01-31")) if wrong else by_hand.RECEIVED)
 
 
 @breaks(tidiness.tables_empty)

@@ -1,5 +1,7 @@
 """Settings of the mixed profile. It omits the shop and contrib apps, and keeps finished tasks for only seconds."""
 
+import os
+
 from django_dhara.retry import exponential
 from tests.chaos.mixed.catalog import RETENTION
 from tests.chaos.plan import Plan
@@ -10,6 +12,8 @@ from tests.support.mail_settings import mail_settings
 INSTALLED_APPS = [app for app in INSTALLED_APPS if app != "example_project.shop" and ".contrib." not in app]
 INSTALLED_APPS += ["tests.chaos.mixed"]
 MIDDLEWARE, TEMPLATES, ROOT_URLCONF = [], [], None
+if os.environ["CHAOS_ROLE"].startswith("operator"):  # the system checks of a worker would import the API
+    ROOT_URLCONF = "django_dhara.api.urls"
 TASKS["default"]["OPTIONS"] |= {f"RETAIN_{state}_SECONDS": seconds for state, seconds in RETENTION.items()}
 TASKS["default"]["OPTIONS"] |= {"PRUNE_SECONDS": 1, "BACKOFF_CAP_SECONDS": 0.5}
 # The run has one server, so this backend has one shard. tests/processes/test_shards.py has faults on three servers.
