@@ -33,6 +33,7 @@ from tests.chaos.mixed.capabilities import (
     retention,
     schedules,
     sessions,
+    tenants,
     tidiness,
     unique,
     wakeups,
@@ -601,6 +602,22 @@ def a_request_is_enqueued_twice(s, wrong):
 @breaks(by_hand.text_arrives_as_the_annotated_types)
 def an_amount_arrives_as_text(s, wrong):
     s.event("refund", id="a", received=repr(("9.90", "2030-01-31")) if wrong else by_hand.RECEIVED)
+
+
+@breaks(tenants.each_step_runs_as_the_tenant_of_its_caller)
+def a_part_loses_its_tenant(s, wrong):
+    s.add("a", tenant="acme").add("b", part_of="a").event("schema", id="b", schema="public" if wrong else "acme")
+
+
+@breaks(tenants.each_step_runs_as_the_tenant_of_its_caller)
+def a_tenant_outlives_its_run(s, wrong):
+    s.add("a").event("schema", id="a", schema="acme" if wrong else "public")
+
+
+@breaks(tenants.each_step_runs_as_the_tenant_of_its_caller)
+def a_task_of_a_deleted_tenant_runs(s, wrong):
+    schema = tenants.DELETED if wrong else "acme"
+    s.add("a", tenant=schema).event("schema", id="a", schema=schema)
 
 
 @breaks(tidiness.tables_empty)

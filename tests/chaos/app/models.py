@@ -12,3 +12,9 @@ class Written(models.Model):
     """A row that a caller writes in the transaction in which it enqueues."""
 
     op = models.CharField(max_length=60)
+
+
+class Tenant(models.Model):
+    """A tenant of the mixed profile."""
+
+    schema_name = models.CharField(max_length=60)

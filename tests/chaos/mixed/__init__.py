@@ -7,6 +7,7 @@ actor.py        the processes of users and operators
 records.py      what functions and users write down
 management/     the command that runs as a task
 smtp.py         the mail server of a run
+tenancy.py      a stand-in for django-tenants
 audit.py        a copy of every version of every task, since rows are pruned
 evidence.py     what the rules look at
 verdict.py      all rules over one run

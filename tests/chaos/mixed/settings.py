@@ -3,6 +3,7 @@
 import os
 
 from django_dhara.retry import exponential
+from tests.chaos.mixed import tenancy
 from tests.chaos.mixed.catalog import RETENTION
 from tests.chaos.plan import Plan
 from tests.chaos.settings import *  # noqa: F403
@@ -16,6 +17,9 @@ if os.environ["CHAOS_ROLE"].startswith("operator"):  # the system checks of a wo
     ROOT_URLCONF = "django_dhara.api.urls"
 TASKS["default"]["OPTIONS"] |= {f"RETAIN_{state}_SECONDS": seconds for state, seconds in RETENTION.items()}
 TASKS["default"]["OPTIONS"] |= {"PRUNE_SECONDS": 1, "BACKOFF_CAP_SECONDS": 0.5}
+if tenancy.HAS_HOOK:
+    TASKS["default"]["OPTIONS"] |= {"HOOKS": ["django_dhara.contrib.tenants.Tenant"]}
+tenancy.install()
 # The run has one server, so this backend has one shard. tests/processes/test_shards.py has faults on three servers.
 TASKS["tenants"] = {
     "BACKEND": "django_dhara.shards.ShardedBackend",

@@ -10,7 +10,7 @@ import psycopg
 from tests.chaos import history
 from tests.chaos.checker import Verdict
 from tests.chaos.mixed import audit, catalog, smtp, verdict
-from tests.chaos.mixed.capabilities import expiry, sessions, standby
+from tests.chaos.mixed.capabilities import expiry, sessions, standby, tenants
 from tests.chaos.mixed.evidence import MixedEvidence
 from tests.chaos.mixed.plants import PLANTS
 from tests.chaos.stage import Stage
@@ -42,9 +42,8 @@ class MixedStage(Stage):
             yield
 
     def _cast(self):
-        self.server.ask(audit.TRIGGERS)
-        self.server.ask(sessions.SCHEMA)
-        self.server.ask(expiry.SCHEMA)
+        for statements in (audit.TRIGGERS, sessions.SCHEMA, expiry.SCHEMA, tenants.SCHEMA):
+            self.server.ask(statements)
         self._cast_workers()
         for number in range(self.profile.enqueuers):
             self._add("enqueuer", number, *ACTOR, "user")

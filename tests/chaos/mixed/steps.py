@@ -8,10 +8,13 @@ The arguments of a step say what its caller has asked for, so the checker needs 
     takes     the uids of its `inputs`        part_of   the uid of the step that has added it
     expires   seconds                         place     its position in a bulk
     keep      seconds                         erase     as in `using()`
+    tenant    the schema of its caller
 """
 
 from datetime import timedelta
 from time import sleep
+
+from django.db import connection
 
 from tests.chaos.mixed import catalog
 from tests.chaos.mixed.records import event, run_of
@@ -44,6 +47,7 @@ def behavior(weight):
 
 def perform(context, call):
     """The body of a step. Its result is its uid."""
+    event("schema", schema=connection.schema_name, **run_of(context))
     if call.get("takes"):
         event("inputs", got=[_shown(each) for each in call["inputs"]], **run_of(context))
     sleep(call["seconds"])
