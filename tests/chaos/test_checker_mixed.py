@@ -35,6 +35,7 @@ from tests.chaos.mixed.capabilities import (
     sessions,
     tenants,
     tidiness,
+    timeouts,
     unique,
     wakeups,
 )
@@ -618,6 +619,18 @@ def a_tenant_outlives_its_run(s, wrong):
 def a_task_of_a_deleted_tenant_runs(s, wrong):
     schema = tenants.DELETED if wrong else "acme"
     s.add("a", tenant=schema).event("schema", id="a", schema=schema)
+
+
+@breaks(basics.failures_have_a_cause)
+def a_task_without_a_timeout_is_interrupted(s, wrong):
+    s.add("a", basics.plain if wrong else timeouts.quote).start("a").event("end", id="a", lease=1, error="Suspended")
+    s.change("a", "PENDING", failures=1, error_class="builtins.TimeoutError")
+
+
+@breaks(timeouts.every_run_takes_the_same_branch)
+def a_replay_does_not_time_out(s, wrong):
+    s.add("a", timeouts.quote).event("price", id="a", lease=1, source="list")
+    s.event("price", id="a", lease=2, source="carrier" if wrong else "list")
 
 
 @breaks(tidiness.tables_empty)
