@@ -16,6 +16,7 @@ class Plan:
         lease: the length of a lease in seconds.
         calm: the number of seconds before the first poison tasks.
         smtp_port: the port of the run's mail server, in the mixed profile.
+        has_two_shards: whether the mixed profile has a second database.
     """
 
     profile: str
@@ -25,6 +26,7 @@ class Plan:
     lease: float = 2.0
     calm: float = 0.0
     smtp_port: int = 0
+    has_two_shards: bool = False
 
     @classmethod
     def here(cls):

@@ -147,6 +147,8 @@ FAKETIME = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1"
 ROLES = ("worker", "enqueuer", "operator")
 #: The queue for bursts of short tasks in the mixed profile.
 BURSTS = "bursts"
+#: The second shard of the mixed profile: the name of its database, and its alias in `DATABASES` and `TASKS`.
+EAST = "east"
 
 _NO_BURSTS = ("--exclude-queues", BURSTS)
 _CLOSES, _PREFETCHES = {"CHAOS_CONN_MAX_AGE": 0}, {"CHAOS_ASSUMED_SECONDS": 0.01}
@@ -398,8 +400,9 @@ PROFILES = {
                 (*_NO_BURSTS, "--concurrency", "2"),
                 (*_NO_BURSTS, "--concurrency", "2"),
                 ("--queues", BURSTS, "--processes", "2"),
+                ("--backend", EAST),
             ),
-            worker_env=(_CLOSES, {}, _LIMITED, _CLOSES | _PREFETCHES, _CLOSES, {}, _PREFETCHES),
+            worker_env=(_CLOSES, {}, _LIMITED, _CLOSES | _PREFETCHES, _CLOSES, {}, _PREFETCHES, {}),
             env={"DJANGO_SETTINGS_MODULE": "tests.chaos.mixed.settings", "DHARA_SCHEDULE": 1},
             server={**audit.SETTINGS, "max_wal_size": "256MB"},
             floors={"F1": 1, "F2": 0.5, "F4": 1, "F5": 2},

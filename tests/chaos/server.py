@@ -80,6 +80,7 @@ class ChaosServer:
         self.folder.chmod(0o711 if os.geteuid() == 0 else 0o700)
         self._settings = {"max_connections": "150", "shared_buffers": "64MB", **settings}
         self._environment = {}
+        self.databases = [DATABASE]
         #: How far the server's clock is ahead of ours, in seconds.
         self.ahead = 0
         if clock:
@@ -157,9 +158,18 @@ class ChaosServer:
         """Open a direct connection, bypassing any proxy or pooler."""
         return psycopg.connect(**self.parameters | options, autocommit=True, application_name="nemesis")
 
-    def ask(self, statement, *values):
+    def copy_database(self, name):
+        """Add a database with the same tables and triggers."""
+        self.ask(f"CREATE DATABASE {name} TEMPLATE {DATABASE} OWNER {ROLE}")
+        self.databases.append(name)
+
+    def ask_each(self, statement):
+        """Run one statement in each database, and return all rows."""
+        return [row for name in self.databases for row in self.ask(statement, dbname=name)]
+
+    def ask(self, statement, *values, **options):
         """Run one statement in a new session and return its rows."""
-        with self.connect() as connection:
+        with self.connect(**options) as connection:
             cursor = connection.execute(statement, values or None)
             return cursor.fetchall() if cursor.description else []
 
@@ -197,7 +207,8 @@ class ChaosServer:
     def terminate(self, where):
         """End sessions, chosen by a condition on pg_stat_activity; returns how many are gone."""
         with self.connect() as connection:
-            pids = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
+            names = ", ".join(f"'{name}'" for name in self.databases)
+            pids = f"SELECT pid FROM pg_stat_activity WHERE datname IN ({names}) AND pid <> pg_backend_pid()"
             chosen = {pid for (pid,) in connection.execute(f"{pids} AND ({where})")}
             for pid in chosen:
                 connection.execute("SELECT pg_terminate_backend(%s)", [pid])

@@ -23,6 +23,8 @@ from tests.support.processes import Process, Proxy
 
 #: Draining may take as long as the load plus this many seconds, because faults can leave over half of it undone.
 DRAIN_SECONDS = 120.0
+#: A run of at least this many minutes has the extra workers of its profile.
+LONG_MINUTES = 1
 
 _LEFT = """
 SELECT count(*) FROM dhara_task
@@ -46,7 +48,7 @@ class Stage:
 
     def __init__(self, plan, profile, minutes):
         self.plan, self.profile = plan, profile
-        self.has_extra_workers = minutes >= 1
+        self.has_extra_workers = minutes >= LONG_MINUTES
         #: Half of the expected hits, but at least one of each, however short the run is.
         self.floors = {code: ceil(n * minutes / 2) or 1 for code, n in (self.expected | profile.floors).items()}
         self.folder = Path(plan.folder)

@@ -33,6 +33,7 @@ from tests.chaos.mixed.capabilities import (
     retention,
     schedules,
     sessions,
+    shards,
     tenants,
     tidiness,
     timeouts,
@@ -631,6 +632,16 @@ def a_task_without_a_timeout_is_interrupted(s, wrong):
 def a_replay_does_not_time_out(s, wrong):
     s.add("a", timeouts.quote).event("price", id="a", lease=1, source="list")
     s.event("price", id="a", lease=2, source="carrier" if wrong else "list")
+
+
+@breaks(shards.each_task_is_stored_in_its_shard)
+def a_task_falls_back_to_the_default_shard(s, wrong):
+    s.add("a", shards.bill, shard="east", columns={"database": "dhara" if wrong else "east"})
+
+
+@breaks(shards.a_task_commits_with_the_task_that_enqueued_it)
+def an_enqueue_commits_outside_the_transaction_of_its_shard(s, wrong):
+    s.add("a", shards.bill).run("a").add("b", shards.remind, bill="a", joins=not wrong)
 
 
 @breaks(tidiness.tables_empty)

@@ -43,7 +43,7 @@ def _busy_slot(arena, draw):
     owners = "SELECT pid FROM dhara_worker WHERE id IN (SELECT worker_id FROM dhara_task WHERE state = 'RUNNING')"
     busy = set()
     with suppress(psycopg.Error):
-        busy = {pid for (pid,) in arena.server.ask(owners)}
+        busy = {pid for (pid,) in arena.server.ask_each(owners)}
     return draw.choice([slot for slot in arena.fleet.workers if slot.pid in busy] or arena.fleet.workers)
 
 

@@ -10,7 +10,7 @@ from itertools import count
 from time import sleep
 
 import django
-from django.db import connection, transaction
+from django.db import connections, transaction
 
 from tests.chaos.mixed import catalog
 from tests.chaos.mixed.records import described, event
@@ -50,9 +50,9 @@ class Actor:
         return Task.objects.order_by("?")
 
     @contextmanager
-    def transaction(self):
+    def transaction(self, using=None):
         """A transaction that sometimes stays open for a while, and sometimes rolls back, which ends the action."""
-        with transaction.atomic():
+        with transaction.atomic(using):
             yield
             sleep(self.draw.choices([0, 0.05, 0.4], [6, 3, 1])[0])
             if self.draw.random() < 0.15:
@@ -88,7 +88,7 @@ class Actor:
             return False
         except Exception as error:
             event("unknown", action=act.__name__, where=traceback.format_exc(-4), **described(error))
-            connection.close()
+            connections.close_all()
             return not described(error)["is_outage"]
         event("done", action=act.__name__, made=self.made)
         return True

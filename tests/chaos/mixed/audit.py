@@ -111,6 +111,7 @@ class Version(Stamp):
     enqueued_at: float = field(default=0.0, repr=False)
     function: str = ""
     queue: str = field(default="default", repr=False)
+    database: str = field(default="", repr=False)
     parent_id: str | None = field(default=None, repr=False)
     payload: dict = field(default_factory=dict, repr=False)
     metadata: dict | None = field(default=None, repr=False)
@@ -151,6 +152,8 @@ def _rows(connection, table, kind):
 def _column(name):
     if name == "committed":
         return "date_part('epoch', pg_xact_commit_timestamp(xmin))"
+    if name == "database":
+        return "current_database()::text"
     if name == "xid":
         return "xid::text::bigint"
     if name in ("at", "stated") or name.endswith("_at"):
@@ -158,11 +161,11 @@ def _column(name):
     return f"{name}::text" if name in ("id", "parent_id") else name
 
 
-def save(connection, folder):
+def save(connection, folder, prefix):
     """Save the audit tables next to the history, so that a violation can be investigated after the server is gone."""
     for table in ("chaos_version", "chaos_note"):
         statement = f"COPY (SELECT pg_xact_commit_timestamp(xmin) AS committed, * FROM {table}) TO STDOUT CSV HEADER"
-        with connection.cursor().copy(statement) as rows, (folder / f"{table}.csv").open("wb") as file:
+        with connection.cursor().copy(statement) as rows, (folder / f"{prefix}{table}.csv").open("wb") as file:
             file.writelines(rows)
 
 

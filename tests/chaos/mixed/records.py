@@ -7,8 +7,9 @@ from functools import cache, wraps
 from inspect import iscoroutinefunction
 
 from django.core.management import CommandError
-from django.db import InterfaceError, InternalError, OperationalError, connection
+from django.db import InterfaceError, InternalError, OperationalError, connections
 
+from django_dhara import shards
 from tests.chaos.history import Ledger
 from tests.chaos.plan import Plan
 
@@ -23,9 +24,9 @@ def event(name, **fields):
     _ledger().write(name, **fields)
 
 
-def note(kind, **fields):
+def note(kind, *, using=None, **fields):
     """Write a row in the current transaction. The checker sees it if that has committed."""
-    with connection.cursor() as cursor:
+    with connections[using or shards.current_database() or "default"].cursor() as cursor:
         cursor.execute("INSERT INTO chaos_note (kind, fields) VALUES (%s, %s)", [kind, json.dumps(fields)])
 
 

@@ -10,10 +10,12 @@ import psycopg
 from tests.chaos import history
 from tests.chaos.checker import Verdict
 from tests.chaos.mixed import audit, catalog, smtp, verdict
-from tests.chaos.mixed.capabilities import expiry, sessions, standby, tenants
+from tests.chaos.mixed.capabilities import expiry, sessions, shards, standby, tenants
 from tests.chaos.mixed.evidence import MixedEvidence
 from tests.chaos.mixed.plants import PLANTS
-from tests.chaos.stage import Stage
+from tests.chaos.profiles import EAST
+from tests.chaos.server import DATABASE
+from tests.chaos.stage import LONG_MINUTES, Stage
 from tests.support.processes import Process, free_port
 
 ACTOR = ("-m", "tests.chaos.mixed.actor")
@@ -32,9 +34,10 @@ class MixedStage(Stage):
     check = staticmethod(verdict.check)
 
     def __init__(self, plan, profile, minutes):
-        super().__init__(replace(plan, smtp_port=free_port()), profile, minutes)
-        if not self.has_extra_workers:  # the group is too small for standby
-            del self.floors[standby.BEGUN], self.floors[standby.FOUND]
+        plan = replace(plan, smtp_port=free_port(), has_two_shards=minutes >= LONG_MINUTES)
+        super().__init__(plan, profile, minutes)
+        if not self.has_extra_workers:  # the group is too small for standby, and has no worker for a second shard
+            del self.floors[standby.BEGUN], self.floors[standby.FOUND], self.floors[shards.COMPLETED]
 
     @contextmanager
     def built(self):
@@ -44,6 +47,9 @@ class MixedStage(Stage):
     def _cast(self):
         for statements in (audit.TRIGGERS, sessions.SCHEMA, expiry.SCHEMA, tenants.SCHEMA):
             self.server.ask(statements)
+        if self.plan.has_two_shards:
+            self.server.copy_database(EAST)
+            self.server.ask(shards.SCHEMA, dbname=EAST)
         self._cast_workers()
         for number in range(self.profile.enqueuers):
             self._add("enqueuer", number, *ACTOR, "user")
@@ -53,8 +59,9 @@ class MixedStage(Stage):
     def play(self, seconds):
         super().play(seconds)
         self._call_hooks("end")
-        with self.server.connect() as connection:
-            audit.save(connection, self.folder)
+        for name in self.server.databases:
+            with self.server.connect(dbname=name) as connection:
+                audit.save(connection, self.folder, "" if name == DATABASE else f"{name}_")
 
     def _load(self, seconds):
         """Extend the load if necessary, so that a busy machine makes a short run longer instead of VACUOUS."""
@@ -79,8 +86,8 @@ class MixedStage(Stage):
         self._call_hooks("close")
         ends, changed, last = monotonic() + seconds, monotonic(), None
         while monotonic() < min(ends, changed + STALLED):
-            [[is_left, newest]] = self.server.ask(_LEFT)
-            if not is_left:
+            are_left, newest = zip(*self.server.ask_each(_LEFT), strict=True)
+            if not any(are_left):
                 return
             if newest != last:
                 changed, last = monotonic(), newest
@@ -96,8 +103,12 @@ class MixedStage(Stage):
 
     def evidence(self, limits):
         events = history.read(self.folder)  # read first, so that the audit has every task that an event names
-        with self.server.connect() as connection:
-            connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
-            versions, notes = audit.read(connection)
+        versions, notes = [], []
+        for name in self.server.databases:
+            with self.server.connect(dbname=name) as connection:
+                connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
+                own_versions, own_notes = audit.read(connection)
+            versions += own_versions
+            notes += own_notes
         errors = [error for folder in self.server.log_folders for error in audit.errors(folder)]
         return MixedEvidence(events, limits=limits, versions=versions, notes=notes, errors=errors)

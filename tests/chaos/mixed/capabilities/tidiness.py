@@ -3,6 +3,7 @@
 from datetime import timedelta
 
 from django.apps import apps
+from django.conf import settings
 from django.core.management import call_command
 from django.db.models import DateTimeField, F
 
@@ -18,14 +19,20 @@ AGE = timedelta(days=400)
 @hook("end")
 def count_rows(operator):
     """Age all records, prune, and count the remaining rows. Tasks are counted first, as workers must prune them."""
+    for shard in settings.SHARDS:
+        _count_rows(operator, shard)
+
+
+def _count_rows(operator, shard):
     models = list(apps.get_app_config("dhara").get_models())
-    tasks = operator.tasks.count()
+    tasks = operator.tasks.using(shard).count()
     for model in models:
         times = [field.name for field in model._meta.fields if isinstance(field, DateTimeField)]
-        model.objects.update(**{name: F(name) - AGE for name in times})
+        model.objects.using(shard).update(**{name: F(name) - AGE for name in times})
     for _ in range(2):  # the first pass only rolls statistics up
-        call_command("dhara_prune")
-    event("rows", tables={model._meta.db_table: model.objects.count() for model in models} | {"dhara_task": tasks})
+        call_command("dhara_prune", backend=shard)
+    tables = {model._meta.db_table: model.objects.using(shard).count() for model in models}
+    event("rows", shard=shard, tables=tables | {"dhara_task": tasks})
 
 
 @rule("left")
@@ -40,4 +47,4 @@ def tables_empty(e):
     for census in e.of("rows"):
         for table, count in census["tables"].items():
             if count > PERMANENT.get(table, 0):
-                yield (f"{table} still has {count} rows",)
+                yield f"{table} still has {count} rows", census
