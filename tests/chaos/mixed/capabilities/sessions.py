@@ -5,7 +5,7 @@ import threading
 from django.db import connection
 
 from django_dhara import enqueue_many
-from tests.chaos.mixed.catalog import action, occurrence, rule
+from tests.chaos.mixed.catalog import IS_IN_A_RUN, action, occurrence, rule
 from tests.chaos.mixed.records import event, run_of
 from tests.chaos.mixed.steps import drawn, perform, step
 from tests.chaos.server import ROLE
@@ -22,6 +22,12 @@ BEGIN
     END IF;
 END $$;
 """
+
+if IS_IN_A_RUN:
+    from django_dhara.run import spare_connections
+
+    assert spare_connections.IDLE_SECONDS < 2
+    spare_connections.IDLE_SECONDS = 2.0  # on a busy machine, the next run rarely follows within half a second
 
 
 def use_session(context, *, is_async=False):
