@@ -72,6 +72,7 @@ def run(profile, *, seed, minutes, plant="", keep=None):
         missing.append("root, to mount a disk")
     if missing:
         raise NotInstalled(f"profile {profile.name} needs {', '.join(missing)}")
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # each restarted worker would compile Django again
     base = Path(keep) if keep else None
     if base:
         base.mkdir(parents=True, exist_ok=True)
