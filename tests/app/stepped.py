@@ -91,8 +91,8 @@ def read_books(context, hang_at, go):
 @task(takes_context=True)
 async def hangs_in_a_step(context):
     async def hang():
-        await amark("hangs")
         try:
+            await amark("hangs")  # the cancellation can arrive before this returns
             await asyncio.Event().wait()
         finally:
             await amark("stopped")

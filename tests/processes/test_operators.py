@@ -21,11 +21,11 @@ def brief(database, name, obedient):
     return database.add("brief", name, obedient, function="tests.app.awkward.brief", max_attempts=3)
 
 
-def cancel_at_random_moments(database, tasks):
+def cancel_at_random_moments(database, tasks, earlier=0):
     """Cancel each task at about the time when it should start, with a random offset."""
     answers = {}
     for place in sorted(range(len(tasks)), key=lambda place: place + random.uniform(-60, 60)):
-        until(lambda place=place: database.value(STARTED) >= min(place - 20, len(tasks) - 40), 60)
+        until(lambda place=place: database.value(STARTED) - earlier >= min(place - 20, len(tasks) - 40), 60)
         answers[tasks[place]] = cancel(tasks[place])
     return answers
 
@@ -38,13 +38,20 @@ def runs_of(database):
 def test_the_return_value_of_cancel_matches_the_final_state(crew, database, many):  # G01
     for _ in range(2):
         crew.start("--concurrency", "5")
-    with database.connection.transaction():  # commit together, so that no task starts early
-        tasks = [brief(database, f"task {n}", bool(n % 2)) for n in range(many)]
-    answers = cancel_at_random_moments(database, tasks)
-    until(lambda: database.value(UNFINISHED) == 0, 60)
+    tasks, answers = [], {}
+
+    def race():
+        """On a busy machine, the workers can outrun the operator, so it may take several rounds to get each answer."""
+        with database.connection.transaction():  # commit together, so that no task starts early
+            added = [brief(database, f"task {n}", bool(n % 2)) for n in range(len(tasks), len(tasks) + many)]
+        answers.update(cancel_at_random_moments(database, added, len(tasks)))
+        tasks.extend(added)
+        until(lambda: database.value(UNFINISHED) == 0, 60)
+        return min([*answers.values()].count(answer) for answer in ("canceled", "requested", "finished")) >= many / 50
+
+    until(race, 60, what="each answer of cancel()")
     told, runs = Counter(answers.values()), runs_of(database)
-    assert min(told[answer] for answer in ("canceled", "requested", "finished")) >= many / 50, told
-    assert sum(told.values()) == many
+    assert sum(told.values()) == len(tasks)
     ends = {"canceled": {"CANCELED"}, "requested": {"CANCELED", "COMPLETED"}, "finished": {"COMPLETED"}}
     for n, task in enumerate(tasks):
         row = database.task(task)

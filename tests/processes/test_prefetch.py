@@ -44,7 +44,7 @@ def test_after_many_brief_functions_long_ones_still_get_all_threads(crew, databa
 
 def test_tasks_prefetched_by_a_killed_worker_still_run(crew, database):
     """Single-attempt tasks are prefetched behind one that kills its worker. They have not started, so they run."""
-    database.add("seem_fast")
+    database.add("seem_fast", False)
     worker = crew.start("--concurrency", "1")
     until(lambda: database.states() == {"COMPLETED"}, 30)
     database.rows(
