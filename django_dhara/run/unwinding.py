@@ -2,7 +2,7 @@
 
 A fallback and a cleanup look alike at run time: both are steps that start while an exception is being handled. Only the
 source code shows the difference. The prediction chooses between two safe courses: retrying first, or storing the
-failure. If the source code is missing, or has changed since it was imported, the task is retried first.
+failure. If the source code is missing, or its lines have moved since the import, the task is retried first.
 """
 
 from __future__ import annotations
