@@ -63,7 +63,7 @@ def install() -> None:
 
 def check_backend(backend: DharaBackend) -> Iterator[CheckMessage]:
     """Check one alias in TASKS."""
-    if _belongs_to_backport(backend):
+    if belongs_to_backport(backend):
         return
     yield from _check_backend_keys(backend)
     yield from _check_queues(backend)
@@ -418,9 +418,8 @@ def _has_tasks_api() -> bool:
     return django.VERSION >= (6, 0) or find_spec("django_tasks") is not None
 
 
-def _belongs_to_backport(backend: DharaBackend) -> bool:
-    # If the django-tasks backport is loaded on Django 6, it creates a second set of backends from the same TASKS.
-    # Detect those, so that each problem is reported only once.
+def belongs_to_backport(backend: object) -> bool:
+    """On Django 6, the django-tasks backport creates a second set of backends, whose checks would only repeat ours."""
     backport: Any = sys.modules.get("django_tasks") if django.VERSION >= (6, 0) else None
     if backport is None:
         return False

@@ -357,14 +357,16 @@ def test_an_old_django_without_the_backport_gets_an_install_hint(monkeypatch):
     assert list(checks.check_databases(databases=["default"])) == []
 
 
-def test_a_backend_from_the_backports_handler_is_not_checked_twice(tasks, monkeypatch):
-    tasks(OPTIONS={"CONCURRENCY": 0})
+@pytest.mark.parametrize("path", [BACKEND, "django_dhara.shards.ShardedBackend"])
+def test_a_backend_from_the_backports_handler_is_not_checked_twice(settings, monkeypatch, path):
+    settings.TASKS = {"default": {"BACKEND": path, "OPTIONS": {"CONCURRENCY": 0}}}
     backend = task_backends["default"]
+    assert backend.check()
     handler = SimpleNamespace(all=lambda initialized_only: [backend])
     with monkeypatch.context() as patch:
         patch.setattr(django, "VERSION", (6, 1, 0, "final", 0))
         patch.setitem(sys.modules, "django_tasks", SimpleNamespace(task_backends=handler))
-        assert list(checks.check_backend(backend)) == []
+        assert backend.check() == []
 
 
 # These tests run a small project in a subprocess, because the checks that are registered depend on what was imported.

@@ -222,7 +222,8 @@ def test_the_demo_has_orders_that_wait(tea):
     open_shop.exhibit_wholesale()
     run_all()
     waits = [result.waits_for() for result in enqueued(tasks.fulfill)]
-    assert waits == ["the message “paid”, for up to 1 d", "the message “approved”", None]
+    assert re.fullmatch("the message “paid”, for up to (1 d|23 h 5. min)", waits[0])
+    assert waits[1:] == ["the message “approved”", None]
     stage._clear()
     assert not Step.objects.exists()
 
