@@ -22,7 +22,6 @@ RENAMED: dict[str, dict[str, str]] = {
         "read": "fetch_tasks",
         "reason": "visible_reason",
     },
-    "admin.actions": {"REASON": "MAX_REASON_LENGTH"},
     "admin.arrows": {"WORDS": "CAUSES", "ways": "next_states"},
     "admin.audit": {
         "ENTRIES": "MAX_ENTRIES",
@@ -32,17 +31,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "pause": "format_pause",
         "write": "log_change",
     },
-    "admin.backlog": {
-        "Backlog": "QueueData",
-        "MOST": "MAX_QUEUES",
-        "NOTHING": "NO_ACTIVE_TASKS",
-        "RECENT": "RECENT_POINTS",
-        "configured": "configured_queues",
-        "database_of": "database_for_backend",
-        "key": "make_key",
-        "name_of": "parse_key",
-        "read": "load_queues",
-    },
+    "admin.backlog": {"Backlog": "QueueData"},
     "admin.databases": {"aliases": "database_aliases", "chosen": "selected_alias", "named": "query_params"},
     "admin.dead_letters.grouping": {
         "FRAMES": "TRACEBACK_TAIL_LENGTH",
@@ -161,20 +150,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "read": "load_queues",
     },
     "admin.readonly": {"PATIENCE": "TIMEOUT_SECONDS"},
-    "admin.scene": {
-        "ATTEMPTS": "MAX_ATTEMPTS_SHOWN",
-        "CHILDREN": "MAX_CHILDREN",
-        "ENTRIES": "MAX_LOG_ENTRIES",
-        "HEAVY": "LARGE_COLUMNS",
-        "SHOWN": "MAX_TEXT_LENGTH",
-        "Scene": "TaskData",
-        "TRACEBACK": "MAX_TRACEBACK_LENGTH",
-        "WHOLE": "MAX_TREE_LENGTH",
-        "document": "load_document_text",
-        "documents": "build_documents",
-        "glance": "load_refresh_data",
-        "read": "load_page_data",
-    },
+    "admin.scene": {"Scene": "TaskData"},
     "admin.schedule_pages.changes": {"VERBS": "ACTIONS", "Verb": "ScheduleAction", "change": "apply_action"},
     "admin.schedule_pages.editing": {"no_schedule": "missing_schedule_message"},
     "admin.schedule_pages.profile": {
@@ -399,7 +375,6 @@ RENAMED: dict[str, dict[str, str]] = {
         "MOST_REMEMBERED": "VALIDATION_CACHE_SIZE",
         "check_queue": "tasks.options.check_queue",
     },
-    "bulk": {"counted": "count_outcomes", "left": "count_remaining"},
     "celery_names": {"explained": "reject_celery_options"},
     "checks": {"Server": "checks.settings.ServerSettings"},
     "conf": {
@@ -585,7 +560,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "Repeats": "telemetry.log_lines.LogThrottle",
         "field": "telemetry.log_lines.to_log_value",
     },
-    "execution": {"judge": "outcome_for_exception", "result": "build_run_result"},
+    "execution": {"result": "build_run_result"},
     "flows": {"count": "flows.operations.count_by_state"},
     "hooks": {"metadata_of": "collect_metadata"},
     "humanize": {
@@ -601,7 +576,6 @@ RENAMED: dict[str, dict[str, str]] = {
         "visible": "escape_invisible",
         "visible_lines": "escape_invisible_multiline",
     },
-    "hygiene": {"fresh_numbers": "reset_decimal_context", "watch": "watch_connections"},
     "importing.move": {"Move": "Importer", "ORIGIN": "ORIGIN_KEY"},
     "importing.report": {"MOST_KEPT": "MAX_KEPT", "MOST_NAMED": "MAX_LISTED_IDS", "counted": "format_count"},
     "importing.tables": {"batches": "fetch_batches"},
@@ -653,7 +627,6 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "lifecycle.insert": {"columns": "column_parameters", "insert_alike": "insert_similar"},
     "lifecycle.lanes": {"OF_ALL_QUEUES": "ALL_QUEUE_LANES", "OF_NAMED_QUEUES": "NAMED_QUEUE_LANES"},
-    "lifecycle.reaper": {"Rescued": "RescuedTask", "spare": "extend_expired_leases"},
     "lifecycle.release": {
         "Decided": "lifecycle.expire.DecidedTask",
         "OVERDUE": "lifecycle.expire.OVERDUE",
@@ -665,12 +638,6 @@ RENAMED: dict[str, dict[str, str]] = {
         "Rescued": "RescuedTask",
         "meet": "check_in_reaper",
         "spare": "extend_expired_leases",
-    },
-    "lifecycle.runs": {
-        "Settled": "SettleResult",
-        "beat": "lifecycle.running.write_heartbeat",
-        "owned": "lifecycle.running.get_owned_runs",
-        "report": "lifecycle.running.store_reports",
     },
     "lifecycle.settle": {
         "RENEW": "lifecycle.running.RENEW",
@@ -752,7 +719,6 @@ RENAMED: dict[str, dict[str, str]] = {
     "management.history": {"Name": "MigrationName", "unapplied": "unapplied_migrations"},
     "management.outage": {"in_one_line": "as_command_errors"},
     "management.watching": {"KEYS": "KEY_HELP", "title": "format_title"},
-    "meter": {"Sum": "HistogramSnapshot", "fold": "overflow_labels"},
     "metrics.families": {
         "enqueueable": "enqueueable_functions",
         "of_counts": "counts_to_metric",
@@ -767,13 +733,6 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "metrics.server": {"registry_of": "build_registry"},
     "metrics.shared": {"NAME": "ENQUEUED_METRIC", "is_on": "is_enabled"},
-    "news": {
-        "facts": "run_log_fields",
-        "of_lost": "lost_lease_signals",
-        "of_rescued": "rescued_task_signals",
-        "of_settled": "settled_run_signals",
-        "of_summary": "summary_signals",
-    },
     "operate.bulk": {
         "AHEAD": "SEARCH_SIZE",
         "BATCH": "BATCH_SIZE",
@@ -825,7 +784,6 @@ RENAMED: dict[str, dict[str, str]] = {
         "SHORTEST": "MIN_INTERVAL",
         "zone": "get_time_zone",
     },
-    "redaction": {"Shown": "DisplayedArguments", "shown": "redact_arguments"},
     "results": {
         "changed": "copy_task",
         "end_canceled": "append_canceled_error",
@@ -938,14 +896,13 @@ RENAMED: dict[str, dict[str, str]] = {
         "time_of": "time_from_id",
         "uncovered": "remaining_terms",
     },
-    "services": {"GONE_DAYS": "STALE_RECORD_DAYS", "retention": "get_retention_periods", "serve": "run_services"},
     "signals": {
         "announce": "send_signal",
         "facts": "current_log_fields",
         "is_heard": "has_active_receivers",
         "sums_up": "summaries_enabled",
     },
-    "sql": {"compiled": "compile_queryset", "utc": "database.times.to_utc"},
+    "sql": {"utc": "database.times.to_utc"},
     "states": {"ARROWS": "TRANSITIONS", "Arrow": "Transition"},
     "stats": {
         "By": "GroupBy",
@@ -1079,7 +1036,6 @@ RENAMED: dict[str, dict[str, str]] = {
         "utc": "database.times.to_utc",
     },
     "topics": {"LONGEST": "MAX_RETENTION", "LOOK_SECONDS": "POLL_SECONDS", "SHOWN": "MIN_RETENTION"},
-    "tracing": {"carried": "read_carrier"},
     "worker.alarm": {"Alarm": "Waker"},
     "worker.burst": {
         "LOOK_SECONDS": "LOCK_POLL_SECONDS",
@@ -1104,28 +1060,15 @@ RENAMED: dict[str, dict[str, str]] = {
         "PUT_OFF_SECONDS": "POSTPONE_SECONDS",
         "UNREADABLE": "UNREADABLE_ERRORS",
     },
-    "worker.clerk": {
-        "Clerk": "SettleThread",
-        "Done": "JobResult",
-        "MOST_JOBS": "MAX_JOBS",
-        "WITHOUT_SECONDS": "SESSION_RETRY_SECONDS",
-    },
+    "worker.clerk": {"Clerk": "SettleThread"},
     "worker.commands": {"ANSWER_SECONDS": "STACK_TIMEOUT_SECONDS"},
     "worker.contact": {"Contact": "Connector"},
     "worker.drain": {"FAREWELL_SECONDS": "FINAL_WRITE_SECONDS"},
-    "worker.ears": {
-        "AGAIN_SECONDS": "RETRY_SECONDS",
-        "Ears": "ListeningSession",
-        "LONGEST_SECONDS": "MAX_RETRY_SECONDS",
-    },
+    "worker.ears": {"Ears": "ListeningSession"},
     "worker.executors": {
-        "BLOCKED_SECONDS": "run.async_executor.BLOCKED_SECONDS",
         "Crew": "PlainExecutor",
-        "Done": "DoneCallback",
         "EventLoop": "run.async_executor.AsyncExecutor",
-        "Fail": "FailCallback",
         "Herald": "run.signal_thread.SignalThread",
-        "PATIENCE_SECONDS": "MAX_WAIT_SECONDS",
         "Threads": "ThreadExecutor",
         "Waiting": "Executor",
     },
@@ -1133,7 +1076,6 @@ RENAMED: dict[str, dict[str, str]] = {
         "Demand": "worker.prefetch.Demand",
         "Hand": "ClaimedRuns",
         "Load": "worker.prefetch.Load",
-        "MOST_ENDINGS": "MAX_ENDINGS",
         "UNKNOWN_SECONDS": "worker.unknown_functions.UNKNOWN_SECONDS",
     },
     "worker.health": {
@@ -1165,24 +1107,19 @@ RENAMED: dict[str, dict[str, str]] = {
         "retention": "get_retention_periods",
         "serve": "run_services",
     },
-    "worker.orders": {"ANSWER_SECONDS": "STACK_TIMEOUT_SECONDS", "Orders": "Commands"},
-    "worker.pace": {"AHEAD_SECONDS": "PREFETCH_SECONDS", "Mix": "MixedClaimSizer", "Pace": "Prefetch"},
+    "worker.orders": {"Orders": "Commands"},
+    "worker.pace": {"Mix": "MixedClaimSizer", "Pace": "Prefetch"},
     "worker.portion": {"Portion": "BatchSize"},
     "worker.prefetch": {
         "AHEAD_BYTES": "PREFETCH_BYTES",
         "AHEAD_SECONDS": "PREFETCH_SECONDS",
         "KindShare": "MixedClaimSizer",
     },
-    "worker.presence": {
-        "LOOK_AGAIN_SECONDS": "COLUMN_CHECK_SECONDS",
-        "NEEDED": "REQUIRED_MIGRATION",
-        "Presence": "Registration",
-    },
+    "worker.presence": {"Presence": "Registration"},
     "worker.pulse": {"Pulse": "HeartbeatFile"},
     "worker.registration": {"LOOK_AGAIN_SECONDS": "COLUMN_CHECK_SECONDS", "NEEDED": "REQUIRED_MIGRATION"},
     "worker.releaser": {"ASIDE_SECONDS": "THREAD_STEP_SECONDS"},
     "worker.scheduler": {"LOOK_SECONDS": "SCHEDULE_POLL_SECONDS"},
-    "worker.session": {"POOLER_LOOKS": "POOLER_CHECKS", "SERVER_SHARE": "SERVER_TIMEOUT_FRACTION"},
     "worker.settle_thread": {"Done": "JobResult", "MOST_JOBS": "MAX_JOBS", "WITHOUT_SECONDS": "SESSION_RETRY_SECONDS"},
     "worker.settling": {
         "AGAIN_SECONDS": "RETRY_SECONDS",
@@ -1195,5 +1132,5 @@ RENAMED: dict[str, dict[str, str]] = {
         "write": "write_outcomes",
     },
 }
-# These modules were moved as a whole, so they have the same old names under both of their paths.
-RENAMED |= {old: RENAMED[new] for old, new in MOVED_FROM_36ADD36.items() if new in RENAMED and old not in RENAMED}
+# These modules were moved as a whole, so their old paths also offer the old names that are listed under the new ones.
+RENAMED |= {old: RENAMED[new] | RENAMED.get(old, {}) for old, new in MOVED_FROM_36ADD36.items() if new in RENAMED}
