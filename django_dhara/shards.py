@@ -93,9 +93,9 @@ class ShardedBackend(BaseTaskBackend):
 
     def check(self, **kwargs: Any) -> list[Any]:
         """Run the system checks for this backend; see `checks/shards.py`."""
-        from django_dhara.checks import settings, shards
+        from django_dhara.checks.shards import check_sharded_backend
 
-        return [] if settings.belongs_to_backport(self) else list(shards.check_sharded_backend(self))
+        return list(check_sharded_backend(self))
 
 
 @blocking()

@@ -22,6 +22,7 @@ from django_dhara.encoding.jsonb import compact
 from django_dhara.encoding.payload import OPTIONS_KEY
 from django_dhara.humanize import truncate_name
 from django_dhara.models import Task
+from django_dhara.steps import path
 from django_dhara.tasks import registry
 
 #: The key of the entries among the task's options; see `rare_options`.
@@ -44,16 +45,16 @@ class Correction(NamedTuple):
 
 def add_entry(
     entries: Any, old: StoredCall, new: StoredCall, changed: list[str], by: str, now: datetime
-) -> tuple[list[Any], str]:
-    """Return the entries for the metadata and the private part of the payload, each with this correction added."""
+) -> tuple[list[Any], dict[str, Any]]:
+    """Return the entries for the metadata and the values for the payload, each with this correction added."""
     at, values = now.isoformat(), {}
     for name in changed:
         pair = old.arguments.get(name), new.arguments.get(name)
         if not any(argument and argument.is_redacted for argument in pair):
             values[name] = [each and truncate_name(compact(each.value), MAX_VALUE_LENGTH) for each in pair]
     entry = {"at": at, "by": by, "changed": changed, "removed": old.unmatched, "redacted": redaction.is_redacting()}
-    all_values = [*_read_values(old.encoded.text).items(), (at, values)]
-    return [*(entries or ()), entry][-MAX_ENTRIES:], compact(dict(all_values[-MAX_ENTRIES:]))
+    all_values = [*read_values(old.encoded.text).items(), (at, values)]
+    return [*(entries or ()), entry][-MAX_ENTRIES:], dict(all_values[-MAX_ENTRIES:])
 
 
 def read_corrections(alias: str, task_id: UUID, options: Any) -> list[Correction]:
@@ -63,7 +64,7 @@ def read_corrections(alias: str, task_id: UUID, options: Any) -> list[Correction
     columns = "function", "enqueued_at", Cast("payload", TextField()), f"metadata__{OPTIONS_KEY}__{KEY}"
     corrections = []
     for function, enqueued_at, text, entries in Task.objects.using(alias).filter(pk=task_id).values_list(*columns):
-        values, shown = _read_values(text), _shown_parameters(function, text)
+        values, shown = read_values(text), _shown_parameters(function, text)
         for entry in entries or ():
             # A value that was stored before `REDACT` was set has never been checked, so it stays hidden.
             stored = values.get(entry["at"], {}) if shown is None or entry.get("redacted") else {}
@@ -75,9 +76,8 @@ def read_corrections(alias: str, task_id: UUID, options: Any) -> list[Correction
     return corrections
 
 
-def _read_values(text: str) -> dict[str, Any]:
-    values: dict[str, Any] = json.loads(private.read(text) or "{}")
-    return values
+def read_values(text: str) -> dict[str, Any]:
+    return {at: values for at, values in json.loads(private.read(text) or "{}").items() if at != path.KEY}
 
 
 def _shown_parameters(function: str, text: str) -> set[str] | None:

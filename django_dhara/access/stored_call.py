@@ -88,8 +88,8 @@ class StoredCall:
     def __init__(self, task: Any, function: str, text: str, *, keeps_results: bool = False) -> None:
         self.encoded = encoded = payload.read(text)
         #: The parameters whose positional arguments cannot be told apart any more, and have to be given again.
-        self.unplaced = _find_unplaced(task, encoded) or []
-        args = encoded.args if _find_unplaced(task, encoded) is None else []
+        self.unplaced = (unplaced := _find_unplaced(task, encoded)) or []
+        args = encoded.args if unplaced is None else []
         self.task, self.positional_count = task, len(args or self.unplaced)
         values, unmatched = _by_parameter(task, args, encoded.kwargs)
         types = encoded.types or payload.Types([], {})

@@ -11,6 +11,7 @@ from django.core.checks import CheckMessage, Error, Warning
 from django.core.exceptions import ImproperlyConfigured
 
 from django_dhara import conf
+from django_dhara.checks.settings import belongs_to_backport
 from django_dhara.compat import is_callable, task_backends
 from django_dhara.conf import shards
 from django_dhara.tasks.routing import load_router
@@ -19,6 +20,8 @@ _HINT = "See docs/shards.md."
 
 
 def check_sharded_backend(backend: Any) -> Iterator[CheckMessage]:
+    if belongs_to_backport(backend):
+        return
     try:
         options = shards.read(backend.alias)
     except ImproperlyConfigured as error:

@@ -30,6 +30,7 @@ from django_dhara.flows import inputs
 from django_dhara.models import Link, Task, UniqueKey
 from django_dhara.operate import tasks
 from django_dhara.states import REVIVABLE
+from django_dhara.steps import path
 from django_dhara.tasks import Call, celery_hints, parameters, registry, routing
 from django_dhara.tasks.after import MARK
 from django_dhara.tasks.backends import get_dhara_backend
@@ -80,7 +81,8 @@ def correct(
     """Change some arguments, revive the task, and return the names of the changed arguments.
 
     Args:
-        changes: the new values by parameter name. `OMITTED` stands for a parameter's default.
+        changes: the new values by parameter name. `OMITTED` stands for a parameter's default. Without any, the task may
+            leave the path of its stored steps; see `steps/path.py`.
         by: who makes the change, for the task's history.
         is_input: the values come from a form or a request, whose sender has seen only the redacted arguments.
         from_step: as in `revive()`.
@@ -99,7 +101,7 @@ def correct(
         for name in changes
         if repr(before := old.arguments.get(name)) != repr(new.arguments.get(name)) or (before and before.is_redacted)
     ]
-    _save(locked, new_row, new, changed, by)
+    _save(locked, new_row, new, changed, by, path.describe(database, row.pk) if changes else [])
     if from_step is None:
         tasks.change("revive", [row.pk], database=database, wait=True)
     else:
@@ -130,17 +132,18 @@ def _build_row(locked: LockedTask, changes: Mapping[str, Any], *, is_input: bool
     return row
 
 
-def _save(locked: LockedTask, new_row: Row, new: StoredCall, changed: list[str], by: str) -> None:
+def _save(locked: LockedTask, new_row: Row, new: StoredCall, changed: list[str], by: str, steps: list[int]) -> None:
     database, row, old = locked
     metadata = row.metadata if isinstance(row.metadata, dict) else {}
-    options, values = dict(metadata.get(payload.OPTIONS_KEY) or {}), private.read(old.encoded.text)
+    options, values = dict(metadata.get(payload.OPTIONS_KEY) or {}), corrections.read_values(old.encoded.text)
     if changed or old.unmatched:
         [[now]] = sql.on(database)("SELECT statement_timestamp()", {})
         entries = options.get(corrections.KEY)
         options[corrections.KEY], values = corrections.add_entry(entries, old, new, changed, by, now)
     if changed and options.pop(rare_options.REPLACE_KEY, None) and new_row.replaces and new_row.twin_key:
         options[rare_options.REPLACE_KEY] = new_row.twin_key.hex()
-    text = (private.add(new_row.encoded, values) if values else new_row.encoded).text
+    values |= {path.KEY: steps} if steps else {}
+    text = (private.add(new_row.encoded, compact(values)) if values else new_row.encoded).text
     columns: dict[str, Any] = {"payload": Cast(Value(text), JSONField())}
     if options:
         columns["metadata"] = {**metadata, payload.OPTIONS_KEY: options}

@@ -31,7 +31,7 @@ from django_dhara.run import backoff
 from django_dhara.run.state import Attempt
 from django_dhara.run.unwinding import Handling, causes, find_handling
 from django_dhara.states import StepKind, StepState
-from django_dhara.steps import failures
+from django_dhara.steps import failures, path
 from django_dhara.steps.records import MAX_BYTES, Record
 
 if TYPE_CHECKING:
@@ -48,6 +48,8 @@ _FINAL = (
     "same, retry the task from its failed step. That does not undo the steps that have followed it."
 )
 _REMEDY = "Catch exceptions inside a step's function, and return what the task needs to know."
+_CORRECTED = "The arguments were corrected after the step {name!r} had run, and this run {action} without that step."
+_CONFIRM = "Put the old arguments back, or, to go on all the same, correct the task once more without any change."
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +142,11 @@ class Failures:
         return is_ordinary and error is not self._steps.run.outer_error
 
     def loaded(self) -> None:
-        """Read the marks of earlier runs; see `_mark`."""
+        """Read the steps that a correction has listed, and the marks of earlier runs; see `_mark`."""
+        claim = self._steps.run.claim
+        self._expected = dict.fromkeys(
+            path.expected_rows(claim.id, claim.payload or "", self._steps.records), _CORRECTED
+        )
         for record in filter(failures.is_failure, self._steps.records):
             if record.name.startswith(failures.BEFORE):
                 reason = f"In an earlier run, the code between the steps raised {record.value}"
@@ -175,12 +181,12 @@ class Failures:
             missed, self._snoozing = self._snoozing, []
         is_plain_error = handling is not None and self._follow_handled(handling, latest, name, is_new=is_new)
         # If an exception of plain code has led here, its mark checks the path, and a replay may not raise it again.
-        path = {} if is_plain_error else {"next": name}
+        sequel = {} if is_plain_error else {"next": name}
         for failure in filter(None, [*missed, latest]):
             self._remember(_Failure(failure.error, attempt := self._attempt_of(failure), is_final=True))
             if failure.store:
                 self._steps.stop_if_canceled()  # the cancellation may have caused the failure
-                failure.store({"attempt": attempt, **path})
+                failure.store({"attempt": attempt, **sequel})
         if handling is not None and is_plain_error and not handling.is_condition:
             self._mark(name, handling.error)
 
@@ -328,6 +334,8 @@ class Failures:
         """Explain that the function has not come to a step that followed an exception in an earlier run."""
         for row_name, reason in self._expected.items():
             name = row_name.removeprefix(failures.BEFORE)
+            if reason is _CORRECTED:
+                return f"{reason.format(name=failures.step_name(name), action=action)} {_CONFIRM}"
             return f"{reason}, and the step {name!r} followed. This run {action} on another path. {_REMEDY}"
         return None
 
@@ -358,7 +366,7 @@ class Failures:
 
     def explain_detour(self, mistake: StepError) -> None:
         """If the function has made a mistake on a path that it should not have taken, say that too."""
-        if _REMEDY not in str(mistake) and (note := self.divergence("has failed")):
+        if not str(mistake).endswith((_REMEDY, _CONFIRM)) and (note := self.divergence("has failed")):
             add_note(mistake, note)
 
     def explain_if_final(self, error: BaseException) -> bool:

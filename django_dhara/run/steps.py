@@ -67,7 +67,7 @@ class Steps:
     def __init__(self, run: Run, store: StepStore, *, interrupts: bool = False) -> None:
         self.run, self.store, self._interrupts = run, store, interrupts
         self.decision, self.failures = Decision(), Failures(self)
-        self._records: dict[tuple[StepKind, str], Record] | None = None
+        self._records: dict[tuple[StepKind, str], Record] = {}
         #: The total size of the stored steps, in bytes.
         self.size = 0
         #: The names of the steps that have ended in this run, and the name of the one that is in progress.
@@ -80,7 +80,7 @@ class Steps:
         self._has_progressed = False
         #: How far into the run its first new step began, in seconds.
         self._replay_seconds: float | None = None
-        self._loaded_at = monotonic()
+        self._is_loaded, self._loaded_at = False, monotonic()
 
     # ----------------------------------------------------------------------------------------------------- deciding
 
@@ -278,9 +278,10 @@ class Steps:
         if name in self._used_names:
             raise StepError(f"The name {name!r} is used twice. In a loop, add an index or an id to the name.")
         self._check_no_transaction(name)
-        if self._records is None:
+        if not self._is_loaded:
             self._records = {(record.kind, record.name): record for record in self.store.load()}
             self.size, self._loaded_at = sum(record.size for record in self._records.values()), monotonic()
+            self._is_loaded = True
             self.failures.loaded()
         self._check_not_dropped()
         self.failures.before_step(name, partial(self._find, kind, name))
@@ -300,14 +301,12 @@ class Steps:
 
     @property
     def records(self) -> Iterable[Record]:
-        return (self._records or {}).values()
+        return self._records.values()
 
     def stored(self, kind: StepKind, row_name: str) -> Record | None:
-        assert self._records is not None
         return self._records.get((kind, row_name))
 
     def _check_new(self, kind: StepKind, name: str) -> None:
-        assert self._records is not None
         for other_kind, method in _METHODS.items():
             if self._find(other_kind, name) is not None:
                 raise StepError(
@@ -340,7 +339,6 @@ class Steps:
 
     def check_unchanged(self, kind: StepKind, name: str) -> None:
         """Before new work, check that no other run has done it. That is only possible if the lease may have expired."""
-        assert self._records is not None
         if monotonic() > self.run.lease_ends:
             current_record = self.store.read(kind, name)
             if current_record is not None and current_record != self._records.get((kind, name)):
@@ -410,13 +408,11 @@ class Steps:
             )
 
     def _size_with(self, record: Record) -> int:
-        assert self._records is not None
         previous = self._records.get((record.kind, record.name))
         return self.size + record.size - (previous.size if previous else 0)
 
     def committed(self, record: Record, *, may_interrupt: bool = True) -> None:
         """Note that a step has been committed. Since the task has made progress, its earlier failures are forgiven."""
-        assert self._records is not None
         self.size, self._records[record.kind, record.name] = self._size_with(record), record
         self._has_progressed, claim = True, self.run.claim
         is_counted = claim.failures or claim.lost or claim.interrupted

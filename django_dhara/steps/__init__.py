@@ -10,7 +10,7 @@ still open, and snoozes again.
 - `records.py` defines a stored step, and the interface of the storage. `store.py` implements it with PostgreSQL.
 - `values.py` encodes and restores the values of steps and messages, and `failures.py` their exceptions.
 - `messages.py` has `send()`, and `calls.py` links a task to the tasks that it calls.
-- `repair.py` forgets a stored failure, for an operator's retry.
+- `repair.py` forgets a stored failure, for an operator's retry, and `path.py` lists the steps before a correction.
 - `waiting.py` finds the wait at which a task is asleep, and `explain.py` describes it.
 - `run/steps.py` and `run/each.py` implement the methods of the context. `run/decision.py` keeps a function from
   swallowing a refusal, and `run/step_failures.py` keeps a replay on the path that an exception has opened.

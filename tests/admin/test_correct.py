@@ -14,7 +14,7 @@ from django_dhara.models import Link, Task
 from django_dhara.operate.tasks import change
 from django_dhara.states import State
 from django_dhara.testing import run_all
-from tests.app.corrected import fetch_rate, fulfill, pay, pay_atomically, price, rent, weigh, weigh_by_id
+from tests.app.corrected import check_out, fetch_rate, fulfill, pay, pay_atomically, price, rent, weigh, weigh_by_id
 from tests.app.models import Effect, Parcel
 from tests.app.typed import untyped
 from tests.support.admin import LIST, a_client, button, messages, page_of, shown
@@ -68,6 +68,14 @@ def test_correcting_is_the_first_choice_and_continues_the_task(client, order):
     assert (fresh(order).result, Effect.objects.count()) == ([True, "yes", "box"], 1)
     assert "Correct and retry" not in shown(client.get(page_of(order)))
     assert "Nothing was changed" in shown(client.get(button("correct", order), follow=True))
+
+
+def test_the_unchanged_form_lets_a_task_go_past_a_stored_step(client):
+    dead = dead_task(check_out.bind("card", "DLH"))
+    for changes, state in ({"method": "wallet", "carrier": "DHL"}, State.DEAD), ({}, State.COMPLETED):
+        submit(client, "correct", dead, **changes)
+        run_all()
+        assert fresh(dead).state == state
 
 
 def test_the_form_does_not_guess_which_positional_argument_was_removed(client):

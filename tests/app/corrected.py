@@ -25,6 +25,32 @@ def rent(context, days: int):
         context.step("release", lambda: None)
 
 
+@task(takes_context=True, max_attempts=1)
+def check_out(context, method: str, carrier: str):
+    def do(name):
+        if name == "ship" and carrier != "DHL":
+            raise Discard(f"There is no carrier {carrier}.")
+        Effect.objects.create(task=name)
+
+    context.step("reserve", lambda: do("reserve"))
+    context.step(method, lambda: do(method))
+    if carrier == "snail":
+        context.sleep("crawl", 3600)
+    context.step("ship", lambda: do("ship"))
+
+
+@task(takes_context=True, max_attempts=1)
+def ship_or_refund(context, method: str, carrier: str):
+    context.step(method, lambda: Effect.objects.create(task=method).task)
+    try:
+        context.step("ship", lambda: Effect.objects.create(task={"DHL": "ship"}[carrier]).task)
+    except KeyError:
+        context.step("refund", lambda: Effect.objects.create(task="refund").task)
+        raise
+    context.sleep("rest", 0)
+    context.step("mail", lambda: None)
+
+
 @task
 def pay(amount: Decimal, currency: str = "EUR", card: dict | str = ""):
     if currency != "EUR":

@@ -2,23 +2,36 @@
 
 import threading
 from decimal import Decimal
+from functools import partial
+from uuid import UUID
 
 import pytest
 from django.db import connections, transaction
 
-from django_dhara import cancel, on, revive, send
+from django_dhara import cancel, on, revive, send, skip_sleep
 from django_dhara.access.corrections import read_corrections
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import sql
 from django_dhara.errors import ArgumentsError, IdempotencyConflict, PayloadError, UnknownFunction
 from django_dhara.lifecycle.retention import erase_all
-from django_dhara.models import Link, Task
+from django_dhara.models import Link, Step, Task
 from django_dhara.operate.tasks import change
 from django_dhara.states import State
 from django_dhara.tasks import registry
 from django_dhara.testing import run_all
 from tests.app.by_hand import variadic
-from tests.app.corrected import export, fetch_rate, fulfill, pay, price, rent, weigh, weigh_by_id
+from tests.app.corrected import (
+    check_out,
+    export,
+    fetch_rate,
+    fulfill,
+    pay,
+    price,
+    rent,
+    ship_or_refund,
+    weigh,
+    weigh_by_id,
+)
 from tests.app.models import Effect, Parcel
 from tests.app.typed import untyped
 from tests.support.rows import a_task, ago, row
@@ -61,6 +74,45 @@ def test_a_correction_and_a_retry_from_a_failure_are_one_change():
     assert history(result.id) == []
     assert revive(result, arguments={"days": 3}, from_step="divide")
     assert value_of(result) == 10
+
+
+def effects_after_run(result, *, replay=False):
+    run_all(replay=replay)
+    return Task.objects.get(pk=result.id).state, list(Effect.objects.order_by("pk").values_list("task", flat=True))
+
+
+@pytest.mark.parametrize("replay", [False, True])
+@pytest.mark.parametrize(("answer", "paid"), [({}, ["card", "wallet"]), ({"method": "card"}, ["card"])])
+def test_a_correction_that_leads_past_a_stored_step_must_be_confirmed_or_taken_back(answer, paid, replay):
+    result = check_out.enqueue("card", "DLH")
+    run_all()
+    change_method = partial(revive, result, arguments={"method": "wallet", "carrier": "DHL"})
+    for retry in change_method, partial(revive, result), change_method:
+        assert retry()
+        assert effects_after_run(result, replay=replay) == (State.DEAD, ["reserve", "card"])
+        result.refresh()
+        assert "corrected after the step 'card' had run, and this run starts 'wallet'" in result.errors[-1].traceback
+    assert revive(result, arguments=answer)
+    assert effects_after_run(result, replay=replay) == (State.COMPLETED, ["reserve", *paid, "ship"])
+
+
+def test_a_corrected_task_need_not_come_to_a_wait_that_has_not_ended():
+    result = check_out.enqueue("card", "snail")
+    send(result, "unexpected")
+    run_all(), cancel(result), revive(result, arguments={"carrier": "DHL"})
+    assert effects_after_run(result) == (State.COMPLETED, ["reserve", "card", "ship"])
+
+
+@pytest.mark.parametrize("is_one_change", [False, True])
+@pytest.mark.parametrize(("method", "state", "more"), [("card", State.COMPLETED, ["ship"]), ("wallet", State.DEAD, [])])
+def test_only_the_steps_before_a_forgotten_failure_bind_a_corrected_task(method, state, more, is_one_change):
+    result, arguments = ship_or_refund.enqueue("card", "DLH"), {"method": method, "carrier": "DHL"}
+    run_all()
+    if is_one_change:
+        revive(result, arguments=arguments, from_step="ship")
+    else:
+        revive(result, arguments=arguments), run_all(), revive(result, from_step="ship")
+    assert effects_after_run(result, replay=True) == (state, ["card", "refund", *more])
 
 
 def test_the_original_and_the_corrected_call_are_both_duplicates():
@@ -226,6 +278,17 @@ def test_a_copy_does_not_show_the_corrections_of_its_original():
     cancel(dead)
     [copy] = change("copy", [dead.id], database="default").copies.values()
     assert (len(history(dead.id)), history(copy)) == (1, [])
+
+
+def test_the_steps_of_a_corrected_task_do_not_bind_its_copy():
+    result = check_out.enqueue("card", "DLH")
+    run_all(), revive(result, arguments={"method": "wallet", "carrier": "snail"}), run_all()
+    [copy] = change("copy", [UUID(result.id)], database="default").copies.values()
+    run_all()
+    Step.objects.filter(task_id=copy, name="wallet").update(name="card")  # as if a deploy had renamed the step
+    assert skip_sleep(copy, "crawl")
+    run_all()
+    assert Step.objects.filter(task_id=copy, name="wallet").exists()
 
 
 @pytest.mark.django_db(transaction=True)
