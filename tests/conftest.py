@@ -14,9 +14,12 @@ from django.db.backends.signals import connection_created
 from django.test import TransactionTestCase
 from hypothesis import settings as hypothesis_settings
 
-from django_dhara.database import sql
+from django_dhara import probes
+from django_dhara.database import failover, notify, sql
+from django_dhara.limits import rate_tokens
+from django_dhara.run import isolation
 from django_dhara.tasks import registry
-from django_dhara.telemetry import log_lines
+from django_dhara.telemetry import log_lines, log_receivers
 
 pytest.register_assert_rewrite("tests.support")
 pytest_plugins = ["tests.support.second_tries"]
@@ -152,18 +155,24 @@ def _tasks_are_known():
 
 
 @pytest.fixture(autouse=True)
-def _nothing_is_throttled(monkeypatch):
-    """A test hears what it causes, whatever was said a moment ago."""
-    monkeypatch.setattr(
-        log_lines, "_throttle", log_lines.LogThrottle(log_lines.PAUSE_SECONDS, log_lines.MAX_PAUSE_SECONDS)
-    )
+def _nothing_is_remembered(monkeypatch):
+    """A process throttles messages and caches answers for a while. A test must not get those of the previous one."""
+    throttle = log_lines.LogThrottle
+    monkeypatch.setattr(log_lines, "_throttle", throttle(log_lines.PAUSE_SECONDS, log_lines.MAX_PAUSE_SECONDS))
+    for name in "_failure_throttle", "_dead_task_throttle":
+        monkeypatch.setattr(log_receivers, name, throttle(*[log_receivers.SAME_FAILURE_SECONDS] * 2))
+    caches = notify._last_sent_at, rate_tokens._declared_at, failover.primaries, failover._ranks
+    for cache in *caches, probes._cache._results, probes._cache_without_shards._results:
+        cache.clear()
 
 
 @pytest.fixture(autouse=True)
 def _no_worker_watches_queries():
-    """A worker that a test has run in this process would go on inspecting the queries of all later tests."""
+    """A worker that a test has run in this process would go on watching the connections of all later tests."""
     yield
     if connection_created.disconnect(dispatch_uid="django_dhara.run.isolation"):
+        isolation._watching = False
+        vars(connections).pop("create_connection", None)
         for each in connections.all(initialized_only=True):
             each.execute_wrappers.clear()
 

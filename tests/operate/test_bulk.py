@@ -339,6 +339,7 @@ def test_the_pruner_checks_for_a_table_only_once_and_copes_if_it_is_dropped(tran
 
 def test_finishing_the_pruner_does_only_the_remaining_work(execute, monkeypatch):
     monkeypatch.setattr(maintenance.Pruner, "BATCH", 2)
+    monkeypatch.setattr(maintenance.Pruner, "FINISH_SECONDS", 60)
     for _number in range(7):
         BulkChange.objects.create(verb="revive", changed_at=ago(100 * 86_400))
     pruner = maintenance.Pruner("default", "default", options())

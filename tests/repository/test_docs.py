@@ -199,6 +199,7 @@ def run_page(db, monkeypatch):
     monkeypatch.setattr(registry, "followers", {})
     monkeypatch.setattr(registry, "limited", {})
     monkeypatch.setattr(topics, "_subscribers", {})
+    monkeypatch.setattr(topics, "_retained_topics", {})
 
     def module(name, **content):
         made = sys.modules.get(name) or ModuleType(name)

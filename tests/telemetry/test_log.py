@@ -18,7 +18,7 @@ from django_dhara.compat import TaskResultStatus, task_finished
 from django_dhara.enqueue.general import current_task
 from django_dhara.formatters import JSONFormatter, LineFormatter
 from django_dhara.states import Error
-from django_dhara.telemetry import log_lines, log_receivers
+from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.log_lines import EVENTS, LogThrottle
 from django_dhara.testing import run_all
 from tests.app import tasks
@@ -37,9 +37,7 @@ class Clock:
 
 
 @pytest.fixture(autouse=True)
-def _nothing_was_said_before(monkeypatch):
-    for module, name in ((log_receivers, "_failure_throttle"), (log_receivers, "_dead_task_throttle")):
-        monkeypatch.setattr(module, name, LogThrottle(60, 60))
+def _repeats_are_summarized():
     signals.summaries_enabled.set()
     yield
     signals.summaries_enabled.clear()
