@@ -44,13 +44,7 @@ from django_dhara.errors import PayloadError, ScheduleError, UnknownFunction
 from django_dhara.humanize import strip_isolates as without_isolates
 from django_dhara.operate import fleet
 from django_dhara.schedules import operations, owners
-from django_dhara.schedules.define import (
-    MAX_NAME_LENGTH,
-    Definition,
-    define,
-    is_declared,
-    load_recurrence,
-)
+from django_dhara.schedules.define import MAX_NAME_LENGTH, Definition, define, is_declared, load_recurrence
 from django_dhara.stats.problems import schedule_problem_item
 from django_dhara.stats.schedules import SCHEDULE_STATUS, find_schedule_problems
 from django_dhara.tasks import Task, registry
@@ -162,12 +156,7 @@ def set_schedule(
 
 
 @endpoint(
-    "DELETE",
-    "/schedules/{path:name}",
-    tag=_TAG,
-    needs=REMOVE_SCHEDULE,
-    answers=_CHANGE_RESPONSES,
-    problems=(409,),
+    "DELETE", "/schedules/{path:name}", tag=_TAG, needs=REMOVE_SCHEDULE, answers=_CHANGE_RESPONSES, problems=(409,)
 )
 def remove_schedule(request: HttpRequest, name: str, query: Query[BackendQuery]) -> schedule_schemas.ScheduleChanged:
     """Remove a schedule and its history. Its tasks are kept.

@@ -14,10 +14,7 @@ from django_dhara.conf import Options
 from django_dhara.encoding import payload, rare_options
 from django_dhara.lifecycle import Claim
 from django_dhara.logs.lines import Line, LogBuffer
-from django_dhara.states import (
-    Outcome,
-    State,
-)
+from django_dhara.states import Outcome, State
 from django_dhara.tasks import Task, registry
 
 if TYPE_CHECKING:

@@ -11,17 +11,7 @@ This package is used by the admin and the API. It imports the modules that decla
 their parameters, but it still works if one of them cannot be imported.
 """
 
-from django_dhara.search.language import (
-    FIELDS,
-    TEXT,
-    Field,
-    Problem,
-    Search,
-    SearchError,
-    Term,
-    Value,
-    parse,
-)
+from django_dhara.search.language import FIELDS, TEXT, Field, Problem, Search, SearchError, Term, Value, parse
 from django_dhara.search.results import MAX_COUNTED, CursorError, MatchCount, Page, ScanExtent, count, page, walk
 from django_dhara.search.state_words import suggest_term
 from django_dhara.search.times import parse_duration_seconds, parse_iso_time

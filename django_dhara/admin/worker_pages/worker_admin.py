@@ -112,15 +112,7 @@ def _attach_calls(request: HttpRequest, alias: str, tasks: list[Any]) -> None:
 class WorkerAdmin(DetailAdmin):
     names = (gettext_lazy("worker"), gettext_lazy("workers"))
     escaped_fields = ("name",)
-    list_display = (
-        "worker_",
-        "status_",
-        "queues_",
-        "slots_",
-        "runs_",
-        "settled_",
-        "memory_",
-    )
+    list_display = ("worker_", "status_", "queues_", "slots_", "runs_", "settled_", "memory_")
     list_display_links = None
     list_filter = (DatabaseFilter, StatusFilter)
     search_fields = ("host", "name", "version")
