@@ -101,7 +101,7 @@ def correct(
         for name in changes
         if repr(before := old.arguments.get(name)) != repr(new.arguments.get(name)) or (before and before.is_redacted)
     ]
-    _save(locked, new_row, new, changed, by, path.describe(database, row.pk) if changes else [])
+    _save(locked, new_row, new, changed, by, path.describe(database, row.pk) if changes else {})
     if from_step is None:
         tasks.change("revive", [row.pk], database=database, wait=True)
     else:
@@ -132,7 +132,9 @@ def _build_row(locked: LockedTask, changes: Mapping[str, Any], *, is_input: bool
     return row
 
 
-def _save(locked: LockedTask, new_row: Row, new: StoredCall, changed: list[str], by: str, steps: list[int]) -> None:
+def _save(
+    locked: LockedTask, new_row: Row, new: StoredCall, changed: list[str], by: str, steps: dict[str, Any]
+) -> None:
     database, row, old = locked
     metadata = row.metadata if isinstance(row.metadata, dict) else {}
     options, values = dict(metadata.get(payload.OPTIONS_KEY) or {}), corrections.read_values(old.encoded.text)
@@ -142,8 +144,7 @@ def _save(locked: LockedTask, new_row: Row, new: StoredCall, changed: list[str],
         options[corrections.KEY], values = corrections.add_entry(entries, old, new, changed, by, now)
     if changed and options.pop(rare_options.REPLACE_KEY, None) and new_row.replaces and new_row.twin_key:
         options[rare_options.REPLACE_KEY] = new_row.twin_key.hex()
-    values |= {path.KEY: steps} if steps else {}
-    text = (private.add(new_row.encoded, compact(values)) if values else new_row.encoded).text
+    text = (private.add(new_row.encoded, compact(values | steps)) if values or steps else new_row.encoded).text
     columns: dict[str, Any] = {"payload": Cast(Value(text), JSONField())}
     if options:
         columns["metadata"] = {**metadata, payload.OPTIONS_KEY: options}

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from inspect import iscoroutine
-from operator import contains, ne
+from operator import contains
 from time import monotonic
 from types import AsyncGeneratorType, GeneratorType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
@@ -24,6 +24,7 @@ from django_dhara.encoding.jsonb import compact
 from django_dhara.errors import LeaseLost, StepError
 from django_dhara.run.step_failures import add_note
 from django_dhara.states import StepKind, StepState
+from django_dhara.steps.path import CONFIRM
 from django_dhara.steps.records import Record
 
 if TYPE_CHECKING:
@@ -43,11 +44,11 @@ def each(
     with steps.entered(StepKind.EACH, name) as record:
         if type(batch_size) is not int or batch_size < 1:
             raise StepError(f"The batch_size of {name!r} must be a whole number of 1 or more, not {batch_size!r}.")
-        if record is not None and record.state is StepState.DONE:
+        if record is not None and record.state is StepState.DONE and name not in steps.failures.corrected:
             return int(json.loads(record.value or "{}")["done"])
         queryset = _check_queryset(name, rows, steps.run.options.database if atomic else None)
-        if record is not None:
-            _check_same_rows(name, json.loads(record.value or "{}").get("digests"), _digests(steps, queryset))
+        if record is not None and name in steps.failures.corrected:
+            _check_same_rows(record, queryset)
         return _Pager(steps, record or _begin(steps, name, queryset), queryset, function, atomic).run(batch_size)
 
 
@@ -84,13 +85,11 @@ def _check_queryset(name: str, rows: object, atomic_database: str | None) -> Any
     return queryset.using(database)  # never a replica, which could return rows that are out of date
 
 
-def _digests(steps: Steps, queryset: QuerySet[Any]) -> list[int]:
-    """Return checksums of the task's arguments and of the query."""
+def _checksum(queryset: QuerySet[Any]) -> int:
     try:
-        query = str(_without_lock(queryset).query)
+        return crc32(str(_without_lock(queryset).query).encode(errors="replace"))
     except EmptyResultSet:
-        query = ""
-    return [crc32(text.encode(errors="replace")) for text in (steps.run.claim.payload or "", query)]
+        return 0
 
 
 def _without_lock(queryset: QuerySet[Any]) -> QuerySet[Any]:
@@ -99,12 +98,12 @@ def _without_lock(queryset: QuerySet[Any]) -> QuerySet[Any]:
     return plain
 
 
-def _check_same_rows(name: str, stored: list[int] | None, current: list[int]) -> None:
+def _check_same_rows(record: Record, queryset: QuerySet[Any]) -> None:
     """A query may differ between runs, for example by the time. But a position is useless for other arguments' rows."""
-    if stored is not None and all(map(ne, stored, current)):
+    if json.loads(record.value or "{}").get("query") not in (None, _checksum(queryset)):
         raise StepError(
-            f"{name!r} has begun, but both its query and the task's arguments have changed, so it might skip rows. "
-            "Keep the query as it was, including any time in it, or run a new task for the other rows."
+            f"{record.name!r} began before the task's arguments were corrected, and its query has changed since. It "
+            f"would not go back for rows that match now, so run a new task for those. {CONFIRM}"
         )
 
 
@@ -141,7 +140,7 @@ def _begin(steps: Steps, name: str, queryset: QuerySet[Any]) -> Record:
     last_row, count = _without_lock(queryset).last(), _without_lock(queryset).order_by()[: MAX_COUNTED + 1].count()
     position: dict[str, Any] = {"done": 0, "of": count if count <= MAX_COUNTED else None, "after": None}
     position["last"] = None if last_row is None else _key_as_text(queryset.model, last_row.pk)
-    position["digests"] = _digests(steps, queryset)
+    position["query"] = _checksum(queryset)
     record = Record(StepKind.EACH, name, StepState.OPEN, compact(position))
     steps.insert(record)
     steps.committed(record, may_interrupt=False)

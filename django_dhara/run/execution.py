@@ -64,6 +64,7 @@ from django_dhara.states import (
     State,
     TimedOut,
 )
+from django_dhara.steps import path
 from django_dhara.tasks import Task, registry
 from django_dhara.telemetry import log_lines, tracing
 
@@ -323,6 +324,8 @@ def complete(run: Run, value: Any) -> Outcome:
     """
     if run.steps is not None and (decided := _outcome_of_steps(run, run.steps, None)):
         return decided
+    if not (run.steps and run.steps.is_loaded) and (name := path.first_step(run.claim.id, run.claim.payload)):
+        return _outcome_of_error(run, StepError(path.explain(name, "returns")))
     if value is None:
         return _COMPLETED_WITH_NONE
     if type(value) is CoroutineType:  # isinstance() would evaluate a lazy object

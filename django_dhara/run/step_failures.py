@@ -25,6 +25,7 @@ from django_dhara.errors import (
     StepError,
     Suspended,
     TaskCanceled,
+    TaskFailed,
     WaitTimeout,
 )
 from django_dhara.run import backoff
@@ -48,8 +49,10 @@ _FINAL = (
     "same, retry the task from its failed step. That does not undo the steps that have followed it."
 )
 _REMEDY = "Catch exceptions inside a step's function, and return what the task needs to know."
-_CORRECTED = "The arguments were corrected after the step {name!r} had run, and this run {action} without that step."
-_CONFIRM = "Put the old arguments back, or, to go on all the same, correct the task once more without any change."
+_ENDLESS = (
+    "This Snooze would be repeated forever, because a step has followed the failure that it handles, so every replay "
+    "fails in the same way. Decide whether to snooze before the handler's first step. Then retry from the failed step."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,8 +85,10 @@ class Failures:
         #: How often each step has failed, and the names of the rows that this run has come to.
         self._counts: Counter[str] = Counter()
         self._reached: set[str] = set()
-        #: The rows that the function must come to before it does anything new, each with the reason.
+        #: The rows that the function must come to before it does anything new, each with the reason. That is empty
+        #: for those that were stored before a correction, whose names are also in `corrected`.
         self._expected: dict[str, str] = {}
+        self.corrected: set[str] = set()
         self._expects_all = False
         #: The exception that the function was handling when it asked for the current step.
         self.handling: Handling | None = None
@@ -144,9 +149,8 @@ class Failures:
     def loaded(self) -> None:
         """Read the steps that a correction has listed, and the marks of earlier runs; see `_mark`."""
         claim = self._steps.run.claim
-        self._expected = dict.fromkeys(
-            path.expected_rows(claim.id, claim.payload or "", self._steps.records), _CORRECTED
-        )
+        self._expected = dict.fromkeys(path.expected_rows(claim.id, claim.payload, self._steps.records), "")
+        self.corrected = set(self._expected)
         for record in filter(failures.is_failure, self._steps.records):
             if record.name.startswith(failures.BEFORE):
                 reason = f"In an earlier run, the code between the steps raised {record.value}"
@@ -334,8 +338,8 @@ class Failures:
         """Explain that the function has not come to a step that followed an exception in an earlier run."""
         for row_name, reason in self._expected.items():
             name = row_name.removeprefix(failures.BEFORE)
-            if reason is _CORRECTED:
-                return f"{reason.format(name=failures.step_name(name), action=action)} {_CONFIRM}"
+            if not reason:
+                return path.explain(name, action)
             return f"{reason}, and the step {name!r} followed. This run {action} on another path. {_REMEDY}"
         return None
 
@@ -366,7 +370,7 @@ class Failures:
 
     def explain_detour(self, mistake: StepError) -> None:
         """If the function has made a mistake on a path that it should not have taken, say that too."""
-        if not str(mistake).endswith((_REMEDY, _CONFIRM)) and (note := self.divergence("has failed")):
+        if not str(mistake).endswith((_REMEDY, path.CONFIRM)) and (note := self.divergence("has failed")):
             add_note(mistake, note)
 
     def explain_if_final(self, error: BaseException) -> bool:
@@ -375,7 +379,15 @@ class Failures:
         is_final = origin is not None and origin.is_final
         if note := self.divergence("has failed") or (is_final and _FINAL):
             add_note(error, note)
-        return is_final
+        if is_endless := origin is None and isinstance(error, Snooze) and self._handles_stored_failure(error):
+            add_note(error, _ENDLESS)
+        return is_final or is_endless
+
+    def _handles_stored_failure(self, snooze: Snooze) -> bool:
+        """Waits and calls do not count, because the released versions have let a function poll after their failures."""
+        handled = self._origin(snooze.__context__, self._latest)
+        is_stored = handled is not None and handled.is_final and handled.attempt is not None
+        return is_stored and not (self._steps.run.stopping or isinstance(snooze.__context__, WaitTimeout | TaskFailed))
 
 
 def add_note(error: BaseException, note: str) -> None:

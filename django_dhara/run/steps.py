@@ -80,7 +80,7 @@ class Steps:
         self._has_progressed = False
         #: How far into the run its first new step began, in seconds.
         self._replay_seconds: float | None = None
-        self._is_loaded, self._loaded_at = False, monotonic()
+        self.is_loaded, self._loaded_at = False, monotonic()
 
     # ----------------------------------------------------------------------------------------------------- deciding
 
@@ -278,10 +278,10 @@ class Steps:
         if name in self._used_names:
             raise StepError(f"The name {name!r} is used twice. In a loop, add an index or an id to the name.")
         self._check_no_transaction(name)
-        if not self._is_loaded:
+        if not self.is_loaded:
             self._records = {(record.kind, record.name): record for record in self.store.load()}
             self.size, self._loaded_at = sum(record.size for record in self._records.values()), monotonic()
-            self._is_loaded = True
+            self.is_loaded = True
             self.failures.loaded()
         self._check_not_dropped()
         self.failures.before_step(name, partial(self._find, kind, name))

@@ -38,7 +38,7 @@ def find_failure(database: str, task: UUID, name: str) -> Step:
     rows |= {row.name: row for row in failures.values()} | failures
     if name not in rows:
         names = ", ".join(repr(display_name(each)) for each in list(failures)[:10])
-        remedy = f"It can be retried from: {names}." if names else "It has none, so retry it without naming a step."
+        remedy = f"A plain retry runs the step that has ended the task again. Its stored failures: {names or 'none'}."
         raise ValueError(f"The task has no stored failure named {display_name(name)!r}. {remedy}")
     return rows[name]
 

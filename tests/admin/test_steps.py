@@ -260,7 +260,7 @@ def test_a_retry_from_a_failure_first_lists_the_steps_that_are_kept(db):
 @pytest.mark.parametrize("confirmation", [{}, {"confirmed": "yes"}])
 def test_a_retry_from_a_step_that_has_not_failed_is_explained(client, confirmation):
     row = a_refunded_task()
-    for name, message in (("refund", "It can be retried from: 'ship'."), ("a\0", "Expected the name of a step")):
+    for name, message in (("refund", "Its stored failures: 'ship'."), ("a\0", "Expected the name of a step")):
         [answer] = messages(client.post(button("retry_from", row), {"argument": name, **confirmation}, follow=True))
         assert message in answer
     assert (Task.objects.get().state, LogEntry.objects.count()) == ("DEAD", 0)

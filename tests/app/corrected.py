@@ -32,6 +32,8 @@ def check_out(context, method: str, carrier: str):
             raise Discard(f"There is no carrier {carrier}.")
         Effect.objects.create(task=name)
 
+    if method == "gift":
+        return
     context.step("reserve", lambda: do("reserve"))
     context.step(method, lambda: do(method))
     if carrier == "snail":

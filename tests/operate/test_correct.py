@@ -8,13 +8,13 @@ from uuid import UUID
 import pytest
 from django.db import connections, transaction
 
-from django_dhara import cancel, on, revive, send, skip_sleep
+from django_dhara import cancel, on, revive, send
 from django_dhara.access.corrections import read_corrections
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import sql
 from django_dhara.errors import ArgumentsError, IdempotencyConflict, PayloadError, UnknownFunction
 from django_dhara.lifecycle.retention import erase_all
-from django_dhara.models import Link, Step, Task
+from django_dhara.models import Link, Task
 from django_dhara.operate.tasks import change
 from django_dhara.states import State
 from django_dhara.tasks import registry
@@ -91,9 +91,19 @@ def test_a_correction_that_leads_past_a_stored_step_must_be_confirmed_or_taken_b
         assert retry()
         assert effects_after_run(result, replay=replay) == (State.DEAD, ["reserve", "card"])
         result.refresh()
-        assert "corrected after the step 'card' had run, and this run starts 'wallet'" in result.errors[-1].traceback
+        assert "were corrected, and this run starts 'wallet' without it" in result.errors[-1].traceback
     assert revive(result, arguments=answer)
     assert effects_after_run(result, replay=replay) == (State.COMPLETED, ["reserve", *paid, "ship"])
+
+
+def test_a_correction_that_leads_past_all_steps_must_be_confirmed():
+    result = check_out.enqueue("card", "DLH")
+    run_all(), revive(result, arguments={"method": "gift"})
+    assert effects_after_run(result) == (State.DEAD, ["reserve", "card"])
+    [copy] = change("copy", [UUID(result.id)], database="default").copies.values()
+    revive(result, arguments={})
+    assert effects_after_run(result) == (State.COMPLETED, ["reserve", "card"])
+    assert Task.objects.get(pk=copy).state == State.COMPLETED  # it has no stored steps
 
 
 def test_a_corrected_task_need_not_come_to_a_wait_that_has_not_ended():
@@ -278,17 +288,6 @@ def test_a_copy_does_not_show_the_corrections_of_its_original():
     cancel(dead)
     [copy] = change("copy", [dead.id], database="default").copies.values()
     assert (len(history(dead.id)), history(copy)) == (1, [])
-
-
-def test_the_steps_of_a_corrected_task_do_not_bind_its_copy():
-    result = check_out.enqueue("card", "DLH")
-    run_all(), revive(result, arguments={"method": "wallet", "carrier": "snail"}), run_all()
-    [copy] = change("copy", [UUID(result.id)], database="default").copies.values()
-    run_all()
-    Step.objects.filter(task_id=copy, name="wallet").update(name="card")  # as if a deploy had renamed the step
-    assert skip_sleep(copy, "crawl")
-    run_all()
-    assert Step.objects.filter(task_id=copy, name="wallet").exists()
 
 
 @pytest.mark.django_db(transaction=True)

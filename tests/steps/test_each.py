@@ -178,9 +178,26 @@ def test_a_correction_cannot_apply_the_position_to_other_rows(changes_rows):
     result = read_books.enqueue(1, 2)
     work(), revive(result, arguments={"first": 4} if changes_rows else {"unreadable": 0}), work()
     if changes_rows:
-        assert "both its query and the task's arguments have changed" in outcome(result)
+        assert "its query has changed" in outcome(result)
         revive(result, arguments={"first": 1, "unreadable": 0}), work()
     assert outcome(result) == 3
+
+
+@task(takes_context=True, max_attempts=1)
+def share_books(context, first: int, readers: int):
+    count = context.each("all", Book.objects.filter(pk__gte=first), id)
+    return context.step("share", lambda: count / readers)
+
+
+@pytest.mark.parametrize("changes_rows", [False, True])
+def test_a_correction_that_changes_the_rows_of_a_finished_step_must_be_confirmed(changes_rows):
+    Book.objects.bulk_create(Book(pk=key) for key in range(1, 7))
+    result = share_books.enqueue(5, 0)
+    work(), revive(result, arguments={"first": 1 if changes_rows else 5, "readers": 1}), work()
+    if changes_rows:
+        assert "its query has changed" in outcome(result)
+        revive(result, arguments={}), work()
+    assert outcome(result) == 2
 
 
 async def coroutine(book):

@@ -528,6 +528,54 @@ def test_a_handler_that_snoozes_runs_its_steps_and_tries_again(effects, replay):
     )
 
 
+@REPLAY
+@pytest.mark.parametrize("is_cleanup", [False, True])
+def test_a_snooze_that_no_replay_could_get_past_ends_the_task(effects, replay, is_cleanup):
+    def fall_back(context):
+        try:
+            effects.step(context, "ship", ALWAYS)
+        except Declined as error:
+            effects.step(context, "note")
+            if error.code == 51:
+                raise Snooze(3600) from None
+            effects.step(context, "refund")
+
+    def clean_up(context):
+        try:
+            try:
+                effects.step(context, "ship", ALWAYS)
+            finally:
+                effects.step(context, "note")
+        except Declined as error:
+            if error.code == 51:
+                raise Snooze(3600) from None
+
+    result = enqueue(clean_up if is_cleanup else fall_back, max_attempts=1)
+    run_all(replay=replay), result.refresh()
+    assert "This Snooze would be repeated forever" in last_error(result)
+    assert effects == ["ship!", "note"]
+
+
+@pytest.mark.parametrize("cause", ["a wait", "other code", "a stopping worker"])
+def test_a_handler_may_snooze_for_something_that_can_change(effects, cause):
+    def body(context):
+        try:
+            context.receive("paid", timeout=0) if cause == "a wait" else effects.step(context, "card", 1)
+        except (Declined, WaitTimeout):
+            effects.step(context, "wallet")
+            context._run.stopping = cause == "a stopping worker"
+            try:
+                effects.do("ask", cause == "other code", KeyError)()
+            except KeyError:
+                raise Snooze(3600) from None
+            if effects:
+                raise Snooze(3600) from None
+
+    result = enqueue(body)
+    run_all(), result.refresh()
+    assert (result.state, result.errors, "wallet" in effects) == ("PENDING", [], True)
+
+
 def test_a_raise_on_the_line_of_a_fallback_is_conditional(effects):
     def body(context):
         try:

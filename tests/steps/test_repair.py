@@ -93,7 +93,7 @@ def test_both_work_before_the_table_of_steps_exists():
     result = add.enqueue(1)
     without_steps()
     assert (skip_sleep(result, "pause"), cancel(result)) == (False, "canceled")
-    with pytest.raises(ValueError, match="It has none"):
+    with pytest.raises(ValueError, match="Its stored failures: none"):
         revive(result, from_step="ship")
 
 
@@ -111,7 +111,7 @@ def test_a_refused_retry_changes_nothing_and_leaves_the_transaction_usable():
     result = enqueue(refunding(lambda context: context.step("ship", fails(1, "ship"))))
     work()
     with transaction.atomic():
-        with pytest.raises(ValueError, match=r"no stored failure named 'refund'. It can be retried from: 'ship'\.$"):
+        with pytest.raises(ValueError, match=r"no stored failure named 'refund'. .* Its stored failures: 'ship'\.$"):
             revive(result, from_step="refund")
         assert (row(result).state, steps(result)) == ("DEAD", {"ship": "FAILED", "refund": "DONE"})
 
@@ -164,7 +164,7 @@ def test_a_failure_cannot_be_forgotten_if_a_later_try_has_succeeded(method):
     result = enqueue(trying(tries[method], 2))
     work()
     assert (notes(), Step.objects.filter(state="FAILED").count()) == (["card", "end"], 1)
-    with pytest.raises(ValueError, match="It has none"):
+    with pytest.raises(ValueError, match="Its stored failures: none"):
         revive(result, from_step="card")
 
 
