@@ -56,10 +56,9 @@ def lock_task(database: str, task_id: UUID, finished_at: datetime | None = None)
         TaskResultDoesNotExist, UnknownFunction: the task or its function does not exist.
         InvalidEdit: the task's arguments do not come from a caller.
     """
-    rows = Task.objects.using(database).only("function", "backend", "queue", "state", "finished_at", "metadata")
-    row: Any = (
-        rows.annotate(text=Cast("payload", TextField())).select_for_update(no_key=True).filter(pk=task_id).first()
-    )
+    rows = Task.objects.using(database).annotate(text=Cast("payload", TextField())).select_for_update(no_key=True)
+    columns = "function", "backend", "queue", "state", "lease", "finished_at", "metadata"
+    row: Any = rows.only(*columns).filter(pk=task_id).first()
     if row is None:
         raise TaskResultDoesNotExist(str(task_id))
     if row.state not in REVIVABLE or finished_at not in (None, row.finished_at):
@@ -101,7 +100,7 @@ def correct(
         for name in changes
         if repr(before := old.arguments.get(name)) != repr(new.arguments.get(name)) or (before and before.is_redacted)
     ]
-    _save(locked, new_row, new, changed, by, path.describe(database, row.pk) if changes else {})
+    _save(locked, new_row, new, changed, by, path.describe(database, row.pk, row.lease) if changes else {})
     if from_step is None:
         tasks.change("revive", [row.pk], database=database, wait=True)
     else:
@@ -138,7 +137,7 @@ def _save(
     database, row, old = locked
     metadata = row.metadata if isinstance(row.metadata, dict) else {}
     options, values = dict(metadata.get(payload.OPTIONS_KEY) or {}), corrections.read_values(old.encoded.text)
-    if changed or old.unmatched:
+    if changed or old.unmatched or (path.MARKER in old.encoded.text and not steps):  # a confirmation is recorded too
         [[now]] = sql.on(database)("SELECT statement_timestamp()", {})
         entries = options.get(corrections.KEY)
         options[corrections.KEY], values = corrections.add_entry(entries, old, new, changed, by, now)

@@ -24,7 +24,6 @@ from django_dhara.encoding.jsonb import compact
 from django_dhara.errors import LeaseLost, StepError
 from django_dhara.run.step_failures import add_note
 from django_dhara.states import StepKind, StepState
-from django_dhara.steps.path import CONFIRM
 from django_dhara.steps.records import Record
 
 if TYPE_CHECKING:
@@ -44,11 +43,11 @@ def each(
     with steps.entered(StepKind.EACH, name) as record:
         if type(batch_size) is not int or batch_size < 1:
             raise StepError(f"The batch_size of {name!r} must be a whole number of 1 or more, not {batch_size!r}.")
-        if record is not None and record.state is StepState.DONE and name not in steps.failures.corrected:
+        if record is not None and name in steps.failures.doubtful_queries:
+            _check_same_rows(steps, record, _check_queryset(name, rows, steps.run.options.database if atomic else None))
+        if record is not None and record.state is StepState.DONE:
             return int(json.loads(record.value or "{}")["done"])
         queryset = _check_queryset(name, rows, steps.run.options.database if atomic else None)
-        if record is not None and name in steps.failures.corrected:
-            _check_same_rows(record, queryset)
         return _Pager(steps, record or _begin(steps, name, queryset), queryset, function, atomic).run(batch_size)
 
 
@@ -98,13 +97,12 @@ def _without_lock(queryset: QuerySet[Any]) -> QuerySet[Any]:
     return plain
 
 
-def _check_same_rows(record: Record, queryset: QuerySet[Any]) -> None:
-    """A query may differ between runs, for example by the time. But a position is useless for other arguments' rows."""
+def _check_same_rows(steps: Steps, record: Record, queryset: QuerySet[Any]) -> None:
+    """A position is useless for the rows of other arguments. After a finished step, the next new one is refused."""
     if json.loads(record.value or "{}").get("query") not in (None, _checksum(queryset)):
-        raise StepError(
-            f"{record.name!r} began before the task's arguments were corrected, and its query has changed since. It "
-            f"would not go back for rows that match now, so run a new task for those. {CONFIRM}"
-        )
+        steps.failures.changed_queries.append(record.name)
+        if record.state is StepState.OPEN:
+            raise StepError(steps.failures.divergence(f"continues {record.name!r}"))
 
 
 def _allows_key_order(queryset: Any) -> bool:

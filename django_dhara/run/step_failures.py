@@ -50,8 +50,9 @@ _FINAL = (
 )
 _REMEDY = "Catch exceptions inside a step's function, and return what the task needs to know."
 _ENDLESS = (
-    "This Snooze would be repeated forever, because a step has followed the failure that it handles, so every replay "
-    "fails in the same way. Decide whether to snooze before the handler's first step. Then retry from the failed step."
+    "This Snooze might be repeated forever, because a step has followed the failure that it handles, so every replay "
+    "fails in the same way. To try the failed step again, decide to snooze before the handler's first step, and retry "
+    "the task from the failed step. To wait for something else, raise the Snooze inside a step's function."
 )
 
 
@@ -86,9 +87,11 @@ class Failures:
         self._counts: Counter[str] = Counter()
         self._reached: set[str] = set()
         #: The rows that the function must come to before it does anything new, each with the reason. That is empty
-        #: for those that were stored before a correction, whose names are also in `corrected`.
+        #: for those that were stored before a correction; see `steps/path.py`.
         self._expected: dict[str, str] = {}
-        self.corrected: set[str] = set()
+        #: The `each()` steps whose query a correction may have changed, and those whose query it has changed.
+        self.doubtful_queries: set[str] = set()
+        self.changed_queries: list[str] = []
         self._expects_all = False
         #: The exception that the function was handling when it asked for the current step.
         self.handling: Handling | None = None
@@ -148,9 +151,8 @@ class Failures:
 
     def loaded(self) -> None:
         """Read the steps that a correction has listed, and the marks of earlier runs; see `_mark`."""
-        claim = self._steps.run.claim
-        self._expected = dict.fromkeys(path.expected_rows(claim.id, claim.payload, self._steps.records), "")
-        self.corrected = set(self._expected)
+        rows, self.doubtful_queries = path.expectations(self._steps.run.claim, self._steps.records)
+        self._expected = dict.fromkeys(rows, "")
         for record in filter(failures.is_failure, self._steps.records):
             if record.name.startswith(failures.BEFORE):
                 reason = f"In an earlier run, the code between the steps raised {record.value}"
@@ -170,7 +172,7 @@ class Failures:
         if record is not None and failures.is_failure(record):
             self._counts[name] += 1
             raise self.replay(record, name)
-        if self._expected and find() is None:
+        if (self._expected or self.changed_queries) and find() is None:
             raise StepError(self.divergence(f"starts {name!r}"))
 
     def _follow(self, name: str, *, is_new: bool) -> None:
@@ -335,11 +337,12 @@ class Failures:
         raise self._steps.decision.refuse(StepError(f"{message} {_REMEDY}"))
 
     def divergence(self, action: str) -> str | None:
-        """Explain that the function has not come to a step that followed an exception in an earlier run."""
+        """Explain that the function has not come to a step that preceded a correction or followed an exception."""
+        missed = [row_name for row_name, reason in self._expected.items() if not reason]
+        if missed or self.changed_queries:
+            return path.explain(action, missed, self.changed_queries)
         for row_name, reason in self._expected.items():
             name = row_name.removeprefix(failures.BEFORE)
-            if not reason:
-                return path.explain(name, action)
             return f"{reason}, and the step {name!r} followed. This run {action} on another path. {_REMEDY}"
         return None
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from asyncio import CancelledError
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -300,7 +300,7 @@ class Steps:
         return self.stored(kind, self.failures.row_name(name) if kind is StepKind.STEP else name)
 
     @property
-    def records(self) -> Iterable[Record]:
+    def records(self) -> Collection[Record]:
         return self._records.values()
 
     def stored(self, kind: StepKind, row_name: str) -> Record | None:

@@ -2,13 +2,13 @@
 
 Steps are matched by name, so new arguments could lead to another branch, which would run in addition to the stored one.
 A corrected task must therefore come to those steps before it starts a new one. They are listed, as checksums and in the
-order in which they ran, in the private part of the payload.
+order in which they ran, in the private part of the payload. The list has done its job once a new step is stored.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from itertools import takewhile
 from typing import Any
 from uuid import UUID
@@ -16,49 +16,62 @@ from zlib import crc32
 
 from django_dhara.database import sql
 from django_dhara.encoding import private
+from django_dhara.lifecycle import Claim
 from django_dhara.lifecycle.waits import has_table
-from django_dhara.states import StepState
-from django_dhara.steps.failures import step_name
-from django_dhara.steps.records import Record
+from django_dhara.states import StepKind, StepState
+from django_dhara.steps.records import Record, display_name
 
-#: The key of the list in the private part.
+#: The key of the list in the private part, and how it looks in the text of a payload.
 KEY = "steps"
-_MARKER = f'\\"{KEY}\\":'
-CONFIRM = "Put the old arguments back, or, to go on all the same, correct the task once more with no new values."
+MARKER = f'\\"{KEY}\\":'
+CONFIRM = "Put the old arguments back, or, to accept all of this, correct the task once more with no new values."
 _FAILED = (StepState.FAILED, StepState.TIMED_OUT)
 #: A sleep or a wait for a message has no effect until it has ended.
-_STORED = """SELECT name, state FROM dhara_step WHERE task_id = %(task)s
-AND NOT (kind IN ('SLEEP', 'MESSAGE') AND state IN ('OPEN', 'SENT')) ORDER BY lease, started_at"""
+_STORED = """SELECT name, state, kind IN ('SLEEP', 'MESSAGE') AND state IN ('OPEN', 'SENT') FROM dhara_step
+WHERE task_id = %(task)s ORDER BY lease, started_at"""
 
 
-def describe(database: str, task: UUID) -> dict[str, Any]:
+def describe(database: str, task: UUID, lease: int) -> dict[str, Any]:
     """Return what to add to the private part of a task that is being corrected."""
     rows = execute(_STORED, {"task": task}) if has_table(execute := sql.on(database)) else ()
-    first = next((name for name, state in rows if state not in _FAILED), None)
-    return {KEY: {str(task): {"first": first, "rows": [_checksum(*row) for row in rows]}}} if rows else {}
+    listed = [(name, state) for name, state, is_waiting in rows if not is_waiting]
+    path = {"lease": lease, "first": next((name for name, state in listed if state not in _FAILED), None)}
+    unfinished = [name for name, state, _ in rows if state != StepState.DONE]
+    return {KEY: {str(task): path | {"rows": [_checksum(*row) for row in listed], "open": unfinished}}} if rows else {}
 
 
-def expected_rows(task: UUID, payload: str | None, records: Iterable[Record]) -> list[str]:
-    """Return the names of the listed rows. If a failure has been forgotten, those that followed it no longer count."""
-    listed = _read(task, payload).get("rows", ())
-    names = {_checksum(record.name, record.state): record.name for record in records} if listed else {}
-    return [names[checksum] for checksum in takewhile(names.get, listed)]
+def expectations(claim: Claim, records: Collection[Record]) -> tuple[list[str], set[str]]:
+    """Return the rows that a run must come to, and the `each()` steps whose query must be the same, by name.
+
+    If a failure has been forgotten, the run need not come to the rows that followed it.
+    """
+    if not (path := _read(claim)):
+        return [], set()
+    newer = [record for record in records if record.lease > path["lease"]]
+    is_over = any(record.kind is StepKind.STEP or record.name not in path["open"] for record in newer)
+    names = {} if is_over else {_checksum(record.name, record.state): record.name for record in records}
+    queries = (each for each in records if each.kind is StepKind.EACH and each.lease <= path["lease"])
+    rows = [names[checksum] for checksum in takewhile(names.get, path["rows"])]
+    return rows, {each.name for each in queries if not is_over or each.state is StepState.OPEN}
 
 
-def first_step(task: UUID, payload: str | None) -> str | None:
-    """Return a listed step that cannot have been forgotten. This is for a run that has not loaded its steps."""
-    return _read(task, payload).get("first")
+def first_step(claim: Claim) -> str | None:
+    """Return a step that a run has missed if it has asked for none. After a wait, the list may have done its job."""
+    return None if claim.snoozed else _read(claim).get("first")
 
 
-def explain(row_name: str, action: str) -> str:
-    name = step_name(row_name)
-    return f"The task stored {name!r} before its arguments were corrected, and this run {action} without it. {CONFIRM}"
+def explain(action: str, missed: list[str], queries: Iterable[str] = ()) -> str:
+    """Name everything that differs, because one confirmation accepts it all."""
+    names = ", ".join(repr(display_name(name)) for name in missed[:20]) + ", …" * (len(missed) > 20)
+    facts = [f"It has not come to these stored steps, and nothing has undone them: {names}."] if missed else []
+    facts += [f"The query of {name!r} has changed, and the step would not go back for other rows." for name in queries]
+    return f"The arguments were corrected, and this run {action} on another path. {' '.join(facts)} {CONFIRM}"
 
 
-def _read(task: UUID, payload: str | None) -> dict[str, Any]:
+def _read(claim: Claim) -> dict[str, Any]:
     """A copy has the payload of its original, so the list is kept under the task's id."""
-    if payload and _MARKER in payload and (text := private.read(payload) or "").startswith("{"):  # not an email's body
-        return dict(json.loads(text).get(KEY, {}).get(str(task), {}))
+    if MARKER in (claim.payload or "") and (text := private.read(claim.payload) or "").startswith("{"):  # not an email
+        return dict(json.loads(text).get(KEY, {}).get(str(claim.id), {}))
     return {}
 
 

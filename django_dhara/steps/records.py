@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
 from django_dhara.errors import StepError
@@ -31,6 +31,8 @@ class Record:
     tasks: str | None = None
     #: The seconds from when the record was read until its deadline, or None if it has no deadline.
     seconds_left: float | None = None
+    #: The run that last changed the step, if the record was read from the database.
+    lease: int = field(default=0, compare=False)
 
     @property
     def size(self) -> int:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from django_dhara.tasks import Call
 
 _SELECT = """/* dhara:step_read */
-SELECT kind, name, state, value, types, tasks, date_part('epoch', deadline - statement_timestamp())
+SELECT kind, name, state, value, types, tasks, date_part('epoch', deadline - statement_timestamp()), coalesce(lease, 0)
 FROM dhara_step WHERE task_id = %(task)s"""
 _LOAD = f"{_SELECT} AND NOT (kind = 'MESSAGE' AND state = 'SENT')"
 _READ = f"{_SELECT} AND kind = %(kind)s AND name = %(name)s"

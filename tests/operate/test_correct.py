@@ -1,6 +1,8 @@
 """Correcting the arguments of a task in Python."""
 
+import re
 import threading
+from contextlib import suppress
 from decimal import Decimal
 from functools import partial
 from uuid import UUID
@@ -8,7 +10,7 @@ from uuid import UUID
 import pytest
 from django.db import connections, transaction
 
-from django_dhara import cancel, on, revive, send
+from django_dhara import cancel, on, revive, send, task
 from django_dhara.access.corrections import read_corrections
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import sql
@@ -91,7 +93,7 @@ def test_a_correction_that_leads_past_a_stored_step_must_be_confirmed_or_taken_b
         assert retry()
         assert effects_after_run(result, replay=replay) == (State.DEAD, ["reserve", "card"])
         result.refresh()
-        assert "were corrected, and this run starts 'wallet' without it" in result.errors[-1].traceback
+        assert re.search("starts 'wallet' on another path.*: 'card'. Put the old", result.errors[-1].traceback)
     assert revive(result, arguments=answer)
     assert effects_after_run(result, replay=replay) == (State.COMPLETED, ["reserve", *paid, "ship"])
 
@@ -101,9 +103,84 @@ def test_a_correction_that_leads_past_all_steps_must_be_confirmed():
     run_all(), revive(result, arguments={"method": "gift"})
     assert effects_after_run(result) == (State.DEAD, ["reserve", "card"])
     [copy] = change("copy", [UUID(result.id)], database="default").copies.values()
-    revive(result, arguments={})
+    revive(result, arguments={}, by="ann")
     assert effects_after_run(result) == (State.COMPLETED, ["reserve", "card"])
+    assert history(result.id)[1:] == [("ann", {}, 0)]
     assert Task.objects.get(pk=copy).state == State.COMPLETED  # it has no stored steps
+
+
+@task(takes_context=True, max_attempts=1)
+def scripted(context, value):
+    return scripted.func.body(context, value)
+
+
+def die_and_correct(body, value, *, first=0, **options):
+    scripted.func.body = body
+    result = scripted.enqueue(first)
+    run_all(), revive(result, arguments={"value": value}, **options), run_all(replay=True), result.refresh()
+    return result
+
+
+@pytest.mark.parametrize("deploy", ["a new step", "an early return", "another query"])
+def test_a_correction_no_longer_binds_a_task_that_has_gone_on(deploy):
+    def body(context, value):
+        if deployed == "an early return":
+            return
+        if deployed == "a new step":
+            context.step("audit", bool)
+        context.each("all", Effect.objects.filter(task=str(deployed == "another query")), id)
+        context.step("divide", lambda: 1 / value)
+        context.receive("delivered")
+
+    deployed = None
+    result, deployed = die_and_correct(body, 1), deploy
+    send(result, "delivered")
+    assert effects_after_run(result) == (State.COMPLETED, [])
+
+
+def test_a_wait_that_ends_does_not_release_a_corrected_task():
+    def body(context, value):
+        if not value:
+            context.step("card", bool)
+        context.receive("paid")
+        context.step("wallet", bool)
+
+    scripted.func.body = body
+    result = scripted.enqueue(0)
+    run_all(), cancel(result), revive(result, arguments={"value": 1}), run_all(), send(result, "paid")
+    assert effects_after_run(result, replay=True) == (State.DEAD, [])
+
+
+def test_the_error_lists_all_that_a_confirmation_would_accept():
+    def body(context, value):
+        context.each("all", Effect.objects.filter(pk=value), id)
+        context.step(f"pay {value}", bool)
+        context.step("divide", lambda: 1 / value)
+
+    assert re.search("'pay 0'. The query of 'all' has changed", die_and_correct(body, 1).errors[-1].traceback)
+
+
+def test_a_step_that_is_retried_may_fail_in_another_way():
+    def body(context, value):
+        try:
+            context.step("ship", lambda: {}[1 / value])
+        except ZeroDivisionError:
+            context.step("alert", bool)
+            raise
+        except KeyError:
+            context.step("post", bool)
+
+    assert die_and_correct(body, 1, from_step="ship").state == State.COMPLETED
+
+
+def test_the_query_of_a_step_after_a_forgotten_failure_is_compared():
+    def body(context, value):
+        with suppress(ZeroDivisionError):
+            context.step("coupon", lambda: 1 / value)
+        context.each("all", Effect.objects.filter(pk__gte=value), lambda _: 1 / value)
+
+    Effect.objects.create()
+    assert "The query of 'all' has changed" in die_and_correct(body, 1, from_step="coupon").errors[-1].traceback
 
 
 def test_a_corrected_task_need_not_come_to_a_wait_that_has_not_ended():

@@ -178,7 +178,7 @@ def test_a_correction_cannot_apply_the_position_to_other_rows(changes_rows):
     result = read_books.enqueue(1, 2)
     work(), revive(result, arguments={"first": 4} if changes_rows else {"unreadable": 0}), work()
     if changes_rows:
-        assert "its query has changed" in outcome(result)
+        assert "The query of 'all' has changed" in outcome(result)
         revive(result, arguments={"first": 1, "unreadable": 0}), work()
     assert outcome(result) == 3
 
@@ -195,7 +195,7 @@ def test_a_correction_that_changes_the_rows_of_a_finished_step_must_be_confirmed
     result = share_books.enqueue(5, 0)
     work(), revive(result, arguments={"first": 1 if changes_rows else 5, "readers": 1}), work()
     if changes_rows:
-        assert "its query has changed" in outcome(result)
+        assert "The query of 'all' has changed" in outcome(result)
         revive(result, arguments={}), work()
     assert outcome(result) == 2
 

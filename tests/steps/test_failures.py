@@ -552,7 +552,7 @@ def test_a_snooze_that_no_replay_could_get_past_ends_the_task(effects, replay, i
 
     result = enqueue(clean_up if is_cleanup else fall_back, max_attempts=1)
     run_all(replay=replay), result.refresh()
-    assert "This Snooze would be repeated forever" in last_error(result)
+    assert "This Snooze might be repeated forever" in last_error(result)
     assert effects == ["ship!", "note"]
 
 
