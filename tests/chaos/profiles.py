@@ -300,7 +300,7 @@ PROFILES = {
             (Lane({**_KILLS, "freeze": 3}, 3.0), Lane({"end some sessions": 1}, 5.0)),
             floors={"F10": 3, "F1": 1},
             worker_env=tuple(
-                {"LD_PRELOAD": FAKETIME, "FAKETIME": clock, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+                {"LD_PRELOAD": FAKETIME, "FAKETIME": clock, "FAKETIME_DONT_FAKE_MONOTONIC": "1", "NO_FAKE_STAT": "1"}
                 for clock in ("+600s", "-600s", "+0 x2")
             ),
             requires=("faketime",),

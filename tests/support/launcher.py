@@ -26,6 +26,9 @@ SPECIAL = ("DHARA_TEST_LOG", "DHARA_TEST_SPANS", "DHARA_TEST_EVENTS", "PROMETHEU
 #: Variables that require a fresh interpreter: for a preloaded library, and for a worker that restarts itself.
 OWN = {"LD_PRELOAD", "DHARA_TEST_DEBUG"}
 SETTINGS = "tests.settings"
+#: A launcher serves many tests, so it must not get the variables of the one that happens to need it first.
+INHERITED = {name: value for name, value in os.environ.items() if not name.startswith(("DHARA_", "DJANGO_"))}
+NEEDED = ("DATABASE_URL", "DHARA_TEST_DB", "DJANGO_SETTINGS_MODULE", "PYTHONUNBUFFERED")
 
 
 class Launchers:
@@ -36,7 +39,7 @@ class Launchers:
 
     def of(self, words, environ, folder):
         """Return the launcher for this command, or None if it needs a fresh interpreter."""
-        if command(words) is None or not OWN.isdisjoint(environ.keys() - os.environ.keys()):
+        if command(words) is None or any(environ.get(name) != INHERITED.get(name) for name in OWN):
             return None
         is_usual = (
             environ["PYTHONPATH"] == str(folder) == str(PROJECT)
@@ -61,12 +64,14 @@ class Launcher:
     """A helper process that forks management commands on request.
 
     Args:
-        environ: the environment of the helper process.
+        environ: the environment of the first command.
         how: "import" Django, or "set up" Django as well.
     """
 
     def __init__(self, environ, how):
         self._control, theirs = socket.socketpair()
+        environ = INHERITED | {name: environ[name] for name in NEEDED if name in environ}
+        environ.pop("PYTHONDONTWRITEBYTECODE", None)
         with theirs:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", "tests.support.launcher", str(theirs.fileno()), how],
