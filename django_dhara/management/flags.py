@@ -96,13 +96,7 @@ def to_one_line(message: str) -> str:
 
 
 def add(
-    parser: CommandParser,
-    flag: str,
-    variable: str,
-    help: str,
-    *,
-    read: Callable[[str], Any] = str,
-    **options: Any,
+    parser: CommandParser, flag: str, variable: str, help: str, *, read: Callable[[str], Any] = str, **options: Any
 ) -> None:
     """Add an option that can also be set by the environment variable `variable`.
 

@@ -91,10 +91,7 @@ ACTIONS = {
         run=lambda row: changes.pause(sql.on(row.database), row.pk),
         applies=lambda row: row.paused_at is None,
         logged="Paused.",
-        told=(
-            gettext_lazy("Schedule %s is paused."),
-            ngettext_lazy("%s schedule paused.", "%s schedules paused."),
-        ),
+        told=(gettext_lazy("Schedule %s is paused."), ngettext_lazy("%s schedule paused.", "%s schedules paused.")),
     ),
     "resume": ScheduleAction(
         permission="pause_schedule",
@@ -114,10 +111,7 @@ ACTIONS = {
         run=_remove,
         applies=is_removable,
         logged="Deleted.",
-        told=(
-            gettext_lazy("Schedule %s was deleted."),
-            ngettext_lazy("%s schedule deleted.", "%s schedules deleted."),
-        ),
+        told=(gettext_lazy("Schedule %s was deleted."), ngettext_lazy("%s schedule deleted.", "%s schedules deleted.")),
         question=ngettext_lazy("Delete %s schedule?", "Delete %s schedules?"),
         warning=gettext_lazy(
             "Deleting a schedule stops it from starting new tasks and deletes its history. Existing tasks are "
