@@ -9,7 +9,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from inspect import iscoroutine
-from operator import contains
+from itertools import pairwise
+from operator import attrgetter, contains, ne
 from time import monotonic
 from types import AsyncGeneratorType, GeneratorType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
 PAGE_SECONDS = 1.0
 #: Rows are counted up to this number. For more rows, the progress has no total.
 MAX_COUNTED = 5_000_000
+_ONE_PER_KEY = "Their annotations differ, but only one would be processed. Go through the related model instead."
 
 
 def each(
@@ -189,7 +191,12 @@ class _Pager:
         rows = self._queryset.filter(pk__lte=_key_from_text(model, position["last"]))
         if position["after"] is not None:
             rows = rows.filter(pk__gt=_key_from_text(model, position["after"]))
-        return list(rows[:size])
+        names = [*rows.query.annotation_select, *rows.query.extra_select]
+        page = list(rows[: size + bool(names)])  # one more, because a page may end between the rows of one key
+        for pair in pairwise(page if names else ()):
+            if pair[0].pk == pair[1].pk and ne(*map(attrgetter(*names), pair)):
+                raise StepError(f"{self._record.name!r} has several rows with the key {pair[0].pk!r}. {_ONE_PER_KEY}")
+        return page[:size]
 
     def _process_rows(self, rows: list[Model]) -> bool:
         """Call the function with the rows. Return False if the page was cut short."""

@@ -33,7 +33,7 @@ from django_dhara.run.state import Attempt
 from django_dhara.run.unwinding import Handling, causes, find_handling
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps import failures, path
-from django_dhara.steps.records import MAX_BYTES, Record
+from django_dhara.steps.records import MAX_BYTES, Record, display_name
 
 if TYPE_CHECKING:
     from django_dhara.run.steps import Steps
@@ -80,7 +80,7 @@ class Failures:
         self._latest: _Failure | None = None
         self._latest_name = ""
         #: The failures that are not stored, because their handlers will snooze so that those steps are tried again.
-        self._snoozing: list[_Failure] = []
+        self.snoozing: list[_Failure] = []
         #: The most recent exceptions that a step has followed, by their `id()`.
         self._followed: dict[int, _Failure] = {}
         #: How often each step has failed, and the names of the rows that this run has come to.
@@ -164,7 +164,7 @@ class Failures:
         Args:
             find: returns the step's record.
         """
-        if self._latest or self.handling or self.interruption or self._snoozing:
+        if self._latest or self.handling or self.interruption or self.snoozing:
             self._follow(name, is_new=find() is None)
         self._reach(name)
         self._reach(self.row_name(name))
@@ -181,10 +181,10 @@ class Failures:
         missed: list[_Failure] = []
         if handling is not None and handling.snoozes:  # the function asks to try again after this step
             if latest is not None and latest.store and latest.error is handling.error:
-                self._snoozing, latest = [*self._snoozing, latest], None
+                self.snoozing, latest = [*self.snoozing, latest], None
             handling = None
         else:  # the function has gone on without snoozing
-            missed, self._snoozing = self._snoozing, []
+            missed, self.snoozing = self.snoozing, []
         is_plain_error = handling is not None and self._follow_handled(handling, latest, name, is_new=is_new)
         # If an exception of plain code has led here, its mark checks the path, and a replay may not raise it again.
         sequel = {} if is_plain_error else {"next": name}
@@ -343,7 +343,8 @@ class Failures:
             return path.explain(action, missed, self.changed_queries)
         for row_name, reason in self._expected.items():
             name = row_name.removeprefix(failures.BEFORE)
-            return f"{reason}, and the step {name!r} followed. This run {action} on another path. {_REMEDY}"
+            way_out = f"To accept that, retry the task from {display_name(row_name)!r}. " * (name != row_name)
+            return f"{reason}, and the step {name!r} followed. This run {action} on another path. {way_out}{_REMEDY}"
         return None
 
     # ------------------------------------------------------------------------------------------- for the whole run

@@ -33,6 +33,7 @@ from django_dhara.run.decision import Block, Decision
 from django_dhara.run.step_failures import Failures
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps import failures, values
+from django_dhara.steps.explain import WAIT_KINDS
 from django_dhara.steps.records import MAX_BYTES, MAX_STEPS, Record, StepStore
 from django_dhara.steps.store import is_test
 
@@ -287,6 +288,8 @@ class Steps:
         self.failures.before_step(name, partial(self._find, kind, name))
         if (record := self._find(kind, name)) is None:
             self._check_new(kind, name)
+            if self.failures.snoozing and kind in WAIT_KINDS:  # the next run might never come back to it
+                raise StepError(f"{name!r} waits in a handler that ends with a Snooze. Try the step again in a loop.")
         return record
 
     def _check_not_dropped(self) -> None:

@@ -24,7 +24,7 @@ from django_dhara.steps.records import Record, display_name
 #: The key of the list in the private part, and how it looks in the text of a payload.
 KEY = "steps"
 MARKER = f'\\"{KEY}\\":'
-CONFIRM = "Put the old arguments back, or, to accept all of this, correct the task once more with no new values."
+CONFIRM = "Put the old arguments back, or, to accept all of this, correct the task again with `arguments={}`."
 _FAILED = (StepState.FAILED, StepState.TIMED_OUT)
 #: A sleep or a wait for a message has no effect until it has ended.
 _STORED = """SELECT name, state, kind IN ('SLEEP', 'MESSAGE') AND state IN ('OPEN', 'SENT') FROM dhara_step
@@ -64,7 +64,7 @@ def explain(action: str, missed: list[str], queries: Iterable[str] = ()) -> str:
     """Name everything that differs, because one confirmation accepts it all."""
     names = ", ".join(repr(display_name(name)) for name in missed[:20]) + ", …" * (len(missed) > 20)
     facts = [f"It has not come to these stored steps, and nothing has undone them: {names}."] if missed else []
-    facts += [f"The query of {name!r} has changed, and the step would not go back for other rows." for name in queries]
+    facts += [f"The query of {name!r} has changed, but the step keeps its old position and end." for name in queries]
     return f"The arguments were corrected, and this run {action} on another path. {' '.join(facts)} {CONFIRM}"
 
 

@@ -5,8 +5,9 @@ from datetime import date
 from uuid import uuid4
 
 import pytest
+from django.contrib.auth.models import Group, Permission
 from django.db import connection
-from django.db.models import Window
+from django.db.models import F, Q, Window
 from django.db.models.functions import RowNumber
 from django.db.models.lookups import LessThan
 from django.db.models.signals import post_init
@@ -198,6 +199,16 @@ def test_a_correction_that_changes_the_rows_of_a_finished_step_must_be_confirmed
         assert "The query of 'all' has changed" in outcome(result)
         revive(result, arguments={}), work()
     assert outcome(result) == 2
+
+
+@pytest.mark.parametrize("batch_size", [1, 2, 500])
+@pytest.mark.parametrize("annotation", ["permissions__codename", "name"])
+def test_rows_with_one_key_and_different_annotations_are_refused(annotation, batch_size):
+    Group.objects.create(name="empty")
+    Group.objects.create(name="staff").permissions.set(Permission.objects.all()[:2])
+    rows = Group.objects.alias(join=F("permissions__codename")).filter(Q(join__gt="") | Q(name="empty"))
+    answer = finish(lambda context: context.each("all", rows.annotate(x=F(annotation)), id, batch_size=batch_size))
+    assert answer == 2 if annotation == "name" else "has several rows with the key" in answer
 
 
 async def coroutine(book):

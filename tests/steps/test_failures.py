@@ -576,6 +576,19 @@ def test_a_handler_may_snooze_for_something_that_can_change(effects, cause):
     assert (result.state, result.errors, "wallet" in effects) == ("PENDING", [], True)
 
 
+@pytest.mark.parametrize(("method", "arguments"), [("sleep", [60]), ("receive", []), ("run", [add.bind(1, 2)])])
+def test_a_handler_that_snoozes_cannot_wait(effects, method, arguments):
+    def body(context):
+        try:
+            effects.step(context, "ship", 1)
+        except Declined:
+            getattr(context, method)("approval", *arguments)
+            raise Snooze(60) from None
+
+    assert "'approval' waits in a handler that ends with a Snooze" in last_error(finish(body))
+    assert effects == ["ship!"]
+
+
 def test_a_raise_on_the_line_of_a_fallback_is_conditional(effects):
     def body(context):
         try:

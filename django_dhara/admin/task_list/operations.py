@@ -91,9 +91,7 @@ RETRY = TaskAction(
     label=_("Retry"),
     permission="revive_task",
     change="revive",
-    answers={
-        "revived": (ngettext_lazy("%(count)s task retried", "%(count)s tasks retried", "count"), "Retried."),
-    },
+    answers={"revived": (ngettext_lazy("%(count)s task retried", "%(count)s tasks retried", "count"), "Retried.")},
     refused=ngettext_lazy(
         "%(count)s was neither dead nor canceled", "%(count)s were neither dead nor canceled", "count"
     ),
@@ -132,7 +130,7 @@ COPY = TaskAction(
         "copied": (
             ngettext_lazy("%(count)s task enqueued again", "%(count)s tasks enqueued again", "count"),
             "Enqueued again.",
-        ),
+        )
     },
     refused=ngettext_lazy(
         "%(count)s was neither dead nor canceled, or was already copied",
@@ -155,7 +153,7 @@ CHANGE_PRIORITY = TaskAction(
         "moved": (
             ngettext_lazy("%(count)s task has the new priority", "%(count)s tasks have the new priority", "count"),
             "Priority changed to %s.",
-        ),
+        )
     },
     refused=ngettext_lazy(
         "%(count)s was not pending, or already had this priority",
@@ -171,9 +169,7 @@ CHANGE_QUEUE = TaskAction(
     label=_("Change queue"),
     permission="move_task",
     change="change_queue",
-    answers={
-        "moved": (ngettext_lazy("%(count)s task moved", "%(count)s tasks moved", "count"), "Moved to queue %s."),
-    },
+    answers={"moved": (ngettext_lazy("%(count)s task moved", "%(count)s tasks moved", "count"), "Moved to queue %s.")},
     refused=ngettext_lazy(
         "%(count)s was not pending, was already in this queue, or is not allowed in it",
         "%(count)s were not pending, were already in this queue, or are not allowed in it",
@@ -189,7 +185,7 @@ SNOOZE = TaskAction(
     permission="snooze_task",
     change="snooze",
     answers={
-        "snoozed": (ngettext_lazy("%(count)s task snoozed", "%(count)s tasks snoozed", "count"), "Snoozed for %s s."),
+        "snoozed": (ngettext_lazy("%(count)s task snoozed", "%(count)s tasks snoozed", "count"), "Snoozed for %s s.")
     },
     refused=ngettext_lazy(
         "%(count)s was not pending, or was already scheduled for a later time",
@@ -251,7 +247,7 @@ SKIP_SLEEP = TaskAction(
         "skipped": (
             ngettext_lazy("%(count)s sleep skipped", "%(count)s sleeps skipped", "count"),
             "Skipped the sleep “%s”.",
-        ),
+        )
     },
     refused=ngettext_lazy("%(count)s task was not in this sleep", "%(count)s tasks were not in this sleep", "count"),
     explanation=_("The sleep ends now, and the task continues with its next step."),

@@ -40,10 +40,7 @@ class Command(flags.Command):
             help="Comma-separated queues that the token is limited to. Default: all.",
         )
         create_parser.add_argument(
-            "--days",
-            type=_parse_days,
-            metavar="DAYS",
-            help="Days until the token expires. Default: never.",
+            "--days", type=_parse_days, metavar="DAYS", help="Days until the token expires. Default: never."
         )
         list_parser = subparsers.add_parser("list", help="List all tokens, without their secrets.")
         flags.use_one_line_errors(list_parser)

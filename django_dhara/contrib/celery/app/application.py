@@ -190,12 +190,7 @@ class Celery:
         if name not in built_in:
             # Every call passes its own queue, so this default does not matter, as long as it is a valid queue name.
             queues = backend.queues or {queue for alias, queue, _ in registry.loaded() if alias == backend.alias}
-            options = {
-                "queue": min(queues or ["default"]),
-                "rate_limit": 0,
-                "expires": None,
-                "dhara": None,
-            }
+            options = {"queue": min(queues or ["default"]), "rate_limit": 0, "expires": None, "dhara": None}
             built_in[name] = _build_task_class(
                 _BUILT_IN[name], self.Task, name, bind=name == _links.ERRBACK, options=options
             )()
