@@ -14,10 +14,12 @@ DAY = 86_400
 
 
 @function()
-def ship_when_paid(context):
+def ship_when_paid(context, is_paid_meanwhile):
     with connection.cursor() as cursor:
         cursor.execute("SELECT FROM chaos_note WHERE kind = 'paid' AND fields->>'order' = %s", [context.task_result.id])
         is_paid = cursor.rowcount > 0
+    if is_paid_meanwhile and not is_paid:  # on a busy machine, a user's payment would hardly ever come at this moment
+        _pay(context.task_result.id)
     sleep(0.15)
     if not is_paid:
         raise Snooze(DAY)
@@ -26,7 +28,7 @@ def ship_when_paid(context):
 @action("user", 2)
 def order_and_pay(user):
     """The payment comes before, during or after the first run."""
-    order = ship_when_paid.enqueue().id
+    order = ship_when_paid.enqueue(user.draw.random() < 0.4).id
     sleep(user.draw.uniform(0, 0.25))
     with user.maybe_transaction():
         _pay(order)
