@@ -80,8 +80,8 @@ def correct(
     """Change some arguments, revive the task, and return the names of the changed arguments.
 
     Args:
-        changes: the new values by parameter name. `OMITTED` stands for a parameter's default. Without any, the task may
-            leave the path of its stored steps; see `steps/path.py`.
+        changes: the new values by parameter name. `OMITTED` stands for a parameter's default. Without any, this accepts
+            the differences from the stored steps that have ended the last run; see `steps/path.py`.
         by: who makes the change, for the task's history.
         is_input: the values come from a form or a request, whose sender has seen only the redacted arguments.
         from_step: as in `revive()`.
@@ -100,7 +100,7 @@ def correct(
         for name in changes
         if repr(before := old.arguments.get(name)) != repr(new.arguments.get(name)) or (before and before.is_redacted)
     ]
-    _save(locked, new_row, new, changed, by, path.describe(database, row.pk, row.lease) if changes else {})
+    _save(locked, new_row, new, changed, by, accepts=not changes)
     if from_step is None:
         tasks.change("revive", [row.pk], database=database, wait=True)
     else:
@@ -131,19 +131,20 @@ def _build_row(locked: LockedTask, changes: Mapping[str, Any], *, is_input: bool
     return row
 
 
-def _save(
-    locked: LockedTask, new_row: Row, new: StoredCall, changed: list[str], by: str, steps: dict[str, Any]
-) -> None:
-    database, row, old = locked
+def _save(task: LockedTask, new_row: Row, new: StoredCall, changed: list[str], by: str, *, accepts: bool) -> None:
+    database, row, old = task
     metadata = row.metadata if isinstance(row.metadata, dict) else {}
     options, values = dict(metadata.get(payload.OPTIONS_KEY) or {}), corrections.read_values(old.encoded.text)
-    if changed or old.unmatched or (path.MARKER in old.encoded.text and not steps):  # a confirmation is recorded too
+    old_note, run = path.read_note(row.pk, old.encoded.text), (database, row.pk, row.lease)
+    note = path.accept(*run, old_note) if accepts else path.make_note(*run)
+    if changed or old.unmatched or (accepts and note != old_note):
         [[now]] = sql.on(database)("SELECT statement_timestamp()", {})
         entries = options.get(corrections.KEY)
         options[corrections.KEY], values = corrections.add_entry(entries, old, new, changed, by, now)
     if changed and options.pop(rare_options.REPLACE_KEY, None) and new_row.replaces and new_row.twin_key:
         options[rare_options.REPLACE_KEY] = new_row.twin_key.hex()
-    text = (private.add(new_row.encoded, compact(values | steps)) if values or steps else new_row.encoded).text
+    values |= {path.KEY: {str(row.pk): note}} if note else {}
+    text = (private.add(new_row.encoded, compact(values)) if values else new_row.encoded).text
     columns: dict[str, Any] = {"payload": Cast(Value(text), JSONField())}
     if options:
         columns["metadata"] = {**metadata, payload.OPTIONS_KEY: options}

@@ -19,6 +19,7 @@ from zlib import crc32
 from django.core.exceptions import EmptyResultSet
 from django.db import Error, router
 from django.db.models import Manager, Model, QuerySet
+from django.db.models.lookups import In
 from django.db.models.query import ModelIterable
 
 from django_dhara.encoding.jsonb import compact
@@ -45,7 +46,7 @@ def each(
     with steps.entered(StepKind.EACH, name) as record:
         if type(batch_size) is not int or batch_size < 1:
             raise StepError(f"The batch_size of {name!r} must be a whole number of 1 or more, not {batch_size!r}.")
-        if record is not None and name in steps.failures.doubtful_queries:
+        if record is not None and steps.failures.path.needs_same_query(name):
             _check_same_rows(steps, record, _check_queryset(name, rows, steps.run.options.database if atomic else None))
         if record is not None and record.state is StepState.DONE:
             return int(json.loads(record.value or "{}")["done"])
@@ -65,7 +66,8 @@ def _check_queryset(name: str, rows: object, atomic_database: str | None) -> Any
     if query.is_sliced or query.combinator or query.distinct_fields or not _allows_key_order(queryset):
         raise StepError(
             f"{name!r} goes through its rows in order of their primary key, so the queryset cannot be sliced, "
-            "combined, ordered in another way or use distinct(*fields). Use filter(pk__in=...) instead."
+            "combined, ordered in another way or use distinct(*fields). Remove the order, or store the keys in an "
+            "earlier step and filter by them."
         )
     if query.where.contains_over_clause or any(value.contains_over_clause for value in query.annotations.values()):
         raise StepError(
@@ -93,6 +95,10 @@ def _checksum(queryset: QuerySet[Any]) -> int:
         return 0
 
 
+def _is_in_slice(lookup: Any) -> bool:
+    return isinstance(lookup, In) and getattr(getattr(lookup.rhs, "query", lookup.rhs), "is_sliced", False)
+
+
 def _without_lock(queryset: QuerySet[Any]) -> QuerySet[Any]:
     plain = queryset.all().prefetch_related(None)
     plain.query.select_for_update = False
@@ -102,9 +108,9 @@ def _without_lock(queryset: QuerySet[Any]) -> QuerySet[Any]:
 def _check_same_rows(steps: Steps, record: Record, queryset: QuerySet[Any]) -> None:
     """A position is useless for the rows of other arguments. After a finished step, the next new one is refused."""
     if json.loads(record.value or "{}").get("query") not in (None, _checksum(queryset)):
-        steps.failures.changed_queries.append(record.name)
+        steps.failures.path.changed_queries.append(record.name)
         if record.state is StepState.OPEN:
-            raise StepError(steps.failures.divergence(f"continues {record.name!r}"))
+            raise StepError(steps.failures.path.explain(f"continues {record.name!r}"))
 
 
 def _allows_key_order(queryset: Any) -> bool:
@@ -191,12 +197,20 @@ class _Pager:
         rows = self._queryset.filter(pk__lte=_key_from_text(model, position["last"]))
         if position["after"] is not None:
             rows = rows.filter(pk__gt=_key_from_text(model, position["after"]))
+        if any(map(_is_in_slice, rows.query.where.leaves())) and position["done"] and position["of"] is not None:
+            self._check_not_refilled(_without_lock(rows).count())
         names = [*rows.query.annotation_select, *rows.query.extra_select]
         page = list(rows[: size + bool(names)])  # one more, because a page may end between the rows of one key
         for pair in pairwise(page if names else ()):
             if pair[0].pk == pair[1].pk and ne(*map(attrgetter(*names), pair)):
                 raise StepError(f"{self._record.name!r} has several rows with the key {pair[0].pk!r}. {_ONE_PER_KEY}")
         return page[:size]
+
+    def _check_not_refilled(self, rows_left: int) -> None:
+        """Each page evaluates the subquery again, so the rows that have left its slice make room for others."""
+        if self._position["done"] + rows_left > self._position["of"]:
+            remedy = "Store the keys in an earlier step, and filter by them."
+            raise StepError(f"More rows have moved into the sliced subquery of {self._record.name!r}. {remedy}")
 
     def _process_rows(self, rows: list[Model]) -> bool:
         """Call the function with the rows. Return False if the page was cut short."""

@@ -325,8 +325,8 @@ def complete(run: Run, value: Any) -> Outcome:
     if run.steps is not None and (decided := _outcome_of_steps(run, run.steps, None)):
         return decided
     may_have_steps = getattr(run.task, "takes_context", False) and not run.is_atomic
-    if may_have_steps and not (run.steps and run.steps.is_loaded) and (name := path.first_step(run.claim)):
-        return _outcome_of_error(run, StepError(path.explain("returns", [name])))
+    if may_have_steps and not (run.steps and run.steps.is_loaded) and (problem := path.explain_return(run.claim)):
+        return _outcome_of_error(run, StepError(problem))
     if value is None:
         return _COMPLETED_WITH_NONE
     if type(value) is CoroutineType:  # isinstance() would evaluate a lazy object

@@ -86,12 +86,9 @@ class Failures:
         #: How often each step has failed, and the names of the rows that this run has come to.
         self._counts: Counter[str] = Counter()
         self._reached: set[str] = set()
-        #: The rows that the function must come to before it does anything new, each with the reason. That is empty
-        #: for those that were stored before a correction; see `steps/path.py`.
+        #: The rows that the function must come to before it does anything new, each with the reason.
         self._expected: dict[str, str] = {}
-        #: The `each()` steps whose query a correction may have changed, and those whose query it has changed.
-        self.doubtful_queries: set[str] = set()
-        self.changed_queries: list[str] = []
+        self.path = path.StoredPath({}, ())
         self._expects_all = False
         #: The exception that the function was handling when it asked for the current step.
         self.handling: Handling | None = None
@@ -150,9 +147,9 @@ class Failures:
         return is_ordinary and error is not self._steps.run.outer_error
 
     def loaded(self) -> None:
-        """Read the steps that a correction has listed, and the marks of earlier runs; see `_mark`."""
-        rows, self.doubtful_queries = path.expectations(self._steps.run.claim, self._steps.records)
-        self._expected = dict.fromkeys(rows, "")
+        """Read the note of a correction, and the marks of earlier runs; see `_mark`."""
+        claim = self._steps.run.claim
+        self.path = path.StoredPath(path.read_note(claim.id, claim.payload), self._steps.records)
         for record in filter(failures.is_failure, self._steps.records):
             if record.name.startswith(failures.BEFORE):
                 reason = f"In an earlier run, the code between the steps raised {record.value}"
@@ -172,8 +169,8 @@ class Failures:
         if record is not None and failures.is_failure(record):
             self._counts[name] += 1
             raise self.replay(record, name)
-        if (self._expected or self.changed_queries) and find() is None:
-            raise StepError(self.divergence(f"starts {name!r}"))
+        if find() is None and (problem := self.divergence(f"starts {name!r}", name)):
+            raise StepError(problem)
 
     def _follow(self, name: str, *, is_new: bool) -> None:
         self._resolve_interruption()
@@ -270,6 +267,7 @@ class Failures:
     def _reach(self, row_name: str) -> None:
         self._reached.add(row_name)
         self._expected.pop(row_name, None)
+        self.path.missed.pop(row_name, None)
 
     def unreached(self) -> list[str]:
         """Return the names of the stored rows that this run has not come to yet."""
@@ -336,16 +334,13 @@ class Failures:
         message = f"A replay has used the attribute {attribute!r} of a step's exception, which could not be stored."
         raise self._steps.decision.refuse(StepError(f"{message} {_REMEDY}"))
 
-    def divergence(self, action: str) -> str | None:
-        """Explain that the function has not come to a step that preceded a correction or followed an exception."""
-        missed = [row_name for row_name, reason in self._expected.items() if not reason]
-        if missed or self.changed_queries:
-            return path.explain(action, missed, self.changed_queries)
+    def divergence(self, action: str, new_step: str | None = None) -> str | None:
+        """Explain that the function has not come to a step that followed an exception, or preceded a correction."""
         for row_name, reason in self._expected.items():
             name = row_name.removeprefix(failures.BEFORE)
             way_out = f"To accept that, retry the task from {display_name(row_name)!r}. " * (name != row_name)
             return f"{reason}, and the step {name!r} followed. This run {action} on another path. {way_out}{_REMEDY}"
-        return None
+        return self.path.explain(action, new_step)
 
     # ------------------------------------------------------------------------------------------- for the whole run
 

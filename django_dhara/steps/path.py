@@ -1,79 +1,95 @@
-"""Remembers which steps a task had stored when its arguments were corrected.
+"""Keeps a task whose arguments were corrected on the path of its stored steps.
 
 Steps are matched by name, so new arguments could lead to another branch, which would run in addition to the stored one.
-A corrected task must therefore come to those steps before it starts a new one. They are listed, as checksums and in the
-order in which they ran, in the private part of the payload. The list has done its job once a new step is stored.
+A corrected task must therefore come to those steps before it starts a new one, unless an operator has seen and accepted
+the difference. For this, a correction leaves a note in the private part of the payload, with these keys:
+
+    lease     the last run before the correction
+    first     the name of a step that had succeeded
+    open      the names of the steps that had failed or not ended; a retry may run them at once
+    accepted  the messages of the errors that an operator has accepted
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterable
-from itertools import takewhile
+from collections.abc import Collection
 from typing import Any
 from uuid import UUID
-from zlib import crc32
 
 from django_dhara.database import sql
 from django_dhara.encoding import private
 from django_dhara.lifecycle import Claim
 from django_dhara.lifecycle.waits import has_table
 from django_dhara.states import StepKind, StepState
+from django_dhara.steps.failures import step_name
 from django_dhara.steps.records import Record, display_name
 
-#: The key of the list in the private part, and how it looks in the text of a payload.
+#: The key of the note in the private part.
 KEY = "steps"
-MARKER = f'\\"{KEY}\\":'
-CONFIRM = "Put the old arguments back, or, to accept all of this, correct the task again with `arguments={}`."
-_FAILED = (StepState.FAILED, StepState.TIMED_OUT)
-#: A sleep or a wait for a message has no effect until it has ended.
-_STORED = """SELECT name, state, kind IN ('SLEEP', 'MESSAGE') AND state IN ('OPEN', 'SENT') FROM dhara_step
-WHERE task_id = %(task)s ORDER BY lease, started_at"""
+CONFIRM = "Put the old arguments back, or, to accept this, correct the task again with `arguments={}`."
+_MISSED = "It has not come to these stored steps, and nothing has undone them:"
+_QUERY = "The query of {!r} has changed, but the step keeps its old position and end."
+_STORED = "SELECT name, state = 'DONE' FROM dhara_step WHERE task_id = %(task)s ORDER BY started_at"
+_LAST_ERROR = "SELECT message FROM dhara_attempt WHERE task_id = %(task)s AND lease = %(lease)s"
 
 
-def describe(database: str, task: UUID, lease: int) -> dict[str, Any]:
-    """Return what to add to the private part of a task that is being corrected."""
+def make_note(database: str, task: UUID, lease: int) -> dict[str, Any]:
+    """Return the note for a task that gets new arguments. It is empty if the task has no steps."""
     rows = execute(_STORED, {"task": task}) if has_table(execute := sql.on(database)) else ()
-    listed = [(name, state) for name, state, is_waiting in rows if not is_waiting]
-    path = {"lease": lease, "first": next((name for name, state in listed if state not in _FAILED), None)}
-    unfinished = [name for name, state, _ in rows if state != StepState.DONE]
-    return {KEY: {str(task): path | {"rows": [_checksum(*row) for row in listed], "open": unfinished}}} if rows else {}
+    first = next((name for name, is_done in rows if is_done), None)
+    unfinished = [step_name(name) for name, is_done in rows if not is_done]
+    return {"lease": lease, "first": first, "open": unfinished, "accepted": ""} if rows else {}
 
 
-def expectations(claim: Claim, records: Collection[Record]) -> tuple[list[str], set[str]]:
-    """Return the rows that a run must come to, and the `each()` steps whose query must be the same, by name.
-
-    If a failure has been forgotten, the run need not come to the rows that followed it.
-    """
-    if not (path := _read(claim)):
-        return [], set()
-    newer = [record for record in records if record.lease > path["lease"]]
-    is_over = any(record.kind is StepKind.STEP or record.name not in path["open"] for record in newer)
-    names = {} if is_over else {_checksum(record.name, record.state): record.name for record in records}
-    queries = (each for each in records if each.kind is StepKind.EACH and each.lease <= path["lease"])
-    rows = [names[checksum] for checksum in takewhile(names.get, path["rows"])]
-    return rows, {each.name for each in queries if not is_over or each.state is StepState.OPEN}
+def accept(database: str, task: UUID, lease: int, note: dict[str, Any]) -> dict[str, Any]:
+    """Return a note that accepts the differences that have ended the run `lease`, and no others."""
+    rows = sql.on(database)(_LAST_ERROR, {"task": task, "lease": lease}) if note and lease > note["lease"] else ()
+    messages = [message for [message] in rows if message and message.endswith(CONFIRM)]
+    return note | {"accepted": note["accepted"] + messages[0]} if messages else note
 
 
-def first_step(claim: Claim) -> str | None:
-    """Return a step that a run has missed if it has asked for none. After a wait, the list may have done its job."""
-    return None if claim.snoozed else _read(claim).get("first")
-
-
-def explain(action: str, missed: list[str], queries: Iterable[str] = ()) -> str:
-    """Name everything that differs, because one confirmation accepts it all."""
-    names = ", ".join(repr(display_name(name)) for name in missed[:20]) + ", …" * (len(missed) > 20)
-    facts = [f"It has not come to these stored steps, and nothing has undone them: {names}."] if missed else []
-    facts += [f"The query of {name!r} has changed, but the step keeps its old position and end." for name in queries]
-    return f"The arguments were corrected, and this run {action} on another path. {' '.join(facts)} {CONFIRM}"
-
-
-def _read(claim: Claim) -> dict[str, Any]:
-    """A copy has the payload of its original, so the list is kept under the task's id."""
-    if MARKER in (claim.payload or "") and (text := private.read(claim.payload) or "").startswith("{"):  # not an email
-        return dict(json.loads(text).get(KEY, {}).get(str(claim.id), {}))
+def read_note(task: UUID, payload: str | None) -> dict[str, Any]:
+    """A copy has the payload of its original, so the note is kept under the task's id."""
+    if payload and f'\\"{KEY}\\":' in payload and (text := private.read(payload) or "").startswith("{"):  # no email
+        return dict(json.loads(text).get(KEY, {}).get(str(task), {}))
     return {}
 
 
-def _checksum(name: str, state: str) -> int:
-    return crc32(f"{state in _FAILED} {name}".encode())
+def explain_return(claim: Claim) -> str | None:
+    """Say what is wrong if a run returns without asking for any step. After a wait, it may have come to them before."""
+    note = {} if claim.snoozed else read_note(claim.id, claim.payload)
+    return _explain("returns", [note["first"]], []) if note.get("first") and _MISSED not in note["accepted"] else None
+
+
+class StoredPath:
+    """What a run has to do before it starts a new step or returns. Without a note, that is nothing."""
+
+    def __init__(self, note: dict[str, Any], records: Collection[Record]) -> None:
+        self._accepted, self._open = note.get("accepted", ""), set(note.get("open", ()))
+        old = [record for record in records if record.lease <= note["lease"]] if note else []
+        # A new step was only started if all was well, and later deploys may change the path.
+        is_over = bool(old) and any(r.lease > note["lease"] and step_name(r.name) not in self._open for r in records)
+        #: The rows that the run has yet to come to, in a dict for their order. A wait has no effect until it has ended.
+        self.missed = {
+            record.name: None
+            for record in (() if is_over or _MISSED in self._accepted else old)
+            if record.state is not StepState.OPEN or record.kind in (StepKind.EACH, StepKind.CALL)
+        }
+        self._compared = {record.name for record in old if not is_over or record.state is StepState.OPEN}
+        #: The `each()` steps whose query has changed.
+        self.changed_queries: list[str] = []
+
+    def needs_same_query(self, name: str) -> bool:
+        return name in self._compared and _QUERY.format(name) not in self._accepted
+
+    def explain(self, action: str, name: str | None = None) -> str | None:
+        """Say what is wrong if the run does this now. `name` is that of the step that it wants to start."""
+        is_wrong = (self.missed or self.changed_queries) and name not in self._open
+        return _explain(action, [*self.missed], self.changed_queries) if is_wrong else None
+
+
+def _explain(action: str, missed: list[str], queries: list[str]) -> str:
+    names = ", ".join(repr(display_name(name)) for name in missed[:10]) + ", …" * (len(missed) > 10)
+    facts = [f"{_MISSED} {names}."] * bool(missed) + [*map(_QUERY.format, queries)]
+    return f"The arguments were corrected, and this run {action} on another path. {' '.join(facts)} {CONFIRM}"

@@ -160,17 +160,22 @@ def test_the_error_lists_all_that_a_confirmation_would_accept():
     assert re.search("'pay 0'. The query of 'all' has changed", die_and_correct(body, 1).errors[-1].traceback)
 
 
-def test_a_step_that_is_retried_may_fail_in_another_way():
+def test_only_differences_that_an_error_has_listed_are_accepted():
     def body(context, value):
-        try:
-            context.step("ship", lambda: {}[1 / value])
-        except ZeroDivisionError:
-            context.step("alert", bool)
-            raise
-        except KeyError:
-            context.step("post", bool)
+        if value and is_down:
+            raise ConnectionError
+        context.step(f"pay {value}", bool)
+        context.each("all", Effect.objects.filter(pk__gte=value), lambda _: 1 / value)
 
-    assert die_and_correct(body, 1, from_step="ship").state == State.COMPLETED
+    Effect.objects.create()
+    is_down = True
+    result, is_down = die_and_correct(body, 1), False
+    for problem in "undone them: 'pay 0', 'all'", "The query of 'all' has changed":
+        revive(result, arguments={}), run_all(), result.refresh()
+        assert result.state == State.DEAD
+        assert problem in result.errors[-1].traceback
+    revive(result, arguments={})
+    assert effects_after_run(result)[0] == State.COMPLETED
 
 
 def test_the_query_of_a_step_after_a_forgotten_failure_is_compared():
@@ -191,15 +196,20 @@ def test_a_corrected_task_need_not_come_to_a_wait_that_has_not_ended():
 
 
 @pytest.mark.parametrize("is_one_change", [False, True])
-@pytest.mark.parametrize(("method", "state", "more"), [("card", State.COMPLETED, ["ship"]), ("wallet", State.DEAD, [])])
-def test_only_the_steps_before_a_forgotten_failure_bind_a_corrected_task(method, state, more, is_one_change):
+@pytest.mark.parametrize("method", ["card", "wallet"])
+def test_a_retry_from_a_failure_lets_only_that_step_run_unchecked(method, is_one_change):
     result, arguments = ship_or_refund.enqueue("card", "DLH"), {"method": method, "carrier": "DHL"}
     run_all()
     if is_one_change:
         revive(result, arguments=arguments, from_step="ship")
     else:
         revive(result, arguments=arguments), run_all(), revive(result, from_step="ship")
-    assert effects_after_run(result, replay=True) == (state, ["card", "refund", *more])
+    shipped = ["ship"] if method == "card" else []
+    assert effects_after_run(result, replay=True) == (State.DEAD, ["card", "refund", *shipped])
+    result.refresh()
+    assert re.search("undone them: .*'refund'", result.errors[-1].traceback)
+    revive(result, arguments={})
+    assert effects_after_run(result)[0] == State.COMPLETED
 
 
 def test_the_original_and_the_corrected_call_are_both_duplicates():

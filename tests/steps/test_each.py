@@ -7,7 +7,7 @@ from uuid import uuid4
 import pytest
 from django.contrib.auth.models import Group, Permission
 from django.db import connection
-from django.db.models import F, Q, Window
+from django.db.models import Case, F, Q, Subquery, When, Window
 from django.db.models.functions import RowNumber
 from django.db.models.lookups import LessThan
 from django.db.models.signals import post_init
@@ -209,6 +209,17 @@ def test_rows_with_one_key_and_different_annotations_are_refused(annotation, bat
     rows = Group.objects.alias(join=F("permissions__codename")).filter(Q(join__gt="") | Q(name="empty"))
     answer = finish(lambda context: context.each("all", rows.annotate(x=F(annotation)), id, batch_size=batch_size))
     assert answer == 2 if annotation == "name" else "has several rows with the key" in answer
+
+
+@pytest.mark.parametrize("wrap", [lambda rows: rows, Subquery], ids=["queryset", "Subquery"])
+@pytest.mark.parametrize("is_refilled", [False, True])
+def test_a_sliced_subquery_cannot_bring_in_more_rows(wrap, is_refilled):
+    Book.objects.bulk_create(Book(pk=key) for key in range(1, 9))
+    order = Case(When(pk__in=[1, 2, 8], then=0), default=1)
+    rows = Book.objects.filter(pk__in=wrap(Book.objects.order_by(order, "pk").values("pk")[:3]))
+    answer = finish(lambda context: context.each("all", rows, Book.delete if is_refilled else id, batch_size=2))
+    assert "More rows have moved into the sliced subquery" in answer if is_refilled else answer == 3
+    assert Book.objects.filter(pk__gt=2).count() == 6
 
 
 async def coroutine(book):
