@@ -346,7 +346,7 @@ def test_a_queryset_can_be_compiled_without_a_transaction():
 @relies_on(
     "Django",
     "django.db.models.query.ModelIterable _iterable_class is_sliced combinator distinct_fields contains_over_clause "
-    "order_by standard_ordering select_for_update",
+    "order_by standard_ordering select_for_update annotation_select extra_select",
     "run/each.py",
 )
 def test_a_queryset_can_be_inspected():
@@ -371,6 +371,10 @@ def test_a_queryset_can_be_inspected():
     assert traits(rows.distinct("name").select_for_update()) == {"distinct_fields", "select_for_update"}
     assert traits(rows.annotate(number=Window(RowNumber())).filter(number=1)) == {"window", "window filter"}
     assert tuple(rows.order_by("-name").query.order_by) == ("-name",)
+    query = rows.annotate(users=Count("user")).alias(hidden=Count("user")).extra(select={"one": "1"}).query
+    assert ([*query.annotation_select], [*query.extra_select]) == (["users"], ["one"])
+    name, key = rows.filter(name="a").exclude(pk__in=rows[:1]).query.where.leaves()
+    assert (name.rhs, key.rhs.is_sliced) == ("a", True)
 
 
 @relies_on("Django", "_db", "admin/model_actions/selection.py run/each.py")
