@@ -105,7 +105,9 @@ class Releaser:
             self._coordinator.limit_claimer.free(claim.line)
         if state is State.HELD:
             self._coordinator.expect_held_tasks()
-        elif state is not State.PENDING:
+        elif state is State.PENDING:  # it may be due before the next poll, and only a claim finds that out
+            self._coordinator.wake()
+        else:
             self._coordinator.ended.append(claim.id)
             if registry.followers and (followers := registry.followers.get((claim.function, state))):
                 for follower in followers.values():

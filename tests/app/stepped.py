@@ -10,6 +10,7 @@ from django.db import connection
 from django.db.models import F
 
 from django_dhara import Limit, send, task
+from django_dhara.errors import Snooze
 from tests.app.models import Book
 from tests.app.tasks import add, amark, mark
 
@@ -98,3 +99,14 @@ async def hangs_in_a_step(context):
             await amark("stopped")
 
     await context.astep("hang", hang)
+
+
+@task(takes_context=True, backoff=0.05)
+def comes_back(context, how):
+    """The first run ends long after the worker's last claim, and the task is due again long before the next poll."""
+    context.step("first", lambda: time.sleep(0.5))
+    if how == "sleep":
+        context.sleep("pause", 0.05)
+    elif not Book.objects.exists():
+        Book.objects.create()
+        raise Snooze(0.05) if how == "snooze" else ConnectionError

@@ -41,6 +41,14 @@ def test_each_kind_of_wait_is_woken_at_once(crew, database, flags):
     assert "Traceback" not in worker.log
 
 
+@pytest.mark.parametrize("how", ["sleep", "snooze", "retry"])
+def test_a_short_delay_does_not_last_until_the_next_poll(crew, how):
+    result = stepped.comes_back.enqueue(how)
+    crew.start(**NO_FALLBACKS)
+    until(lambda: row(result).state == "COMPLETED")
+    assert row(result).lease == 2
+
+
 def test_steps_work_with_server_side_binding(crew, database):
     results = [stepped.order.enqueue(), stepped.answers_itself.enqueue(), stepped.read_books.enqueue(0, "")]
     send(results[0], "paid"), Book.objects.create()
