@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 PAGE_SECONDS = 1.0
 #: Rows are counted up to this number. For more rows, the progress has no total.
 MAX_COUNTED = 5_000_000
-_ONE_PER_KEY = "Their annotations differ, but only one would be processed. Go through the related model instead."
+_ONE_PER_KEY = "Their annotations differ, but only one would be processed. Use a queryset of the related model."
 
 
 def each(
@@ -46,11 +46,16 @@ def each(
     with steps.entered(StepKind.EACH, name) as record:
         if type(batch_size) is not int or batch_size < 1:
             raise StepError(f"The batch_size of {name!r} must be a whole number of 1 or more, not {batch_size!r}.")
-        if record is not None and steps.failures.path.needs_same_query(name):
-            _check_same_rows(steps, record, _check_queryset(name, rows, steps.run.options.database if atomic else None))
+        path, database = steps.failures.path, steps.run.options.database if atomic else None
+        position = json.loads(record.value or "{}") if record else {}
+        is_compared = "query" in position and path.needs_same_query(name)  # a position is useless for other rows
+        if is_compared and position["query"] != _checksum(_check_queryset(name, rows, database)):
+            path.changed_queries.append(name)
         if record is not None and record.state is StepState.DONE:
-            return int(json.loads(record.value or "{}")["done"])
-        queryset = _check_queryset(name, rows, steps.run.options.database if atomic else None)
+            return int(position["done"])
+        if problem := path.explain(f"continues {name!r}", name):
+            raise StepError(problem)
+        queryset = _check_queryset(name, rows, database)
         return _Pager(steps, record or _begin(steps, name, queryset), queryset, function, atomic).run(batch_size)
 
 
@@ -95,22 +100,18 @@ def _checksum(queryset: QuerySet[Any]) -> int:
         return 0
 
 
-def _is_in_slice(lookup: Any) -> bool:
-    return isinstance(lookup, In) and getattr(getattr(lookup.rhs, "query", lookup.rhs), "is_sliced", False)
+def _is_in_slice(condition: Any) -> bool:
+    """Whether a filter, or one in its subqueries, selects the rows of a sliced subquery."""
+    if not isinstance(condition, In):
+        return not getattr(condition, "negated", True) and any(map(_is_in_slice, condition.children))
+    query = getattr(condition.rhs, "query", condition.rhs)
+    return hasattr(query, "where") and (query.is_sliced or _is_in_slice(query.where))
 
 
 def _without_lock(queryset: QuerySet[Any]) -> QuerySet[Any]:
     plain = queryset.all().prefetch_related(None)
     plain.query.select_for_update = False
     return plain
-
-
-def _check_same_rows(steps: Steps, record: Record, queryset: QuerySet[Any]) -> None:
-    """A position is useless for the rows of other arguments. After a finished step, the next new one is refused."""
-    if json.loads(record.value or "{}").get("query") not in (None, _checksum(queryset)):
-        steps.failures.path.changed_queries.append(record.name)
-        if record.state is StepState.OPEN:
-            raise StepError(steps.failures.path.explain(f"continues {record.name!r}"))
 
 
 def _allows_key_order(queryset: Any) -> bool:
@@ -197,7 +198,7 @@ class _Pager:
         rows = self._queryset.filter(pk__lte=_key_from_text(model, position["last"]))
         if position["after"] is not None:
             rows = rows.filter(pk__gt=_key_from_text(model, position["after"]))
-        if any(map(_is_in_slice, rows.query.where.leaves())) and position["done"] and position["of"] is not None:
+        if _is_in_slice(rows.query.where) and position["done"] and position["of"] is not None:
             self._check_not_refilled(_without_lock(rows).count())
         names = [*rows.query.annotation_select, *rows.query.extra_select]
         page = list(rows[: size + bool(names)])  # one more, because a page may end between the rows of one key
@@ -210,7 +211,7 @@ class _Pager:
         """Each page evaluates the subquery again, so the rows that have left its slice make room for others."""
         if self._position["done"] + rows_left > self._position["of"]:
             remedy = "Store the keys in an earlier step, and filter by them."
-            raise StepError(f"More rows have moved into the sliced subquery of {self._record.name!r}. {remedy}")
+            raise StepError(f"{self._record.name!r} has a sliced subquery, and more rows match it now. {remedy}")
 
     def _process_rows(self, rows: list[Model]) -> bool:
         """Call the function with the rows. Return False if the page was cut short."""
@@ -232,7 +233,7 @@ class _Pager:
             if value is not None and iscoroutine(value):
                 value.close()
                 raise StepError(f"The function of {self._record.name!r} is async. Use `await context.aeach(...)`.")
-            if isinstance(value, GeneratorType | AsyncGeneratorType):
+            if isinstance(value, GeneratorType | AsyncGeneratorType | map | filter):
                 raise StepError(f"The function of {self._record.name!r} returns a generator, which nothing would run.")
             self._last_key, self._count = key, self._count + 1
         return True

@@ -169,7 +169,8 @@ class Failures:
         if record is not None and failures.is_failure(record):
             self._counts[name] += 1
             raise self.replay(record, name)
-        if find() is None and (problem := self.divergence(f"starts {name!r}", name)):
+        action = f"starts {name!r}"
+        if find() is None and (problem := self.divergence(action) or self.path.explain(action, name)):
             raise StepError(problem)
 
     def _follow(self, name: str, *, is_new: bool) -> None:
@@ -267,7 +268,7 @@ class Failures:
     def _reach(self, row_name: str) -> None:
         self._reached.add(row_name)
         self._expected.pop(row_name, None)
-        self.path.missed.pop(row_name, None)
+        self.path.missed.discard(row_name)
 
     def unreached(self) -> list[str]:
         """Return the names of the stored rows that this run has not come to yet."""
@@ -334,13 +335,13 @@ class Failures:
         message = f"A replay has used the attribute {attribute!r} of a step's exception, which could not be stored."
         raise self._steps.decision.refuse(StepError(f"{message} {_REMEDY}"))
 
-    def divergence(self, action: str, new_step: str | None = None) -> str | None:
-        """Explain that the function has not come to a step that followed an exception, or preceded a correction."""
+    def divergence(self, action: str) -> str | None:
+        """Explain that the function has not come to a step that followed an exception."""
         for row_name, reason in self._expected.items():
             name = row_name.removeprefix(failures.BEFORE)
             way_out = f"To accept that, retry the task from {display_name(row_name)!r}. " * (name != row_name)
             return f"{reason}, and the step {name!r} followed. This run {action} on another path. {way_out}{_REMEDY}"
-        return self.path.explain(action, new_step)
+        return None
 
     # ------------------------------------------------------------------------------------------- for the whole run
 
@@ -362,14 +363,14 @@ class Failures:
 
     def check_return(self) -> None:
         """Refuse to complete if the function has taken another path, or has not seen the value of its last step."""
-        if divergence := self.divergence("returns"):
+        if divergence := self.divergence("returns") or self.path.explain("returns"):
             self._steps.decision.refuse(StepError(divergence))
         if self.interruption is not None and self._latest is None and not self._steps.run.canceled:
             self._refuse_interruption(self.interruption)
 
     def explain_detour(self, mistake: StepError) -> None:
         """If the function has made a mistake on a path that it should not have taken, say that too."""
-        if not str(mistake).endswith((_REMEDY, path.CONFIRM)) and (note := self.divergence("has failed")):
+        if not str(mistake).endswith(_REMEDY) and (note := self.divergence("has failed")):
             add_note(mistake, note)
 
     def explain_if_final(self, error: BaseException) -> bool:

@@ -1,12 +1,13 @@
 """Keeps a task whose arguments were corrected on the path of its stored steps.
 
 Steps are matched by name, so new arguments could lead to another branch, which would run in addition to the stored one.
-A corrected task must therefore come to those steps before it starts a new one, unless an operator has seen and accepted
+A corrected task must therefore reach those steps before it starts a new one, unless an operator has seen and accepted
 the difference. For this, a correction leaves a note in the private part of the payload, with these keys:
 
     lease     the last run before the correction
-    first     the name of a step that had succeeded
-    open      the names of the steps that had failed or not ended; a retry may run them at once
+    done      the first few names of the steps that had taken effect
+    open      the names of the steps that had failed or not ended
+    failed    those of them that an operator may retry; they run at once, since other stored steps may follow them
     accepted  the messages of the errors that an operator has accepted
 """
 
@@ -27,25 +28,32 @@ from django_dhara.steps.records import Record, display_name
 
 #: The key of the note in the private part.
 KEY = "steps"
-CONFIRM = "Put the old arguments back, or, to accept this, correct the task again with `arguments={}`."
-_MISSED = "It has not come to these stored steps, and nothing has undone them:"
+_CONFIRM = "Put the old arguments back, or, to accept this, correct the task again with `arguments={}`."
+_MISSED = "It has not reached these stored steps, and nothing has undone them:"
 _QUERY = "The query of {!r} has changed, but the step keeps its old position and end."
-_STORED = "SELECT name, state = 'DONE' FROM dhara_step WHERE task_id = %(task)s ORDER BY started_at"
+#: An error names this many steps, and then ends its list with `_MORE`.
+_SHOWN, _MORE = 10, " and others"
+#: The kinds of steps that take effect while they are open.
+_ONGOING = StepKind.EACH, StepKind.CALL
+_STORED = "SELECT name, kind, state FROM dhara_step WHERE task_id = %(task)s"
 _LAST_ERROR = "SELECT message FROM dhara_attempt WHERE task_id = %(task)s AND lease = %(lease)s"
 
 
 def make_note(database: str, task: UUID, lease: int) -> dict[str, Any]:
     """Return the note for a task that gets new arguments. It is empty if the task has no steps."""
     rows = execute(_STORED, {"task": task}) if has_table(execute := sql.on(database)) else ()
-    first = next((name for name, is_done in rows if is_done), None)
-    unfinished = [step_name(name) for name, is_done in rows if not is_done]
-    return {"lease": lease, "first": first, "open": unfinished, "accepted": ""} if rows else {}
+    note = {
+        "done": sorted(name for name, kind, state in rows if state == StepState.DONE or kind in _ONGOING)[: _SHOWN + 1],
+        "open": [step_name(name) for name, _, state in rows if state != StepState.DONE],
+        "failed": [step_name(name) for name, _, state in rows if state in (StepState.FAILED, StepState.TIMED_OUT)],
+    }
+    return note | {"lease": lease, "accepted": ""} if rows else {}
 
 
 def accept(database: str, task: UUID, lease: int, note: dict[str, Any]) -> dict[str, Any]:
     """Return a note that accepts the differences that have ended the run `lease`, and no others."""
     rows = sql.on(database)(_LAST_ERROR, {"task": task, "lease": lease}) if note and lease > note["lease"] else ()
-    messages = [message for [message] in rows if message and message.endswith(CONFIRM)]
+    messages = [message for [message] in rows if message and message.endswith(_CONFIRM)]
     return note | {"accepted": note["accepted"] + messages[0]} if messages else note
 
 
@@ -57,24 +65,26 @@ def read_note(task: UUID, payload: str | None) -> dict[str, Any]:
 
 
 def explain_return(claim: Claim) -> str | None:
-    """Say what is wrong if a run returns without asking for any step. After a wait, it may have come to them before."""
+    """Say what is wrong if a run returns without asking for any step. After a wait, it may have reached them before."""
     note = {} if claim.snoozed else read_note(claim.id, claim.payload)
-    return _explain("returns", [note["first"]], []) if note.get("first") and _MISSED not in note["accepted"] else None
+    missed = [name for name in note.get("done", ()) if not _may_miss(name, note["accepted"])]
+    return _explain("returns", missed, []) if missed else None
 
 
 class StoredPath:
-    """What a run has to do before it starts a new step or returns. Without a note, that is nothing."""
+    """What a run has to do before it starts new work or returns. Without a note, that is nothing."""
 
     def __init__(self, note: dict[str, Any], records: Collection[Record]) -> None:
-        self._accepted, self._open = note.get("accepted", ""), set(note.get("open", ()))
+        self._accepted, self._failed = note.get("accepted", ""), set(note.get("failed", ()))
         old = [record for record in records if record.lease <= note["lease"]] if note else []
         # A new step was only started if all was well, and later deploys may change the path.
-        is_over = bool(old) and any(r.lease > note["lease"] and step_name(r.name) not in self._open for r in records)
-        #: The rows that the run has yet to come to, in a dict for their order. A wait has no effect until it has ended.
+        is_over = bool(old) and bool({step_name(r.name) for r in records if r.lease > note["lease"]} - {*note["open"]})
+        #: The rows that the run has yet to reach. A wait has no effect until it has ended.
         self.missed = {
-            record.name: None
-            for record in (() if is_over or _MISSED in self._accepted else old)
-            if record.state is not StepState.OPEN or record.kind in (StepKind.EACH, StepKind.CALL)
+            record.name
+            for record in (() if is_over else old)
+            if (record.state != StepState.OPEN or record.kind in _ONGOING)
+            and not _may_miss(record.name, self._accepted)
         }
         self._compared = {record.name for record in old if not is_over or record.state is StepState.OPEN}
         #: The `each()` steps whose query has changed.
@@ -84,12 +94,16 @@ class StoredPath:
         return name in self._compared and _QUERY.format(name) not in self._accepted
 
     def explain(self, action: str, name: str | None = None) -> str | None:
-        """Say what is wrong if the run does this now. `name` is that of the step that it wants to start."""
-        is_wrong = (self.missed or self.changed_queries) and name not in self._open
-        return _explain(action, [*self.missed], self.changed_queries) if is_wrong else None
+        """Say what is wrong if the run does this now. `name` is that of the step that it wants to start or continue."""
+        is_wrong = name in self.changed_queries if name in self._failed else self.missed or self.changed_queries
+        return _explain(action, sorted(self.missed), self.changed_queries) if is_wrong else None
+
+
+def _may_miss(name: str, accepted: str) -> bool:
+    return _MISSED in accepted and (repr(display_name(name)) in accepted or _MORE in accepted)
 
 
 def _explain(action: str, missed: list[str], queries: list[str]) -> str:
-    names = ", ".join(repr(display_name(name)) for name in missed[:10]) + ", …" * (len(missed) > 10)
+    names = ", ".join(repr(display_name(name)) for name in missed[:_SHOWN]) + _MORE * (len(missed) > _SHOWN)
     facts = [f"{_MISSED} {names}."] * bool(missed) + [*map(_QUERY.format, queries)]
-    return f"The arguments were corrected, and this run {action} on another path. {' '.join(facts)} {CONFIRM}"
+    return f"The arguments were corrected, and this run {action} on another path. {' '.join(facts)} {_CONFIRM}"

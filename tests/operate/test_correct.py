@@ -5,7 +5,7 @@ import threading
 from contextlib import suppress
 from decimal import Decimal
 from functools import partial
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import pytest
 from django.db import connections, transaction
@@ -14,7 +14,7 @@ from django_dhara import cancel, on, revive, send, task
 from django_dhara.access.corrections import read_corrections
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import sql
-from django_dhara.errors import ArgumentsError, IdempotencyConflict, PayloadError, UnknownFunction
+from django_dhara.errors import ArgumentsError, Discard, IdempotencyConflict, PayloadError, UnknownFunction
 from django_dhara.lifecycle.retention import erase_all
 from django_dhara.models import Link, Task
 from django_dhara.operate.tasks import change
@@ -170,7 +170,7 @@ def test_only_differences_that_an_error_has_listed_are_accepted():
     Effect.objects.create()
     is_down = True
     result, is_down = die_and_correct(body, 1), False
-    for problem in "undone them: 'pay 0', 'all'", "The query of 'all' has changed":
+    for problem in "undone them: 'all', 'pay 0'", "The query of 'all' has changed":
         revive(result, arguments={}), run_all(), result.refresh()
         assert result.state == State.DEAD
         assert problem in result.errors[-1].traceback
@@ -186,6 +186,105 @@ def test_the_query_of_a_step_after_a_forgotten_failure_is_compared():
 
     Effect.objects.create()
     assert "The query of 'all' has changed" in die_and_correct(body, 1, from_step="coupon").errors[-1].traceback
+
+
+def test_an_unfinished_each_does_not_continue_on_another_path():
+    def body(context, value):
+        if not value:
+            context.step("card", bool)
+        context.each("all", Effect.objects.all(), lambda row: 1 / value and row.delete())
+
+    Effect.objects.create()
+    assert re.search("continues 'all' on another path.*'card'", die_and_correct(body, 1).errors[-1].traceback)
+    assert Effect.objects.exists()
+
+
+def test_an_early_message_does_not_let_a_step_of_its_name_start():
+    def body(context, value):
+        if value:
+            context.run("wallet", price.bind())
+        context.step("card", bool)
+        send(context.task_result, "wallet")
+        raise Discard
+
+    assert "starts 'wallet' on another path" in die_and_correct(body, 1).errors[-1].traceback
+    assert Task.objects.count() == 1
+
+
+def test_a_corrected_task_must_reach_the_tasks_that_it_has_called():
+    scripted.func.body = lambda context, value: context.run(f"call {value}", price.using(run_after=3600).bind())
+    result = scripted.enqueue(0)
+    run_all(), cancel(result), revive(result, arguments={"value": 1}), run_all(), result.refresh()
+    assert "undone them: 'call 0'." in result.errors[-1].traceback
+
+
+@pytest.mark.parametrize("is_loaded", [False, True])
+@pytest.mark.parametrize(("count", "listed"), [(2, "'a', 'b'. Put"), (11, "'i', 'j' and others. Put")])
+def test_the_error_names_the_steps_that_a_return_has_missed(count, listed, is_loaded):
+    def body(context, value):
+        if is_loaded:
+            context.step("z", bool)
+        if not value:
+            for name in "kjihgfedcba"[-count:]:
+                context.step(name, bool)
+            raise Discard
+
+    result = die_and_correct(body, 1)
+    assert listed in result.errors[-1].traceback
+    revive(result, arguments={})
+    assert effects_after_run(result)[0] == State.COMPLETED
+
+
+def test_accepting_one_missed_step_does_not_accept_another():
+    def body(context, value):
+        for name in names:
+            context.step(name, bool)
+        context.step("divide", lambda: 1 / value)
+
+    scripted.func.body, names = body, "ab"
+    result = scripted.enqueue(0)
+    run_all()
+    for names, arguments in ("a", {"value": 1}), ("", {}):  # noqa: B007 - the function reads `names`
+        revive(result, arguments=arguments), run_all(), result.refresh()
+    assert "undone them: 'a'." in result.errors[-1].traceback
+    revive(result, arguments={})
+    assert effects_after_run(result)[0] == State.COMPLETED
+
+
+@pytest.mark.parametrize("case", ["same value", "no value", "position without a query", "begun later"])
+def test_a_query_that_differs_in_each_run_is_only_compared_across_a_correction(case):
+    def body(context, value):
+        context.step("divide", lambda: 1 / (value + (case != "begun later")))
+        context.each("all", Effect.objects.exclude(task=str(uuid4())), lambda _: 1 / len(fixes))
+
+    Effect.objects.create()
+    scripted.func.body, fixes = body, []
+    result = scripted.enqueue(0)
+    run_all()
+    if case == "position without a query":  # as the previous release has stored it
+        sql.on("default")("UPDATE dhara_step SET value = (value::jsonb - 'query')::text WHERE kind = 'EACH'", {})
+    if case == "begun later":
+        revive(result, arguments={"value": 1}), run_all()
+    fixes.append(True)
+    revive(result, arguments={"same value": {"value": 0}, "position without a query": {"value": 1}}.get(case, {}))
+    assert effects_after_run(result)[0] == State.COMPLETED
+    assert len(history(result.id)) == (case in ("position without a query", "begun later"))
+
+
+def test_an_error_from_before_a_correction_cannot_be_accepted():
+    result = check_out.enqueue("card", "DLH")
+    run_all(), revive(result, arguments={"method": "wallet"}), run_all()
+    revive(result, arguments={"carrier": "DHL"}), cancel(result), revive(result, arguments={})
+    assert effects_after_run(result) == (State.DEAD, ["reserve", "card"])
+
+
+def test_an_ordinary_error_does_not_offer_to_accept_anything():
+    def body(context, value):
+        if not value:
+            context.step("card", bool)
+        raise Discard
+
+    assert "arguments={}" not in die_and_correct(body, 1).errors[-1].traceback
 
 
 def test_a_corrected_task_need_not_come_to_a_wait_that_has_not_ended():

@@ -373,8 +373,8 @@ def test_a_queryset_can_be_inspected():
     assert tuple(rows.order_by("-name").query.order_by) == ("-name",)
     query = rows.annotate(users=Count("user")).alias(hidden=Count("user")).extra(select={"one": "1"}).query
     assert ([*query.annotation_select], [*query.extra_select]) == (["users"], ["one"])
-    name, key = rows.filter(name="a").exclude(pk__in=rows[:1]).query.where.leaves()
-    assert (name.rhs, key.rhs.is_sliced) == ("a", True)
+    name, others = rows.filter(name="a").exclude(pk__in=rows[:1]).query.where.children
+    assert (name.rhs, others.negated, others.children[0].rhs.is_sliced) == ("a", True, True)
 
 
 @relies_on("Django", "_db", "admin/model_actions/selection.py run/each.py")

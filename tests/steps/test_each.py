@@ -211,15 +211,32 @@ def test_rows_with_one_key_and_different_annotations_are_refused(annotation, bat
     assert answer == 2 if annotation == "name" else "has several rows with the key" in answer
 
 
-@pytest.mark.parametrize("wrap", [lambda rows: rows, Subquery], ids=["queryset", "Subquery"])
+@pytest.mark.parametrize(
+    "wrap",
+    [lambda rows: rows, Subquery, lambda rows: Book.objects.filter(pk__in=rows).values("pk")],
+    ids=["queryset", "Subquery", "nested"],
+)
 @pytest.mark.parametrize("is_refilled", [False, True])
 def test_a_sliced_subquery_cannot_bring_in_more_rows(wrap, is_refilled):
     Book.objects.bulk_create(Book(pk=key) for key in range(1, 9))
     order = Case(When(pk__in=[1, 2, 8], then=0), default=1)
     rows = Book.objects.filter(pk__in=wrap(Book.objects.order_by(order, "pk").values("pk")[:3]))
     answer = finish(lambda context: context.each("all", rows, Book.delete if is_refilled else id, batch_size=2))
-    assert "More rows have moved into the sliced subquery" in answer if is_refilled else answer == 3
+    assert "has a sliced subquery, and more rows match" in answer if is_refilled else answer == 3
     assert Book.objects.filter(pk__gt=2).count() == 6
+
+
+@pytest.mark.parametrize("condition", ["excluded slice", "whole subquery", "single value", "list"])
+def test_other_subqueries_let_rows_appear_ahead_of_the_position(condition):
+    Book.objects.bulk_create(Book(pk=key) for key in (1, 2, 3, 9))
+    keys = Book.objects.order_by("pk").values("pk")
+    rows = {
+        "excluded slice": Book.objects.exclude(pk__in=keys[:1]),
+        "whole subquery": Book.objects.filter(pk__in=keys.filter(pk__gt=1)),
+        "single value": Book.objects.filter(pk__gt=Subquery(keys[:1])),
+        "list": Book.objects.filter(pk__in=[2, 3, 5, 9]),
+    }[condition]
+    assert finish(lambda context: context.each("all", rows, lambda _: Book(pk=5).save(), batch_size=1)) == 4
 
 
 async def coroutine(book):
@@ -259,3 +276,10 @@ def test_a_generator_function_is_refused_instead_of_skipping_every_row():
 
     Book.objects.create()
     assert "returns a generator" in finish(lambda context: context.each("books", Book.objects.all(), visit))
+
+
+@pytest.mark.parametrize("lazily", [map, filter])
+def test_other_lazy_work_is_refused_too(lazily):
+    Book.objects.create()
+    answer = finish(lambda context: context.each("books", Book.objects.all(), lambda book: lazily(id, [book])))
+    assert "which nothing would run" in answer

@@ -556,12 +556,15 @@ def test_a_snooze_that_no_replay_could_get_past_ends_the_task(effects, replay, i
     assert effects == ["ship!", "note"]
 
 
-@pytest.mark.parametrize("cause", ["a wait", "other code", "a stopping worker"])
+@pytest.mark.parametrize("cause", ["a wait", "a call", "plain code", "other code", "a stopping worker"])
 def test_a_handler_may_snooze_for_something_that_can_change(effects, cause):
     def body(context):
         try:
+            if cause == "a call":
+                context.run("add", add.using(max_attempts=1).bind(1, "2"))
+            effects.do("check", ALWAYS * (cause == "plain code"))()
             context.receive("paid", timeout=0) if cause == "a wait" else effects.step(context, "card", 1)
-        except (Declined, WaitTimeout):
+        except (Declined, TaskFailed, WaitTimeout):
             effects.step(context, "wallet")
             context._run.stopping = cause == "a stopping worker"
             try:
