@@ -1,0 +1,299 @@
+"""Each statement changes a task only in the right state, under the right lease and with the right lock.
+
+The first test checks every operation against a row that is right, and against rows that are wrong in one way each. The
+second finds the lease, state and lock conditions in the SQL that those checks send, removes one at a time, and expects
+a check to fail. So a new condition needs a new case here. The claim of tasks with limits is tested in tests/limits.
+"""
+
+import re
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from uuid import uuid4
+
+import psycopg
+import pytest
+
+from django_dhara import lifecycle
+from django_dhara.errors import LeaseLost
+from django_dhara.lifecycle import ClaimView, QueueSelection, SettleResult, claim_one
+from django_dhara.lifecycle.checkpoint import write_checkpoint
+from django_dhara.lifecycle.rescue import extend_expired_leases
+from django_dhara.lifecycle.settle import settle_in_transaction
+from django_dhara.models import Step, Worker
+from django_dhara.states import Completed, State, StepKind, StepState
+from django_dhara.steps.records import Record
+from django_dhara.steps.store import DatabaseSteps
+from django_dhara.tasks.backends import get_dhara_backend
+from tests.support import verbs
+from tests.support.rows import OTHER_WORKER, WORKER, a_task, ago, ahead, an_attempt, an_ending
+
+pytestmark = pytest.mark.thorough
+
+#: PostgreSQL's row locks, the weakest first.
+LOCKS = ("KEY SHARE", "SHARE", "NO KEY UPDATE", "UPDATE")
+ONE = {"limit": 1, "suspects": 0, "lease_seconds": 60.0}
+_CONTENTS = """SELECT to_jsonb(task), ARRAY(SELECT to_jsonb(step) FROM dhara_step AS step WHERE task_id = task.id)
+FROM dhara_task AS task WHERE id = %(id)s"""
+
+_COLUMN = r'(?:"?\w+"?\.)?"?(?:state|lease|lease_until|worker_id)"?'
+_VALUE = r"(?:\('\w+'(?:, '\w+')*\)|'\w+'|%\(\w+\)s|\(\w+\(\)\)|\w+\(\)|[\w.]+)"
+#: What to find in a statement, and what to put in the place of the pattern's group.
+REMOVALS = (
+    (rf"(?:WHERE|AND|\()\s*({_COLUMN}(?: \|\| '')? (?:=|<|<>|IN) {_VALUE})", "true"),
+    (r"(least\(worker.heartbeat_at, dhara_task.lease_until\)\s+> [^\n]+)", "true"),
+    (r"(attempt.ended = 'LOST'|value IS NOT DISTINCT FROM %\(old_value\)s)", "true"),
+    (r"(FOR (?:NO KEY UPDATE|UPDATE|KEY SHARE)(?: OF task)?(?: SKIP LOCKED)?)", ""),
+    (r"(SKIP LOCKED)", ""),
+)
+#: Matches the text before what is left in place.
+EXEMPT = re.compile(
+    r"""( WHERE\ task\.id\ =\ held\.id\ AND\ [^\n]*  # repeats a condition of rows that the statement has locked
+        | FROM\ (dhara_command\s+|dhara_worker\ )WHERE\ [^\n]*  # concerns neither a task nor a step
+        | verb\ =\ 'interrupt'\ AND\   # chooses what to write into the history
+        | \n\ \ ON\ task\.id\ =\ own_run\.id\ AND\   # `_READ_BACK`, whose rows Python looks up by their lease
+        )\Z""",
+    re.VERBOSE,
+)
+
+
+@dataclass
+class Operation:
+    call: Callable
+    state: State = State.RUNNING
+    #: The lock that it holds on the task's row afterward, and whether it waits for a row that is locked.
+    lock: str = "NO KEY UPDATE"
+    waits: bool = False
+    #: The columns of a row that it changes, and the changes to them of which each makes a row that it must leave alone.
+    right: dict = field(default_factory=dict)
+    wrong: tuple = ()
+    also_in: tuple = ()
+    #: Creates the rows that it needs beside the task.
+    prepare: Callable = lambda task: None
+
+    def a_task(self, state=None, **columns):
+        """Each task has a backend of its own, so that a claim or a rescue finds no other."""
+        run = {"lease": 1, "worker_id": WORKER, "lease_until": ahead(60)}
+        task = a_task(state or self.state, backend=uuid4().hex, **run | self.right | columns)
+        self.prepare(task)
+        task.lease = 1
+        return task
+
+
+def add_neighbors(task):
+    """With a limit of four, the task is beyond its queue's share, and is claimed because the other leaves room."""
+    for queue in task.queue, task.queue, "other":
+        a_task(backend=task.backend, queue=queue, run_at=ago(100))
+
+
+def claim(queues, limit, execute, task):
+    wanted = QueueSelection(task.backend, queues)
+    lifecycle.claim(execute, "default", wanted, OTHER_WORKER, limit=limit, suspects=1, lease_seconds=60)
+
+
+def claim_by_id(execute, task):
+    claim_one.claim_one(execute, task.id, QueueSelection(task.backend), claim_one.ClaimSettings(OTHER_WORKER, 60))
+
+
+def complete_atomically(outcome, execute, task):
+    settle_in_transaction(execute, WORKER, an_ending(task, outcome=outcome))
+
+
+def steps_of(execute, task):
+    store = DatabaseSteps(get_dhara_backend("default"), task.id, task.lease, WORKER)
+    store._execute = execute
+    return store
+
+
+OPEN, DONE = (Record(StepKind.EACH, "rows", state, "1") for state in (StepState.OPEN, StepState.DONE))
+
+
+def open_step(task, **columns):
+    values = {"kind": OPEN.kind, "name": OPEN.name, "state": OPEN.state, "value": OPEN.value} | columns
+    Step.objects.create(task_id=task.id, started_at=ago(0), **values)
+
+
+claiming = partial(Operation, state=State.PENDING, lock="UPDATE", prepare=add_neighbors)
+of_lease = partial(Operation, wrong=({"lease": 2},))
+of_run = partial(Operation, wrong=({"lease": 2}, {"worker_id": OTHER_WORKER}))
+of_expired = partial(Operation, right={"lease_until": ago(1)}, wrong=({"lease_until": ahead(60)},))
+OPERATIONS = {
+    "claim": [
+        *(
+            claiming(partial(claim, queues, limit), right={"lost": lost})
+            for queues in [(), ("default", "other")]
+            for limit, lost in [(10, 0), (4, 0), (10, 1)]
+        ),
+        claiming(claim_by_id),
+    ],
+    "settle": [
+        of_run(partial(verbs.settle, "complete")),
+        of_run(partial(verbs.settle, "fail")),
+        of_run(partial(complete_atomically, Completed("1")), waits=True),
+    ],
+    "running": [
+        of_lease(verbs.renew),
+        of_lease(verbs.report),
+        of_lease(lambda execute, task: lifecycle.record_starts(execute, [(task.id, task.lease)])),
+        of_run(
+            lambda execute, task: write_checkpoint(execute, WORKER, task.id, task.lease, "1"),
+            waits=True,
+            also_in=(State.COMPLETED,),
+        ),
+    ],
+    "rescue": [
+        of_expired(verbs.rescue),
+        of_expired(lambda execute, task: extend_expired_leases(execute, "default", task.backend, lease_seconds=60)),
+    ],
+    "steps": [
+        of_run(lambda *run: steps_of(*run).insert(DONE), lock="KEY SHARE", waits=True),
+        of_run(lambda *run: steps_of(*run).update(OPEN, DONE), lock="KEY SHARE", waits=True, prepare=open_step),
+        of_lease(lambda *run: steps_of(*run).reset_budgets(), right={"failures": 1}, waits=True),
+    ],
+}
+
+
+class Checks:
+    """The checks of a group of operations. Each is rolled back, so it can be repeated with other SQL."""
+
+    def __init__(self, group, worker, other):
+        self._worker, self._other, self.all = worker, other, []
+        for operation in OPERATIONS[group]:
+            self._add_operation(operation)
+        getattr(self, f"_add_{group}")()
+
+    def run(self, check, rewrite=str):
+        for session in self._worker, self._other:
+            session.begin()
+        try:
+            self._worker.connection.execute("SET LOCAL lock_timeout = '100ms'")
+            check(lambda statement, parameters: self._worker.execute(rewrite(statement), parameters))
+        finally:
+            for session in self._worker, self._other:
+                session.end("ROLLBACK")
+
+    def _add_operation(self, operation):
+        for state in State:
+            is_right = state in (operation.state, *operation.also_in)
+            self._expect(operation, operation.a_task(state), (True, operation.lock) if is_right else (False, None))
+        for columns in operation.wrong:
+            self._expect(operation, operation.a_task(**columns), (False, None))
+        self._expect(operation, operation.a_task(), "waits" if operation.waits else (False, None), locked=True)
+
+    def _expect(self, operation, task, expected, *, locked=False):
+        def check(execute):
+            before = self._worker.execute(_CONTENTS, {"id": task.id})
+            assert not locked or self._can_lock(task, "UPDATE")
+            try:
+                with suppress(LeaseLost):
+                    operation.call(execute, task)
+            except psycopg.errors.LockNotAvailable:
+                found = "waits"
+            else:
+                found = before != self._worker.execute(_CONTENTS, {"id": task.id}), self._lock_on(task)
+            assert found == expected, f"{operation.call} on a task that is {task.state}"
+
+        self.all.append(check)
+
+    def _can_lock(self, task, lock):
+        return self._other.execute(f"SELECT FROM dhara_task WHERE id = %(id)s FOR {lock} SKIP LOCKED", {"id": task.id})
+
+    def _lock_on(self, task):
+        """The weakest lock conflicts only with the strongest, the second with the two strongest, and so on."""
+        return next((LOCKS[-1 - at] for at, lock in enumerate(LOCKS) if not self._can_lock(task, lock)), None)
+
+    def _expect_answer(self, call, task, expected):
+        def check(execute):
+            assert call(execute, task) == expected
+
+        self.all.append(check)
+
+    def _add_claim(self):
+        """A finished task must not count as the next one that is due, whether it is in a known lane or between them."""
+        for queue in "mt":
+            a_task(backend="earlier", queue=queue)
+        view = lifecycle.claim(self._worker.execute, "default", QueueSelection("earlier"), WORKER, **ONE).view
+        for queue, priority in ("m", 0), ("m", 5), ("p", 0), ("t", -5), ("z", 0):
+            a_task(State.DEAD, queue=queue, priority=priority, run_at=ahead(60))
+
+        def due_in(queues, execute, _):
+            wanted, known = QueueSelection("default", queues), ClaimView(places=view.places)
+            return lifecycle.claim(execute, "default", wanted, WORKER, view=known, **ONE).due_in
+
+        for queues in (), ("m", "p"):
+            self._expect_answer(partial(due_in, queues), None, None)
+
+    def _add_settle(self):
+        """A run that has changed nothing asks whether an earlier statement of its own has settled the task."""
+        operation, refused = OPERATIONS["settle"][0], SettleResult(None, refused=True)
+        for columns, attempt, expected in (
+            ({}, {"ended": "FAILED"}, SettleResult(State.DEAD)),
+            ({"lease": 2}, None, refused),
+            ({"worker_id": OTHER_WORKER}, None, refused),
+            ({}, {"ended": "LOST"}, refused),
+            ({}, {"ended": "LOST", "lease": 0}, SettleResult(State.DEAD)),
+        ):
+            task = operation.a_task(State.DEAD, **columns)
+            if attempt:
+                an_attempt(task, **attempt)
+            self._expect_answer(operation.call, task, expected)
+
+    def _add_running(self):
+        operation = OPERATIONS["running"][0]
+        for task in operation.a_task(lease=2), operation.a_task(State.PENDING):
+            self._expect_answer(lambda *run: len(verbs.renew(*run).refused), task, 1)
+
+    def _add_rescue(self):
+        """A worker that still writes heartbeats gets more time. The other cases have a worker that does not."""
+        operation = OPERATIONS["rescue"][0]
+        about = {"backend": "default", "host": "h", "pid": 1, "version": "0", "concurrency": 1, "lease_seconds": 600}
+        for id_, seconds in (WORKER, 3600), (OTHER_WORKER, 0):
+            Worker.objects.create(id=id_, name=id_.hex, heartbeat_at=ago(seconds), **about)
+        self._expect(operation, operation.a_task(worker_id=OTHER_WORKER), (False, None))
+
+    def _add_steps(self):
+        update = OPERATIONS["steps"][1]
+        for columns in {"state": "DONE"}, {"value": "2"}:
+            open_step(task := a_task(State.RUNNING), **columns)
+            self._expect(update, task, (False, "KEY SHARE"))
+
+
+def removals(statement):
+    """Yield a description of each condition, and the statement without it."""
+    for pattern, replacement in REMOVALS:
+        for match in re.finditer(pattern, statement, re.IGNORECASE):
+            before, after = statement[: match.start(1)], statement[match.end(1) :]
+            if not EXEMPT.search(before):
+                yield f"{' '.join(before.split())[-70:]} >>{match[1]}<<", before + replacement + after
+
+
+@pytest.mark.parametrize("group", OPERATIONS)
+def test_an_operation_changes_and_locks_only_the_right_row(sessions, group):
+    checks = Checks(group, *sessions(2))
+    for check in checks.all:
+        checks.run(check)
+
+
+@pytest.mark.parametrize("group", OPERATIONS)
+def test_a_check_fails_without_any_one_condition(sessions, group):
+    checks, senders = Checks(group, *sessions(2)), defaultdict(list)
+    for check in checks.all:
+        checks.run(check, lambda statement, check=check: senders[statement].append(check) or statement)
+
+    def fails(check, old, new):
+        try:
+            checks.run(check, lambda statement: new if statement == old else statement)
+        except (AssertionError, psycopg.IntegrityError):
+            return True
+        return False
+
+    is_noticed = [
+        (place, any(fails(check, statement, changed) for check in senders[statement]))
+        for statement in senders
+        for place, changed in removals(statement)
+    ]
+    print(f"{len(is_noticed)} conditions in {len(senders)} statements")
+    assert all(any(removals(statement)) for statement in senders)
+    assert [place for place, noticed in is_noticed if not noticed] == []
