@@ -26,7 +26,9 @@ from django_dhara.models import Step, Worker
 from django_dhara.states import Completed, State, StepKind, StepState
 from django_dhara.steps.records import Record
 from django_dhara.steps.store import DatabaseSteps
+from django_dhara.tasks import registry
 from django_dhara.tasks.backends import get_dhara_backend
+from tests.app import tasks
 from tests.support import verbs
 from tests.support.rows import OTHER_WORKER, WORKER, a_task, ago, ahead, an_attempt, an_ending
 
@@ -57,6 +59,12 @@ EXEMPT = re.compile(
         )\Z""",
     re.VERBOSE,
 )
+
+
+@pytest.fixture(autouse=True)
+def _only_cancels_are_followed(monkeypatch):
+    """The statements that end tasks depend on the `@on` functions, which other test modules also declare."""
+    monkeypatch.setattr(registry, "followers", {(tasks.add.module_path, State.CANCELED): {"follower": tasks.add}})
 
 
 @dataclass
@@ -193,6 +201,7 @@ class Checks:
                 found = "waits"
             else:
                 found = before != self._worker.execute(_CONTENTS, {"id": task.id}), self._lock_on(task)
+                assert not self._worker.execute("SELECT FROM dhara_task WHERE parent_id = %(id)s", {"id": task.id})
             assert found == expected, f"{operation.call} on a task that is {task.state}"
 
         self.all.append(check)
