@@ -18,7 +18,7 @@ from zlib import crc32
 
 from django.core.exceptions import EmptyResultSet
 from django.db import Error, router
-from django.db.models import Manager, Model, QuerySet
+from django.db.models import Exists, Manager, Model, QuerySet
 from django.db.models.lookups import In
 from django.db.models.query import ModelIterable
 
@@ -100,12 +100,16 @@ def _checksum(queryset: QuerySet[Any]) -> int:
         return 0
 
 
-def _is_in_slice(condition: Any) -> bool:
+def _is_in_slice(condition: Any, *, is_negated: bool = False) -> bool:
     """Whether a filter, or one in its subqueries, selects the rows of a sliced subquery."""
-    if not isinstance(condition, In):
-        return not getattr(condition, "negated", True) and any(map(_is_in_slice, condition.children))
-    query = getattr(condition.rhs, "query", condition.rhs)
-    return hasattr(query, "where") and (query.is_sliced or _is_in_slice(query.where))
+    if hasattr(condition, "children"):
+        return any(_is_in_slice(child, is_negated=is_negated != condition.negated) for child in condition.children)
+    if isinstance(getattr(condition, "lhs", None), Exists):
+        return _is_in_slice(condition.lhs.query.where, is_negated=is_negated)
+    if not (isinstance(condition, In) and hasattr(query := getattr(condition.rhs, "query", condition.rhs), "where")):
+        return False
+    parts = query, *query.combined_queries[: 1 if query.combinator == "difference" else None]
+    return any((part.is_sliced and not is_negated) or _is_in_slice(part.where, is_negated=is_negated) for part in parts)
 
 
 def _without_lock(queryset: QuerySet[Any]) -> QuerySet[Any]:

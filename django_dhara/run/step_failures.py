@@ -192,6 +192,8 @@ class Failures:
                 self._steps.stop_if_canceled()  # the cancellation may have caused the failure
                 failure.store({"attempt": attempt, **sequel})
         if handling is not None and is_plain_error and not handling.is_condition:
+            if problem := self.path.explain(f"starts {name!r}", name):  # a mark would count as a new step
+                raise StepError(problem)
             self._mark(name, handling.error)
 
     def _attempt_of(self, failure: _Failure) -> Attempt | None:
@@ -243,6 +245,8 @@ class Failures:
         if is_plain or not ahead.isdisjoint(handling.find_skipped()):
             error = (handling.outgoing or error) if isinstance(error, CancelledError) else error
             remedy = "Move code that may fail into a step." if is_plain else "Skip the new step in older tasks."
+            if not is_plain and name not in self._expected:  # the cause may be an earlier exception, not a deploy
+                remedy = self.divergence(f"starts {name!r}") or remedy
             add_note(error, f"The step {name!r} was not run, because an earlier run got past this place. {remedy}")
             raise self._steps.decision.refuse(error, keeps_traceback=True)
 

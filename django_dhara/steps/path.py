@@ -7,13 +7,14 @@ the difference. For this, a correction leaves a note in the private part of the 
     lease     the last run before the correction
     done      the first few names of the steps that had taken effect
     open      the names of the steps that had failed or not ended
-    failed    those of them that an operator may retry; they run at once, since other stored steps may follow them
+    failed    the stored failures; a step whose failure is then forgotten runs at once, since stored steps may follow it
     accepted  the messages of the errors that an operator has accepted
 """
 
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Collection
 from typing import Any
 from uuid import UUID
@@ -35,6 +36,7 @@ _QUERY = "The query of {!r} has changed, but the step keeps its old position and
 _SHOWN, _MORE = 10, " and others"
 #: The kinds of steps that take effect while they are open.
 _ONGOING = StepKind.EACH, StepKind.CALL
+_FAILED = StepState.FAILED, StepState.TIMED_OUT
 _STORED = "SELECT name, kind, state FROM dhara_step WHERE task_id = %(task)s"
 _LAST_ERROR = "SELECT message FROM dhara_attempt WHERE task_id = %(task)s AND lease = %(lease)s"
 
@@ -45,7 +47,7 @@ def make_note(database: str, task: UUID, lease: int) -> dict[str, Any]:
     note = {
         "done": sorted(name for name, kind, state in rows if state == StepState.DONE or kind in _ONGOING)[: _SHOWN + 1],
         "open": [step_name(name) for name, _, state in rows if state != StepState.DONE],
-        "failed": [step_name(name) for name, _, state in rows if state in (StepState.FAILED, StepState.TIMED_OUT)],
+        "failed": [step_name(name) for name, _, state in rows if state in _FAILED],
     }
     return note | {"lease": lease, "accepted": ""} if rows else {}
 
@@ -75,8 +77,9 @@ class StoredPath:
     """What a run has to do before it starts new work or returns. Without a note, that is nothing."""
 
     def __init__(self, note: dict[str, Any], records: Collection[Record]) -> None:
-        self._accepted, self._failed = note.get("accepted", ""), set(note.get("failed", ()))
+        self._accepted = note.get("accepted", "")
         old = [record for record in records if record.lease <= note["lease"]] if note else []
+        self._retried = Counter(note.get("failed", ())) - Counter(step_name(r.name) for r in old if r.state in _FAILED)
         # A new step was only started if all was well, and later deploys may change the path.
         is_over = bool(old) and bool({step_name(r.name) for r in records if r.lease > note["lease"]} - {*note["open"]})
         #: The rows that the run has yet to reach. A wait has no effect until it has ended.
@@ -95,12 +98,13 @@ class StoredPath:
 
     def explain(self, action: str, name: str | None = None) -> str | None:
         """Say what is wrong if the run does this now. `name` is that of the step that it wants to start or continue."""
-        is_wrong = name in self.changed_queries if name in self._failed else self.missed or self.changed_queries
+        is_wrong = name in self.changed_queries if name in self._retried else self.missed or self.changed_queries
         return _explain(action, sorted(self.missed), self.changed_queries) if is_wrong else None
 
 
 def _may_miss(name: str, accepted: str) -> bool:
-    return _MISSED in accepted and (repr(display_name(name)) in accepted or _MORE in accepted)
+    lists = [message.partition(_MISSED)[2].partition(" The query of ")[0] for message in accepted.split(_CONFIRM)]
+    return any(repr(display_name(name)) in names or names.rstrip().endswith(f"{_MORE}.") for names in lists)
 
 
 def _explain(action: str, missed: list[str], queries: list[str]) -> str:

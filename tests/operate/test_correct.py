@@ -121,6 +121,56 @@ def die_and_correct(body, value, *, first=0, **options):
     return result
 
 
+def test_a_refused_fallback_stores_nothing_that_would_let_a_retry_run_it():
+    charges = []
+
+    def body(context, value):
+        try:
+            Task.objects.get(lease__gt=value)
+        except Task.DoesNotExist:
+            context.step("wallet", lambda: charges.append("wallet"))
+            return
+        context.step("card", lambda: charges.append("card"))
+        context.step("ship", lambda: 1 / (len(charges) - 1))
+
+    result = die_and_correct(body, 1000)
+    revive(result), run_all(), result.refresh()
+    assert (result.state, charges) == (State.DEAD, ["card"])
+    revive(result, arguments={"value": 0}), charges.append("in stock"), run_all(), result.refresh()
+    assert (result.state, charges) == (State.COMPLETED, ["card", "in stock"])
+
+
+def test_the_next_try_of_a_stored_failure_does_not_run_on_another_path():
+    charges = []
+
+    def body(context, value):
+        if not value:
+            context.step("card", lambda: charges.append("card"))
+        with suppress(ZeroDivisionError):
+            return context.step("rest", lambda: charges.append(1 / value))
+        return context.step("rest", lambda: charges.append(1 / value))
+
+    assert (die_and_correct(body, 1).state, charges) == (State.DEAD, ["card"])
+
+
+@pytest.mark.parametrize("first", ["card", "card and others"])
+def test_accepting_an_error_does_not_accept_missing_a_step_that_it_only_mentions(first):
+    is_deployed = False
+
+    def body(context, value):
+        if not value:
+            context.step(first, bool)
+        if not is_deployed:
+            context.each("all", Task.objects.all(), lambda row: 1 / value)
+        context.step("new", bool)
+
+    result = die_and_correct(body, 1)
+    is_deployed = True
+    revive(result, arguments={}), run_all(), result.refresh()
+    assert result.state == State.DEAD
+    assert "nothing has undone them: 'all'." in result.errors[-1].traceback
+
+
 @pytest.mark.parametrize("deploy", ["a new step", "an early return", "another query"])
 def test_a_correction_no_longer_binds_a_task_that_has_gone_on(deploy):
     def body(context, value):

@@ -346,7 +346,7 @@ def test_a_queryset_can_be_compiled_without_a_transaction():
 @relies_on(
     "Django",
     "django.db.models.query.ModelIterable _iterable_class is_sliced combinator distinct_fields contains_over_clause "
-    "order_by standard_ordering select_for_update annotation_select extra_select",
+    "order_by standard_ordering select_for_update annotation_select extra_select combined_queries",
     "run/each.py",
 )
 def test_a_queryset_can_be_inspected():
@@ -368,6 +368,7 @@ def test_a_queryset_can_be_inspected():
     assert traits(rows.annotate(users=Count("user"))) == set()
     assert traits(rows.values().reverse()[:1]) == {"values", "reversed", "is_sliced"}
     assert traits(rows.union(rows)) == {"combinator"}
+    assert [part.is_sliced for part in rows.union(rows[:1]).query.combined_queries] == [False, True]
     assert traits(rows.distinct("name").select_for_update()) == {"distinct_fields", "select_for_update"}
     assert traits(rows.annotate(number=Window(RowNumber())).filter(number=1)) == {"window", "window filter"}
     assert tuple(rows.order_by("-name").query.order_by) == ("-name",)
@@ -1189,10 +1190,10 @@ def test_a_function_can_declare_another_signature():
 
 #: Listed names that do not look private, and are looked for on every object.
 WATCHED = """
-    __setstate__ base_stealth_options callHandlers co_name combinator contains_over_clause context_to_thread_executor
-    create_connection deferred_sql distinct_fields error_from_result get_new_connection get_openapi_schema getrefcount
-    is_sliced missing_args_message notify_handler prep_address sanitize_address stealth_options
-    validate_no_broken_transaction
+    __setstate__ base_stealth_options callHandlers co_name combinator combined_queries contains_over_clause
+    context_to_thread_executor create_connection deferred_sql distinct_fields error_from_result get_new_connection
+    get_openapi_schema getrefcount is_sliced missing_args_message notify_handler prep_address sanitize_address
+    stealth_options validate_no_broken_transaction
 """
 #: Listed names that the scan cannot tell from the package's own. Their file must at least contain the text.
 BY_TEXT = {

@@ -7,7 +7,7 @@ from uuid import uuid4
 import pytest
 from django.contrib.auth.models import Group, Permission
 from django.db import connection
-from django.db.models import Case, F, Q, Subquery, When, Window
+from django.db.models import Case, Exists, F, OuterRef, Q, Subquery, When, Window
 from django.db.models.functions import RowNumber
 from django.db.models.lookups import LessThan
 from django.db.models.signals import post_init
@@ -211,27 +211,38 @@ def test_rows_with_one_key_and_different_annotations_are_refused(annotation, bat
     assert answer == 2 if annotation == "name" else "has several rows with the key" in answer
 
 
-@pytest.mark.parametrize(
-    "wrap",
-    [lambda rows: rows, Subquery, lambda rows: Book.objects.filter(pk__in=rows).values("pk")],
-    ids=["queryset", "Subquery", "nested"],
-)
+IN_SLICE = {
+    "queryset": lambda top: Q(pk__in=top),
+    "Subquery": lambda top: Q(pk__in=Subquery(top)),
+    "nested": lambda top: Q(pk__in=Book.objects.filter(pk__in=top).values("pk")),
+    "negated twice": lambda top: ~Q(Q(pk=0) | ~Q(pk__in=top)),
+    "excluded twice": lambda top: ~Q(pk__in=Book.objects.exclude(pk__in=top).values("pk")),
+    "union": lambda top: Q(pk__in=top.union(Book.objects.filter(pk=0).values("pk"))),
+    "Exists": lambda top: Exists(Book.objects.filter(pk=OuterRef("pk"), pk__in=top)),
+}
+
+
+@pytest.mark.parametrize("form", IN_SLICE)
 @pytest.mark.parametrize("is_refilled", [False, True])
-def test_a_sliced_subquery_cannot_bring_in_more_rows(wrap, is_refilled):
+def test_a_sliced_subquery_cannot_bring_in_more_rows(form, is_refilled):
     Book.objects.bulk_create(Book(pk=key) for key in range(1, 9))
     order = Case(When(pk__in=[1, 2, 8], then=0), default=1)
-    rows = Book.objects.filter(pk__in=wrap(Book.objects.order_by(order, "pk").values("pk")[:3]))
+    rows = Book.objects.filter(IN_SLICE[form](Book.objects.order_by(order, "pk").values("pk")[:3]))
     answer = finish(lambda context: context.each("all", rows, Book.delete if is_refilled else id, batch_size=2))
     assert "has a sliced subquery, and more rows match" in answer if is_refilled else answer == 3
     assert Book.objects.filter(pk__gt=2).count() == 6
 
 
-@pytest.mark.parametrize("condition", ["excluded slice", "whole subquery", "single value", "list"])
+@pytest.mark.parametrize(
+    "condition", ["excluded slice", "difference", "Exists", "whole subquery", "single value", "list"]
+)
 def test_other_subqueries_let_rows_appear_ahead_of_the_position(condition):
     Book.objects.bulk_create(Book(pk=key) for key in (1, 2, 3, 9))
     keys = Book.objects.order_by("pk").values("pk")
     rows = {
         "excluded slice": Book.objects.exclude(pk__in=keys[:1]),
+        "difference": Book.objects.filter(pk__in=keys.difference(keys[:1])),
+        "Exists": Book.objects.filter(Exists(keys.filter(pk__lt=OuterRef("pk")))),
         "whole subquery": Book.objects.filter(pk__in=keys.filter(pk__gt=1)),
         "single value": Book.objects.filter(pk__gt=Subquery(keys[:1])),
         "list": Book.objects.filter(pk__in=[2, 3, 5, 9]),

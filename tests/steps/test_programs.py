@@ -45,6 +45,14 @@ def run_and_verify(seed, backend, *, replay):
     return ending
 
 
+@pytest.mark.parametrize(
+    ("seed", "replay"), [(2905, False), (3319, True), (4370, False), (16384, True), (19216, False)]
+)
+def test_a_handler_that_goes_on_differently_names_the_earlier_exception(dhara_manual, seed, replay):
+    """In these programs, plain code raises inside a handler, but not in the replay. That is rare among the seeds."""
+    assert run_and_verify(seed, dhara_manual, replay=replay).startswith("dead")
+
+
 @pytest.mark.timeout(120 + times(10))
 @pytest.mark.parametrize("replay", [False, True])
 def test_a_task_has_the_effects_of_one_plain_execution(dhara_manual, replay):
