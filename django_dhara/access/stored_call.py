@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import MISSING
+from dataclasses import MISSING, fields, is_dataclass
 from inspect import Parameter
 from itertools import takewhile
 from typing import Any, NamedTuple
@@ -124,9 +124,13 @@ class StoredCall:
         """Convert a new JSON value to the type of its parameter, or raise InvalidEdit."""
         annotation = annotations_of(self.task).of_parameter(name)
         try:
-            return convert_argument(value, self._parameters[name], annotation, self.arguments.get(name))
+            converted = convert_argument(value, self._parameters[name], annotation, stored := self.arguments.get(name))
         except PayloadError as error:
             raise InvalidEdit(str(error).removeprefix(f"{name}: "), name) from None
+        stored_text = compact(stored and stored.value)
+        if missing := ", ".join(sorted({each for each in _defaulted(converted, value) if f'"{each}":' in stored_text})):
+            raise InvalidEdit(f"A value replaces the whole argument, so give these fields too: {missing}.", name)
+        return converted
 
     def is_as_shown(self, name: str, value: Any) -> bool:
         """Return whether a value is the redacted form of an argument, which a client has sent back."""
@@ -247,6 +251,22 @@ def _shown_values(task: Any, function: str, call: payload.Encoded) -> dict[str, 
             is_matched = len(args) == len(call.args) and _find_unplaced(task, call) is None
             return _by_parameter(task, args if is_matched else [], kwargs)[0]
     return {}
+
+
+def _defaulted(value: Any, given: Any) -> Iterator[str]:
+    """Yield the fields of dataclasses and pydantic models, at any depth, that the JSON `given` has left out."""
+    pairs: Iterable[tuple[Any, Any]] = ()
+    if getattr(value, "__pydantic_root_model__", False):
+        pairs = [(value.root, given)]
+    elif isinstance(given, dict) and (is_dataclass(value) or hasattr(value, "model_fields_set")):
+        aliases = {name: str(each.validation_alias) for name, each in getattr(type(value), "model_fields", {}).items()}
+        names = [each.name for each in fields(value) if each.init] if is_dataclass(value) else aliases
+        yield from (name for name in names if name not in given and name not in getattr(value, "model_fields_set", ()))
+        pairs = [(getattr(value, name), given.get(name, given.get(aliases.get(name)))) for name in names]
+    elif isinstance(given, dict | list) and isinstance(value, dict | list | tuple | set | frozenset):
+        pairs = zip(*(each.values() if isinstance(each, dict) else each for each in (value, given)), strict=False)
+    for pair in pairs:
+        yield from _defaulted(*pair)
 
 
 def _strings_in(value: Any) -> Iterator[str]:

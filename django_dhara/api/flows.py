@@ -58,7 +58,7 @@ def _change_flow(request: HttpRequest, task_id: UUID, operation: Callable[[Flow]
     with _open_flow(task_id, caller) as (flow, alias):
         retried_ids = revivable_in_flow(alias, task_id) if operation is Flow.revive else []
         count = operation(flow)
-        warnings = retry_warnings(alias, retried_ids, caller)
+        warnings = retry_warnings(alias, retried_ids, caller, may_repeat=False)  # a flow skips such tasks
     if count:
         target, outcome = f"the flow of {task_id}", f"{count} changed"
         log_lines.API_CHANGED.log(

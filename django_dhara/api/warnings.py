@@ -9,16 +9,20 @@ from pydantic import BaseModel, Field
 
 from django_dhara.api import decision
 from django_dhara.api.access import VIEW_TASKS, Caller
+from django_dhara.database import sql
+from django_dhara.lifecycle.copies import find_repeats
 from django_dhara.operate.handlers import Handler, failure_handlers
 
 
 class WithWarnings(BaseModel):
     warnings: list[str] = Field(
-        default=[], description="For a retry: the tasks that have already reacted to the failure."
+        default=[], description="For a retry: tasks that have reacted to the failure, and work that is done twice."
     )
 
 
-def retry_warnings(database: str, ids: Sequence[UUID], caller: Caller, resolved: int = 0) -> list[str]:
+def retry_warnings(
+    database: str, ids: Sequence[UUID], caller: Caller, resolved: int = 0, *, may_repeat: bool = True
+) -> list[str]:
     """Return a warning for each task that has reacted to the failure of one of these tasks.
 
     Args:
@@ -28,6 +32,8 @@ def retry_warnings(database: str, ids: Sequence[UUID], caller: Caller, resolved:
     warnings = list(dict.fromkeys(_describe(handler, caller) for handler in handlers.tasks))
     if resolved:
         warnings.append(f"Copies of {resolved} of these tasks have completed, so that work is done again.")
+    if may_repeat and len(find_repeats(sql.on(database), ids)) > resolved:
+        warnings.append("A copy or the original of a retried task has completed or will run, so work is done twice.")
     if handlers.has_more:
         warnings.append("More failure handlers are not listed.")
     if not handlers.is_complete:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from traceback import walk_stack
 from typing import Any
 
@@ -14,20 +14,24 @@ from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
 from django_dhara.stats.compatibility import QUERY_SECONDS, REMEDIES, compare
 
-_IDS = {"function": "dhara.E024", "signature": "dhara.E025", "type": "dhara.E026", "row": "dhara.E027"}
+_IDS = {
+    "function": "dhara.E024", "signature": "dhara.E025", "type": "dhara.E026", "row": "dhara.E027",
+    "backend": "dhara.E028",
+}  # fmt: skip
 
 
-def check_waiting_calls(database: str, backends: Iterable[DharaBackend]) -> Iterator[CheckMessage]:
+def check_waiting_calls(database: str, backends: Sequence[DharaBackend]) -> Iterator[CheckMessage]:
     def execute(statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:
         with sql.time_limit(database, QUERY_SECONDS, jit="off"):
             return sql.on(database)(statement, parameters)
 
+    is_first = True
     for backend in backends if _is_requested() else ():
         options, place = conf.read_with_fallbacks(backend.alias, backend.options), f"TASKS[{backend.alias!r}]"
         if options.database != database:
             continue
         try:
-            report = compare(execute, backend.alias, options)
+            report, is_first = compare(execute, backend.alias, options, backends if is_first else ()), False
         except (DatabaseError, sql.TooSlow) as error:
             message = f"The waiting tasks could not be compared with the code: {error.__cause__ or error}"
             yield Warning(message.splitlines()[0], hint="Run the check again.", obj=place, id="dhara.W024")

@@ -17,6 +17,16 @@ def has_link(owner: str, kind: str, status: int) -> str:
                  ORDER BY upstream_id DESC LIMIT 1) IS NOT NULL)"""
 
 
+def is_child_of(parent: str) -> str:
+    """Return an SQL condition that selects a task's children. Order them by `NEWEST_CHILD`.
+
+    If one task has most of the children, `parent_id = ...` looks common to the planner, which then reads the whole
+    table for every other task.
+    """
+    return f"parent_id BETWEEN {parent} AND {parent}"
+
+
+NEWEST_CHILD = "parent_id DESC, id DESC"
 #: SQL condition: a failure handler is still waiting on the task set or workflow step that the row `link` belongs to.
 #: The condition is evaluated for every dead member of a set. To keep it cheap, it checks only a limited number of the
 #: tasks waiting on that set.
@@ -53,12 +63,12 @@ IS_NEEDED = f"""(EXISTS (
                        AND (dhara_task.state = 'COMPLETED' OR owner.awaits IS DISTINCT FROM 'succeeded'))
             FROM dhara_task AS owner WHERE owner.id = link.owner_id)))
     OFFSET 0
-) OR EXISTS (
-    SELECT FROM dhara_task AS child
-    WHERE child.parent_id = dhara_task.id
+) OR (
+    SELECT true FROM dhara_task AS child
+    WHERE {is_child_of("dhara_task.id")}
       AND CASE WHEN child.state <> 'COMPLETED' AND pg_column_size(child.payload) < 500
                THEN child.payload ? 'ended' AND NOT child.payload ? 'types' END
-    OFFSET 0))"""
+    ORDER BY {NEWEST_CHILD} LIMIT 1) IS NOT NULL)"""
 #: Selects the links to delete along with a task. These are the links that the task owns and, if it has succeeded, the
 #: links that make it a member of a set or a subtask of another task.
 OWN_LINKS = f"""SELECT ctid FROM dhara_link WHERE {ANY_STATUS} AND owner_id = dhara_task.id
@@ -79,13 +89,14 @@ REOPEN = f""", reopened AS (
             SELECT ctid FROM dhara_link WHERE upstream_id = held.id AND status + 0 IN ({DEAD}, {CANCELED})
             FOR NO KEY UPDATE SKIP LOCKED) AS link))
 )"""
+#: SQL condition: the row `link` moves from its upstream task to a copy of that task.
+FOLLOWS_COPY = "link.kind = 'PART' OR (SELECT awaits IS NOT NULL FROM dhara_task WHERE id = link.owner_id)"
 #: CTEs that update links after tasks are copied. The statement must define the CTE `copied`. A copy replaces its
 #: original as a dependency, and waits on the same tasks as the original. Tasks that have already been released stay
 #: linked to the original. Either end of a link, or both, may have been copied.
 RELINK = f""", redirected AS (
     UPDATE dhara_link AS link SET upstream_id = copied.id, status = {OPEN}
-    FROM copied WHERE link.upstream_id = copied.parent_id AND (
-        link.kind = 'PART' OR (SELECT awaits IS NOT NULL FROM dhara_task WHERE id = link.owner_id))
+    FROM copied WHERE link.upstream_id = copied.parent_id AND ({FOLLOWS_COPY})
 ),
 inherited AS (
     INSERT INTO dhara_link (owner_id, upstream_id, kind, is_set, argument, status)

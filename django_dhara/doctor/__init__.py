@@ -40,6 +40,7 @@ CHECK_FAILED = ProblemType(
 
 #: Checks that run for each database. `TABLE_CHECKS` run only if django_dhara's tables exist.
 SERVER_CHECKS: tuple[Callable[[DatabaseContext], Iterator[Finding]], ...] = (
+    code.check_imports,
     server.check_session_visibility, server.check_server_version, server.check_durability, server.check_autovacuum,
     server.check_isolation_level, server.check_short_timeouts, server.check_session_timeouts, server.check_idle_timeout,
     server.check_connection_count, server.check_pooler, server.check_notification_queue, server.check_clock_skew,

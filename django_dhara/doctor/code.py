@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from django_dhara.doctor.context import BackendContext
+from django_dhara.doctor.context import BackendContext, DatabaseContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_list
 from django_dhara.stats.compatibility import REMEDIES, compare
+from django_dhara.tasks import registry
+from django_dhara.tasks.backends import dhara_backends
 
 _FAILS = "Each run of such a task fails, until the task is DEAD."
 UNKNOWN_FUNCTION = ProblemType(
@@ -32,11 +34,31 @@ INCOMPLETE = ProblemType(
     "A problem that affects only a few of these calls may have been missed.",
     "No action is needed (docs/deployment.md#check-a-deploy).",
 )  # fmt: skip
-_PROBLEM_TYPES = {"function": UNKNOWN_FUNCTION, "signature": WRONG_SIGNATURE, "type": WRONG_TYPE, "row": MISSING_ROW}
+UNKNOWN_BACKEND = ProblemType(
+    "dhara.D124", Severity.ERROR, "Waiting tasks or schedules belong to a backend that is missing from TASKS",
+    "No worker of this codebase will run them.", REMEDIES["backend"],
+)  # fmt: skip
+BROKEN_MODULE = ProblemType(
+    "dhara.D125", Severity.ERROR, "A module that declares tasks cannot be imported",
+    "Workers cannot start, and the doctor does not see that module's tasks.",
+    "Correct the module. `manage.py dhara_worker` shows the traceback.",
+)  # fmt: skip
+_PROBLEM_TYPES = {
+    "function": UNKNOWN_FUNCTION, "signature": WRONG_SIGNATURE, "type": WRONG_TYPE, "row": MISSING_ROW,
+    "backend": UNKNOWN_BACKEND,
+}  # fmt: skip
+
+
+def check_imports(case: DatabaseContext) -> Iterator[Finding]:
+    """This runs before the other checks, because only the first discovery raises the exception."""
+    registry.importable()
+    if error := registry.import_error():
+        yield BROKEN_MODULE.finding(error)
 
 
 def check_compatibility(case: BackendContext) -> Iterator[Finding]:
-    report = compare(case.db.execute, case.alias, case.options)
+    is_first = case.alias == case.db.backends[0].alias
+    report = compare(case.db.execute, case.alias, case.options, [*dhara_backends()] if is_first else ())
     for kind, problem_type in _PROBLEM_TYPES.items():
         if mismatches := [mismatch for mismatch in report.mismatches.values() if mismatch.kind == kind]:
             functions = format_list(sorted({mismatch.function for mismatch in mismatches}))

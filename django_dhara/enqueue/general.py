@@ -27,7 +27,7 @@ from django_dhara.compat import task_enqueued
 from django_dhara.database import notify, sql
 from django_dhara.database.isolation import explain_isolation_errors
 from django_dhara.database.times import to_utc
-from django_dhara.encoding import payload
+from django_dhara.encoding import payload, private
 from django_dhara.enqueue.rows import build_row, build_rows
 from django_dhara.errors import IdempotencyConflict, PayloadError
 from django_dhara.flows.link_tasks import link_new_tasks
@@ -357,8 +357,9 @@ def _has_arguments(existing: Any, row: Row) -> bool:
 
 
 def _truncate(text: str) -> str:
-    if payload.NEEDS_NEWER_WORKER in text:
-        text = json.dumps(payload.without_types(json.loads(text)), ensure_ascii=False)
+    if payload.NEEDS_NEWER_WORKER in text or private.is_in(text):
+        shown = {key: value for key, value in json.loads(text).items() if key != private.KEY}
+        text = json.dumps(payload.without_types(shown), ensure_ascii=False)
     return text if len(text) <= 200 else f"{text[:200]}…"
 
 

@@ -207,14 +207,14 @@ class Flow:
 
         Dependent tasks that have not run yet go back to waiting for the retried tasks.
         """
-        from django_dhara.lifecycle.change import HAS_NO_COPY
+        from django_dhara.lifecycle.copies import find_repeats
         from django_dhara.lifecycle.wait_again import wait_again
 
-        without_copy = f"SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND {HAS_NO_COPY}"
         with transaction.atomic(using=self._database):
             execute, states = sql.on(self._database), self._states()
-            failed_ids = sql.array([id_ for id_, state in states if state in REVIVABLE])
-            ids = [id_ for (id_,) in execute(without_copy, {"id": failed_ids})]
+            ids = [id_ for id_, state in states if state in REVIVABLE]
+            repeats = find_repeats(execute, ids, by_hand=False)
+            ids = [id_ for id_ in ids if id_ not in repeats]
             if revived_ids := list(_change_each("revive", ids, database=self._database)):
                 wait_again(execute, revived_ids, [id_ for id_, state in states if state not in FINAL])
         return len(revived_ids)

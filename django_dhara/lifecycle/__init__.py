@@ -15,6 +15,7 @@ Only this package, `limits/claim.py` (held -> running) and `flows/release.py` (t
     wake.py        handles `run_now()` for a task that is already due or running
     wait_again.py  makes a released task wait again when a task that it depends on is revived
     waits.py       wakes the tasks whose message has arrived, or whose called tasks have ended
+    copies.py      finds the copies and the original of a task, and gives a retried task their place in flows
     resolve.py     marks the dead tasks whose copy has completed
     remove.py      deletes finished tasks
     cleanup.py     deletes the steps and logs of deleted and erased tasks

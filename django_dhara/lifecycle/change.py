@@ -15,6 +15,7 @@ from django_dhara.database.link_sql import RELINK, REOPEN
 from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute
 from django_dhara.encoding.rare_options import RUN_NOW, with_option_sql
+from django_dhara.lifecycle.copies import take_places
 from django_dhara.lifecycle.followers import FOLLOWERS_PLACEHOLDER, with_followers
 from django_dhara.lifecycle.insert import stall_mark_sql
 from django_dhara.lifecycle.remove import IS_REMOVABLE, remove
@@ -243,6 +244,7 @@ def revive_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
     resolved_ids = {id_ for (id_,) in execute(_RESOLVED, {"id": ids})}
     tally = _apply_change(execute, _REVIVE, ids, "state IN ('DEAD', 'CANCELED')", wait=wait)
     tally.resolved = len(resolved_ids.intersection(revived_ids := tally.changed.get("revived", ())))
+    take_places(execute, revived_ids)
     if len(revived_ids) > 1 and supports_held_tasks(execute):
         wait_for_revived(execute, revived_ids)
     return tally
@@ -328,6 +330,7 @@ def copy_all(execute: Execute, copies: Mapping[UUID, UUID], *, wait: bool = Fals
     ids = list(copies)
     tally = _apply_change(execute, _COPY, ids, HAS_NO_COPY, wait=wait, copy=[copies[id_] for id_ in ids])
     tally.copies = {id_: copies[id_] for id_ in tally.changed.get("copied", ())}
+    take_places(execute, [*tally.copies.values()])
     return tally
 
 

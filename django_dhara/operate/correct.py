@@ -136,7 +136,7 @@ def _save(task: LockedTask, new_row: Row, new: StoredCall, changed: list[str], b
     metadata = row.metadata if isinstance(row.metadata, dict) else {}
     options, values = dict(metadata.get(payload.OPTIONS_KEY) or {}), corrections.read_values(old.encoded.text)
     old_note, run = path.read_note(row.pk, old.encoded.text), (database, row.pk, row.lease)
-    note = path.accept(*run, old_note) if accepts else path.make_note(*run) if changed else old_note
+    note = path.accept(*run, old_note) if accepts else path.make_note(*run, old_note) if changed else old_note
     if changed or old.unmatched or note != old_note:
         [[now]] = sql.on(database)("SELECT statement_timestamp()", {})
         entries = options.get(corrections.KEY)

@@ -15,7 +15,7 @@ from uuid import UUID
 
 from django_dhara import search
 from django_dhara.database import sql
-from django_dhara.database.link_sql import COMPLETED
+from django_dhara.database.link_sql import COMPLETED, NEWEST_CHILD, is_child_of
 from django_dhara.database.schema import supports_held_tasks
 from django_dhara.lifecycle.change import COPY_KEY
 from django_dhara.lifecycle.resolve import BY_HAND, COPY_OF
@@ -50,6 +50,8 @@ class FailureHandlers(NamedTuple):
     has_more: bool = False
     #: False if there were too many tasks to check all of them.
     is_complete: bool = True
+    #: For a search: the matches that were checked.
+    matches: Sequence[UUID] = ()
 
     @property
     def needs_warning(self) -> bool:
@@ -95,7 +97,7 @@ candidate(id, is_handler, is_dead) AS (
     CROSS JOIN LATERAL (SELECT function FROM dhara_task WHERE id = same.id OFFSET 0) AS task
     CROSS JOIN LATERAL (
         SELECT id, function, payload, idempotency_key FROM dhara_task
-        WHERE parent_id = same.id ORDER BY id DESC LIMIT 1000) AS child
+        WHERE {is_child_of("same.id")} ORDER BY {NEWEST_CHILD} LIMIT 1000) AS child
     WHERE starts_with(child.idempotency_key, '{BY_HAND}')
        OR CASE WHEN pg_column_size(payload) < 500 THEN payload ->> 'ended' = same.id::text END
           AND task.function || ' ' || child.function <> ALL (%(follows_success)s::text[])
@@ -148,8 +150,8 @@ def handlers_of_matches(database: str, query: search.Search) -> FailureHandlers:
                 break
             scan = search.walk(database, query, below=cursor, size=MAX_CHECKED - len(ids))
             ids, cursor = [*ids, *scan.ids], scan.last
-    handlers = failure_handlers(database, revivable_ids(database, ids))
-    return handlers._replace(is_complete=handlers.is_complete and cursor is None)
+    handlers = failure_handlers(database, ids := revivable_ids(database, ids))
+    return handlers._replace(is_complete=handlers.is_complete and cursor is None, matches=ids)
 
 
 def revivable_ids(database: str, ids: Sequence[UUID]) -> list[UUID]:

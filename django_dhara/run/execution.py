@@ -351,7 +351,7 @@ def _outcome_of_error(run: Run, error: BaseException) -> Outcome:
     if isinstance(error, CancelledError) and run.abandoned:
         return interrupt(run)
     if isinstance(error, CancelledError) and run.canceled:
-        error = run.exception = TaskCanceled("the run was stopped before it finished")
+        error = run.exception = TaskCanceled(path.STOPPED)
     error_info = describe(run, error)
     if isinstance(error, Cancel):
         return CalledOff(error_info.message or "The function raised Cancel.")
@@ -404,4 +404,6 @@ def interrupt(run: Run) -> Outcome:
 
 
 def describe(run: Run, error: BaseException) -> Error:
-    return payload.describe_exception(error, max_bytes=run.options.max_traceback_bytes)
+    described = payload.describe_exception(error, max_bytes=run.options.max_traceback_bytes)
+    name = run.steps and run.steps.unstored
+    return replace(described, message=path.with_unstored(described.message, name)) if name else described

@@ -22,6 +22,7 @@ from django_dhara.errors import (
     InstanceMissing,
     LeaseLost,
     PayloadError,
+    Recorded,
     SoftTimeout,
     StepError,
     Suspended,
@@ -74,6 +75,8 @@ class Steps:
         #: The names of the steps that have ended in this run, and the name of the one that is in progress.
         self._used_names: set[str] = set()
         self.active: str | None = None
+        #: The step that is not atomic, and may have taken effect without being stored or failing by itself.
+        self.unstored: str | None = None
         #: The name of the step that an `async def` function is awaiting.
         self._awaited: str | None = None
         #: The coroutines of steps that have been created but have not started, with their names.
@@ -123,6 +126,9 @@ class Steps:
         try:
             value = function(*args)
         except BaseException as error:
+            is_own = isinstance(error, Exception) and not isinstance(error, SoftTimeout | StepError | Recorded)
+            if is_own and not (self.run.canceled or self.run.abandoned):
+                self.unstored = None
             self.failures.catch(name, error)
             raise
         self.decision.raise_if_decided()
@@ -156,7 +162,7 @@ class Steps:
     def _run_step(
         self, name: str, function: Callable[[], Any], annotation: values.GetAnnotation, *, atomic: bool
     ) -> tuple[Record, Any]:
-        started_at = monotonic()
+        started_at, self.unstored = monotonic(), None if atomic else name
         record, value = self._encode(name, self.call_function(name, function), annotation)
         self._check_no_transaction(name, own_blocks=atomic)
         self.insert(record, seconds=monotonic() - started_at)
@@ -417,7 +423,7 @@ class Steps:
     def committed(self, record: Record, *, may_interrupt: bool = True) -> None:
         """Note that a step has been committed. Since the task has made progress, its earlier failures are forgiven."""
         self.size, self._records[record.kind, record.name] = self._size_with(record), record
-        self._has_progressed, claim = True, self.run.claim
+        self._has_progressed, self.unstored, claim = True, None, self.run.claim
         is_counted = claim.failures or claim.lost or claim.interrupted
         if is_counted and self._may_repeat and not self.failures.has_promised_end and self.store.reset_budgets():
             claim.failures = claim.lost = claim.interrupted = 0

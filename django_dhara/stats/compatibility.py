@@ -27,8 +27,9 @@ from django.utils.connection import ConnectionDoesNotExist
 from psycopg.errors import QueryCanceled
 
 from django_dhara.access.redaction import is_redacting
+from django_dhara.backend import DharaBackend
 from django_dhara.compat import DjangoTask, signature
-from django_dhara.conf import Options
+from django_dhara.conf import Options, read_with_fallbacks
 from django_dhara.database import sql
 from django_dhara.encoding import payload, private
 from django_dhara.encoding.annotations import annotations_of
@@ -46,17 +47,20 @@ COMMAND_COST = 30
 #: If a query takes longer than `QUERY_SECONDS`, it is repeated for only the first `FIRST_ROWS` rows.
 QUERY_SECONDS, FIRST_ROWS = 2.0, 10_000
 
-Kind = Literal["function", "signature", "type", "row"]
+Kind = Literal["function", "signature", "type", "row", "backend"]
 
 _UNTIL = "until the tasks have run and the schedules are updated. For a task that has died, use Correct and retry."
 REMEDIES: dict[Kind, str] = {
     "function": "If the function was renamed or moved, add its old path to @task(aliases=[...]). Otherwise keep it "
-    "until its tasks have run, or cancel them and remove its schedules. If it belongs to another codebase, add it to "
-    "the backend's option UNCHECKED_FUNCTIONS.",
+    "until its tasks have run, or cancel them, and pause or remove its schedules. Pause those that are declared in the "
+    "old code, which would add them again. If it belongs to another codebase, add it to the backend's option "
+    "UNCHECKED_FUNCTIONS.",
     "signature": f"Add new parameters at the end, with a default, and keep old ones {_UNTIL}",
     "type": f"Give new fields a default, and keep old classes and enum members in the annotation {_UNTIL}",
     "row": "Restore the rows, or cancel the tasks and edit or remove the schedules. If a row may be deleted, pass its "
     "primary key instead of the instance.",
+    "backend": "Keep that alias in TASKS, with a worker, until its tasks have run or are canceled, and its schedules "
+    "are paused or removed. If it belongs to another codebase, add its functions to UNCHECKED_FUNCTIONS.",
 }
 
 
@@ -115,16 +119,20 @@ SELECT to_regclass('dhara_task') IS NOT NULL, to_regclass('dhara_sweep') IS NOT 
        to_regclass('dhara_schedule') IS NOT NULL"""
 
 
-def compare(execute: sql.Execute, backend: str, options: Options) -> Report:
-    """Find the tasks and schedules that this code cannot run. `execute` must limit each query to `QUERY_SECONDS`."""
+def compare(execute: sql.Execute, backend: str, options: Options, backends: Sequence[DharaBackend] = ()) -> Report:
+    """Find the tasks and schedules that this code cannot run. `execute` must limit each query to `QUERY_SECONDS`.
+
+    Args:
+        backends: all of the project's backends, to also find the calls of other aliases. Do that once per database.
+    """
     report = Report()
     [[has_tasks, has_held_tasks, has_schedules]] = execute(_TABLES, {})
     registry.importable()  # so that a broken module is not blamed on the first function
-    if has_tasks:
-        condition = _TASKS.condition.format(states=_STATES + _HELD_STATES * has_held_tasks)
-        _Comparison(execute, backend, options, _TASKS._replace(condition=condition), report).run()
-    if has_schedules:
-        _Comparison(execute, backend, options, _SCHEDULES, report).run()
+    tasks = _TASKS._replace(condition=_TASKS.condition.format(states=_STATES + _HELD_STATES * has_held_tasks))
+    for source in [tasks] * has_tasks + [_SCHEDULES] * has_schedules:
+        (comparison := _Comparison(execute, backend, options, source, report)).run()
+        if backends:
+            comparison.find_stranded(backends)
     return report
 
 
@@ -135,6 +143,9 @@ SELECT function, count(*), sum(cost), coalesce(sum(cost) FILTER (WHERE may_be_ty
            pg_column_size(payload) > 2000 OR payload ? 'types' AS may_be_typed
     FROM dhara_{{noun}} WHERE backend = %(backend)s AND {{condition}} {{limit}}) AS call
 GROUP BY function ORDER BY function"""
+_STRANDED = """/* dhara:compare_backends */
+SELECT function, backend, count(*) FROM (SELECT function, backend FROM dhara_{noun} WHERE {condition} {limit}) AS call
+WHERE backend <> ALL (%(aliases)s::text[]) GROUP BY 1, 2 ORDER BY 1, 2"""
 #: The sample of a function consists of one in `shapes` calls. One in `values` is returned whole if the third pass needs
 #: it. The hash makes the sample the same each time.
 _SHAPES = f"""/* dhara:compare_shapes */
@@ -183,8 +194,16 @@ class _Comparison:
             self._compare_calls()
             self._report_missing_rows()
 
+    def find_stranded(self, backends: Sequence[DharaBackend]) -> None:
+        options = [read_with_fallbacks(each.alias, each.options) for each in backends]
+        # "*" leaves out only the backend that has it.
+        patterns = {name for each in options for name in each.unchecked_functions} - {"*"}
+        for function, alias, count in self._read(_STRANDED, aliases=[each.alias for each in backends], declared=[]):
+            if not any(fnmatchcase(function, pattern) for pattern in patterns):
+                self._add("backend", function, f"TASKS has no DharaBackend with the alias {alias!r}", "", count)
+
     def _read(self, statement: str, **parameters: Any) -> Sequence[tuple[Any, ...]]:
-        parameters |= self._parameters
+        parameters = self._parameters | parameters
         try:
             return self._execute(statement.format(**self._source._asdict(), limit=""), parameters)
         except (QueryCanceled, sql.TooSlow):

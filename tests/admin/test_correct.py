@@ -223,6 +223,45 @@ def test_each_way_to_run_a_resolved_task_again_warns_first(client, resolved, act
     assert all("a second time" in shown(page) for page in pages)
 
 
+@pytest.mark.parametrize("is_original", [False, True])
+@pytest.mark.parametrize("state", State)
+def test_each_way_to_run_a_task_again_warns_if_its_copy_or_original_does_the_work(client, state, is_original):
+    copy = copy_of(original := dead_task(pay.bind(Decimal(1), "EUD")))
+    run_all()
+    task, other = (original, copy) if is_original else (copy, original)
+    like = a_task(state)
+    columns = {name: getattr(like, name) for name in ("state", "worker_id", "lease_until", "line", "awaits")}
+    Task.objects.filter(pk=other.pk).update(finished_at=like.finished_at and ago(-1), **columns)
+    selection = {"action": "retry", "_selected_action": [task.pk]}
+    pages = [client.get(button(action, task)) for action in ("edit", "correct")]
+    pages += [client.post(LIST, selection), client.post(f"{LIST}?q=id:{task.pk}", selection | {"select_across": "1"})]
+    pages.append(client.post(button("retry", task), follow=True))
+    assert {"a second time" in shown(page) for page in pages} == {state not in (State.DEAD, State.CANCELED)}
+
+
+def test_a_retry_of_a_task_together_with_its_copy_warns(client):
+    copy = copy_of(original := dead_task(pay.bind(Decimal(1), "EUD")))
+    run_all()
+    assert "a second time" in shown(client.post(LIST, {"action": "retry", "_selected_action": [original.pk, copy.pk]}))
+
+
+def test_a_retry_does_not_warn_of_an_original_that_had_completed_before_it_was_run_again(client):
+    original = pay.enqueue(Decimal(1))
+    run_all()
+    copy = submit(client, "edit", Task.objects.get(pk=original.id), currency="EUD").context["original"]
+    run_all()
+    assert fresh(copy).state == State.DEAD
+    assert "a second time" not in shown(client.get(button("correct", copy)))
+
+
+def test_the_form_says_what_it_would_accept(client):
+    dead = dead_task(check_out.bind("card", "DLH"))
+    assert "you accept this" not in shown(client.get(button("correct", dead)))
+    submit(client, "correct", dead, method="wallet")
+    run_all()
+    assert "has undone them: 'card'. If you submit this form without" in shown(client.get(button("correct", dead)))
+
+
 def test_a_resolved_task_is_still_found_by_the_fingerprint_of_its_error(client, resolved):
     def found(value):
         return [row.pk for row in client.get(LIST, {"q": f"fingerprint:{value}"}).context["cl"].result_list]

@@ -1,15 +1,20 @@
 """Correcting the arguments of a task through the API."""
 
 from decimal import Decimal
+from uuid import UUID
 
+import pydantic
 import pytest
+from django.utils import timezone
 
-from django_dhara import cancel, command
+from django_dhara import cancel, command, task
 from django_dhara.admin import TaskAdmin
 from django_dhara.models import Task
+from django_dhara.operate.tasks import change
 from django_dhara.states import State
 from django_dhara.testing import run_all
 from tests.app.corrected import export, pay
+from tests.app.typed import Color, Invoice, Line
 from tests.support.api import Api, a_secret, a_session, problem
 from tests.support.api_calls import csrf
 from tests.support.rows import a_task
@@ -102,3 +107,37 @@ def test_a_retry_warns_if_a_copy_has_completed(api, db, is_bulk):
     task = a_task(State.DEAD, error_fingerprint="resolved:abc")
     response = api.post("/tasks/retry", {"status": "DEAD"}) if is_bulk else api.post(f"/tasks/{task.id}/retry")
     assert response.json()["warnings"] == ["Copies of 1 of these tasks have completed, so that work is done again."]
+
+
+@pytest.mark.parametrize("way", ["retry", "correct", "bulk"])
+def test_a_retry_warns_if_a_copy_is_unfinished(api, dead, way):
+    change("copy", [UUID(dead.id)], database="default")
+    requests = {"retry": (f"/tasks/{dead.id}/retry",), "bulk": ("/tasks/retry", {"status": "DEAD"})}
+    response = api.post(*requests[way]) if way in requests else correct(api, dead, currency="EUR")
+    assert ["done twice" in warning for warning in response.json()["warnings"]] == [True]
+
+
+class Parcels(pydantic.BaseModel):
+    lines: pydantic.RootModel[list[Line]] = pydantic.Field(alias="theLines")
+
+
+@task
+def send_goods(baskets: dict[str, list[Line]], invoice: Invoice, parcels: Parcels):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("arguments", "missing"),
+    [
+        ({"baskets": {"a": [{"price": "2"}]}}, "sizes"),
+        ({"invoice": {"due": "2027-01-01T00:00:00Z", "paymentId": "7"}}, "color, lines"),
+        ({"parcels": {"theLines": [{"price": "2"}]}}, "sizes"),
+    ],
+)
+def test_fields_that_are_left_out_are_not_reset_to_their_defaults(api, db, arguments, missing):
+    invoice = Invoice(due=timezone.now(), lines=[Line(Decimal(1))], color=Color.BLUE)
+    parcels = Parcels(theLines=[Line(Decimal(1))])
+    cancel(result := send_goods.enqueue(baskets={"a": [Line(Decimal(1))]}, invoice=invoice, parcels=parcels))
+    assert problem(correct(api, result, **arguments), 400)["detail"].endswith(f"these fields too: {missing}.")
+    shown = api.get(f"/tasks/{result.id}").json()["payload"]["kwargs"]
+    assert correct(api, result, **shown).json().get("answer") == "retried"

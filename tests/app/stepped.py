@@ -101,6 +101,11 @@ async def hangs_in_a_step(context):
     await context.astep("hang", hang)
 
 
+@task(takes_context=True, max_attempts=1)
+def pays_slowly(context, method):
+    context.step(method, lambda: (mark(method), time.sleep(60 * (method == "card"))))
+
+
 @task(takes_context=True, backoff=0.05)
 def comes_back(context, how):
     """The first run ends long after the worker's last claim, and the task is due again long before the next poll."""

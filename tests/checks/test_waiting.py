@@ -92,7 +92,11 @@ def test_counts_only_the_calls_that_no_longer_bind():
     assert message.endswith("got an unexpected keyword argument 'fast'.")
 
 
-def test_examines_every_task_that_may_still_run():
+def test_examines_every_task_that_may_still_run(settings):
+    settings.TASKS = {
+        **settings.TASKS,
+        "other": {**settings.TASKS["default"], "OPTIONS": {"UNCHECKED_FUNCTIONS": ["*"]}},
+    }
     gone = {"function": "shop.tasks.gone"}
     for state in (State.COMPLETED, State.DEAD, State.CANCELED):
         a_task(state, **gone)
@@ -288,6 +292,25 @@ def test_a_schedule_in_code_needs_only_its_function():
     assert check() == []
     registry._aliases.pop(NAME)
     assert check()[0].startswith(f"(dhara.E024) 1 schedule of {NAME}")
+
+
+def test_reports_the_tasks_and_schedules_of_a_backend_that_was_removed(settings):
+    settings.TASKS = {
+        **settings.TASKS,
+        "second": settings.TASKS["default"] | {"OPTIONS": {"UNCHECKED_FUNCTIONS": ["*"]}},
+    }
+    deploy(lambda: None, schedule="0 3 * * *").enqueue()
+    write_declared(sql.on("default"), "default")
+    a_task(State.COMPLETED, backend="old")
+    assert check() == []
+    Task.objects.update(backend="old"), Schedule.objects.filter(function=NAME).update(backend="old")
+    reason = "TASKS has no DharaBackend with the alias 'old'."
+    assert check() == [f"(dhara.E028) 1 {noun} of {NAME}: {reason}" for noun in ("schedule", "task")]
+    settings.TASKS = {
+        **settings.TASKS,
+        "second": {**settings.TASKS["default"], "OPTIONS": {"UNCHECKED_FUNCTIONS": ["shop.*"]}},
+    }
+    assert check() == []
 
 
 # Large queues

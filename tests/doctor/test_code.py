@@ -6,6 +6,7 @@ import pytest
 from django.core.management import call_command
 
 from django_dhara.models import Task
+from django_dhara.tasks import registry
 from tests.app.models import Parcel
 from tests.app.typed import Color, describe, echo
 from tests.support.rows import a_task
@@ -16,7 +17,7 @@ def test_lists_each_function_and_fails(commits, monkeypatch):
     monkeypatch.setattr("django_dhara.stats.compatibility.MAX_VALUES", 5)
     for function in ("shop.gone", "shop.gone", "shop.lost"):
         a_task(function=function)
-    a_task(payload={"args": [], "kwargs": {}})
+    a_task(payload={"args": [], "kwargs": {}}), a_task(backend="old")
     echo.enqueue(Parcel.objects.create())
     Parcel.objects.all().delete()
     stored = Task.objects.get(id=describe.enqueue(Color.RED).id)
@@ -33,3 +34,13 @@ def test_lists_each_function_and_fails(commits, monkeypatch):
     )
     for heading in ("ERROR dhara.D080", "ERROR dhara.D120", "ERROR dhara.D121", "ERROR dhara.D122", "INFO dhara.D123"):
         assert heading in text
+    assert "ERROR dhara.D124" in text
+
+
+def test_reports_a_module_that_cannot_be_imported(commits, monkeypatch):
+    monkeypatch.setattr(registry.discovery, "import_modules", lambda: 1 / 0)
+    monkeypatch.setattr(registry, "_discovered", False)
+    monkeypatch.setattr(registry, "_import_error", "")
+    with pytest.raises(SystemExit, match="2"):
+        call_command("dhara_doctor", stdout=(output := StringIO()))
+    assert "ERROR dhara.D125" in output.getvalue()

@@ -5,6 +5,7 @@ from uuid import uuid4
 
 import pytest
 from django.db import IntegrityError, transaction
+from django.db.models import F
 
 from django_dhara import Flow, Unique, batch, cancel, chain, enqueue_many, lifecycle, revive
 from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backends
@@ -13,6 +14,7 @@ from django_dhara.flows import advance, links, sweep
 from django_dhara.flows.advance import Advance
 from django_dhara.flows.release import release
 from django_dhara.models import Link, Task
+from django_dhara.operate.tasks import change
 from django_dhara.states import EXPIRED, NOT_NEEDED
 from django_dhara.testing import run_all, run_one
 from tests.app.limited import sync
@@ -254,6 +256,47 @@ def test_a_callback_gets_the_dead_task_although_it_was_copied():
     run_one()
     assert alert.wait()[0] == "DEAD"
     assert paid.flow.revive() == 0, "the copy runs in its place"
+
+
+@pytest.mark.parametrize("size", [2, 12], ids=["tasks", "set"])
+@pytest.mark.parametrize(
+    "history",
+    [
+        "copy 0, revive 0",
+        "copy 0, die 1, revive 0",
+        "copy 0, die 1, copy 1, revive 0",
+        "copy 0, die 1, revive 0, die 0, revive 1",
+        "copy 0, die 1, revive 0, die 0, revive 1, copy 0",
+    ],
+)
+def test_a_flow_waits_for_the_original_or_the_copy_that_was_started_last(history, size):
+    members = enqueue_many([echo.bind("paid")] * size)
+    ship, (run, *others) = echo.enqueue(members), sorted(claim(), key=lambda run: run.id)
+    end(others), end([run], "discard")
+    ids = [latest := run.id]
+    for verb, number in map(str.split, history.split(", ")):
+        if verb == "die":
+            Task.objects.filter(id=ids[int(number)]).update(state="DEAD", finished_at=ago(0), lease=F("lease") + 1)
+        else:
+            ids += change(verb, [ids[int(number)]], database="default").copies.values()
+            latest = ids[-1 if verb == "copy" else int(number)]
+    cancel([id_ for id_ in ids if id_ != latest])
+    run_all()
+    assert ship.wait()[0] == "paid"
+
+
+def test_a_flow_is_revived_after_its_original_was_retried_and_canceled():
+    ship = echo.enqueue(paid := charge.enqueue())
+    run_all(), do("copy", paid), run_all(), revive(paid), ship.flow.cancel(), Note.objects.create()
+    assert (ship.flow.revive(), len(run_all()), ship.wait()) == (2, 2, "paid")
+
+
+@pytest.mark.parametrize(("state", "count"), [("DEAD", 1), ("PENDING", 0), ("COMPLETED", 0)])
+def test_a_retry_of_a_flow_does_not_run_both_an_original_and_its_copy(state, count):
+    paid = charge.using(after=echo.enqueue()).enqueue()
+    run_all(), do("copy", paid), run_all(), revive(paid), run_all()
+    Task.objects.filter(id=paid.id).update(state=state, finished_at=None if state == "PENDING" else ago(-1))
+    assert paid.flow.revive() == count
 
 
 def test_a_flow_is_canceled_revived_and_deleted_as_a_whole():

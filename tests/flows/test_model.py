@@ -60,6 +60,8 @@ class Node:
     is_discarded: bool = False
     #: The `when` that it had until it was released.
     waited_for: str | None = None
+    #: The id of the task that it is a copy of.
+    original: UUID | None = None
 
     def waits_for_any(self, nodes):
         return any(each.has_any(nodes) for each in self.after + self.members)
@@ -269,6 +271,7 @@ class World:
 
     def revive(self, nodes=None):
         self.change("revive", nodes := nodes or self.some(self.having("DEAD", "CANCELED"), 4))
+        self.take_places(nodes)
         for node in nodes:
             node.state, node.failures, node.is_asked_to_stop, node.is_discarded = "WAITING", 0, False, False
             if not node.when and node.waited_for in ("ended", "dead") and node.waits_for_any(nodes):
@@ -278,13 +281,32 @@ class World:
         """A copy takes the place of its original, and adds its own parts."""
         fresh = {"state": "WAITING", "failures": 0, "is_asked_to_stop": False, "is_discarded": False}
         ids = self.change("copy", self.some(self.having("DEAD", "CANCELED"), 3)).copies
-        copies = {old: replace(self.nodes[old], id=new, parts=[], **fresh) for old, new in ids.items()}
+        copies = {old: replace(self.nodes[old], id=new, parts=[], original=old, **fresh) for old, new in ids.items()}
         self.nodes |= {node.id: node for node in copies.values()}
         for node in self.nodes.values():
             has_kept_originals = not node.when and node not in copies.values()
             for name in ["members", "parts"] + ["after"] * (not has_kept_originals):
                 setattr(node, name, [copies.get(each.id, each) for each in getattr(node, name)])
         self.stages = [stage for stage in self.stages if not any(node.id in copies for node in stage[1])]
+        self.take_places([*copies.values()])
+
+    def take_places(self, nodes):
+        """Of an original and its copies, the one that was started last is waited for."""
+        takers = {self.first_original(node): node for node in sorted(nodes, key=lambda node: node.id)}
+        holders = [each for each in self.nodes.values() if each.state != "COMPLETED" and each not in nodes]
+        for old in sorted(holders, key=lambda node: node.id, reverse=True):
+            if new := takers.get(self.first_original(old)):
+                self.stages = [stage for stage in self.stages if old not in stage[1]]
+                for node in self.nodes.values():
+                    for upstreams in node.members, node.parts, node.after if node.when else []:
+                        if old in upstreams and new not in upstreams:
+                            upstreams[:] = [new if each is old else each for each in upstreams]
+                            self.seen["place taken"] += 1
+
+    def first_original(self, node):
+        while node.original in self.nodes:
+            node = self.nodes[node.original]
+        return node.id
 
     def delete(self):
         self.change("delete", self.some(self.having(*ENDED), 4))

@@ -18,7 +18,7 @@ from psycopg import sql
 from django_dhara import lifecycle, stats
 from django_dhara.database.sql import on
 from django_dhara.flows import links
-from django_dhara.lifecycle import Ending, QueueSelection
+from django_dhara.lifecycle import Ending, QueueSelection, copies
 from django_dhara.lifecycle.claim import FULL_SCAN
 from django_dhara.lifecycle.claim_one import ClaimSettings, claim_one
 from django_dhara.lifecycle.held import ClaimNotes
@@ -51,7 +51,7 @@ ROWS_PER_TASK, ROWS = 8, 1500
 
 
 def finished_rows(size):
-    fill(size, State.COMPLETED)
+    fill(size, State.COMPLETED, parent=f"'{uuid4()}'")
     fill(1000, State.DEAD)
     fill(size // 5)
 
@@ -172,6 +172,7 @@ STATEMENTS = {
     "revive": (500, partial(in_bulk, lifecycle.revive_all, State.DEAD)),
     "run now": (500, partial(in_bulk, lifecycle.run_now_all, State.PENDING)),
     "copy": (500, copy),
+    "find relatives": (500, partial(in_bulk, copies.find_repeats, State.DEAD)),
     "change queue": (500, partial(in_bulk, to_another_queue, State.PENDING)),
     "put off": (500, partial(in_bulk, partial(lifecycle.snooze_all, seconds=9.0), State.PENDING)),
     "delete": (500, partial(in_bulk, lifecycle.delete_all, State.DEAD)),
@@ -193,6 +194,8 @@ def explain(call, mode):
     def execute(statement, parameters):
         if "dhara:has_sweep" in statement:
             return run(statement)
+        if "dhara:find_resolved" in statement:  # it comes before the statement of interest
+            return []
         names = list(dict.fromkeys(re.findall(r"%\((\w+)\)s", statement)))
         for number, name in enumerate(names, start=1):
             statement = statement.replace(f"%({name})s", f"${number}")

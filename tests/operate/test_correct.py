@@ -2,6 +2,7 @@
 
 import re
 import threading
+from asyncio import CancelledError
 from contextlib import suppress
 from decimal import Decimal
 from functools import partial
@@ -10,13 +11,21 @@ from uuid import UUID, uuid4
 import pytest
 from django.db import connections, transaction
 
-from django_dhara import cancel, on, revive, send, task
+from django_dhara import Cancel, cancel, on, revive, send, task
 from django_dhara.access.corrections import read_corrections
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import sql
-from django_dhara.errors import ArgumentsError, Discard, IdempotencyConflict, PayloadError, UnknownFunction
+from django_dhara.errors import (
+    ArgumentsError,
+    Discard,
+    IdempotencyConflict,
+    PayloadError,
+    SoftTimeout,
+    TaskCanceled,
+    UnknownFunction,
+)
 from django_dhara.lifecycle.retention import erase_all
-from django_dhara.models import Link, Task
+from django_dhara.models import Attempt, Link, Task
 from django_dhara.operate.tasks import change
 from django_dhara.states import State
 from django_dhara.tasks import registry
@@ -119,6 +128,74 @@ def die_and_correct(body, value, *, first=0, **options):
     result = scripted.enqueue(first)
     run_all(), revive(result, arguments={"value": value}, **options), run_all(replay=True), result.refresh()
     return result
+
+
+def pay_by(ending, **options):
+    """Return a function whose step "card" takes effect, and then ends in this way the first time."""
+
+    def charge(method):
+        Effect.objects.create(task=method)
+        return ending() if Effect.objects.count() == 1 and method == "card" else None
+
+    return lambda context, value: context.step(method := value or "card", lambda: charge(method), **options)
+
+
+def fail(error):
+    raise error
+
+
+@pytest.mark.parametrize(
+    "ending", [object, *(partial(fail, error) for error in (SoftTimeout, CancelledError, TaskCanceled, SystemExit))]
+)
+@pytest.mark.parametrize(("answer", "effects"), [({}, ["card", "wallet"]), ({"value": "card"}, ["card", "card"])])
+def test_a_correction_must_reach_a_step_that_has_begun_and_was_not_stored(ending, answer, effects):
+    result = die_and_correct(pay_by(ending), "wallet")
+    assert re.search("starts 'wallet' on another path.*: 'card'. Put", result.errors[-1].traceback)
+    revive(result, arguments={"value": "cash"}), run_all(), revive(result, arguments={"value": "wallet"})
+    assert effects_after_run(result) == (State.DEAD, ["card"])
+    revive(result, arguments=answer)
+    assert effects_after_run(result) == (State.COMPLETED, effects)
+
+
+def test_a_correction_must_reach_an_interrupted_step_after_the_function_has_canceled_itself():
+    def body(context, value):
+        try:
+            pay_by(partial(fail, SoftTimeout))(context, value)
+        except SoftTimeout:
+            raise Cancel from None
+
+    assert "has undone them: 'card'" in die_and_correct(body, "wallet").errors[-1].traceback
+
+
+def test_a_return_must_not_miss_a_step_that_was_not_stored():
+    body = pay_by(object)
+    result = die_and_correct(lambda context, value: value or body(context, value), "gift")
+    assert re.search("returns on another path.*: 'card'. Put", result.errors[-1].traceback)
+
+
+@pytest.mark.parametrize(("ending", "atomic"), [(partial(fail, ValueError), False), (object, True)])
+def test_a_correction_may_avoid_a_step_that_has_failed_by_itself_or_was_rolled_back(ending, atomic):
+    assert die_and_correct(pay_by(ending, atomic=atomic), "wallet").state == State.COMPLETED
+
+
+@pytest.mark.parametrize("error", ["WorkerLost", "ChildDied", "TaskTimeout", "TaskInterrupted", None])
+@pytest.mark.parametrize("has_gone_on", [False, True])
+def test_a_correction_after_a_run_that_was_cut_off_must_be_confirmed(error, has_gone_on):
+    result = check_out.enqueue("card", "DLH")
+    Task.objects.update(lease=1)
+    if error:
+        times = {"started_at": ago(0), "number": 1, "worker_id": uuid4()}
+        Attempt.objects.create(task_id=result.id, lease=1, error_class=f"django_dhara.errors.{error}", **times)
+    else:
+        Task.objects.update(interrupted=1)
+    run_all() if has_gone_on else cancel(result)
+    Task.objects.filter(state=State.DEAD).update(interrupted=0)  # as steps do for a task with several attempts
+    for carrier in () if has_gone_on else ("UPS", "DHL"):
+        revive(result, arguments={"carrier": carrier})
+        assert effects_after_run(result) == (State.DEAD, [])
+        assert "An earlier run was cut off" in Attempt.objects.latest("pk").message
+    revive(result, arguments={"carrier": "DHL"} if has_gone_on else {})
+    assert effects_after_run(result) == (State.COMPLETED, ["reserve", "card", "ship"])
 
 
 def test_a_refused_fallback_stores_nothing_that_would_let_a_retry_run_it():
@@ -369,6 +446,14 @@ def test_the_original_and_the_corrected_call_are_both_duplicates():
     assert {keyed.enqueue(Decimal(1), currency).id for currency in ("EUD", "EUR")} == {result.id}
     with pytest.raises(IdempotencyConflict):
         keyed.enqueue(Decimal(1), "USD")
+
+
+def test_a_conflict_does_not_show_the_history():
+    cancel(result := pay.using(idempotency_key="1").enqueue(1, "EUD"))
+    revive(result, arguments={"currency": "EUR"})
+    with pytest.raises(IdempotencyConflict, match="EUR") as conflict:
+        pay.using(idempotency_key="1").enqueue(1, "USD")
+    assert "EUD" not in str(conflict.value)
 
 
 def test_limit_keys_and_unique_keys_follow_the_arguments():

@@ -145,3 +145,28 @@ def test_a_cancel_and_a_timeout_stop_the_function_of_an_async_step(crew, databas
     until(lambda: "TaskTimeout" in outcome(timed_out))
     until(lambda: database.effects("stopped") == database.effects("hangs"))
     assert (steps(canceled), steps(timed_out)) == ({}, {})
+
+
+@pytest.mark.parametrize(
+    ("fault", "flags", "error"),
+    [
+        ("cancel", ("--processes", "1"), "has undone them: 'card'"),
+        ("timeout", (), "has undone them: 'card'"),
+        ("timeout", ("--processes", "1"), "An earlier run was cut off"),
+        ("kill", (), "An earlier run was cut off"),
+    ],
+)
+def test_a_correction_does_not_pay_again_after_a_step_was_cut_off(crew, database, fault, flags, error):
+    worker = crew.start(*flags, **SHORT_LEASE if fault == "kill" else {})
+    result = stepped.pays_slowly.using(timeout=2 if fault == "timeout" else 60).enqueue("card")
+    until(lambda: database.effects("card"))
+    if fault == "kill":
+        worker.kill()
+        crew.start(**SHORT_LEASE)
+    elif fault == "cancel":
+        cancel(result)
+    until(lambda: revive(result, arguments={"method": "wallet"}))
+    until(lambda: row(result).finished_at)
+    assert (error in outcome(result), database.effects("wallet")) == (True, 0)
+    revive(result, arguments={})
+    until(lambda: row(result).state == "COMPLETED")

@@ -990,7 +990,7 @@ def test_a_model_can_be_restored_without_validation():
 @relies_on(
     "pydantic",
     "__pydantic_fields__ __pydantic_generic_metadata__ __pydantic_root_model__ __pydantic_validator__",
-    "admin/run_pages/inputs.py encoding/*",
+    "access/stored_call.py admin/run_pages/inputs.py encoding/*",
 )
 def test_the_classes_of_pydantic_can_be_recognized():
     """pydantic is optional, so its classes and their annotations are read without importing it."""

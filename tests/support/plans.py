@@ -11,18 +11,27 @@ RUNNING, ABANDONED = 1000, 50
 
 _FILL = """
 INSERT INTO dhara_task (id, backend, function, queue, priority, payload, state, lease, run_at, finished_at, worker_id,
-                        lease_until, lost)
+                        lease_until, lost, parent_id)
 SELECT gen_random_uuid(), 'default', 'tests.app.tasks.add', {queue}, {priority}, '{{"args": [1], "kwargs": {{}}}}',
-       {state}, 1, {run_at}, {finished_at}, {worker}, {lease_until}, 0
+       {state}, 1, {run_at}, {finished_at}, {worker}, {lease_until}, 0, {parent}
 FROM generate_series(1, {number}) AS n
 """
 
 
-def fill(number, state=State.PENDING, *, queue="'default'", priority="0", run_at="now() - make_interval(secs => n)"):
+def fill(
+    number,
+    state=State.PENDING,
+    *,
+    queue="'default'",
+    priority="0",
+    run_at="now() - make_interval(secs => n)",
+    parent="NULL",
+):
     final = state not in (State.PENDING, State.RUNNING)
     running = state == State.RUNNING
     statement = _FILL.format(
         number=number,
+        parent=parent,
         state=f"'{state}'",
         queue=queue,
         priority=priority,

@@ -20,10 +20,11 @@ from django_dhara.admin.readonly import TIMEOUT_SECONDS
 from django_dhara.admin.run_pages.arguments_form import ArgumentsForm
 from django_dhara.admin.run_pages.functions import find_offered_task
 from django_dhara.admin.run_pages.views import RunAdmin, read_arguments
-from django_dhara.admin.text import format_name
+from django_dhara.admin.text import format_name, visible
 from django_dhara.models import Step
 from django_dhara.operate.correct import correct, lock_task
 from django_dhara.states import REVIVABLE, StepState
+from django_dhara.steps.path import find_refusal, read_note
 from django_dhara.tasks import parameters
 
 
@@ -54,7 +55,7 @@ class CorrectAdmin(RunAdmin):
         form = ArgumentsForm(task, data, stored)
         if form.is_valid() and (response := self._correct(request, row, form)):
             return response
-        has_steps = steps.count_steps(row.database, row.pk)
+        has_steps, note = steps.count_steps(row.database, row.pk), read_note(row.pk, row.payload_text)
         context |= {
             "title": _("Correct and retry"),
             "function": format_name(task.module_path),
@@ -64,6 +65,7 @@ class CorrectAdmin(RunAdmin):
             "hidden": {"version": version},
             "is_unreadable": stored is None,
             "has_steps": has_steps,
+            "refusal": visible(find_refusal(row.database, row.pk, row.lease, note).rpartition(". ")[0]),
             "has_failure": has_steps
             and Step.objects.using(row.database).filter(task_id=row.pk, state=StepState.FAILED).exists(),
         }

@@ -28,7 +28,7 @@ from django_dhara.admin.readonly import TIMEOUT_SECONDS, ReadOnlyAdmin
 from django_dhara.admin.run_pages.arguments_form import ArgumentsForm
 from django_dhara.admin.run_pages.functions import describe, find_offered_task, offered_tasks
 from django_dhara.admin.run_pages.options_form import RunOptionsForm
-from django_dhara.admin.task_list.copies import describe_copying
+from django_dhara.admin.task_list.copies import describe_copying, repeat_warnings
 from django_dhara.admin.text import format_name, missing_task_message, visible
 from django_dhara.encoding import rare_options
 from django_dhara.encoding.jsonb import compact
@@ -117,7 +117,7 @@ class RunAdmin(ReadOnlyAdmin):
             "back": page,
             "trail": self.breadcrumbs((str(load_call(row)), page)),
             "database": row.database,
-            "is_resolved": row.is_resolved,
+            **repeat_warnings(row.database, [row.pk] * (row.state in REVIVABLE)),
             "handlers": show_handlers(row.database, failure_handlers(row.database, [row.pk])),
         }
         return view(request, task, row, context)

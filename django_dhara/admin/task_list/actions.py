@@ -26,11 +26,11 @@ from django_dhara.admin import databases
 from django_dhara.admin.calls import load_call, show_handlers
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.task_list import bulk_changes, filters, operations
-from django_dhara.admin.task_list.copies import describe_copying
+from django_dhara.admin.task_list.copies import describe_copying, repeat_warnings
 from django_dhara.admin.task_list.operations import BUTTONS, VERBS, Outcome, RequestedChange, TaskAction
 from django_dhara.admin.task_page.step_list import confirmation_context
 from django_dhara.admin.text import missing_task_message, state_badge, visible
-from django_dhara.models.tasks import RESOLVED, Task
+from django_dhara.models.tasks import Task
 from django_dhara.operate import fleet, handlers, tasks
 from django_dhara.states import FINAL, REVIVABLE, State
 
@@ -106,7 +106,8 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         requested_change, errors = parse_requested_change(request, verb)
         if requested_change is None:
             if verb.is_retry:
-                context["handlers"] = show_handlers(alias, handlers.handlers_of_matches(alias, query))
+                found = handlers.handlers_of_matches(alias, query)
+                context |= {"handlers": show_handlers(alias, found), **repeat_warnings(alias, found.matches)}
             return self._render_confirmation(request, verb, context, errors)
         change = bulk_changes.start_bulk_change(request, alias, requested_change, query)
         self._warn_if_no_workers(request, requested_change, alias)
@@ -207,7 +208,7 @@ def _retry_warnings(alias: str, action: TaskAction, states: Mapping[UUID, str]) 
     return {
         "handlers": found.needs_warning and show_handlers(alias, found),
         "copying": [*describe_copying(alias, ids if action is operations.COPY else [])],
-        "is_resolved": Task.objects.using(alias).filter(pk__in=ids, error_fingerprint__startswith=RESOLVED).exists(),
+        **repeat_warnings(alias, ids),
     }
 
 

@@ -9,9 +9,11 @@ from django.utils.translation import gettext as _
 
 from django_dhara.admin.text import visible
 from django_dhara.database import sql
+from django_dhara.lifecycle.copies import find_repeats
 from django_dhara.lifecycle.resolve import BY_HAND, COPY_OF
 from django_dhara.lifecycle.waits import has_table
 from django_dhara.models import Step, Task
+from django_dhara.models.tasks import RESOLVED
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps.failures import step_name
 from django_dhara.tasks import registry
@@ -19,6 +21,12 @@ from django_dhara.tasks import registry
 #: The number of steps to read, and the number of names to list.
 MAX_STEPS, MAX_NAMES = 10_000, 20
 _ARRIVED = (StepState.SENT, StepState.DONE)
+
+
+def repeat_warnings(alias: str, ids: Sequence[UUID]) -> dict[str, bool]:
+    """Return the context of the warning that a retry of these tasks would do the work of other tasks again."""
+    resolved = Task.objects.using(alias).filter(pk__in=ids, error_fingerprint__startswith=RESOLVED)
+    return {"is_resolved": resolved.exists(), "is_repeat": bool(find_repeats(sql.on(alias), ids))}
 
 
 def describe_copying(alias: str, ids: Sequence[UUID]) -> Iterator[str]:
