@@ -2,6 +2,8 @@
 
 import pytest
 
+from django_dhara.models import Step
+from django_dhara.testing import run_all
 from tests.app.corrected import fulfill
 from tests.support.admin import a_worker
 from tests.support.browser import LOOKS, WIDE
@@ -38,3 +40,8 @@ def test_a_dead_task_is_corrected_instead_of_copied(browse, picture, accessible,
         page.get_by_role("button", name="Correct and retry").click()
         check(page, "correct-done")
         assert 'carrier: "DLH" → "DHL"' in page.locator(".dhara-timeline").last.inner_text()
+        Step.objects.filter(name="charge").update(name="wallet", lease=0)
+        run_all()
+        page.goto(f"/admin/dhara/task/{task.id}/correct/")
+        check(page, "correct-accept")
+        assert "has undone them: 'paid', 'wallet'" in page.locator(".dhara-dead").first.inner_text()

@@ -1,7 +1,7 @@
 """Flows, tested one SQL statement at a time. `tests/processes/test_flows.py` uses real workers."""
 
 from datetime import datetime, timedelta
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import pytest
 from django.db import IntegrityError, transaction
@@ -12,7 +12,7 @@ from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backen
 from django_dhara.errors import LeaseLost, NotCommitted, TaskCanceled, TaskFailed
 from django_dhara.flows import advance, links, sweep
 from django_dhara.flows.advance import Advance
-from django_dhara.flows.release import release
+from django_dhara.flows.release import _RELEASE, release
 from django_dhara.models import Link, Task
 from django_dhara.operate.tasks import change
 from django_dhara.states import EXPIRED, NOT_NEEDED
@@ -73,6 +73,16 @@ def test_a_dead_upstream_holds_the_flow_until_it_is_retried(verb):
     do(verb, paid)
     assert len(run_all()) == 2
     assert ship.wait() == "paid"
+
+
+@pytest.mark.parametrize("has_guard", [True, False])
+def test_a_link_that_a_retry_could_not_reopen_does_not_release_its_task(monkeypatch, has_guard):
+    if not has_guard:
+        guard = "task.state IN ('PENDING', 'HELD', 'RUNNING')"
+        monkeypatch.setattr("django_dhara.flows.release._RELEASE", _RELEASE.replace(guard, "false"))
+    waiter = echo.using(after=echo.enqueue(), when="ended").enqueue()
+    Link.objects.update(status=Link.Status.DEAD)  # a retry skips a link that is locked
+    assert len(release(here, [UUID(waiter.id)])) == (not has_guard)
 
 
 def test_a_batch_waits_again_for_a_revived_member():

@@ -19,7 +19,7 @@ import pytest
 from django_dhara import enqueue_many, lifecycle
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
-from django_dhara.flows import advance, link_tasks, links, release, sweep
+from django_dhara.flows import advance, link_tasks, links, sweep
 from django_dhara.flows.advance import Advance
 from django_dhara.limits import claim as take
 from django_dhara.models import Link, Task
@@ -359,7 +359,6 @@ def test_each_task_of_a_random_graph_runs_when_it_may_and_never_before(play, see
     ("module", "statement", "guard", "instead", "found"),
     [
         (links, "_MARK", "AND NOT has_open THEN", "THEN", "wrong decision|left undecided"),
-        (release, "_RELEASE", "task.state IN ('PENDING', 'HELD', 'RUNNING')", "false", "wrong decision"),
         (sweep, "_WAITERS", "AND id >", "AND id <", "left undecided"),
         (take, "_CLAIM", "AND stamp = given.stamp", "", "without room"),
     ],

@@ -145,8 +145,8 @@ def test_a_code_change_drains_and_restarts_the_worker(crew, database, tmp_path):
     later = time.time() + 10
     os.utime(module, (later, later))
     worker.says("changed, restarting", seconds=20)
-    assert database.states(task) == ["COMPLETED"]
     until(lambda: database.value("SELECT count(*) FROM dhara_worker") == 2)
+    assert (database.states(task), database.task(task)["lease"]) == (["COMPLETED"], 1)
     assert database.value("SELECT count(DISTINCT pid) FROM dhara_worker") == 1
     after = database.add("count", "after")
     until(lambda: database.states(after) == ["COMPLETED"])
