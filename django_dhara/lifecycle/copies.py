@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from uuid import UUID
 
-from django_dhara.database.link_sql import COMPLETED, FOLLOWS_COPY, NEWEST_CHILD, OPEN, is_child_of
+from django_dhara.database.link_sql import ANY_STATUS, COMPLETED, FOLLOWS_COPY, NEWEST_CHILD, OPEN, is_child_of
 from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute, array
 from django_dhara.lifecycle.resolve import BY_HAND, COPY_OF
@@ -44,6 +44,20 @@ WITH moved AS MATERIALIZED (
 UPDATE dhara_link AS link SET upstream_id = moved.taker, status = {OPEN} FROM moved
 WHERE link.upstream_id = moved.holder AND link.owner_id = moved.owner_id AND link.status + 0 <> {COMPLETED} RETURNING 1
 """
+_WITH_SUBTASKS = f"""/* dhara:find_subtasks */
+WITH RECURSIVE node(id) AS (
+    SELECT unnest(%(id)s::uuid[])
+    UNION
+    SELECT upstream_id FROM node CROSS JOIN LATERAL (
+        SELECT upstream_id FROM dhara_link
+        WHERE {ANY_STATUS} AND owner_id = node.id AND kind IN ('PART', 'CALL') OFFSET 0) AS link)
+SELECT id FROM node"""
+
+
+def find_replaced(execute: Execute, ids: Sequence[UUID]) -> set[UUID]:
+    """Return the tasks that a retry of their flow must leave out, with the tasks that they have added or called."""
+    repeats = find_repeats(execute, ids, by_hand=False)
+    return {id_ for (id_,) in execute(_WITH_SUBTASKS, {"id": array([*repeats])})} if repeats else set()
 
 
 def find_repeats(execute: Execute, ids: Sequence[UUID], *, by_hand: bool = True) -> set[UUID]:

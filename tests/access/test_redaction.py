@@ -112,3 +112,27 @@ def test_arguments_of_an_unknown_function_are_hidden_after_an_import_error(setti
     monkeypatch.setattr(registry, "_import_error", "SyntaxError")
     assert redaction.redact_arguments("shop.unknown", PAYLOAD).is_hidden
     assert not redaction.redact_arguments("shop.charge", PAYLOAD).is_hidden
+
+
+@task
+def lost_its_card(order, carrier):
+    pass
+
+
+@task
+def takes_names(*, order, card, carrier):
+    pass
+
+
+@task
+def takes_any(order, card, *others):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("function", "order"), [(lost_its_card, "…"), (takes_names, "…"), (takes_any, 26)], ids=["lost", "names", "any"]
+)
+def test_a_positional_secret_stays_hidden_after_the_function_has_lost_a_positional_parameter(settings, function, order):
+    set_hook(settings, "without_cards")
+    shown = redaction.redact_arguments(function.module_path, '{"args": [26, "4111", "DHL"], "kwargs": {}}').text
+    assert ("4111" in shown, json.loads(shown)["args"][0]) == (False, order)

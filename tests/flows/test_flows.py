@@ -7,7 +7,7 @@ import pytest
 from django.db import IntegrityError, transaction
 from django.db.models import F
 
-from django_dhara import Flow, Unique, batch, cancel, chain, enqueue_many, lifecycle, revive
+from django_dhara import Flow, Unique, batch, cancel, chain, enqueue_many, lifecycle, revive, task
 from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backends
 from django_dhara.errors import LeaseLost, NotCommitted, TaskCanceled, TaskFailed
 from django_dhara.flows import advance, links, sweep
@@ -299,6 +299,21 @@ def test_a_flow_is_revived_after_its_original_was_retried_and_canceled():
     ship = echo.enqueue(paid := charge.enqueue())
     run_all(), do("copy", paid), run_all(), revive(paid), ship.flow.cancel(), Note.objects.create()
     assert (ship.flow.revive(), len(run_all()), ship.wait()) == (2, 2, "paid")
+
+
+@task(takes_context=True, max_attempts=1)
+def delegates(context, how):
+    if how == "call":
+        return context.run("charge", charge.bind())
+    context.add(charge.bind())
+    return Note.objects.get().pk
+
+
+@pytest.mark.parametrize("how", ["call", "add"])
+def test_a_retry_of_a_flow_leaves_out_the_subtasks_of_a_task_that_was_copied(how):
+    original = delegates.enqueue(how)
+    run_all(), Note.objects.create(), do("copy", original), run_all()
+    assert (Task.objects.filter(state="DEAD").count(), original.flow.revive()) == (2, 0)
 
 
 @pytest.mark.parametrize(("state", "count"), [("DEAD", 1), ("PENDING", 0), ("COMPLETED", 0)])
