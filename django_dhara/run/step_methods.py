@@ -282,9 +282,11 @@ def _check_callable(name: object, function: object) -> None:
 
 def _as_sync(function: Callable[..., Any]) -> Block[Callable[..., Any]]:
     """Wrap a function so that the step's thread can call it on the event loop, until the block is left."""
-    is_awaited = True
+    is_awaited, latest_call = True, None
 
     async def call(*args: Any) -> Any:
+        nonlocal latest_call
+        latest_call = asyncio.current_task()
         if not is_awaited:
             raise asyncio.CancelledError  # a cancellation between two calls does not stop the thread
         value = function(*args)
@@ -296,6 +298,8 @@ def _as_sync(function: Callable[..., Any]) -> Block[Callable[..., Any]]:
     def leave(error: object) -> None:
         nonlocal is_awaited
         is_awaited = False
+        if latest_call is not None:  # asgiref misses a call that starts while it is passing a cancellation on
+            latest_call.cancel()
 
     return Block(call_and_wait, leave)
 

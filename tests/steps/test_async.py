@@ -8,6 +8,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 
 from django_dhara import asend
 from django_dhara.errors import SoftTimeout
+from django_dhara.run.step_methods import _as_sync
 from tests.app.models import Book, Note
 from tests.app.tasks import add
 from tests.support.durable_runs import ascripted, enqueue, finish, note, notes, outcome, pass_deadlines, steps, work
@@ -85,3 +86,23 @@ def test_a_timeout_stops_the_function_of_a_step_and_the_task_can_go_on(error, ki
     work()
     assert outcome(result) is True
     assert steps(result).get("hang") != "DONE"
+
+
+def test_the_function_of_a_step_is_stopped_even_if_asgiref_has_not_passed_the_cancellation_on():
+    """Otherwise it would keep the task's only thread, for which the next step and the end of the run would wait."""
+
+    async def main():
+        started, tasks = asyncio.Event(), []
+
+        async def hang():
+            tasks.append(asyncio.current_task()), started.set()
+            await asyncio.Event().wait()
+
+        with _as_sync(hang) as call:
+            thread = asyncio.ensure_future(sync_to_async(call)())
+            await started.wait()
+        was_stopped = tasks[0].cancelling()
+        tasks[0].cancel(), await asyncio.wait([thread])
+        return was_stopped
+
+    assert asyncio.run(main())
