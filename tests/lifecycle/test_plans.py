@@ -172,7 +172,7 @@ STATEMENTS = {
     "revive": (500, partial(in_bulk, lifecycle.revive_all, State.DEAD)),
     "run now": (500, partial(in_bulk, lifecycle.run_now_all, State.PENDING)),
     "copy": (500, copy),
-    "find relatives": (500, partial(in_bulk, copies.find_repeats, State.DEAD)),
+    "find relatives": (500, partial(in_bulk, copies.find_repeats, State.PENDING)),
     "change queue": (500, partial(in_bulk, to_another_queue, State.PENDING)),
     "put off": (500, partial(in_bulk, partial(lifecycle.snooze_all, seconds=9.0), State.PENDING)),
     "delete": (500, partial(in_bulk, lifecycle.delete_all, State.DEAD)),
