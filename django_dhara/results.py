@@ -60,6 +60,7 @@ _REFRESHED_FIELDS = (
     "counted",
     "reason",
     "erased",
+    "corrected",
     "committed",
 )
 
@@ -85,6 +86,8 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
     reason: str | None = field(default=None, compare=False)
     #: True if the task has `erase=True` and its arguments and result have been erased.
     erased: bool = field(default=False, compare=False)
+    #: True if the task's arguments have been corrected. `refresh()` then updates `args` and `kwargs`, too.
+    corrected: bool = field(default=False, compare=False)
 
     if TYPE_CHECKING:  # Django defines these attributes, but has no types for them without django-stubs
         id: str
@@ -230,8 +233,9 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
         Raises:
             TaskResultDoesNotExist: (Django's) the task was pruned, or the transaction that enqueued it was rolled back.
         """
-        latest_result = self.task.get_backend().get_result(self.id)
-        for name in _REFRESHED_FIELDS:
+        latest_result: Any = self.task.get_backend().get_result(self.id)
+        arguments = ("args", "kwargs") if latest_result.corrected else ()
+        for name in (*_REFRESHED_FIELDS, *arguments):
             object.__setattr__(self, name, getattr(latest_result, name))
 
     async def arefresh(self) -> None:
@@ -333,6 +337,7 @@ def result_from_row(
         state=State(row.state) if row.state in STATUS else State.HELD,  # a later version may have more states
         reason=getattr(row, "reason_if_present", None),
         erased=rare_options.retention(row.metadata).erased,
+        corrected=rare_options.is_corrected(row.metadata),
         enqueued_at=row.enqueued_at,
         started_at=row.started_at,
         last_attempted_at=row.attempted_at,

@@ -14,6 +14,7 @@ from django_dhara.api import decision, scope, tasks
 from django_dhara.api.access import VIEW_LOGS, get_caller
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import Timestamp
+from django_dhara.api.serializers import hide_other_queues
 from django_dhara.api.service import endpoint
 
 
@@ -76,7 +77,10 @@ def list_logs(request: HttpRequest, task_id: UUID, query: Query[LogQuery]) -> Lo
         decision.require_tasks(caller, alias, [task_id], not_found)
     if function is None:
         raise not_found
-    return Logs(logs=[_serialize(function, row, query.after) for row in rows if query.run in (None, row.lease)])
+    found = [_serialize(function, row, query.after) for row in rows if query.run in (None, row.lease)]
+    for line in (line for log in found for line in log.lines):
+        line.message = hide_other_queues(line.message, alias, caller)
+    return Logs(logs=found)
 
 
 def _serialize(function: str, row: models.RunLog, after: int) -> Log:

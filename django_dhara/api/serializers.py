@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import Mapping
 from typing import Any
@@ -15,7 +16,7 @@ from django.utils import translation
 from django_dhara import humanize, models
 from django_dhara.access import corrections, reasons, redaction
 from django_dhara.access.columns import displayed_text
-from django_dhara.api import schemas
+from django_dhara.api import decision, schemas
 from django_dhara.api.access import Caller
 from django_dhara.database import sql
 from django_dhara.encoding import rare_options
@@ -31,6 +32,8 @@ LARGE_COLUMNS = ("payload", "payload_hash", "result", "progress", "checkpoint", 
 _TEXT_COLUMNS = ("payload", "result", "progress", "metadata")
 #: The maximum number of failed and lost runs that a response shows for a task. Older runs are left out.
 _MAX_RUNS = 20
+#: How the message of `TaskFailed` names a task.
+_QUOTED_FAILURE = re.compile(r"(?:Task|subtask) ([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}) (?:of |was deleted)")
 
 
 def serialize_summary(row: models.Task, caller: Caller | None = None) -> schemas.Summary:
@@ -115,7 +118,7 @@ def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schema
         timeout=row.timeout,
         parent_id=row.parent_id,
         worker_id=row.worker_id,
-        errors=_serialize_runs(row, alias),
+        errors=_serialize_runs(row, alias, caller),
         corrections=[
             schemas.Correction(**each._asdict()) for each in corrections.read_corrections(alias, row.id, options)
         ],
@@ -189,7 +192,17 @@ def _mapping_or_none(value: Any) -> Any:
     return value if isinstance(value, Mapping) else None
 
 
-def _serialize_runs(row: models.Task, alias: str) -> list[schemas.Run]:
+def hide_other_queues(text: str, alias: str, caller: Caller | None) -> str:
+    """Cut off an error's text where it starts to quote the failure of a task that the caller may not see."""
+    if not (caller and caller.queues and (quotes := [*_QUOTED_FAILURE.finditer(text)])):
+        return text
+    rows = models.Task.objects.using(alias).filter(id__in={quote[1] for quote in quotes})
+    visible_ids = {str(id_) for id_, queue in rows.values_list("id", "queue") if decision.allows(caller, queue)}
+    hidden = next((quote for quote in quotes if quote[1] not in visible_ids), None)
+    return f"{text[: hidden.start()]}A task that this token cannot see has failed." if hidden else text
+
+
+def _serialize_runs(row: models.Task, alias: str, caller: Caller | None) -> list[schemas.Run]:
     recent_runs: list[Any] = list(
         models.Attempt.objects.using(alias).filter(task_id=row.id).order_by("-id")[:_MAX_RUNS]
     )
@@ -198,8 +211,8 @@ def _serialize_runs(row: models.Task, alias: str) -> list[schemas.Run]:
             attempt=run.number,
             ended=run.ended,
             error=run.error_class,
-            message=run.message,
-            traceback=run.traceback,
+            message=hide_other_queues(run.message, alias, caller),
+            traceback=hide_other_queues(run.traceback, alias, caller),
             worker_id=run.worker_id,
             started_at=run.started_at,
             ended_at=run.ended_at,

@@ -10,7 +10,7 @@ from pydantic import BaseModel, Field
 from django_dhara.api import decision
 from django_dhara.api.access import VIEW_TASKS, Caller
 from django_dhara.database import sql
-from django_dhara.lifecycle.copies import find_repeats
+from django_dhara.lifecycle.copies import find_new_repeats
 from django_dhara.operate.handlers import Handler, failure_handlers
 
 
@@ -25,6 +25,8 @@ def retry_warnings(
 ) -> list[str]:
     """Return a warning for each task that has reacted to the failure of one of these tasks.
 
+    Call this last in the transaction that has retried them.
+
     Args:
         resolved: how many of the tasks have a completed copy.
     """
@@ -32,8 +34,11 @@ def retry_warnings(
     warnings = list(dict.fromkeys(_describe(handler, caller) for handler in handlers.tasks))
     if resolved:
         warnings.append(f"Copies of {resolved} of these tasks have completed, so that work is done again.")
-    if may_repeat and len(find_repeats(sql.on(database), ids)) > resolved:
-        warnings.append("A copy or the original of a retried task has completed or will run, so work is done twice.")
+    if may_repeat and len(find_new_repeats(sql.on(database), ids)) > resolved:
+        warnings.append(
+            "A retried task, or the task that started it, has a copy or an original that has completed or will run, so "
+            "work is done twice."
+        )
     if handlers.has_more:
         warnings.append("More failure handlers are not listed.")
     if not handlers.is_complete:

@@ -159,9 +159,11 @@ def _check_routers(alias: str, setting_path: str, database: str) -> Iterator[Che
     routed_database = router.db_for_write(Task)
     if routed_database != database and alias not in all_shards():  # a router can name only one of the shards
         yield Warning(
-            f"{setting_path} is {database!r}, but the database routers send the app 'dhara' to {routed_database!r}.",
-            hint=f"django_dhara always uses {database!r}, but the admin and your own queries follow the router. Make "
-            f"db_for_read and db_for_write return {database!r} for the app label 'dhara'.",
+            f"{setting_path} is {database!r}, but the database routers send the app 'dhara' to {routed_database!r}."
+            if router.routers
+            else f"{setting_path} is {database!r}, but no database router sends the app 'dhara' there.",
+            hint=f"django_dhara always uses {database!r}, but the admin and your own queries follow the router. Make a "
+            f"router's db_for_read and db_for_write return {database!r} for the app label 'dhara'.",
             id="dhara.W008",
         )
     if not router.allow_migrate_model(database, Task):

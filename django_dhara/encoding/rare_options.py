@@ -22,6 +22,8 @@ REPLACE_KEY = "replace_key"
 RUN_NOW = "run_now"
 #: The metadata key that holds the type note of a COMPLETED task's result; see `typed.py`.
 RESULT_TYPE = "result_type"
+#: The metadata key that holds the history of corrections; see `access/corrections.py`.
+CORRECTIONS = "corrections"
 
 
 def added(metadata: str | None, task: object) -> str | None:
@@ -86,6 +88,10 @@ def retention(metadata: Any) -> Retention:
     keep, erased = _get(metadata, KEEP), _get(metadata, IS_ERASED) is True
     is_valid = type(keep) in (int, float) and 0 <= keep <= 36_500 * 86_400
     return Retention(keep if is_valid else None, erased or _get(metadata, ERASE) is True, erased)
+
+
+def is_corrected(metadata: Any) -> bool:
+    return _get(metadata, CORRECTIONS) is not None
 
 
 def _get(metadata: Any, name: str) -> Any:

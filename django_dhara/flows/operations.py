@@ -207,13 +207,13 @@ class Flow:
 
         Dependent tasks that have not run yet go back to waiting for the retried tasks.
         """
-        from django_dhara.lifecycle.copies import find_replaced
+        from django_dhara.lifecycle.copies import find_repeats
         from django_dhara.lifecycle.wait_again import wait_again
 
         with transaction.atomic(using=self._database):
             execute, states = sql.on(self._database), self._states()
             ids = [id_ for id_, state in states if state in REVIVABLE]
-            replaced = find_replaced(execute, ids)
+            replaced = find_repeats(execute, ids, by_hand=False)
             ids = [id_ for id_ in ids if id_ not in replaced]
             if revived_ids := list(_change_each("revive", ids, database=self._database)):
                 wait_again(execute, revived_ids, [id_ for id_, state in states if state not in FINAL])

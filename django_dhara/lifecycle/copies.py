@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from uuid import UUID
 
-from django_dhara.database.link_sql import ANY_STATUS, COMPLETED, FOLLOWS_COPY, NEWEST_CHILD, OPEN, is_child_of
+from django_dhara.database.link_sql import COMPLETED, FOLLOWS_COPY, NEWEST_CHILD, OPEN, is_child_of
 from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute, array
 from django_dhara.lifecycle.resolve import BY_HAND, COPY_OF
+from django_dhara.states import REVIVABLE
 
 #: Finds the original and the direct copies of each task. "Edit and run again" does not name the original in the key, so
 #: those copies are looked for among the newest children.
@@ -44,41 +45,68 @@ WITH moved AS MATERIALIZED (
 UPDATE dhara_link AS link SET upstream_id = moved.taker, status = {OPEN} FROM moved
 WHERE link.upstream_id = moved.holder AND link.owner_id = moved.owner_id AND link.status + 0 <> {COMPLETED} RETURNING 1
 """
-_WITH_SUBTASKS = f"""/* dhara:find_subtasks */
-WITH RECURSIVE node(id) AS (
-    SELECT unnest(%(id)s::uuid[])
-    UNION
-    SELECT upstream_id FROM node CROSS JOIN LATERAL (
-        SELECT upstream_id FROM dhara_link
-        WHERE {ANY_STATUS} AND owner_id = node.id AND kind IN ('PART', 'CALL') OFFSET 0) AS link)
-SELECT id FROM node"""
+_OWNERS = """/* dhara:find_owners */
+SELECT id, owner_id FROM unnest(%(id)s::uuid[]) AS given(id) CROSS JOIN LATERAL (
+    SELECT owner_id FROM dhara_link WHERE upstream_id = given.id AND kind IN ('PART', 'CALL') OFFSET 0) AS link"""
+_LOCK = f"SELECT pg_advisory_xact_lock({int.from_bytes(b'dhara_cp')})"
 
 
-def find_replaced(execute: Execute, ids: Sequence[UUID]) -> set[UUID]:
-    """Return the tasks that a retry of their flow must leave out, with the tasks that they have added or called."""
-    repeats = find_repeats(execute, ids, by_hand=False)
-    return {id_ for (id_,) in execute(_WITH_SUBTASKS, {"id": array([*repeats])})} if repeats else set()
+def find_new_repeats(execute: Execute, ids: Sequence[UUID], copies: Collection[UUID] = ()) -> set[UUID]:
+    """Like `find_repeats`, for tasks that the open transaction has just retried, or has made `copies` of.
+
+    Of two such transactions, the second one sees the first. To avoid a deadlock, lock no task after this call.
+    """
+    if ids:
+        execute(_LOCK, {})
+    return find_repeats(execute, ids, ignored=copies)
 
 
-def find_repeats(execute: Execute, ids: Sequence[UUID], *, by_hand: bool = True) -> set[UUID]:
+def find_repeats(
+    execute: Execute, ids: Sequence[UUID], *, by_hand: bool = True, ignored: Collection[UUID] = ()
+) -> set[UUID]:
     """Return the tasks whose retry repeats the work of a relative that is unfinished, completed or retried with them.
 
-    Of several that are retried together, the one that has ended last is not returned.
+    Of several that are retried together, the one that has ended last is not returned. A subtask or a called task is
+    returned if that applies to a dead or canceled task above it, because the relative has its own.
 
     Args:
         by_hand: whether "Edit and run again" makes a relative too.
+        ignored: relatives that do not count.
     """
-    families, given, repeats = _find_families(execute, ids, by_hand=by_hand), set(ids), set()
+    given, parts = set(ids), _find_parts(execute, ids)
+    families = _find_families(execute, [*given | parts.keys()], by_hand=by_hand)
     rows = {id_: row for id_, *row in execute(_STATES, {"id": array([*families])})} if families else {}
-    for id_ in given & rows.keys():
+    failed_owners = {id_ for id_ in parts.keys() & rows.keys() if rows[id_][0] in REVIVABLE}
+    repeats = set()
+    for id_ in given & rows.keys() | failed_owners:
         _, enqueued_at, ended_at = rows[id_]
-        for other in (each for each in families[id_] if each in rows and each != id_):
+        for other in (each for each in families[id_] if each in rows and each != id_ and each not in ignored):
             state, _, finished_at = rows[other]
             # A copy that was made of a completed task is meant to repeat its work.
             does_work = finished_at is None or (state == "COMPLETED" and finished_at > enqueued_at)
             if does_work or (other in given and ended_at and (finished_at, other) > (ended_at, id_)):
                 repeats.add(id_)
-    return repeats
+    # Through an idempotency key, the relative may wait for the very same task.
+    relatives = {each for id_ in repeats for each in families[id_]} - repeats
+    return given & (repeats | _below(repeats & failed_owners, parts) - _below(relatives, parts))
+
+
+def _find_parts(execute: Execute, ids: Sequence[UUID]) -> dict[UUID, set[UUID]]:
+    """Map each task or set above these tasks to its subtasks and called tasks that lead to them."""
+    parts: dict[UUID, set[UUID]] = {}
+    seen = set(ids)
+    while ids and supports_held_tasks(execute):
+        for id_, owner in (links := execute(_OWNERS, {"id": array(ids)})):
+            parts.setdefault(owner, set()).add(id_)
+        seen.update(ids := [*{owner for _, owner in links} - seen])
+    return parts
+
+
+def _below(owners: set[UUID], parts: dict[UUID, set[UUID]]) -> set[UUID]:
+    found: set[UUID] = set()
+    while owners := {part for owner in owners for part in parts.get(owner, ())} - found:
+        found |= owners
+    return found
 
 
 def take_places(execute: Execute, ids: Sequence[UUID]) -> None:

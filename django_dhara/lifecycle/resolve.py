@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from uuid import UUID
 
+from django_dhara.database.link_sql import NOT_COMPLETED
 from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute, array
 from django_dhara.models.tasks import IS_UNRESOLVED, RESOLVED
@@ -21,8 +22,13 @@ COPY_OF, BY_HAND = "copy of ", "by hand "
 #: SQL condition: the row `task` is a copy of its parent, from "Retry as new" or "Edit and run again".
 IS_COPY = f"(task.parent_id IS NOT NULL AND left(task.idempotency_key, {len(COPY_OF)}) IN ('{COPY_OF}', '{BY_HAND}'))"
 
-#: `original` also follows copies of copies. A task remains a problem if it has died since it was copied, or if a flow
-#: still waits for it instead of its copy.
+#: Keeps the statement short if an original has very many subtasks. The others stay among the dead letters.
+_MAX_RESOLVED = 20_000
+#: SQL condition: the owner of the row `link` still waits for its upstream task.
+_WAITS = """(kind = 'PART' OR kind = 'CALL' AND argument IS NOT NULL
+    OR (SELECT state = 'HELD' AND awaits IS NOT NULL FROM dhara_task WHERE id = link.owner_id))"""
+#: `original` also follows copies of copies. `replaced` adds their subtasks and called tasks, as the copy has its own.
+#: A task remains a problem if it has died since it was copied, or if another task still waits for it.
 _RESOLVE = f"""/* dhara:resolve */
 WITH RECURSIVE original(id, copied_at) AS (
     SELECT parent_id, enqueued_at FROM dhara_task AS task
@@ -30,21 +36,29 @@ WITH RECURSIVE original(id, copied_at) AS (
     UNION
     SELECT parent.* FROM original CROSS JOIN LATERAL (
         SELECT parent_id, enqueued_at FROM dhara_task AS task WHERE id = original.id AND {IS_COPY} OFFSET 0) AS parent
+),
+replaced(id, copied_at) AS (
+    SELECT * FROM original
+    WHERE (SELECT state IN ('DEAD', 'CANCELED') AND finished_at <= copied_at FROM dhara_task WHERE id = original.id)
+      AND NOT EXISTS (SELECT FROM dhara_link AS link WHERE upstream_id = original.id AND {_WAITS} OFFSET 0)
+    UNION
+    SELECT part.upstream_id, copied_at FROM replaced CROSS JOIN LATERAL (
+        SELECT upstream_id FROM dhara_link
+        WHERE {NOT_COMPLETED} AND owner_id = replaced.id AND kind IN ('PART', 'CALL') OFFSET 0) AS part
+    WHERE NOT EXISTS (
+        SELECT FROM dhara_link AS link
+        WHERE upstream_id = part.upstream_id AND owner_id <> replaced.id AND {_WAITS} OFFSET 0)
 )
 UPDATE dhara_task SET error_fingerprint = concat('{RESOLVED}', error_fingerprint) WHERE id = ANY (ARRAY(
-    SELECT dead.id FROM original CROSS JOIN LATERAL (
+    SELECT dead.id FROM (SELECT * FROM replaced LIMIT {_MAX_RESOLVED}) AS replaced CROSS JOIN LATERAL (
         SELECT id FROM dhara_task
-        WHERE id = original.id AND coalesce(state = 'DEAD' AND finished_at <= copied_at, false) AND {IS_UNRESOLVED}
-          AND NOT EXISTS (
-            SELECT FROM dhara_link AS link WHERE upstream_id = original.id AND (
-                kind = 'PART' OR kind = 'CALL' AND argument IS NOT NULL
-                OR (SELECT state = 'HELD' AND awaits IS NOT NULL FROM dhara_task WHERE id = owner_id)))
+        WHERE id = replaced.id AND coalesce(state = 'DEAD' AND finished_at <= copied_at, false) AND {IS_UNRESOLVED}
         FOR NO KEY UPDATE SKIP LOCKED) AS dead))
 RETURNING id
 """
 
 
 def resolve_originals(execute: Execute, ids: Sequence[UUID] | str) -> None:
-    """For each of these tasks that is a completed copy, mark its dead originals as resolved."""
+    """For each of these tasks that is a completed copy, mark its dead originals and their subtasks as resolved."""
     if ids and supports_held_tasks(execute):
         execute(_RESOLVE, {"id": ids if isinstance(ids, str) else array(ids)})

@@ -1,14 +1,19 @@
 """The page "Correct and retry", the warnings of the copying actions, and dead tasks whose copy has completed."""
 
 import re
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from decimal import Decimal
 
 import pytest
 from django.contrib.admin.models import LogEntry
+from django.db import connections, transaction
 
-from django_dhara import cancel, send, stats
+from django_dhara import cancel, revive, send, stats, task
 from django_dhara.admin import TaskAdmin
 from django_dhara.admin.run_pages import correcting
+from django_dhara.admin.task_list.copies import refuse_repeats
+from django_dhara.database import sql
 from django_dhara.mail.tasks import send_email
 from django_dhara.models import Link, Task
 from django_dhara.operate.tasks import change
@@ -18,6 +23,7 @@ from tests.app.corrected import check_out, fetch_rate, fulfill, pay, pay_atomica
 from tests.app.models import Effect, Parcel
 from tests.app.typed import untyped
 from tests.support.admin import LIST, a_client, button, messages, page_of, shown
+from tests.support.polling import until
 from tests.support.rows import a_task, ago, fresh
 
 pytestmark = pytest.mark.django_db
@@ -194,7 +200,7 @@ def test_a_dead_task_is_no_problem_once_its_edited_copy_has_completed(client, ca
     assert not is_a_problem(client, dead)
     change("delete", [copy.pk], database="default")
     assert not is_a_problem(client, dead)
-    assert "A copy of this task has completed" in shown(client.get(page_of(dead)))
+    assert "has completed. It is no longer a dead letter" in shown(client.get(page_of(dead)))
     assert "a second time" in shown(client.post(button("retry", dead)))
     client.post(button("retry", dead), {"confirmed": "yes"})
     run_all()
@@ -237,6 +243,72 @@ def test_each_way_to_run_a_task_again_warns_if_its_copy_or_original_does_the_wor
     pages += [client.post(LIST, selection), client.post(f"{LIST}?q=id:{task.pk}", selection | {"select_across": "1"})]
     pages.append(client.post(button("retry", task), follow=True))
     assert {"a second time" in shown(page) for page in pages} == {state not in (State.DEAD, State.CANCELED)}
+
+
+@task(takes_context=True, max_attempts=1)
+def orders(context):
+    context.run("pay", pay.bind(Decimal(1), "EUD"))
+
+
+def test_a_retry_of_a_called_task_warns_once_its_caller_was_copied(client):
+    caller = dead_task(orders.bind())
+    called = Task.objects.get(function=pay.module_path)
+    assert "a second time" not in shown(client.get(button("correct", called)))
+    assert "will not get the new result" in shown(client.post(button("copy", called)))
+    copy_of(caller)
+    assert "a second time" in shown(client.post(button("retry", called)))
+    assert fresh(called).state == State.DEAD
+
+
+def open_form(client, way, row):
+    """Open the page of one way to run a task again. Return the address and the data that its form would send."""
+    if way in ("edit", "correct"):
+        address = button(way, row)
+        page, data = client.get(address), fill(client, address, currency="EUR")
+    else:
+        address, data = LIST, {"action": way, "_selected_action": [row.pk]}
+        page = client.post(address, data)
+    return address, data | dict(re.findall(r'name="(confirmed|unwarned)" value="(\w+)"', page.content.decode()))
+
+
+@pytest.mark.parametrize("way", ["retry", "copy", "edit", "correct"])
+def test_a_form_that_gave_no_warning_is_refused_if_the_work_has_been_started_since(client, way):
+    copy = copy_of(original := dead_task(pay.bind(Decimal(1), "EUD")))
+    run_all()
+    request = open_form(client, way, copy)
+    revive(original.pk)
+    assert "Someone else has retried or copied" in shown(client.post(*request))
+    assert (Task.objects.count(), fresh(copy).state) == (2, State.DEAD)
+    client.post(*open_form(client, way, copy))
+    assert Task.objects.filter(state=State.PENDING).count() == 2
+
+
+def test_an_edit_is_refused_if_its_original_has_been_retried_since(client):
+    request = open_form(client, "edit", dead := dead_task(pay.bind(Decimal(1), "EUD")))
+    revive(dead.pk)
+    assert "Someone else has retried or copied" in shown(client.post(*request))
+    assert Task.objects.count() == 1
+
+
+@pytest.mark.django_db(transaction=True)
+def test_of_two_retries_of_the_same_work_at_the_same_moment_the_second_is_refused(client):
+    copy = copy_of(original := dead_task(pay.bind(Decimal(1), "EUD")))
+    run_all()
+
+    def press_retry():
+        with closing(connections["default"]):
+            return messages(client.post(button("retry", copy), follow=True))
+
+    with ThreadPoolExecutor(1) as pool:
+        with transaction.atomic():
+            revive(original.pk)
+            refuse_repeats("default", [original.pk])
+            second = pool.submit(press_retry)
+            waiting = "SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted AND database = (%s)"
+            here = "SELECT oid FROM pg_database WHERE datname = current_database()"
+            until(lambda: second.done() or sql.on("default")(waiting % here, {}))
+        assert "Someone else has retried or copied" in second.result()[0]
+    assert fresh(copy).state == State.DEAD
 
 
 def test_a_retry_of_a_task_together_with_its_copy_warns(client):

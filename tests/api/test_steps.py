@@ -3,8 +3,13 @@
 import json
 from uuid import uuid4
 
-from django_dhara.models import Link, Step
+import pytest
+
+from django_dhara import task as declare
+from django_dhara.models import Attempt, Link, Step, Task
+from django_dhara.testing import run_all
 from tests.support.api import Api, a_secret, problem
+from tests.support.logs import a_log
 from tests.support.rows import a_task, ahead
 from tests.support.waits import a_step, a_waiting_task, without_steps
 
@@ -75,6 +80,29 @@ def test_a_token_for_some_queues_learns_nothing_about_called_tasks(api):
     assert [(step["value"], step["tasks"]) for step in steps(limited, task)] == [(None, [])]
     assert [api.get(f"/tasks/{row.id}/flow").json()["total"] for row in (task, called)] == [2, 2]
     problem(limited.get(f"/tasks/{task.id}/flow"), 403)
+
+
+@declare(max_attempts=1)
+def declines():
+    raise ValueError("card of Ann declined")
+
+
+@declare(takes_context=True, max_attempts=1)
+def calls_into(context, queue):
+    context.run("charge", declines.using(queue_name=queue).bind())
+
+
+@pytest.mark.parametrize("queue", ["default", "other"])
+def test_a_callers_error_and_log_quote_only_tasks_that_the_token_can_see(api, queue):
+    caller = calls_into.enqueue(queue)
+    run_all()
+    called, limited = Task.objects.get(function=declines.module_path), Api(a_secret(queues=["default"]))
+    a_log(caller, Attempt.objects.get(task_id=caller.id).traceback)
+    for address in (f"/tasks/{caller.id}", f"/tasks/{caller.id}/logs"):
+        for client, is_shown in ((api, True), (limited, queue == "default")):
+            text = client.get(address).content.decode()
+            assert "TaskFailed" in text
+            assert {each in text for each in (str(called.id), declines.module_path, "of Ann declined")} == {is_shown}
 
 
 def test_before_the_table_of_steps_exists_only_sending_is_unavailable(api):

@@ -302,10 +302,11 @@ def test_a_flow_is_revived_after_its_original_was_retried_and_canceled():
 
 
 @task(takes_context=True, max_attempts=1)
-def delegates(context, how):
+def delegates(context, how, key=None):
+    call = charge.using(idempotency_key=key).bind()
     if how == "call":
-        return context.run("charge", charge.bind())
-    context.add(charge.bind())
+        return context.run("charge", call)
+    context.add(call)
     return Note.objects.get().pk
 
 
@@ -314,6 +315,21 @@ def test_a_retry_of_a_flow_leaves_out_the_subtasks_of_a_task_that_was_copied(how
     original = delegates.enqueue(how)
     run_all(), Note.objects.create(), do("copy", original), run_all()
     assert (Task.objects.filter(state="DEAD").count(), original.flow.revive()) == (2, 0)
+    assert Task.objects.filter(state="DEAD", error_fingerprint__startswith="resolved:").count() == 2
+
+
+@pytest.mark.parametrize("how", ["call", "add"])
+def test_a_subtask_that_a_task_shares_with_its_copy_is_retried_and_stays_a_problem(how):
+    original = delegates.enqueue(how, key="once")
+    run_all()
+    shared = Task.objects.get(function=charge.module_path)
+    do("copy", original)
+    Note.objects.create()
+    run_all()
+    assert not Task.objects.get(pk=shared.pk).error_fingerprint.startswith("resolved:")
+    original.flow.revive()
+    run_all()
+    assert Task.objects.get(pk=shared.pk).state == "COMPLETED"
 
 
 @pytest.mark.parametrize(("state", "count"), [("DEAD", 1), ("PENDING", 0), ("COMPLETED", 0)])

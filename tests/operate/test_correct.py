@@ -77,6 +77,16 @@ def test_the_same_task_continues_with_its_steps_messages_key_and_flow():
     assert Task.objects.get(pk=follower.id).state != State.CANCELED
 
 
+def test_refresh_loads_the_corrected_arguments():
+    result = pay.enqueue(Decimal(1), currency="EUD")
+    run_all()
+    result.refresh()
+    assert not result.corrected
+    revive(result, arguments={"amount": Decimal(2), "currency": "EUR"})
+    result.refresh()
+    assert (result.corrected, result.args, result.kwargs) == (True, [Decimal(2)], {"currency": "EUR"})
+
+
 def test_a_correction_and_a_retry_from_a_failure_are_one_change():
     result = rent.enqueue(0)
     run_all()

@@ -20,6 +20,7 @@ from django_dhara.admin.readonly import TIMEOUT_SECONDS
 from django_dhara.admin.run_pages.arguments_form import ArgumentsForm
 from django_dhara.admin.run_pages.functions import find_offered_task
 from django_dhara.admin.run_pages.views import RunAdmin, read_arguments
+from django_dhara.admin.task_list.copies import refuse_repeats
 from django_dhara.admin.text import format_name, visible
 from django_dhara.models import Step
 from django_dhara.operate.correct import correct, lock_task
@@ -80,6 +81,8 @@ class CorrectAdmin(RunAdmin):
                 if (locked := lock_task(row.database, row.pk, row.finished_at)) is None:
                     return self._refuse(request, row)
                 changed = correct(locked, changes, by=user.get_username(), is_input=True)
+                if "unwarned" in request.POST:
+                    refuse_repeats(row.database, [row.pk])
                 message = f"{audit.CORRECTED} Changed: {', '.join(changed)}." if changed else "Retried."
                 LogEntry.objects.log_actions(user.pk, [row], CHANGE, message)  # type: ignore[arg-type]
         except databases.TooSlow:

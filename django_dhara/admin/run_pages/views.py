@@ -28,7 +28,7 @@ from django_dhara.admin.readonly import TIMEOUT_SECONDS, ReadOnlyAdmin
 from django_dhara.admin.run_pages.arguments_form import ArgumentsForm
 from django_dhara.admin.run_pages.functions import describe, find_offered_task, offered_tasks
 from django_dhara.admin.run_pages.options_form import RunOptionsForm
-from django_dhara.admin.task_list.copies import describe_copying, repeat_warnings
+from django_dhara.admin.task_list.copies import UnexpectedRepeat, describe_copying, refuse_repeats, repeat_warnings
 from django_dhara.admin.text import format_name, missing_task_message, visible
 from django_dhara.encoding import rare_options
 from django_dhara.encoding.jsonb import compact
@@ -113,11 +113,13 @@ class RunAdmin(ReadOnlyAdmin):
         row.database, page, task = found.database, self.object_url(task_id), find_offered_task(row.function)
         if task is None or not self.may_run(request, task) or database_for_backend(row.backend) != row.database:
             return self.redirect_with_warning(request, _not_offered_message(row.function), page)
+        warnings = repeat_warnings(row.database, [row.pk] * (row.state in REVIVABLE))
         context = {
             "back": page,
             "trail": self.breadcrumbs((str(load_call(row)), page)),
             "database": row.database,
-            **repeat_warnings(row.database, [row.pk] * (row.state in REVIVABLE)),
+            **warnings,
+            "is_unwarned": row.state in REVIVABLE and not any(warnings.values()),
             "handlers": show_handlers(row.database, failure_handlers(row.database, [row.pk])),
         }
         return view(request, task, row, context)
@@ -169,6 +171,8 @@ class RunAdmin(ReadOnlyAdmin):
                 [result] = enqueue_many([call])
                 if not result.duplicate:
                     _record(request.user, Row(id=result.id, function=call.task.module_path), form, original)
+                    if original is not None and "unwarned" in request.POST:
+                        _refuse_repeat(alias, original.pk, UUID(result.id))
         except databases.TooSlow:
             form.add_error(None, _("The database is busy. Try again."))
             return None
@@ -184,6 +188,12 @@ class RunAdmin(ReadOnlyAdmin):
                 request, _("You have already sent this form. This is the task that it added."), messages.WARNING
             )
         return HttpResponseRedirect(self.object_url(result.id))
+
+
+def _refuse_repeat(alias: str, original_id: UUID, copy_id: UUID) -> None:
+    refuse_repeats(alias, [original_id], [copy_id])
+    if not Row.objects.using(alias).filter(pk=original_id, state__in=REVIVABLE).exists():
+        raise UnexpectedRepeat
 
 
 def _function_row(task: Any) -> dict[str, Any]:

@@ -26,7 +26,7 @@ from django_dhara.admin import databases
 from django_dhara.admin.calls import load_call, show_handlers
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.task_list import bulk_changes, filters, operations
-from django_dhara.admin.task_list.copies import describe_copying, repeat_warnings
+from django_dhara.admin.task_list.copies import UnexpectedRepeat, describe_copying, repeat_warnings
 from django_dhara.admin.task_list.operations import BUTTONS, VERBS, Outcome, RequestedChange, TaskAction
 from django_dhara.admin.task_page.step_list import confirmation_context
 from django_dhara.admin.text import missing_task_message, state_badge, visible
@@ -84,7 +84,11 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         requested_change, errors = parse_requested_change(request, verb)
         if requested_change is None:
             return self._render_confirmation(request, verb, context | _retry_warnings(alias, verb, states), errors)
-        self._perform(request, requested_change, alias, sorted(states), missing=len(selected_ids) - len(states))
+        try:
+            self._perform(request, requested_change, alias, sorted(states), missing=len(selected_ids) - len(states))
+        except UnexpectedRepeat as error:
+            context |= _retry_warnings(alias, verb, states)
+            return self._render_confirmation(request, verb, context, [error.detail])
         return HttpResponseRedirect(request.get_full_path())
 
     def _apply_to_all_matches(self, request: HttpRequest, verb: TaskAction) -> HttpResponse:
@@ -142,6 +146,8 @@ class TaskActionsAdmin(ReadOnlyAdmin):
             return self.redirect_with_warning(request, missing_task_message(task_id))
         try:
             return self._apply_to_task(request, action, task)
+        except UnexpectedRepeat as error:
+            return self.redirect_with_warning(request, error.detail, self.object_url(task.pk))
         except ValueError as error:
             if action.argument != "step":
                 raise
@@ -192,6 +198,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
             "action": current_url,
             "back": _safe_return_url(request) or current_url,
             "reason_length": MAX_REASON_LENGTH,
+            "is_unwarned": not (context.get("is_resolved") or context.get("is_repeat")),
             **context,
         }
         return self.render_page(request, "admin/dhara/task/confirm.html", full_context)
@@ -241,7 +248,8 @@ def parse_requested_change(
     except ValueError as error:
         return None, [visible(capfirst(str(error)))]
     reason = request.POST.get("reason", "").strip().replace("\x00", "")[:MAX_REASON_LENGTH]
-    return RequestedChange(verb, request.user.pk, arguments, reason), []
+    is_unwarned = verb.is_retry and ("unwarned" in request.POST or "confirmed" not in request.POST)
+    return RequestedChange(verb, request.user.pk, arguments, reason, is_unwarned), []
 
 
 def _parse_argument(request: HttpRequest, verb: TaskAction) -> dict[str, Any]:

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from uuid import UUID
 
 from django.utils.translation import gettext as _
 
+from django_dhara.access.stored_call import InvalidEdit
 from django_dhara.admin.text import visible
 from django_dhara.database import sql
-from django_dhara.lifecycle.copies import find_repeats
+from django_dhara.database.schema import supports_held_tasks
+from django_dhara.lifecycle.copies import find_new_repeats, find_repeats
 from django_dhara.lifecycle.resolve import BY_HAND, COPY_OF
 from django_dhara.lifecycle.waits import has_table
-from django_dhara.models import Step, Task
+from django_dhara.models import Link, Step, Task
 from django_dhara.models.tasks import RESOLVED
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps.failures import step_name
@@ -21,6 +23,19 @@ from django_dhara.tasks import registry
 #: The number of steps to read, and the number of names to list.
 MAX_STEPS, MAX_NAMES = 10_000, 20
 _ARRIVED = (StepState.SENT, StepState.DONE)
+
+
+class UnexpectedRepeat(InvalidEdit):
+    """A retry would do work again, and the user's page gave no warning, because it was not so at that time."""
+
+    def __init__(self) -> None:
+        super().__init__(_("Nothing was changed. Someone else has retried or copied the task in the meantime."))
+
+
+def refuse_repeats(alias: str, ids: Sequence[UUID], copies: Collection[UUID] = ()) -> None:
+    """Raise UnexpectedRepeat if that applies to tasks that the open transaction has retried or made `copies` of."""
+    if find_new_repeats(sql.on(alias), ids, copies):
+        raise UnexpectedRepeat
 
 
 def repeat_warnings(alias: str, ids: Sequence[UUID]) -> dict[str, bool]:
@@ -38,6 +53,9 @@ def describe_copying(alias: str, ids: Sequence[UUID]) -> Iterator[str]:
         yield _("These steps will run again, with new tokens: %s.") % _join(names)
     if names := [name for kind, name, state in steps if kind == StepKind.MESSAGE and state in _ARRIVED]:
         yield _("These messages will not follow, and must be sent again: %s.") % _join(names)
+    callers = Link.objects.using(alias).filter(upstream_id__in=ids, kind=Link.Kind.CALL, argument__isnull=False)
+    if supports_held_tasks(sql.on(alias)) and callers.exists():
+        yield _("The task that has called this one will not get the new result. Use “Retry” to let it go on.")
     tasks = Task.objects.using(alias).filter(id__in=ids)
     if tasks.filter(idempotency_key__isnull=False).exclude(idempotency_key__regex=f"^({COPY_OF}|{BY_HAND})").exists():
         yield _("The idempotency key will not follow. Messages that are sent to that key will not reach the new task.")

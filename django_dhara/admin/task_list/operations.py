@@ -13,6 +13,7 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext, ngettext_lazy
 
+from django_dhara.admin.task_list.copies import refuse_repeats
 from django_dhara.admin.text import format_number, visible
 from django_dhara.database import sql
 from django_dhara.lifecycle import Tally
@@ -279,6 +280,8 @@ class RequestedChange(NamedTuple):
     #: The arguments of `operations.change`.
     arguments: Mapping[str, Any] = MappingProxyType({})
     reason: str = ""
+    #: True if the user was not warned that a retry does work again.
+    is_unwarned: bool = False
 
 
 def apply_change(wish: RequestedChange, alias: str, ids: Sequence[UUID], *, missing: int = 0) -> Outcome:
@@ -292,6 +295,7 @@ def apply_change(wish: RequestedChange, alias: str, ids: Sequence[UUID], *, miss
 
     Raises:
         ValueError: an argument is invalid.
+        UnexpectedRepeat: the chunk was rolled back, and the later ones were not changed.
     """
     total = Tally({}, missing=missing)
     for start in range(0, len(ids), CHUNK_SIZE):
@@ -303,6 +307,8 @@ def apply_change(wish: RequestedChange, alias: str, ids: Sequence[UUID], *, miss
             for id_ in tally.changed.pop("hastened", ()):
                 goes_on_waiting = id_ in waits and waits[id_].record.state == StepState.OPEN
                 tally.changed.setdefault("woken" if goes_on_waiting else "hastened", []).append(id_)
+            if wish.is_unwarned:
+                refuse_repeats(alias, [*tally.changed.get("revived", ()), *tally.copies], {*tally.copies.values()})
             _merge_tally(total, tally)
             log_changes(wish, alias, tally, deleted_functions)
     summary_text = format_summary(

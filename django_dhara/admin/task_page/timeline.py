@@ -211,7 +211,8 @@ def _describe_dead(data: TaskData) -> Iterator[SafeString]:
     if task.error_class:
         yield format_html(_("Its last error was {}."), format_name(error_name(task.error_class)))
     if task.is_resolved:
-        yield format_html("{}", _("A copy of this task has completed, so it is no longer among the dead letters."))
+        text = _("A copy of this task, or of the task that started it, has completed. It is no longer a dead letter.")
+        yield format_html("{}", text)
 
 
 def _describe_ended(data: TaskData) -> SafeString:
