@@ -86,7 +86,7 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
     reason: str | None = field(default=None, compare=False)
     #: True if the task has `erase=True` and its arguments and result have been erased.
     erased: bool = field(default=False, compare=False)
-    #: True if the task's arguments have been corrected. `refresh()` then updates `args` and `kwargs`, too.
+    #: True if the arguments of the task or its original were corrected. `refresh()` then updates `args` and `kwargs`.
     corrected: bool = field(default=False, compare=False)
 
     if TYPE_CHECKING:  # Django defines these attributes, but has no types for them without django-stubs

@@ -98,15 +98,17 @@ def _apply_to_positional_arguments(function: str, payload: dict[str, Any], keywo
     So `payload["kwargs"]["card"] = "…"` hides the card however it was passed. `keywords` are those of the real call.
     """
     names = parameters.positional_names(task := registry.find(function))
-    if task and len(payload["args"]) > len(names) and payload["kwargs"].keys() - keywords and not _takes_any(task):
-        payload["args"] = ["…"] * len(payload["args"])  # the signature has changed, so any of them could be the secret
+    if len(payload["args"]) > len(names) and payload["kwargs"].keys() - keywords and not _takes_any(task):
+        payload["args"] = ["…"] * len(
+            payload["args"]
+        )  # the function has changed or is gone, so any could be the secret
     for position, name in enumerate(names[: len(payload["args"])]):
         if name in payload["kwargs"] and name not in keywords:
             payload["args"][position] = payload["kwargs"].pop(name)
 
 
 def _takes_any(task: Any) -> bool:
-    return any(parameter.kind is parameter.VAR_POSITIONAL for parameter in parameters.parameters_of(task))
+    return bool(task) and any(each.kind is each.VAR_POSITIONAL for each in parameters.parameters_of(task))
 
 
 def function_names(function: str) -> list[str]:

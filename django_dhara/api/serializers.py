@@ -74,7 +74,8 @@ def _visible_reason(row: models.Task, caller: Caller | None) -> str | None:
     """
     if caller and caller.queues and row.awaits and row.reason not in (None, EXPIRED, NOT_NEEDED):
         return "A task that this task depended on was canceled or deleted."
-    return reasons.visible_reason(row)
+    reason = reasons.visible_reason(row)
+    return reason and hide_other_queues(reason, str(row._state.db), caller)  # noqa: SLF001 - documented by Django
 
 
 def _waits_for(row: models.Task, alias: str, caller: Caller | None) -> str | None:
@@ -199,7 +200,11 @@ def hide_other_queues(text: str, alias: str, caller: Caller | None) -> str:
     rows = models.Task.objects.using(alias).filter(id__in={quote[1] for quote in quotes})
     visible_ids = {str(id_) for id_, queue in rows.values_list("id", "queue") if decision.allows(caller, queue)}
     hidden = next((quote for quote in quotes if quote[1] not in visible_ids), None)
-    return f"{text[: hidden.start()]}A task that this token cannot see has failed." if hidden else text
+    return (
+        f"{text[: hidden.start()]}A task has failed that was deleted, or that this token cannot see."
+        if hidden
+        else text
+    )
 
 
 def _serialize_runs(row: models.Task, alias: str, caller: Caller | None) -> list[schemas.Run]:

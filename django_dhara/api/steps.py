@@ -42,13 +42,18 @@ def list_steps(request: HttpRequest, task_id: UUID, query: Query[step_schemas.St
         )
         wait = waiting.current_waits(sql.on(alias), [task_id]).get(task_id)
         decision.require_tasks(caller, alias, [task_id], tasks.task_not_found(task_id))
-    return step_schemas.Steps(steps=[_serialize_step(step, wait, caller) for step in page], total=total)
+    return step_schemas.Steps(steps=[_serialize_step(step, wait, alias, caller) for step in page], total=total)
 
 
-def _serialize_step(step: steps.DisplayedStep, wait: waiting.Wait | None, caller: Caller) -> step_schemas.Step:
+def _serialize_step(
+    step: steps.DisplayedStep, wait: waiting.Wait | None, alias: str, caller: Caller
+) -> step_schemas.Step:
     # The called tasks may be in queues that the caller may not see.
     hides_calls = step.kind == StepKind.CALL and bool(caller.queues)
-    is_omitted = step.is_hidden or step.is_cut or (hides_calls and step.value is not None)
+    is_private = step.value is not None and (
+        hides_calls or serializers.hide_other_queues(step.value, alias, caller) != step.value
+    )
+    is_omitted = step.is_hidden or step.is_cut or is_private
     return step_schemas.Step(
         kind=step.kind,  # type: ignore[arg-type]
         name=step.name,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from django_dhara.encoding.payload import OPTIONS_KEY
@@ -91,6 +92,10 @@ def retention(metadata: Any) -> Retention:
 
 
 def is_corrected(metadata: Any) -> bool:
+    """Return whether a row's metadata, parsed or as JSON text, has a history of corrections."""
+    if isinstance(metadata, str) and f'"{CORRECTIONS}"' in metadata:
+        with suppress(RecursionError, ValueError):  # another program may have written the row
+            metadata = json.loads(metadata)
     return _get(metadata, CORRECTIONS) is not None
 
 

@@ -77,14 +77,14 @@ def find_repeats(
     families = _find_families(execute, [*given | parts.keys()], by_hand=by_hand)
     rows = {id_: row for id_, *row in execute(_STATES, {"id": array([*families])})} if families else {}
     failed_owners = {id_ for id_ in parts.keys() & rows.keys() if rows[id_][0] in REVIVABLE}
-    repeats = set()
-    for id_ in given & rows.keys() | failed_owners:
+    repeats, retried = set(), given & rows.keys() | failed_owners
+    for id_ in retried:
         _, enqueued_at, ended_at = rows[id_]
         for other in (each for each in families[id_] if each in rows and each != id_ and each not in ignored):
             state, _, finished_at = rows[other]
             # A copy that was made of a completed task is meant to repeat its work.
             does_work = finished_at is None or (state == "COMPLETED" and finished_at > enqueued_at)
-            if does_work or (other in given and ended_at and (finished_at, other) > (ended_at, id_)):
+            if does_work or (other in retried and ended_at and (finished_at, other) > (ended_at, id_)):
                 repeats.add(id_)
     # Through an idempotency key, the relative may wait for the very same task.
     relatives = {each for id_ in repeats for each in families[id_]} - repeats

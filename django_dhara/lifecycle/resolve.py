@@ -22,13 +22,14 @@ COPY_OF, BY_HAND = "copy of ", "by hand "
 #: SQL condition: the row `task` is a copy of its parent, from "Retry as new" or "Edit and run again".
 IS_COPY = f"(task.parent_id IS NOT NULL AND left(task.idempotency_key, {len(COPY_OF)}) IN ('{COPY_OF}', '{BY_HAND}'))"
 
-#: Keeps the statement short if an original has very many subtasks. The others stay among the dead letters.
+#: Keeps the statement short if an original has called very many tasks. The others stay among the dead letters.
 _MAX_RESOLVED = 20_000
 #: SQL condition: the owner of the row `link` still waits for its upstream task.
 _WAITS = """(kind = 'PART' OR kind = 'CALL' AND argument IS NOT NULL
     OR (SELECT state = 'HELD' AND awaits IS NOT NULL FROM dhara_task WHERE id = link.owner_id))"""
-#: `original` also follows copies of copies. `replaced` adds their subtasks and called tasks, as the copy has its own.
-#: A task remains a problem if it has died since it was copied, or if another task still waits for it.
+#: `original` also follows copies of copies. `replaced` adds the tasks that they have called. It leaves out subtasks,
+#: because the copy may have found no reason to add those again. A task remains a problem if it has died since it was
+#: copied, or if another task still waits for it.
 _RESOLVE = f"""/* dhara:resolve */
 WITH RECURSIVE original(id, copied_at) AS (
     SELECT parent_id, enqueued_at FROM dhara_task AS task
@@ -44,8 +45,8 @@ replaced(id, copied_at) AS (
     UNION
     SELECT part.upstream_id, copied_at FROM replaced CROSS JOIN LATERAL (
         SELECT upstream_id FROM dhara_link
-        WHERE {NOT_COMPLETED} AND owner_id = replaced.id AND kind IN ('PART', 'CALL') OFFSET 0) AS part
-    WHERE NOT EXISTS (
+        WHERE {NOT_COMPLETED} AND owner_id = replaced.id AND kind = 'CALL' OFFSET 0) AS part
+    WHERE (SELECT state IN ('DEAD', 'CANCELED') FROM dhara_task WHERE id = part.upstream_id) AND NOT EXISTS (
         SELECT FROM dhara_link AS link
         WHERE upstream_id = part.upstream_id AND owner_id <> replaced.id AND {_WAITS} OFFSET 0)
 )
@@ -59,6 +60,6 @@ RETURNING id
 
 
 def resolve_originals(execute: Execute, ids: Sequence[UUID] | str) -> None:
-    """For each of these tasks that is a completed copy, mark its dead originals and their subtasks as resolved."""
+    """For each of these tasks that is a completed copy, mark its dead originals and their called tasks as resolved."""
     if ids and supports_held_tasks(execute):
         execute(_RESOLVE, {"id": ids if isinstance(ids, str) else array(ids)})

@@ -15,7 +15,7 @@ from asgiref.sync import sync_to_async
 from django_dhara import results
 from django_dhara.compat import TaskContext, TaskError, task_backends
 from django_dhara.database.blocking import blocking
-from django_dhara.encoding import payload
+from django_dhara.encoding import payload, rare_options
 from django_dhara.encoding.calls import restore_call_if_possible
 from django_dhara.errors import TaskCanceled
 from django_dhara.results import to_django_datetime
@@ -254,5 +254,6 @@ def build_run_result(run: Run, state: State, *errors: TaskError, **fields: Any) 
         errors=[TaskError(exception_class_path=c, traceback=t) for c, t, _ in history] + list(errors),
         worker_ids=[worker for _, _, worker in history] + [str(run.worker)],
         counted=claim.attempt,
+        corrected=rare_options.is_corrected(claim.metadata),
         **{"finished_at": None, **fields},
     )

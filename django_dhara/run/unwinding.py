@@ -22,7 +22,8 @@ from typing import Any, NamedTuple
 from django.core.exceptions import ObjectDoesNotExist
 
 from django_dhara.encoding.exceptions import linked
-from django_dhara.errors import Cancel, Discard, Snooze
+from django_dhara.errors import Cancel, Discard, Retry, Snooze
+from django_dhara.run import dry_run
 from django_dhara.run.step_methods import StepMethods
 
 _TRY, _WITH = ast.Try | ast.TryStar, ast.With | ast.AsyncWith
@@ -224,11 +225,12 @@ def _evaluate(raised: Any, frame: FrameType, handler: ast.ExceptHandler, error: 
     if not (isinstance(cls, type) and issubclass(cls, BaseException)):
         return error
     try:
-        code = compile(ast.Expression(raised), frame.f_code.co_filename, "eval")
-        value = eval(code, frame.f_globals, {**frame.f_locals, handler.name or "": error})  # noqa: S307 - its own code
+        value = dry_run.evaluate(raised, frame, {handler.name or "": error}, has_delay=issubclass(cls, Retry | Snooze))
         outgoing: BaseException = value() if value is cls else value
         BaseException.__setattr__(outgoing, "__cause__", error)
     except Exception:
+        if issubclass(cls, Snooze) and _contains([handler], frame.f_lineno):
+            return cls.__new__(cls)  # the function will raise the real one, so the delay does not matter
         return None if issubclass(cls, Discard | Cancel) else error
     return outgoing
 

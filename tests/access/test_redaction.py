@@ -130,9 +130,9 @@ def takes_any(order, card, *others):
 
 
 @pytest.mark.parametrize(
-    ("function", "order"), [(lost_its_card, "…"), (takes_names, "…"), (takes_any, 26)], ids=["lost", "names", "any"]
+    ("name", "order"), [("lost_its_card", "…"), ("takes_names", "…"), ("takes_any", 26), ("was_removed", "…")]
 )
-def test_a_positional_secret_stays_hidden_after_the_function_has_lost_a_positional_parameter(settings, function, order):
+def test_a_positional_secret_stays_hidden_after_the_function_has_lost_a_positional_parameter(settings, name, order):
     set_hook(settings, "without_cards")
-    shown = redaction.redact_arguments(function.module_path, '{"args": [26, "4111", "DHL"], "kwargs": {}}').text
+    shown = redaction.redact_arguments(f"{__name__}.{name}", '{"args": [26, "4111", "DHL"], "kwargs": {}}').text
     assert ("4111" in shown, json.loads(shown)["args"][0]) == (False, order)

@@ -260,6 +260,24 @@ def test_a_retry_of_a_called_task_warns_once_its_caller_was_copied(client):
     assert fresh(called).state == State.DEAD
 
 
+@pytest.mark.parametrize("with_caller", [False, True])
+def test_a_retry_warns_if_it_includes_the_called_tasks_of_an_original_and_of_its_copy(client, with_caller):
+    copy_of(caller := dead_task(orders.bind()))
+    run_all()
+    first, second = Task.objects.filter(function=pay.module_path).order_by("id")
+    selection = {"action": "retry", "_selected_action": [(caller if with_caller else first).pk, second.pk]}
+    assert "a second time" in shown(client.post(LIST, selection))
+
+
+def test_a_copy_says_that_called_tasks_which_will_run_are_enqueued_again(client):
+    caller, sentence = dead_task(orders.bind()), "called tasks will be enqueued again"
+    called = Task.objects.get(function=pay.module_path)
+    assert sentence not in shown(client.post(button("copy", caller)))
+    assert sentence in shown(client.post(LIST, {"action": "copy", "_selected_action": [caller.pk, called.pk]}))
+    revive(called.pk)
+    assert sentence in shown(client.post(button("copy", caller)))
+
+
 def open_form(client, way, row):
     """Open the page of one way to run a task again. Return the address and the data that its form would send."""
     if way in ("edit", "correct"):

@@ -1,11 +1,14 @@
 """The steps of a task, and messages to it."""
 
 import json
+from functools import partial
 from uuid import uuid4
 
 import pytest
 
+from django_dhara import Cancel
 from django_dhara import task as declare
+from django_dhara.errors import TaskFailed
 from django_dhara.models import Attempt, Link, Step, Task
 from django_dhara.testing import run_all
 from tests.support.api import Api, a_secret, problem
@@ -90,6 +93,21 @@ def declines():
 @declare(takes_context=True, max_attempts=1)
 def calls_into(context, queue):
     context.run("charge", declines.using(queue_name=queue).bind())
+
+
+@declare(takes_context=True)
+def gives_up(context):
+    try:
+        context.run("charge", declines.using(queue_name="other").bind())
+    except TaskFailed as error:
+        raise Cancel(context.step("note", partial(str, error))) from None
+
+
+def test_steps_and_reasons_quote_only_tasks_that_the_token_can_see(api):
+    caller, limited = gives_up.enqueue(), Api(a_secret(queues=["default"]))
+    run_all()
+    for address in (f"/tasks/{caller.id}", f"/tasks/{caller.id}/steps", "/tasks"):
+        assert ["of Ann declined" in each.get(address).content.decode() for each in (api, limited)] == [True, False]
 
 
 @pytest.mark.parametrize("queue", ["default", "other"])

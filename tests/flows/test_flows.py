@@ -315,18 +315,47 @@ def test_a_retry_of_a_flow_leaves_out_the_subtasks_of_a_task_that_was_copied(how
     original = delegates.enqueue(how)
     run_all(), Note.objects.create(), do("copy", original), run_all()
     assert (Task.objects.filter(state="DEAD").count(), original.flow.revive()) == (2, 0)
-    assert Task.objects.filter(state="DEAD", error_fingerprint__startswith="resolved:").count() == 2
+    assert Task.objects.filter(state="DEAD", error_fingerprint__startswith="resolved:").count() == 1 + (how == "call")
+
+
+@task(takes_context=True, max_attempts=1)
+def calls_a_caller(context):
+    context.run("middle", waits_for_two.bind())
+
+
+@task(takes_context=True)
+def waits_for_two(context):
+    context.run("both", [charge.bind(), echo.using(run_after=timedelta(days=1)).bind()])
+
+
+@task(takes_context=True)
+def also_calls(context):
+    context.run("both", [charge.using(idempotency_key="once").bind(), echo.using(run_after=timedelta(days=1)).bind()])
+
+
+@pytest.mark.parametrize("waiter", ["a called task", "another caller"])
+def test_a_called_task_stays_a_problem_while_an_unfinished_task_waits_for_it(waiter):
+    if waiter == "a called task":
+        original = calls_a_caller.enqueue()
+    else:
+        original, _ = delegates.enqueue("call", key="once"), also_calls.enqueue()
+    run_all(), cancel(original), do("copy", original)
+    Task.objects.filter(parent_id=original.id, lease=0).update(
+        function=echo.module_path, payload={"args": [], "kwargs": {}}
+    )
+    run_all()
+    assert Task.objects.filter(parent_id=original.id, state="COMPLETED").exists()
+    assert not Task.objects.get(function=charge.module_path).error_fingerprint.startswith("resolved:")
 
 
 @pytest.mark.parametrize("how", ["call", "add"])
-def test_a_subtask_that_a_task_shares_with_its_copy_is_retried_and_stays_a_problem(how):
+def test_a_subtask_that_a_task_shares_with_its_copy_is_retried(how):
     original = delegates.enqueue(how, key="once")
     run_all()
     shared = Task.objects.get(function=charge.module_path)
     do("copy", original)
     Note.objects.create()
     run_all()
-    assert not Task.objects.get(pk=shared.pk).error_fingerprint.startswith("resolved:")
     original.flow.revive()
     run_all()
     assert Task.objects.get(pk=shared.pk).state == "COMPLETED"

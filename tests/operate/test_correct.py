@@ -87,6 +87,17 @@ def test_refresh_loads_the_corrected_arguments():
     assert (result.corrected, result.args, result.kwargs) == (True, [Decimal(2)], {"currency": "EUR"})
 
 
+@task(takes_context=True, max_attempts=1)
+def knows_if_corrected(context, number):
+    return 1 / number, context.task_result.corrected
+
+
+def test_a_running_task_knows_that_it_was_corrected():
+    right, wrong = knows_if_corrected.enqueue(1), knows_if_corrected.enqueue(0)
+    run_all(), revive(wrong, arguments={"number": 1}), run_all()
+    assert (right.wait(), wrong.wait()) == ([1, False], [1, True])
+
+
 def test_a_correction_and_a_retry_from_a_failure_are_one_change():
     result = rent.enqueue(0)
     run_all()

@@ -891,6 +891,64 @@ def test_a_postponed_cleanup_keeps_the_delay_that_its_handler_asks_for(effects):
     assert (run.outcome.verb, run.outcome.delay, effects) == ("fail", 3060, ["call!"])
 
 
+def test_the_delay_of_a_postponed_cleanup_may_come_from_a_function(effects):
+    def delay(error):
+        return error.code * 60
+
+    def body(context):
+        try:
+            effects.step(context, "call", 1)
+        except Declined as error:
+            effects.step(context, "record")
+            raise Retry(message=str(effects.append("told")), after=delay(error)) from error
+
+    enqueue(body)
+    [run] = work()
+    assert (run.outcome.delay, effects) == (3060, ["call!"])
+
+
+@pytest.mark.parametrize("cls", [ValueError, Discard, Cancel])
+def test_the_arguments_of_a_raise_after_a_cleanup_take_effect_once(effects, cls):
+    def body(context):
+        reasons = iter(["no", "funds"])
+        try:
+            effects.step(context, "charge", ALWAYS)
+        except Declined as error:
+            effects.step(context, "release")
+            raise cls(f"{effects.do('ticket')()} {' '.join(reasons)} {vars(error).get('code')}") from error
+
+    result = finish(body, max_attempts=2)
+    assert [each for each in effects if each != "charge!"] == ["release", "ticket"]
+    assert "None no funds 51" in (result.reason or last_error(result))
+
+
+@REPLAY
+@pytest.mark.parametrize("cls", [ValueError, Discard, Retry])
+def test_a_step_may_be_an_argument_of_the_raise_in_a_handler(effects, cls, replay):
+    def body(context):
+        try:
+            effects.step(context, "charge", ALWAYS)
+        except Declined as error:
+            raise cls(effects.step(context, "ticket") or 7) from error
+
+    result = finish(body, max_attempts=2, replay=replay)
+    assert effects == ["charge!"] * (1 if cls is Discard else 2) + ["ticket"]
+    assert "RecursionError" not in last_error(result)
+
+
+def test_a_snooze_may_take_its_delay_from_a_step_of_its_handler(effects):
+    def body(context):
+        try:
+            effects.step(context, "call", 1)
+        except Declined:
+            seconds = context.step("delay", lambda: 7)
+            raise Snooze(seconds) from None
+
+    enqueue(body)
+    [run] = work()
+    assert (run.outcome.verb, run.outcome.delay) == ("snooze", 7)
+
+
 def caught_further_out(work, release):
     try:
         in_generator(work, release)

@@ -87,7 +87,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         try:
             self._perform(request, requested_change, alias, sorted(states), missing=len(selected_ids) - len(states))
         except UnexpectedRepeat as error:
-            context |= _retry_warnings(alias, verb, states)
+            context |= _retry_warnings(alias, verb, states) | {"is_repeat": True}
             return self._render_confirmation(request, verb, context, [error.detail])
         return HttpResponseRedirect(request.get_full_path())
 

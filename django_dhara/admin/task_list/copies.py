@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from uuid import UUID
 
+from django.db.models import Q
 from django.utils.translation import gettext as _
 
 from django_dhara.access.stored_call import InvalidEdit
@@ -29,7 +30,7 @@ class UnexpectedRepeat(InvalidEdit):
     """A retry would do work again, and the user's page gave no warning, because it was not so at that time."""
 
     def __init__(self) -> None:
-        super().__init__(_("Nothing was changed. Someone else has retried or copied the task in the meantime."))
+        super().__init__(_("Someone else has retried or copied the task in the meantime, so it was not run again."))
 
 
 def refuse_repeats(alias: str, ids: Sequence[UUID], copies: Collection[UUID] = ()) -> None:
@@ -53,9 +54,8 @@ def describe_copying(alias: str, ids: Sequence[UUID]) -> Iterator[str]:
         yield _("These steps will run again, with new tokens: %s.") % _join(names)
     if names := [name for kind, name, state in steps if kind == StepKind.MESSAGE and state in _ARRIVED]:
         yield _("These messages will not follow, and must be sent again: %s.") % _join(names)
-    callers = Link.objects.using(alias).filter(upstream_id__in=ids, kind=Link.Kind.CALL, argument__isnull=False)
-    if supports_held_tasks(sql.on(alias)) and callers.exists():
-        yield _("The task that has called this one will not get the new result. Use “Retry” to let it go on.")
+    if supports_held_tasks(sql.on(alias)):
+        yield from _describe_links(alias, ids)
     tasks = Task.objects.using(alias).filter(id__in=ids)
     if tasks.filter(idempotency_key__isnull=False).exclude(idempotency_key__regex=f"^({COPY_OF}|{BY_HAND})").exists():
         yield _("The idempotency key will not follow. Messages that are sent to that key will not reach the new task.")
@@ -64,6 +64,15 @@ def describe_copying(alias: str, ids: Sequence[UUID]) -> Iterator[str]:
             yield _("Recipients who have already received the email will receive it again.")
         else:
             yield _("The checkpoint of %s will not follow.") % visible(function)
+
+
+def _describe_links(alias: str, ids: Sequence[UUID]) -> Iterator[str]:
+    links, status = Link.objects.using(alias), Link.Status
+    if links.filter(upstream_id__in=ids, kind=Link.Kind.CALL, argument__isnull=False).exists():
+        yield _("The task that has called this one will not get the new result. Use “Retry” to let it go on.")
+    parts = links.filter(status__in=status.values, owner_id__in=ids, kind__in=(Link.Kind.PART, Link.Kind.CALL))
+    if parts.filter(Q(status__in=(status.OPEN, status.COMPLETED)) | Q(upstream_id__in=ids)).exists():
+        yield _("Subtasks and called tasks will be enqueued again, even those that have completed or will still run.")
 
 
 def _read_steps(alias: str, ids: Sequence[UUID]) -> list[tuple[str, str, str]]:
