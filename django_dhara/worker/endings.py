@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from time import monotonic
 
 from django_dhara.lifecycle import Ending
@@ -15,6 +16,8 @@ class Endings(dict[Run, Ending]):
         super().__init__()
         #: When the oldest outcome began waiting to be written.
         self.waiting_since = 0.0
+        #: How often the write of a very large outcome has taken too long.
+        self.timeouts: Counter[Run] = Counter()
 
     def add(self, run: Run, ending: Ending) -> None:
         if not self:
@@ -24,6 +27,7 @@ class Endings(dict[Run, Ending]):
     def take(self, run: Run) -> Ending:
         """Remove an outcome that the database has accepted or rejected, and reset `waiting_since`."""
         self.waiting_since = monotonic()
+        self.timeouts.pop(run, None)
         return self.pop(run)
 
     def backdate(self, since: float) -> None:

@@ -46,6 +46,8 @@ RETRY_SECONDS, REFUSED_SECONDS = 0.1, 1.0
 #: The maximum number of runs and bytes in one statement. PostgreSQL rejects values larger than 1 GB, and a statement
 #: has to finish within its deadline.
 MAX_RUNS, MAX_BYTES = 1000, 4_000_000
+#: How often to try an outcome that is larger than that by itself, before it is stored without its result or error.
+MAX_TIMEOUTS = 5
 #: Batches of at least this size are written by the settle thread. At this size, the write takes ten times as long as
 #: passing the batch to the thread.
 MIN_RUNS_FOR_THREAD = 100
@@ -157,11 +159,23 @@ class Settler:
             return
         try:
             self._on_results(unsettled_runs, job(execute))
-        except Busy:
+        except Busy as error:
             self._batch_size.failed(len(unsettled_runs))
+            self._on_too_slow(unsettled_runs, error)
             raise
         self._batch_size.succeeded()
         self._pause_if_none_settled(bool(runs), unsettled_runs, now)
+
+    def _on_too_slow(self, runs: Sequence[Run], error: Busy) -> None:
+        """A very large outcome may never be written in time. Let others go first, and in the end drop its details."""
+        endings = self._claimed.endings
+        if len(runs) != 1 or _outcome_size(endings[run := runs[0]]) <= MAX_BYTES:
+            return
+        run.refused_until = monotonic() + REFUSED_SECONDS
+        endings.timeouts[run] += 1
+        if endings.timeouts[run] >= MAX_TIMEOUTS:
+            log_lines.OUTCOME_MINIMAL.log_throttled(run.claim.id, task_id=run.claim.id, exc_info=error)
+            endings[run] = endings[run].minimal()
 
     def _write_in_thread(self, job: Job[WriteResult], runs: list[Run], execute: Execute) -> Iterator[WriteResult]:
         ended_ids = []

@@ -1,10 +1,10 @@
 """The cost of claiming, pruning and idle workers when the table is large. The larger sizes are marked slow."""
 
 import json
-import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from threading import Barrier, Event, Thread
+from dataclasses import replace
+from threading import Event
 from time import monotonic
 from uuid import uuid4
 
@@ -20,6 +20,7 @@ from django_dhara.lifecycle import QueueSelection
 from django_dhara.models import Attempt, Command, Minute, Task
 from django_dhara.states import State
 from django_dhara.worker import Worker
+from django_dhara.worker.claim_timing import ClaimCoordinator
 from django_dhara.worker.maintenance import Pruner, get_retention_periods, prune
 from tests.support.polling import until
 from tests.support.rows import a_task, an_attempt
@@ -172,68 +173,26 @@ def test_pruning_uses_short_statements_and_does_not_block_claims(commits, sessio
 # ------------------------------------------------------------------------------------------------------- idle workers
 
 
-class Overheard:
-    """Runs workers in threads, synchronizes their first claims, and records when each statement is sent."""
+def test_the_pauses_between_polls_vary(commits, monkeypatch):  # K08
+    """Otherwise, workers that start together would go on polling together."""
+    backend, poll, pauses = task_backends["default"], 0.05, []
+    plan = ClaimCoordinator._next_poll_at
 
-    def __init__(self, number, **options):
-        backend = task_backends["default"]
-        settings = {**vars_of(backend.settings), "concurrency": 1, **options}
-        self.sent, self._together = [], Barrier(number)
-        self.workers = [
-            Worker(backend, type(backend.settings)(**settings), QueueSelection("default")) for _ in range(number)
-        ]
-        for worker in self.workers:
-            self._listen(worker)
+    def plan_and_record(self, due_in):
+        pauses.append((at := plan(self, due_in)) - monotonic())  # a busy machine can only make this smaller
+        return at
 
-    def _listen(self, worker):
-        execute, names = worker._session.execute, set()
-
-        def overheard(statement, parameters=None):
-            [name] = re.findall(r"/\* dhara:(\w+) \*/", statement) or ["other"]
-            if name == "claim" and name not in names:
-                self._together.wait(30)
-            names.add(name)
-            self.sent.append((monotonic(), name))
-            return execute(statement, parameters)
-
-        worker._session.execute = overheard
-
-    @contextmanager
-    def run(self):
-        threads = [Thread(target=worker.run) for worker in self.workers]
-        for thread in threads:
-            thread.start()
+    monkeypatch.setattr(ClaimCoordinator, "_next_poll_at", plan_and_record)
+    options = replace(backend.settings, concurrency=1, poll_seconds=poll, notify=False)
+    worker = Worker(backend, options, QueueSelection("default"))
+    with ThreadPoolExecutor(1) as pool:
+        running = pool.submit(worker.run)
         try:
-            yield
+            until(lambda: len(pauses) >= 50 or running.done(), 30)
         finally:
-            for worker in self.workers:
-                worker.stop()
-            for thread in threads:
-                thread.join(30)
-                assert not thread.is_alive()
-
-
-def vars_of(options):
-    return {name: getattr(options, name) for name in options.__dataclass_fields__}
-
-
-@pytest.mark.parametrize("planted", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_workers_that_start_together_do_not_poll_in_step(commits, monkeypatch, planted):  # K08
-    if planted:  # without jitter, this test would notice
-        monkeypatch.setattr("django_dhara.worker.claim_timing.random.uniform", lambda low, high: 1.0)
-    poll, number = 0.4, 12
-    crowd = Overheard(number, poll_seconds=poll, notify=False)
-    with crowd.run():
-        until(lambda: sum(name == "claim" for _, name in list(crowd.sent)) >= number, 30)
-        until(lambda: sum(name == "claim" for _, name in list(crowd.sent)) >= 10 * number, 30)
-    polls = [at for at, name in crowd.sent if name == "claim"]
-    last = polls[7 * number :]
-    assert most_at_once(polls[:number], poll / 4) == number, "they did not start together"
-    assert (most_at_once(last, poll / 10) > 0.7 * number) is planted
-
-
-def most_at_once(times, seconds):
-    return max(sum(at <= other < at + seconds for other in times) for at in times)
+            worker.stop()
+        running.result()
+    assert min(pauses) < 0.97 * poll < 1.03 * poll < max(pauses) <= 1.1 * poll
 
 
 # ------------------------------------------------------------------------------------------------------- numbers

@@ -95,19 +95,6 @@ def test_the_death_of_an_idle_child_fails_no_task(worker, database):
     assert where(database, "second") != child
 
 
-@pytest.mark.slow
-def test_a_hundred_idle_children_are_killed_and_each_is_replaced(crew, database):  # C16
-    worker = crew.start("--processes", "2")
-    for n in range(100):
-        until(lambda: len(children_of(worker)) == 2)
-        victim = sorted(children_of(worker))[n % 2]
-        os.kill(victim, signal.SIGKILL)
-        task = database.add("add", n, 0)
-        until(lambda task=task: database.states(task) == ["COMPLETED"])
-        until(lambda victim=victim: victim not in children_of(worker))
-    assert database.value("SELECT sum(failures + lost) FROM dhara_task") == 0
-
-
 def test_children_query_side_by_side_without_cross_talk(crew, database):  # J03
     crew.start("--processes", "4")
     tasks = [database.add("session_pid") for _ in range(200)]

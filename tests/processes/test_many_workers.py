@@ -26,7 +26,8 @@ def test_five_thousand_tasks_run_once_each_on_four_processes(crew, database):
     until(lambda: database.states() == {"COMPLETED"}, 110)
     counted = "SELECT count(*), count(DISTINCT task), count(DISTINCT worker) FROM app_effect"
     assert database.rows(counted) == [(5000, 5000, 4)]
-    assert database.rows("SELECT max(lease), max(failures + lost + interrupted) FROM dhara_task") == [(1, 0)]
+    # A task may have been claimed twice, because a busy worker hands back prefetched tasks that it has not started.
+    assert database.value("SELECT max(failures + lost + interrupted + snoozed) FROM dhara_task") == 0
     assert database.value("SELECT count(*) FROM dhara_attempt") == 0
     assert [worker.stop() for worker in workers] == [0] * 4
     assert database.value("SELECT sum(completed) FROM dhara_minute") == 5000

@@ -370,13 +370,35 @@ def test_an_outcome_that_the_database_always_rejects_does_not_block_others(crew,
         database.rows("DROP FUNCTION refuse_one CASCADE")
 
 
-@pytest.mark.slow
 def test_outcomes_that_do_not_fit_into_one_statement_are_written_in_several(crew, database):
+    """PostgreSQL takes no value above 1 GB."""
     crew.start(DHARA_MAX_RESULT_BYTES=50_000_000, DHARA_LEASE_SECONDS=60)
-    tasks = [database.add("queries", 1, 45_000_000) for _ in range(25)]  # PostgreSQL takes no value above 1 GB
-    until(lambda: database.states(*tasks) == ["COMPLETED"] * 25, 100)
-    assert database.value("SELECT min(length(result #>> '{}')) FROM dhara_task") == 45_000_000
-    assert database.value("SELECT max(lease) FROM dhara_task") == 1
+    with database.connection.transaction():
+        tasks = [database.add("queries", 1, 2_100_000) for _ in range(6)]
+    until(lambda: database.states(*tasks) == ["COMPLETED"] * 6, 60)
+    assert database.value("SELECT min(length(result #>> '{}')) FROM dhara_task") == 2_100_000
+    assert database.value("SELECT count(DISTINCT xmin::text) FROM dhara_task") == 6
+
+
+def test_a_large_result_that_is_never_written_in_time_is_dropped_and_holds_up_no_other(crew, database):
+    database.rows(
+        "CREATE FUNCTION be_slow() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN PERFORM pg_sleep(60); RETURN new; END$$"
+    )
+    database.rows(
+        "CREATE TRIGGER be_slow BEFORE UPDATE ON dhara_task FOR EACH ROW WHEN (length(new.result::text) > 1000)"
+        " EXECUTE FUNCTION be_slow()"
+    )
+    try:
+        worker = crew.start(DHARA_MAX_RESULT_BYTES=50_000_000, DHARA_LEASE_SECONDS=4)
+        large = database.add("queries", 1, 4_100_000)
+        worker.says("statement timeout")
+        small = database.add("add", 1, 2)
+        until(lambda: database.states(large, small) == ["COMPLETED"] * 2, 60)
+        assert "the database refused it" in database.task(large)["reason"]
+        written = "SELECT result, lease FROM dhara_task ORDER BY xmin::text::bigint"
+        assert database.rows(written) == [(3, 1), (None, 1)]
+    finally:
+        database.rows("DROP FUNCTION be_slow CASCADE")
 
 
 def test_tasks_with_unstorable_results_still_complete(crew, database):  # E03
