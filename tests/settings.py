@@ -44,6 +44,10 @@ if "DHARA_TEST_DB" in os.environ:
 if "COVERAGE_PROCESS_START" in os.environ:
     # Sent in place of SIGKILL when a test ends. coverage.py has patched `_exit()` to save its data first.
     signal.signal(signal.SIGXCPU, lambda *_: os._exit(128 + signal.SIGKILL))
+if "MUTANT_SURVEY" in os.environ:
+    from tests.mutants.survey import watch
+
+    watch()
 if path := os.environ.get("DHARA_TEST_SPANS"):
     from tests.support.observers import trace_to
 
