@@ -100,7 +100,8 @@ def correct(
         for name in changes
         if repr(before := old.arguments.get(name)) != repr(new.arguments.get(name)) or (before and before.is_redacted)
     ]
-    _save(locked, new_row, new, changed, by, accepts=not changes)
+    accepts = all(value is OMITTED and name not in old.arguments for name, value in changes.items())
+    _save(locked, new_row, new, changed, by, accepts=accepts)
     if from_step is None:
         tasks.change("revive", [row.pk], database=database, wait=True)
     else:

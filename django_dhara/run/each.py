@@ -23,7 +23,7 @@ from django.db.models.lookups import In
 from django.db.models.query import ModelIterable
 
 from django_dhara.encoding.jsonb import compact
-from django_dhara.errors import LeaseLost, StepError
+from django_dhara.errors import LeaseLost, Snooze, SoftTimeout, StepError
 from django_dhara.run.step_failures import add_note
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps.records import Record
@@ -170,9 +170,13 @@ class _Pager:
         #: The key of the last row of the current page that has been processed, and the number of such rows.
         self._last_key: Any = None
         self._count = 0
+        #: The key of the row for which the function has raised an exception.
+        self._failed_key: Any = None
 
     def run(self, batch_size: int) -> int:
         size, run = batch_size, self._steps.run
+        if "left" in self._position:
+            self._check_failed_row()
         while self._record.state is StepState.OPEN:
             self._steps.stop_if_needed()
             self._steps.check_unchanged(StepKind.EACH, self._record.name)
@@ -185,12 +189,27 @@ class _Pager:
             size = min(2 * self._count + 1, batch_size)  # a slow function would leave most of a full page unused
         return int(self._position["done"])
 
+    def _check_failed_row(self) -> None:
+        """Stop once if the row that has failed would be skipped, because its function has taken it out of the query."""
+        key = _key_from_text(self._queryset.model, self._position.pop("left"))
+        self._record = self._store_position(is_done=False)
+        self._steps.committed(self._record, may_interrupt=False, is_progress=False)
+        if not self._matches(key):
+            raise StepError(
+                f"The function of {self._record.name!r} has failed for the row with the primary key {key!r}, after it "
+                "had changed that row so that it no longer matches the query. Retry the task to go on without that "
+                "row, or first make it match again."
+            )
+
+    def _matches(self, key: Any) -> bool:
+        return _without_lock(self._queryset).filter(pk=key).exists()
+
     def _process_page(self, size: int) -> Record:
         rows, self._count = self._load_page(size), 0
         try:
             is_complete = self._process_rows(rows)
         except BaseException as error:
-            if self._count and not self._is_atomic:
+            if not self._is_atomic:
                 self._store_position_after(error)
             raise
         return self._store_position(is_done=is_complete and len(rows) < size)
@@ -232,11 +251,13 @@ class _Pager:
             except StepError:
                 raise
             except Exception as error:
+                self._failed_key = None if isinstance(error, Snooze | SoftTimeout) else key
                 add_note(error, f"{self._record.name!r} was processing the row with the primary key {key!r}.")
                 raise
             if value is not None and iscoroutine(value):
                 value.close()
-                raise StepError(f"The function of {self._record.name!r} is async. Use `await context.aeach(...)`.")
+                remedy = "Use `await context.aeach(...)`, without atomic=True, and await every coroutine."
+                raise StepError(f"The function of {self._record.name!r} is async, or returns a coroutine. {remedy}")
             if isinstance(value, GeneratorType | AsyncGeneratorType | map | filter):
                 raise StepError(f"The function of {self._record.name!r} returns a generator, which nothing would run.")
             self._last_key, self._count = key, self._count + 1
@@ -255,6 +276,10 @@ class _Pager:
     def _store_position_after(self, error: BaseException) -> None:
         """Keep the rows that were processed before an exception, without hiding that exception."""
         try:
-            self._steps.committed(self._store_position(is_done=False), may_interrupt=False)
+            if self._failed_key is not None and not self._matches(self._failed_key):
+                self._position["left"] = _key_as_text(self._queryset.model, self._failed_key)
+            if self._count or "left" in self._position:
+                record = self._store_position(is_done=False)
+                self._steps.committed(record, may_interrupt=False, is_progress=self._count > 0)
         except (Error, LeaseLost) as store_error:
             add_note(error, f"The last {self._count} rows will be processed again: {store_error}")

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import nullcontext
 from datetime import datetime, timedelta
 from functools import partial, wraps
 from inspect import isawaitable, iscoroutinefunction
@@ -133,14 +134,20 @@ class StepMethods:
         value: T = self._steps.step(check_name(name), function, atomic=atomic, returns=returns, origin=function)
         return value
 
+    @overload
+    async def astep(self, name: str, function: Callable[[], Awaitable[T]], *, returns: Any = None) -> T: ...
+    @overload
+    async def astep(self, name: str, function: Callable[[], T], *, atomic: Literal[True], returns: Any = None) -> T: ...
     @_guarded
-    async def astep(self, name: str, function: Callable[[], Awaitable[T]], *, returns: Any = None) -> T:
-        """Asynchronous version of `step()`, for a function that returns an awaitable. It cannot be atomic."""
+    async def astep(self, name: str, function: Callable[[], Any], *, atomic: bool = False, returns: Any = None) -> Any:
+        """Asynchronous version of `step()`, for a function that returns an awaitable.
+
+        With `atomic=True`, pass a synchronous function instead, because Django's transactions are synchronous.
+        """
         _check_callable(name, function)
-        with _as_sync(function) as call:
-            step = partial(self._steps.step, check_name(name), call, atomic=False, returns=returns, origin=function)
-            value: T = await self._in_thread(name, step)
-        return value
+        with nullcontext(function) if atomic else _as_sync(function) as call:
+            step = partial(self._steps.step, check_name(name), call, atomic=atomic, returns=returns, origin=function)
+            return await self._in_thread(name, step)
 
     @_guarded
     @blocking("aeach")
@@ -173,14 +180,16 @@ class StepMethods:
         self,
         name: str,
         queryset: QuerySet[M] | Manager[M],
-        function: Callable[[M], Awaitable[object]],
+        function: Callable[[M], object],
         *,
+        atomic: bool = False,
         batch_size: int = BATCH_SIZE,
     ) -> int:
-        """Asynchronous version of `each()`, for a function that returns an awaitable. It cannot be atomic."""
+        """Asynchronous version of `each()`, for a function that returns an awaitable. See `astep()` for `atomic`."""
         _check_callable(name, function)
-        with _as_sync(function) as call:
-            return await self._in_thread(name, partial(self.each, name, queryset, call, batch_size=batch_size))
+        with nullcontext(function) if atomic else _as_sync(function) as call:
+            each = partial(self.each, name, queryset, call, atomic=atomic, batch_size=batch_size)
+            return await self._in_thread(name, each)
 
     @_guarded
     @blocking("asleep")

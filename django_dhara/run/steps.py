@@ -172,7 +172,7 @@ class Steps:
         """Return the step's record, and its value as later runs will get it."""
         if iscoroutine(value):
             value.close()
-            raise StepError(f"The function of {name!r} is async. Use `await context.astep(...)` instead.")
+            raise StepError(f"The function of {name!r} is async. Use `await context.astep(...)`, without atomic=True.")
         with _explained(name, "cannot be stored"):
             text, types = values.encode(value, annotation, max_bytes=self.run.options.max_result_bytes)
             record = Record(StepKind.STEP, self.failures.row_name(name), StepState.DONE, text, types)
@@ -420,9 +420,11 @@ class Steps:
         previous = self._records.get((record.kind, record.name))
         return self.size + record.size - (previous.size if previous else 0)
 
-    def committed(self, record: Record, *, may_interrupt: bool = True) -> None:
+    def committed(self, record: Record, *, may_interrupt: bool = True, is_progress: bool = True) -> None:
         """Note that a step has been committed. Since the task has made progress, its earlier failures are forgiven."""
         self.size, self._records[record.kind, record.name] = self._size_with(record), record
+        if not is_progress:
+            return
         self._has_progressed, self.unstored, claim = True, None, self.run.claim
         is_counted = claim.failures or claim.lost or claim.interrupted
         if is_counted and self._may_repeat and not self.failures.has_promised_end and self.store.reset_budgets():

@@ -352,6 +352,20 @@ def test_the_form_says_what_it_would_accept(client):
     assert "has undone them: 'card'. If you submit this form without" in shown(client.get(button("correct", dead)))
 
 
+@task(takes_context=True, max_attempts=1)
+def pays_with(context, method="card", note=""):
+    context.step(method, lambda: None)
+    return 1 / (method != "card")
+
+
+def test_an_unchanged_form_accepts_even_if_a_parameter_has_its_default(client):
+    dead = dead_task(pays_with.bind("card"))
+    for arguments, state in (({"method": "wallet"}, State.DEAD), ({}, State.COMPLETED)):
+        submit(client, "correct", dead, **arguments)
+        run_all()
+        assert fresh(dead).state == state
+
+
 def test_a_resolved_task_is_still_found_by_the_fingerprint_of_its_error(client, resolved):
     def found(value):
         return [row.pk for row in client.get(LIST, {"q": f"fingerprint:{value}"}).context["cl"].result_list]

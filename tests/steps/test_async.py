@@ -20,6 +20,49 @@ async def write(text="written"):
     return (await Note.objects.acreate(text=str(text))).text
 
 
+@pytest.mark.parametrize("form", ["astep", "aeach"])
+def test_an_atomic_async_form_takes_a_plain_function_and_rolls_back_its_failure(form):
+    def book(*row):
+        note("booked")()
+        if failures:
+            raise failures.pop()
+
+    async def body(context):
+        arguments = [Book.objects, book] if form == "aeach" else [book]
+        await getattr(context, form)("book", *arguments, atomic=True)
+
+    failures, _ = [ValueError()], Book.objects.create()
+    enqueue(body, ascripted), work(), pass_deadlines(), work()
+    assert (notes(), failures) == (["booked"], [])
+
+
+def test_a_fallback_does_not_follow_an_atomic_step_that_commits_after_its_timeout():
+    has_begun, has_timed_out = Event(), Event()
+
+    def charge():
+        has_begun.set()
+        assert has_timed_out.wait(15)
+        note("card")()
+
+    async def expire(limit):
+        await asyncio.to_thread(has_begun.wait, 15)
+        limit.reschedule(0)
+
+    async def body(context):
+        try:
+            async with asyncio.timeout(None) as timeout:
+                expiring = has_begun.is_set() or asyncio.create_task(expire(timeout))
+                await context.astep("card", charge, atomic=True)
+        except TimeoutError:
+            has_timed_out.set()
+            await expiring
+            await context.astep("wallet", lambda: write("wallet"))
+
+    result = enqueue(body, ascripted)
+    work(), pass_deadlines(), work()
+    assert (has_timed_out.is_set(), notes(), outcome(result)) == (True, ["card"], None)
+
+
 def test_all_async_forms_replay():
     async def body(context):
         return [

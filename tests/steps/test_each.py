@@ -14,8 +14,10 @@ from django.db.models.signals import post_init
 from django.test.utils import CaptureQueriesContext
 
 from django_dhara import cancel, revive, task
+from django_dhara.errors import Snooze
 from django_dhara.models import Step
 from django_dhara.run import each as each_module
+from django_dhara.testing import run_all
 from tests.app.models import Book, Novel, Parcel, Seat, Shelf
 from tests.support.durable_runs import call, claim, enqueue, finish, note, notes, outcome, row, settle, work
 
@@ -57,6 +59,51 @@ def test_the_function_may_delete_its_row(model):
         model(pk=key).save(force_insert=True)
     assert finish(lambda context: context.each("all", model.objects, model.delete, batch_size=3)) == 7
     assert not model.objects.exists()
+
+
+def marks_first(failures):
+    """Return a task body whose function takes its row out of the query, and then raises the row's next exception."""
+
+    def visit(book):
+        Book.objects.filter(pk=book.pk).update(reads=1)
+        if failures.get(book.pk):
+            raise failures[book.pk].pop()
+        note(str(book.pk))()
+
+    return lambda context: context.each("all", Book.objects.filter(reads=0), visit)
+
+
+@pytest.mark.parametrize("is_put_back", [False, True])
+@pytest.mark.parametrize("place", [0, 1, 2])
+def test_a_row_that_has_left_the_query_before_it_failed_is_not_skipped_in_silence(place, is_put_back):
+    keys = books(3)
+    result = enqueue(marks_first({keys[place]: [ValueError()]}), max_attempts=5)
+    run_all(include_scheduled=True), result.refresh()
+    assert (result.state, f"key {keys[place]}, after it" in result.errors[-1].traceback) == ("DEAD", True)
+    Book.objects.filter(pk=keys[place]).update(reads=0 if is_put_back else 1)
+    revive(result), run_all()
+    assert notes() == [str(key) for key in keys if is_put_back or key != keys[place]]
+    assert result.wait() == len(notes())
+
+
+def test_a_function_may_snooze_after_it_has_taken_its_row_out_of_the_query():
+    keys = books(2)
+    assert (finish(marks_first({keys[0]: [Snooze(0)]})), notes()) == (1, [str(keys[1])])
+
+
+def test_a_row_that_is_put_back_after_each_failure_uses_up_the_attempts():
+    [key] = books(1)
+    failures = {key: [ValueError()] * 10}
+
+    def body(context):
+        try:
+            marks_first(failures)(context)
+        finally:
+            Book.objects.update(reads=0)
+
+    result = enqueue(body, max_attempts=3)
+    run_all(include_scheduled=True), result.refresh()
+    assert (result.state, len(failures[key])) == ("DEAD", 7)
 
 
 @pytest.mark.parametrize("batch_size", [1, 2, 4, 500])

@@ -192,7 +192,9 @@ class Execution:
             raise TaskFailed(name)
         return [effect.value for effect in effects] if isinstance(calls, list) else effects[0].value
 
-    async def astep(self, name, function):
+    async def astep(self, name, function, atomic=False):
+        if atomic:
+            return self.step(name, function)
         self.begin(name)
         self.is_in_step = True
         await asyncio.sleep(0)

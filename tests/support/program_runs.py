@@ -103,6 +103,9 @@ class Rows(QuerySet):
     def count(self):
         return len(self)
 
+    def exists(self):
+        return True  # no row ever leaves the query
+
 
 @task(max_attempts=1)
 def child(key, seen):

@@ -88,7 +88,8 @@ class Generator:
         arguments = f"{name}, lambda: world.act({key or name}, seen)"
         if self.random.random() < 0.8:
             return f"context.{self.a}step({arguments})"
-        return f"{'sync_to_async(context.step)' if self.a else 'context.step'}({arguments}, atomic=True)"
+        is_wrapped = self.a and len(name) % 2
+        return f"{'sync_to_async(context.step)' if is_wrapped else f'context.{self.a}step'}({arguments}, atomic=True)"
 
     def each_call(self, name, key=None):
         # An exception rolls back an atomic batch, which `world` would not notice in a batch of several rows.

@@ -76,7 +76,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         alias = databases.selected_alias(request)
         states = dict(Task.objects.using(alias).filter(pk__in=selected_ids).values_list("pk", "state"))
         counts = Counter(states.values())
-        context = {
+        context: dict[str, Any] = {
             "title": operations.confirmation_question(verb, len(states)),
             "ids": selected_ids,
             "states": [(state_badge(state), counts[state]) for state in State.values if state in counts],
