@@ -233,7 +233,7 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
         Raises:
             TaskResultDoesNotExist: (Django's) the task was pruned, or the transaction that enqueued it was rolled back.
         """
-        latest_result: Any = self.task.get_backend().get_result(self.id)
+        latest_result = cast("TaskResult[R]", self.task.get_backend().get_result(self.id))
         arguments = ("args", "kwargs") if latest_result.corrected else ()
         for name in (*_REFRESHED_FIELDS, *arguments):
             object.__setattr__(self, name, getattr(latest_result, name))

@@ -16,7 +16,7 @@ from types import AsyncGeneratorType, GeneratorType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
-from django.core.exceptions import EmptyResultSet
+from django.core.exceptions import EmptyResultSet, ObjectDoesNotExist
 from django.db import Error, router
 from django.db.models import Exists, Manager, Model, QuerySet
 from django.db.models.lookups import In
@@ -175,8 +175,6 @@ class _Pager:
 
     def run(self, batch_size: int) -> int:
         size, run = batch_size, self._steps.run
-        if "left" in self._position:
-            self._check_failed_row()
         while self._record.state is StepState.OPEN:
             self._steps.stop_if_needed()
             self._steps.check_unchanged(StepKind.EACH, self._record.name)
@@ -189,28 +187,15 @@ class _Pager:
             size = min(2 * self._count + 1, batch_size)  # a slow function would leave most of a full page unused
         return int(self._position["done"])
 
-    def _check_failed_row(self) -> None:
-        """Stop once if the row that has failed would be skipped, because its function has taken it out of the query."""
-        key = _key_from_text(self._queryset.model, self._position.pop("left"))
-        self._record = self._store_position(is_done=False)
-        self._steps.committed(self._record, may_interrupt=False, is_progress=False)
-        if not self._matches(key):
-            raise StepError(
-                f"The function of {self._record.name!r} has failed for the row with the primary key {key!r}, after it "
-                "had changed that row so that it no longer matches the query. Retry the task to go on without that "
-                "row, or first make it match again."
-            )
-
-    def _matches(self, key: Any) -> bool:
-        return _without_lock(self._queryset).filter(pk=key).exists()
-
     def _process_page(self, size: int) -> Record:
         rows, self._count = self._load_page(size), 0
         try:
             is_complete = self._process_rows(rows)
         except BaseException as error:
-            if not self._is_atomic:
+            if self._count and not self._is_atomic:
                 self._store_position_after(error)
+            if self._failed_key is not None and not self._is_atomic:
+                self._end_retries_if_skipped(error)
             raise
         return self._store_position(is_done=is_complete and len(rows) < size)
 
@@ -250,8 +235,8 @@ class _Pager:
                 value = steps.call_function(self._record.name, function, row)
             except StepError:
                 raise
-            except Exception as error:
-                self._failed_key = None if isinstance(error, Snooze | SoftTimeout) else key
+            except (Exception, SystemExit) as error:
+                self._failed_key = None if isinstance(error, Snooze | SoftTimeout | ObjectDoesNotExist) else key
                 add_note(error, f"{self._record.name!r} was processing the row with the primary key {key!r}.")
                 raise
             if value is not None and iscoroutine(value):
@@ -273,13 +258,18 @@ class _Pager:
         self._steps.update(self._record, record)
         return record
 
+    def _end_retries_if_skipped(self, error: BaseException) -> None:
+        """If the row that has failed has left the query, a retry would complete the step without it."""
+        try:
+            if not (self._steps.run.canceled or _without_lock(self._queryset).filter(pk=self._failed_key).exists()):
+                add_note(error, "That row no longer matches the query, so a retry from this step would skip it.")
+                self._steps.failures.make_final(self._record.name, error)
+        except (Error, LeaseLost) as store_error:
+            add_note(error, f"A retry will skip that row if it no longer matches the query: {store_error}")
+
     def _store_position_after(self, error: BaseException) -> None:
         """Keep the rows that were processed before an exception, without hiding that exception."""
         try:
-            if self._failed_key is not None and not self._matches(self._failed_key):
-                self._position["left"] = _key_as_text(self._queryset.model, self._failed_key)
-            if self._count or "left" in self._position:
-                record = self._store_position(is_done=False)
-                self._steps.committed(record, may_interrupt=False, is_progress=self._count > 0)
+            self._steps.committed(self._store_position(is_done=False), may_interrupt=False)
         except (Error, LeaseLost) as store_error:
             add_note(error, f"The last {self._count} rows will be processed again: {store_error}")

@@ -110,6 +110,14 @@ class Failures:
             self.raised(error, partial(self._store, name, error, described))
             self._latest_name = name
 
+    def make_final(self, name: str, error: BaseException) -> None:
+        """Store the failure of the current step at once, so that no attempt follows."""
+        self._latest = None
+        self.catch(name, error)  # again, to store its notes too
+        if (latest := self._origin(error, self._latest)) and latest.store:
+            self._latest = _Failure(error, attempt := self._steps.run.attempt._replace(is_last=True), is_final=True)
+            latest.store({"attempt": attempt})
+
     def raised(self, error: BaseException, store: Callable[[dict[str, Any]], object] | None = None) -> BaseException:
         """Note that the current step ends with this exception, and return it. See `_Failure` for `store`."""
         self._followed.pop(id(error), None)

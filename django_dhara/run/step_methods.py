@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import nullcontext
+from contextvars import ContextVar
 from datetime import datetime, timedelta
 from functools import partial, wraps
 from inspect import isawaitable, iscoroutinefunction
@@ -42,16 +43,30 @@ When = float | timedelta | datetime
 Calls = Call[Any] | Iterable[Call[Any]]
 
 BATCH_SIZE = 500
+_allows_steps = ContextVar("allows_steps", default=True)
+
+
+def no_steps() -> Block[None]:
+    """Return a block in which a step raises LookupError and leaves no trace; see `unwinding._evaluate`."""
+    token = _allows_steps.set(False)
+    return Block(None, lambda _: _allows_steps.reset(token))
+
+
+def _check_steps_are_allowed() -> None:
+    if not _allows_steps.get():
+        raise LookupError("The value of this step is not known yet.")
 
 
 def _guarded(method: F) -> F:
     """Decorate each method that starts a step or a wait; see `Steps.guarded`."""
 
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:
+        _check_steps_are_allowed()
         with self._steps.guarded():
             return method(self, *args, **kwargs)
 
     def create_coroutine(self: Any, *args: Any, **kwargs: Any) -> Any:
+        _check_steps_are_allowed()
         # Look now, because `shield()` or `wait_for()` may run the coroutine where it cannot see the exception.
         handling = self._steps.failures.find_handling()
 
@@ -135,7 +150,9 @@ class StepMethods:
         return value
 
     @overload
-    async def astep(self, name: str, function: Callable[[], Awaitable[T]], *, returns: Any = None) -> T: ...
+    async def astep(
+        self, name: str, function: Callable[[], Awaitable[T]], *, atomic: Literal[False] = False, returns: Any = None
+    ) -> T: ...
     @overload
     async def astep(self, name: str, function: Callable[[], T], *, atomic: Literal[True], returns: Any = None) -> T: ...
     @_guarded

@@ -420,11 +420,9 @@ class Steps:
         previous = self._records.get((record.kind, record.name))
         return self.size + record.size - (previous.size if previous else 0)
 
-    def committed(self, record: Record, *, may_interrupt: bool = True, is_progress: bool = True) -> None:
+    def committed(self, record: Record, *, may_interrupt: bool = True) -> None:
         """Note that a step has been committed. Since the task has made progress, its earlier failures are forgiven."""
         self.size, self._records[record.kind, record.name] = self._size_with(record), record
-        if not is_progress:
-            return
         self._has_progressed, self.unstored, claim = True, None, self.run.claim
         is_counted = claim.failures or claim.lost or claim.interrupted
         if is_counted and self._may_repeat and not self.failures.has_promised_end and self.store.reset_budgets():

@@ -23,8 +23,7 @@ from django.core.exceptions import ObjectDoesNotExist
 
 from django_dhara.encoding.exceptions import linked
 from django_dhara.errors import Cancel, Discard, Retry, Snooze
-from django_dhara.run import dry_run
-from django_dhara.run.step_methods import StepMethods
+from django_dhara.run.step_methods import StepMethods, no_steps
 
 _TRY, _WITH = ast.Try | ast.TryStar, ast.With | ast.AsyncWith
 #: These packages call the task's function. Their handlers are not part of the task.
@@ -224,15 +223,19 @@ def _evaluate(raised: Any, frame: FrameType, handler: ast.ExceptHandler, error: 
     cls = _resolve(raised.func if isinstance(raised, ast.Call) else raised, frame)
     if not (isinstance(cls, type) and issubclass(cls, BaseException)):
         return error
-    try:
-        value = dry_run.evaluate(raised, frame, {handler.name or "": error}, has_delay=issubclass(cls, Retry | Snooze))
-        outgoing: BaseException = value() if value is cls else value
-        BaseException.__setattr__(outgoing, "__cause__", error)
-    except Exception:
-        if issubclass(cls, Snooze) and _contains([handler], frame.f_lineno):
-            return cls.__new__(cls)  # the function will raise the real one, so the delay does not matter
-        return None if issubclass(cls, Discard | Cancel) else error
-    return outgoing
+    scope = {**frame.f_globals, **frame.f_locals, handler.name or "": error}
+    scope |= {name: "…" for name in frame.f_locals if issubclass(type(scope[name]), Iterator)}  # do not use them up
+    has_delay = issubclass(cls, Retry | Snooze) and isinstance(raised, ast.Call) and raised.args
+    without_message = [ast.copy_location(ast.Call(raised.func, raised.args[:1], []), raised)] if has_delay else []
+    for expression in raised, *without_message:
+        with suppress(Exception), no_steps():  # it may need a value that is not known yet
+            value = eval(compile(ast.Expression(expression), frame.f_code.co_filename, "eval"), scope)  # noqa: S307
+            outgoing: BaseException = value() if value is cls else value
+            BaseException.__setattr__(outgoing, "__cause__", error)
+            return outgoing
+    if issubclass(cls, Snooze) and _contains([handler], frame.f_lineno):
+        return cls.__new__(cls)  # the function will raise the real one, so the delay does not matter
+    return None if issubclass(cls, Discard | Cancel) else error
 
 
 def _is_in_block_of(line: int, statement: ast.stmt, outer: ast.AST) -> bool:

@@ -19,7 +19,7 @@ import psycopg
 from django_dhara import lifecycle, stats
 from django_dhara.compat import task_finished
 from django_dhara.conf import Options
-from django_dhara.database.session import Busy
+from django_dhara.database.session import Busy, Disconnected
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import Claim, Ending, SettleResult
 from django_dhara.run import announcements
@@ -159,17 +159,18 @@ class Settler:
             return
         try:
             self._on_results(unsettled_runs, job(execute))
-        except Busy as error:
-            self._batch_size.failed(len(unsettled_runs))
-            self._on_too_slow(unsettled_runs, error)
+        except (Busy, Disconnected) as error:
+            self._on_write_failed(unsettled_runs, error)
             raise
         self._batch_size.succeeded()
         self._pause_if_none_settled(bool(runs), unsettled_runs, now)
 
-    def _on_too_slow(self, runs: Sequence[Run], error: Busy) -> None:
+    def _on_write_failed(self, runs: Sequence[Run], error: Busy | Disconnected) -> None:
         """A very large outcome may never be written in time. Let others go first, and in the end drop its details."""
+        if isinstance(error, Busy):
+            self._batch_size.failed(len(runs))
         endings = self._claimed.endings
-        if len(runs) != 1 or _outcome_size(endings[run := runs[0]]) <= MAX_BYTES:
+        if not error.is_overdue or len(runs) != 1 or _outcome_size(endings[run := runs[0]]) <= MAX_BYTES:
             return
         run.refused_until = monotonic() + REFUSED_SECONDS
         endings.timeouts[run] += 1

@@ -349,13 +349,14 @@ def test_a_called_task_stays_a_problem_while_an_unfinished_task_waits_for_it(wai
 
 
 @pytest.mark.parametrize("how", ["call", "add"])
-def test_a_subtask_that_a_task_shares_with_its_copy_is_retried(how):
+def test_a_subtask_that_a_task_shares_with_its_copy_stays_a_problem_and_is_retried(how):
     original = delegates.enqueue(how, key="once")
     run_all()
     shared = Task.objects.get(function=charge.module_path)
     do("copy", original)
     Note.objects.create()
     run_all()
+    assert not Task.objects.get(pk=shared.pk).error_fingerprint.startswith("resolved:")
     original.flow.revive()
     run_all()
     assert Task.objects.get(pk=shared.pk).state == "COMPLETED"

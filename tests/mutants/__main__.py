@@ -23,7 +23,7 @@ SAMPLE, RESULTS, SURVEYED = FOLDER / "sample.json", FOLDER / "results.jsonl", FO
 PYTEST = (sys.executable, "-m", "pytest", "-q", "-m", "not slow and not chaos and not browser and not peers")
 #: The tests that check the text of the source, rather than what it does.
 NOT_BEHAVIOR = ("tests/repository/", "tests/static_types/")
-SURVIVED, OUTDATED = "survived", "outdated"
+SURVIVED, OUTDATED, UNCLEAR = "survived", "outdated", "unclear"
 
 
 def main():
@@ -42,7 +42,7 @@ def main():
     if not SURVEYED.exists():
         run_survey()
     mutants, results = [Mutant(*each) for each in json.loads(SAMPLE.read_text())], read_results()
-    numbers = [number for number in range(len(mutants)) if number not in results]
+    numbers = [number for number in range(len(mutants)) if results.get(number, UNCLEAR).startswith(UNCLEAR)]
     if options.again is not None:
         numbers = options.again or [number for number, result in results.items() if result == SURVIVED]
     try_all({number: mutants[number] for number in numbers}, options)
@@ -70,6 +70,9 @@ def run_survey():
 
 def try_all(mutants, options):
     (seconds, tests), waiting = survey.read(FOLDER), Queue()
+    gone = {test for test in seconds if not _exists(test)}
+    for found in tests.values():
+        found.difference_update(gone)
     for each in (*mutants.items(), *[None] * options.jobs):
         waiting.put(each)
 
@@ -83,6 +86,12 @@ def try_all(mutants, options):
 
     with ThreadPoolExecutor(options.jobs) as pool:
         list(pool.map(work, range(options.jobs if mutants else 0)))
+
+
+def _exists(test):
+    """A test may have been removed since the survey."""
+    path, *_, name = test.partition("[")[0].split("::")
+    return (PROJECT / path).exists() and name in (PROJECT / path).read_text()
 
 
 def choose_tests(mutant, tests, seconds, budget):
@@ -109,7 +118,7 @@ def _stems(text):
 
 
 def try_one(copy, mutant, tests):
-    """Return the test that has caught the mutant, `SURVIVED` or `OUTDATED`."""
+    """Return the test that has caught the mutant, or why none has."""
     path = copy / mutant.path
     source = path.read_text() if path.exists() else ""
     if (mutated := mutant.apply(source)) is None:
@@ -118,20 +127,32 @@ def try_one(copy, mutant, tests):
         return SURVIVED
     _replace(path, mutated)
     try:
-        command = [*PYTEST, "-x", "-n", "0", "-p", "no:randomly", "-rfE", "--tb=line", "--timeout=60", *tests]
-        run = subprocess.run(
-            command, cwd=copy, env=os.environ | {"IS_SECOND_TRY": ""}, capture_output=True, check=False
-        )
+        code, output = _run_tests(copy, tests)
     finally:
         _replace(path, source)
-    output = (run.stdout + run.stderr).decode(errors="replace")
-    if run.returncode == 0:
+    if code == 0:
         return SURVIVED
-    if failure := re.search(r"^(?:FAILED|ERROR) (tests/.*)", output, re.MULTILINE):
-        return failure[1][:200]
-    if "ERROR: not found" in output or run.returncode == 5:
-        raise ValueError(f"Some of the tests do not exist. Delete {SURVEYED} for a new survey.\n{output[-2000:]}")
-    return f"pytest has crashed: {output.strip().splitlines()[-1][:200]}"
+    failed = re.search(r"^(?:FAILED|ERROR) (tests/.*)", output, re.MULTILINE)
+    test = next((test for test in tests if failed and failed[1].startswith(test)), tests[0])
+    if code < 0 or "KeyboardInterrupt" in output:
+        return f"{UNCLEAR}: pytest was stopped, or has not found a test"
+    if test not in _passed and _run_tests(copy, [test])[0] != 0:
+        return f"{UNCLEAR}: {test} does not pass without the mutant"
+    _passed.add(test)
+    return failed[1][:200] if failed else f"pytest has crashed: {output.strip().splitlines()[-1][:200]}"
+
+
+#: The tests that were seen to pass without a mutant.
+_passed = set()
+
+
+def _run_tests(copy, tests):
+    command = [*PYTEST, "-x", "-n", "0", "-p", "no:randomly", "-rfE", "--tb=line", *tests]
+    run = subprocess.run(command, cwd=copy, env=os.environ | {"IS_SECOND_TRY": ""}, capture_output=True, check=False)
+    output = (run.stdout + run.stderr).decode(errors="replace")
+    if re.search("^ERROR: (file or directory )?not found", output, re.MULTILINE):
+        return -1, output
+    return run.returncode, output
 
 
 def _replace(path, text):
@@ -149,8 +170,11 @@ def report(mutants, results):
     for number in sorted(number for number, result in results.items() if result == SURVIVED):
         path, line, before, after, _ = mutants[number]
         print(f"\n{number} {path}:{line}\n- {before.splitlines()[0].strip()}\n+ {after.splitlines()[0].strip()}")
-    counts = Counter(result if result in (SURVIVED, OUTDATED) else "caught" for result in results.values())
+    words = (result.partition(":")[0] for result in results.values())
+    counts = Counter(word if word in (SURVIVED, OUTDATED, UNCLEAR) else "caught" for word in words)
     print(f"\n{counts['caught']} caught, {counts[SURVIVED]} survived, {counts[OUTDATED]} no longer apply")
+    if counts[UNCLEAR]:
+        sys.exit(f"{counts[UNCLEAR]} results are unclear. Run the command again to repeat them.")
 
 
 if __name__ == "__main__":

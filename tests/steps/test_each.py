@@ -73,37 +73,40 @@ def marks_first(failures):
     return lambda context: context.each("all", Book.objects.filter(reads=0), visit)
 
 
-@pytest.mark.parametrize("is_put_back", [False, True])
-@pytest.mark.parametrize("place", [0, 1, 2])
-def test_a_row_that_has_left_the_query_before_it_failed_is_not_skipped_in_silence(place, is_put_back):
+@pytest.mark.parametrize("replay", [False, True])
+@pytest.mark.parametrize(
+    ("place", "error", "is_put_back"), [(0, ValueError, False), (1, SystemExit, True), (2, ValueError, True)]
+)
+def test_a_row_that_has_left_the_query_and_fails_is_not_skipped_in_silence(place, error, is_put_back, replay):
     keys = books(3)
-    result = enqueue(marks_first({keys[place]: [ValueError()]}), max_attempts=5)
-    run_all(include_scheduled=True), result.refresh()
-    assert (result.state, f"key {keys[place]}, after it" in result.errors[-1].traceback) == ("DEAD", True)
+    result = enqueue(marks_first({keys[place]: [error()]}), max_attempts=5)
+    run_all(include_scheduled=True, replay=replay), result.refresh()
+    [traceback] = [each.traceback for each in result.errors]
+    assert (result.state, f"key {keys[place]}.\nThat row no longer matches" in traceback) == ("DEAD", True)
     Book.objects.filter(pk=keys[place]).update(reads=0 if is_put_back else 1)
-    revive(result), run_all()
+    revive(result, from_step="all"), run_all()
     assert notes() == [str(key) for key in keys if is_put_back or key != keys[place]]
     assert result.wait() == len(notes())
 
 
-def test_a_function_may_snooze_after_it_has_taken_its_row_out_of_the_query():
-    keys = books(2)
-    assert (finish(marks_first({keys[0]: [Snooze(0)]})), notes()) == (1, [str(keys[1])])
-
-
-def test_a_row_that_is_put_back_after_each_failure_uses_up_the_attempts():
-    [key] = books(1)
-    failures = {key: [ValueError()] * 10}
-
+def test_cleanup_runs_at_once_if_a_row_that_has_left_the_query_fails():
     def body(context):
         try:
-            marks_first(failures)(context)
-        finally:
-            Book.objects.update(reads=0)
+            marks_first({Book.objects.get().pk: [ValueError()]})(context)
+        except ValueError:
+            context.step("undo", note("undo"))
+            raise
 
-    result = enqueue(body, max_attempts=3)
-    run_all(include_scheduled=True), result.refresh()
-    assert (result.state, len(failures[key])) == ("DEAD", 7)
+    books(1)
+    result = enqueue(body, max_attempts=5)
+    work()
+    assert (row(result).state, row(result).lease, notes()) == ("DEAD", 1, ["undo"])
+
+
+@pytest.mark.parametrize("error", [Snooze(0), Book.DoesNotExist()], ids=repr)
+def test_a_row_that_has_left_the_query_is_skipped_after_a_snooze_or_if_something_is_gone(error):
+    keys = books(2)
+    assert (finish(marks_first({keys[0]: [error]})), notes()) == (1, [str(keys[1])])
 
 
 @pytest.mark.parametrize("batch_size", [1, 2, 4, 500])

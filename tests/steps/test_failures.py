@@ -891,35 +891,28 @@ def test_a_postponed_cleanup_keeps_the_delay_that_its_handler_asks_for(effects):
     assert (run.outcome.verb, run.outcome.delay, effects) == ("fail", 3060, ["call!"])
 
 
-def test_the_delay_of_a_postponed_cleanup_may_come_from_a_function(effects):
-    def delay(error):
-        return error.code * 60
-
+def test_a_postponed_cleanup_keeps_its_delay_even_if_the_message_is_not_known_yet(effects):
     def body(context):
         try:
             effects.step(context, "call", 1)
         except Declined as error:
-            effects.step(context, "record")
-            raise Retry(message=str(effects.append("told")), after=delay(error)) from error
+            raise Retry(60 * max(context.attempt, error.code), effects.step(context, "record")) from error
 
     enqueue(body)
     [run] = work()
     assert (run.outcome.delay, effects) == (3060, ["call!"])
 
 
-@pytest.mark.parametrize("cls", [ValueError, Discard, Cancel])
-def test_the_arguments_of_a_raise_after_a_cleanup_take_effect_once(effects, cls):
+def test_a_raise_after_a_cleanup_gets_the_items_of_its_iterator(effects):
     def body(context):
         reasons = iter(["no", "funds"])
         try:
             effects.step(context, "charge", ALWAYS)
         except Declined as error:
             effects.step(context, "release")
-            raise cls(f"{effects.do('ticket')()} {' '.join(reasons)} {vars(error).get('code')}") from error
+            raise Discard(" ".join(reasons)) from error
 
-    result = finish(body, max_attempts=2)
-    assert [each for each in effects if each != "charge!"] == ["release", "ticket"]
-    assert "None no funds 51" in (result.reason or last_error(result))
+    assert "Discard: no funds" in last_error(finish(body))
 
 
 @REPLAY
