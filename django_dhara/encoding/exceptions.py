@@ -91,7 +91,8 @@ class _Encoder:
             if cls is dict and any(key[0] in ("missing", "tuple") for _, (key, _) in items):
                 raise PayloadError("A key may not be hashable in a replay.")
             return [cls.__name__, items]
-        encoded = self._encode_leaf(cls, value)
+        is_class = issubclass(cls, type) and _look_up(_path(value)) is value
+        encoded = ["class", _path(value)] if is_class else self._encode_leaf(cls, value)
         self._charge(len(json.dumps(encoded)))
         return encoded
 
@@ -190,11 +191,11 @@ class Rebuilder:
             return self.rebuild(content)
         if kind in _CONTAINERS:
             return _CONTAINERS[kind](self._decode(name, *item) for item in content)
-        with suppress(PayloadError, KeyError):  # the row or the member is gone, so it counts as missing
+        with suppress(PayloadError, KeyError):  # the row, the class or the member is gone, so it counts as missing
             if kind == "typed":
                 return restore(content, detail, _ANY_MODEL, load=True)
-            if kind == "enum":
-                return getattr(_look_up(content), "__members__", {})[detail]
+            if kind in ("class", "enum") and isinstance(found := _look_up(content), type):
+                return found if kind == "class" else getattr(found, "__members__", {})[detail]
         return _Missing(lambda: self._refuse(name), content if kind == "missing" else {})
 
     def _refuse(self, name: str) -> NoReturn:

@@ -47,7 +47,7 @@ _allows_steps = ContextVar("allows_steps", default=True)
 
 
 def no_steps() -> Block[None]:
-    """Return a block in which a step raises LookupError and leaves no trace; see `unwinding._evaluate`."""
+    """Return a block in which a step raises LookupError and leaves no trace; see `raised.py`."""
     token = _allows_steps.set(False)
     return Block(None, lambda _: _allows_steps.reset(token))
 

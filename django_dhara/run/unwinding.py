@@ -22,8 +22,9 @@ from typing import Any, NamedTuple
 from django.core.exceptions import ObjectDoesNotExist
 
 from django_dhara.encoding.exceptions import linked
-from django_dhara.errors import Cancel, Discard, Retry, Snooze
-from django_dhara.run.step_methods import StepMethods, no_steps
+from django_dhara.errors import Cancel, Discard, Snooze
+from django_dhara.run.raised import predict_raise, resolve
+from django_dhara.run.step_methods import StepMethods
 
 _TRY, _WITH = ast.Try | ast.TryStar, ast.With | ast.AsyncWith
 #: These packages call the task's function. Their handlers are not part of the task.
@@ -138,7 +139,7 @@ def _skips_steps(statement: Any, frame: FrameType, error: BaseException) -> bool
     last = statement.body[-1]
     if statement.orelse or hasattr(last, "body") or isinstance(last, ast.Return) or _head(error)[1] < last.lineno:
         return True
-    used = [_resolve(node, frame) for node in ast.walk(last) if isinstance(node, ast.Name)]
+    used = [resolve(node, frame) for node in ast.walk(last) if isinstance(node, ast.Name)]
     called_frames = [called for called, _ in walk_tb(error.__traceback__) if called is not frame]
     used += [value for called in called_frames for value in called.f_locals.values()]
     return any(issubclass(type(value), StepMethods) for value in used)
@@ -175,7 +176,7 @@ def _after(node: Any, frame: FrameType, error: BaseException) -> BaseException |
     """Return the exception that leaves a `try` or `with` statement, or None if this one may be caught."""
     if isinstance(node, _WITH):
         calls = [item.context_expr for item in node.items if isinstance(item.context_expr, ast.Call)]
-        suppressed = [argument for call in calls if _resolve(call.func, frame) is suppress for argument in call.args]
+        suppressed = [argument for call in calls if resolve(call.func, frame) is suppress for argument in call.args]
         return None if any(_catches(argument, frame, error) for argument in suppressed) else error
     handler = next((handler for handler in node.handlers if _catches(handler.type, frame, error)), None)
     return error if handler is None or _is_filter(handler) else _raised_by(handler, frame, error, handler.lineno)
@@ -191,7 +192,7 @@ def _catches(expression: ast.expr | None, frame: FrameType, error: BaseException
     if isinstance(expression, ast.Tuple):
         return any(_catches(item, frame, error) for item in expression.elts)
     try:
-        return isinstance(error, _resolve(expression, frame))
+        return isinstance(error, resolve(expression, frame))
     except TypeError:  # a bare `except`, or an expression that is not a name
         return True
 
@@ -202,9 +203,9 @@ def _raised_by(handler: ast.ExceptHandler, frame: FrameType, error: BaseExceptio
         if not isinstance(node, ast.Raise):
             return None
         if node in handler.body or _is_in_block_of(line, node, handler):
-            return _evaluate(node.exc, frame, handler, error)
+            return predict_raise(node.exc, frame, handler, error)
     nodes = _final_raises(handler.body)
-    finals = [_evaluate(node.exc, frame, handler, error) for node in nodes if node] if all(nodes) else [None]
+    finals = [predict_raise(node.exc, frame, handler, error) for node in nodes if node] if all(nodes) else [None]
     return next((each for each in finals if not isinstance(each, Discard | Cancel | Snooze)), finals[0])
 
 
@@ -216,26 +217,6 @@ def _final_raises(block: list[ast.stmt]) -> list[ast.Raise | None]:
         case [ast.Match(cases=[*_, ast.match_case(pattern=ast.MatchAs(pattern=None), guard=None)] as cases)]:
             return [node for case in cases for node in _final_raises(case.body)]
     return [block[-1] if block and isinstance(block[-1], ast.Raise) else None]
-
-
-def _evaluate(raised: Any, frame: FrameType, handler: ast.ExceptHandler, error: BaseException) -> BaseException | None:
-    """Create the exception of a `raise` ahead of time, because its class and its delay decide how the run ends."""
-    cls = _resolve(raised.func if isinstance(raised, ast.Call) else raised, frame)
-    if not (isinstance(cls, type) and issubclass(cls, BaseException)):
-        return error
-    scope = {**frame.f_globals, **frame.f_locals, handler.name or "": error}
-    scope |= {name: "…" for name in frame.f_locals if issubclass(type(scope[name]), Iterator)}  # do not use them up
-    has_delay = issubclass(cls, Retry | Snooze) and isinstance(raised, ast.Call) and raised.args
-    without_message = [ast.copy_location(ast.Call(raised.func, raised.args[:1], []), raised)] if has_delay else []
-    for expression in raised, *without_message:
-        with suppress(Exception), no_steps():  # it may need a value that is not known yet
-            value = eval(compile(ast.Expression(expression), frame.f_code.co_filename, "eval"), scope)  # noqa: S307
-            outgoing: BaseException = value() if value is cls else value
-            BaseException.__setattr__(outgoing, "__cause__", error)
-            return outgoing
-    if issubclass(cls, Snooze) and _contains([handler], frame.f_lineno):
-        return cls.__new__(cls)  # the function will raise the real one, so the delay does not matter
-    return None if issubclass(cls, Discard | Cancel) else error
 
 
 def _is_in_block_of(line: int, statement: ast.stmt, outer: ast.AST) -> bool:
@@ -256,17 +237,6 @@ def _exits(node: ast.AST, line: int, *, in_loop: bool = False) -> Iterator[ast.s
                 yield child
         elif not isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef | ast.expr):
             yield from _exits(child, line, in_loop=in_loop or isinstance(child, ast.For | ast.AsyncFor | ast.While))
-
-
-def _resolve(expression: ast.expr | None, frame: FrameType) -> Any:
-    """Return the value of a name such as `errors.Declined`, or None for any other expression."""
-    if isinstance(expression, ast.Attribute):
-        with suppress(Exception):  # a property or a lazy object can raise anything, and then the value is unknown
-            return getattr(_resolve(expression.value, frame), expression.attr)
-    if isinstance(expression, ast.Name):
-        scopes = (frame.f_locals, frame.f_globals, frame.f_builtins)
-        return next((scope[expression.id] for scope in scopes if expression.id in scope), None)
-    return None
 
 
 def _nodes_around(frame: FrameType) -> list[Any]:

@@ -120,10 +120,13 @@ def test_children_that_hang_on_startup_are_reported(crew, database, tmp_path):
         "    time.sleep(0.1)\n"
     )
     worker = crew.start("--processes", "2", PYTHONPATH=f"{tmp_path}{os.pathsep}{PROJECT}")
-    worker.says("has only 0 of 2 child processes ready", seconds=20)
-    wanted = health.WorkerFilter(f"{database.value('SELECT name FROM dhara_worker')}")
-    until(lambda: not health.check_worker(on("default"), ["default"], wanted).is_good, 5)
-    go.touch()
+    try:
+        worker.says("of 2 child processes ready", seconds=20)  # the line appears once, when the first child is late
+        until(lambda: database.value("SELECT concurrency FROM dhara_worker") == 0)
+        wanted = health.WorkerFilter(f"{database.value('SELECT name FROM dhara_worker')}")
+        until(lambda: not health.check_worker(on("default"), ["default"], wanted).is_good, 5)
+    finally:
+        go.touch()  # or the children would outlive the test
     until(lambda: health.check_worker(on("default"), ["default"], wanted).is_good, 30)
     until(lambda: database.value("SELECT concurrency FROM dhara_worker") == 2)
 

@@ -17,6 +17,7 @@ CAPABILITIES = ("commands", "events", "flows", "limits", "schedules", "unique")
 OTHER_TESTS = {
     "app",
     "browser",
+    "mutants",
     "chaos",
     "localdb",
     "moving",

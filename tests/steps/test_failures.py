@@ -19,7 +19,7 @@ from django.db import IntegrityError
 from django.db.models import Value
 from django.db.models.functions import Replace
 
-from django_dhara import revive, send
+from django_dhara import retry, revive, send, task
 from django_dhara.errors import (
     Cancel,
     Discard,
@@ -901,6 +901,99 @@ def test_a_postponed_cleanup_keeps_its_delay_even_if_the_message_is_not_known_ye
     enqueue(body)
     [run] = work()
     assert (run.outcome.delay, effects) == (3060, ["call!"])
+
+
+class Wrapped(Exception):
+    def __init__(self, ticket):
+        super().__init__(ticket["id"])
+
+
+@task(takes_context=True, backoff=retry.by_exception({Wrapped: None, Declined: 0}))
+def never_retries_wrapped(context, key):
+    return runs.scripted.func(context, key)
+
+
+def translate(cls):
+    return cls({"id": 1})
+
+
+def by_factory(cls, cleanup, error):
+    try:
+        raise error
+    except Declined:
+        cleanup()
+        raise translate(cls) from error
+
+
+def by_earlier_variable(cls, cleanup, error):
+    try:
+        raise error
+    except Declined:
+        outgoing = cls({"id": 1})
+        cleanup()
+        raise outgoing from error
+
+
+def by_method(cls, cleanup, error):
+    try:
+        raise error
+    except Declined:
+        cleanup()
+        raise cls({"id": 1}).with_traceback(None) from error
+
+
+def by_condition(cls, cleanup, error):
+    try:
+        raise error
+    except Declined:
+        cleanup()
+        raise (cls({"id": 1}) if error.code else error) from None
+
+
+def by_value_of_the_step(cls, cleanup, error):
+    try:
+        raise error
+    except Declined:
+        ticket = {"id": cleanup()}
+        raise cls(ticket) from error
+
+
+def by_later_variable(cls, cleanup, error):
+    try:
+        raise error
+    except Declined:
+        cleanup()
+        outgoing = cls({"id": 1})
+        raise outgoing from None
+
+
+@pytest.mark.parametrize("ending", ["discard", "policy", "retry"])
+@pytest.mark.parametrize(
+    "handle", [by_factory, by_earlier_variable, by_method, by_condition, by_value_of_the_step, by_later_variable]
+)
+def test_each_form_of_a_raise_after_a_cleanup_decides_whether_the_step_is_retried(effects, handle, ending):
+    def body(context):
+        try:
+            effects.step(context, "payout", 1)
+        except Declined as error:
+            handle(Discard if ending == "discard" else Wrapped, partial(effects.step, context, "flag"), error)
+
+    result = finish(body, never_retries_wrapped if ending == "policy" else runs.scripted)
+    is_retried = ending == "retry" and handle is not by_later_variable  # that one cannot be known in time
+    assert (result.state, effects) == (
+        ("COMPLETED", ["payout!", "payout"]) if is_retried else ("DEAD", ["payout!", "flag"])
+    )
+
+
+def test_a_class_in_an_attribute_of_an_exception_is_the_same_in_a_replay(effects):
+    def body(context):
+        try:
+            effects.step(context, "card", 1, partial(Declined, gateway=Effects))
+        except Declined as error:
+            context.sleep("pause", 3600)
+            return error.gateway is Effects
+
+    assert finish(body).return_value is True
 
 
 def test_a_raise_after_a_cleanup_gets_the_items_of_its_iterator(effects):
