@@ -21,8 +21,6 @@ def predict_raise(
     Return None if not even its class is known. It may be a `Discard`, so the failed step must not run again.
     """
     is_running = handler.lineno <= frame.f_lineno <= (handler.end_lineno or 0)
-    scope = {**frame.f_globals, **frame.f_locals, handler.name or "": error}
-    scope |= {name: "…" for name in frame.f_locals if issubclass(type(scope[name]), Iterator)}  # do not use them up
     callee = resolve(raised.func if isinstance(raised, ast.Call) else raised, frame)
     if raised is None or (ismethod(callee) and callee.__module__.startswith("django_dhara.")):  # Celery's `retry()`
         return error
@@ -30,11 +28,13 @@ def predict_raise(
         return None
     if isinstance(raised, ast.Name) and raised.id == handler.name:
         return error
+    scope = {**frame.f_globals, **frame.f_locals, handler.name or "": error}
+    scope |= {name: "…" for name in frame.f_locals if issubclass(type(scope[name]), Iterator)}  # do not use them up
     cls = callee if isinstance(callee, type) and issubclass(callee, BaseException) else None
     outgoing = _create(raised, frame, scope)
     if outgoing is None and cls is not None:
         outgoing = _create_in_part(raised, frame, scope, cls, error, is_running=is_running)
-    if outgoing is not None and outgoing is not error:
+    if outgoing is not None and outgoing is not error and outgoing is not callee:  # leave existing ones as they are
         BaseException.__setattr__(outgoing, "__cause__", error)
     return outgoing
 

@@ -985,6 +985,19 @@ def test_each_form_of_a_raise_after_a_cleanup_decides_whether_the_step_is_retrie
     )
 
 
+def test_an_exception_that_a_handler_raises_from_a_variable_keeps_its_own_cause(effects):
+    prepared = Discard("no funds")
+
+    def body(context):
+        try:
+            effects.step(context, "charge", ALWAYS)
+        except Declined:
+            effects.step(context, "release")
+            raise prepared  # noqa: B904
+
+    assert (finish(body).state, effects, prepared.__cause__) == ("DEAD", ["charge!", "release"], None)
+
+
 def test_a_class_in_an_attribute_of_an_exception_is_the_same_in_a_replay(effects):
     def body(context):
         try:
