@@ -99,9 +99,8 @@ def _apply_to_positional_arguments(function: str, payload: dict[str, Any], keywo
     """
     names = parameters.positional_names(task := registry.find(function))
     if len(payload["args"]) > len(names) and payload["kwargs"].keys() - keywords and not _takes_any(task):
-        payload["args"] = ["…"] * len(
-            payload["args"]
-        )  # the function has changed or is gone, so any could be the secret
+        # The function has changed or is gone, so any of the arguments could be the secret.
+        payload["args"] = ["…"] * len(payload["args"])
     for position, name in enumerate(names[: len(payload["args"])]):
         if name in payload["kwargs"] and name not in keywords:
             payload["args"][position] = payload["kwargs"].pop(name)

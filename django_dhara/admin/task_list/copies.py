@@ -27,7 +27,7 @@ _ARRIVED = (StepState.SENT, StepState.DONE)
 
 
 class UnexpectedRepeat(InvalidEdit):
-    """A retry would do work again, and the user's page gave no warning, because it was not so at that time."""
+    """Since the user's page was shown, someone else has started the work that this retry would do."""
 
     def __init__(self) -> None:
         super().__init__(_("Someone else has retried or copied the task in the meantime, so it was not run again."))
