@@ -105,11 +105,18 @@ class _Encoder:
             return ["enum", _path(cls), value.name]
         if cls is bytes:
             return ["typed", b64encode(value[: self._max_bytes]).decode(), "bytes"]
-        if cls in _SCALARS or issubclass(cls, Model):
+        if cls in _SCALARS:
             return ["typed", *(typed.convert(value, _ANY_MODEL, "value", Walk(self._max_bytes)) or ())]
-        # Of any other object, keep the numbers, such as the `status_code` of a response. Its texts may be secret.
+        return self._encode_other(cls, value)
+
+    def _encode_other(self, cls: type, value: Any) -> list[Any]:
+        """Keep the numbers, such as the `status_code` of a response. The object's texts may be secret."""
         attributes = getattr(value, "__dict__", {}) if cls is not _Missing else {}
-        return ["missing", {name: item for name, item in attributes.items() if type(item) in (int, bool)}]
+        numbers = {name: item for name, item in attributes.items() if type(item) in (int, bool)}
+        if issubclass(cls, Model):  # its row may change before the replay, so only its key stays true
+            names = ("pk", value._meta.pk.attname)  # noqa: SLF001
+            return ["missing", numbers, dict.fromkeys(names, self.encode(value.pk))]
+        return ["missing", numbers]
 
     def _charge(self, size: int) -> None:
         self._bytes_left -= size
@@ -196,7 +203,8 @@ class Rebuilder:
                 return restore(content, detail, _ANY_MODEL, load=True)
             if kind in ("class", "enum") and isinstance(found := _look_up(content), type):
                 return found if kind == "class" else getattr(found, "__members__", {})[detail]
-        return _Missing(lambda: self._refuse(name), content if kind == "missing" else {})
+        keys = {key: self._decode(name, *item) for key, item in (detail or {}).items()} if kind == "missing" else {}
+        return _Missing(lambda: self._refuse(name), content | keys if kind == "missing" else {})
 
     def _refuse(self, name: str) -> NoReturn:
         if self._is_probing:

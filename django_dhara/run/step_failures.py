@@ -96,6 +96,8 @@ class Failures:
         self.interruption: BaseException | None = None
         #: True if the function has been told that no attempt follows. Its steps then no longer reset the budgets.
         self.has_promised_end = False
+        #: True if a step in a handler has been left for a later run.
+        self.has_postponed = False
 
     # ---------------------------------------------------------------------------------------------------- in a step
 
@@ -256,7 +258,7 @@ class Failures:
             if not is_plain and name not in self._expected:  # the cause may be an earlier exception, not a deploy
                 remedy = self.divergence(f"starts {name!r}") or remedy
             add_note(error, f"The step {name!r} was not run, because an earlier run got past this place. {remedy}")
-            raise self._steps.decision.refuse(error, keeps_traceback=True)
+            self._postpone(error)
 
     def _wait_for_retry(self, handling: Handling) -> None:
         run, error = self._steps.run, handling.outgoing
@@ -265,7 +267,13 @@ class Failures:
         described = payload.describe_exception(error, max_bytes=run.options.max_traceback_bytes)
         is_retried = not run.attempt.is_last and backoff.get_retry_delay(run, error, described) is not None
         if is_retried or isinstance(error, Snooze):
-            raise self._steps.decision.refuse(error, keeps_traceback=True)
+            self._postpone(error)
+
+    def _postpone(self, error: BaseException) -> NoReturn:
+        """End the run with this exception, without the cleanup step. No handler may take it for that step's failure."""
+        self._steps.decision.refuse(error, keeps_traceback=True)
+        self.has_postponed = True
+        raise Suspended if self.handling and self.handling.is_step_guarded else error
 
     def _mark(self, name: str, error: BaseException) -> None:
         """Store that a step follows an exception of plain code. That cannot be replayed, so a replay is checked."""

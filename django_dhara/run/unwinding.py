@@ -47,6 +47,8 @@ class Handling(NamedTuple):
     is_condition: bool = False
     #: Whether the `except` block ends the run with a `Snooze` of its own.
     snoozes: bool = False
+    #: Whether a block around the step would take `outgoing` for the step's own failure, if the step raised it.
+    is_step_guarded: bool = False
     #: Returns the string literals, such as names of steps, in the code that the exception keeps from running.
     find_skipped: Callable[[], Iterable[str]] = tuple
 
@@ -120,7 +122,20 @@ def _predict(error: BaseException) -> Handling:
     snooze = outgoing if isinstance(outgoing, Snooze) and outgoing is not error else None
     for outer, outer_frame in _enclosing_blocks(frame, raised_at):
         outgoing = None if outgoing is None else _after(outer, outer_frame, outgoing)
+    handling = handling._replace(is_step_guarded=_is_guarded(frame, raised_at, outgoing or error))
     return handling._replace(outgoing=outgoing, may_continue=True, snoozes=snooze is not None and outgoing is snooze)
+
+
+def _is_guarded(head: FrameType, raised_at: int, error: BaseException) -> bool:
+    """Whether a `try` or a `with` that has begun since the exception arrived in `head` may react to this one."""
+    for frame, line in walk_stack(sys._getframe()):  # noqa: SLF001
+        for node in () if _module(frame).startswith((*_CALLERS, "contextlib.")) else _nodes_around(frame):
+            is_new = (frame is not head or node.lineno > raised_at) and _contains(node.body, line)
+            if is_new and (isinstance(node, _WITH) or any(_catches(each.type, frame, error) for each in node.handlers)):
+                return True
+        if frame is head:
+            break
+    return False
 
 
 def _skipped_literals(error: BaseException, head: FrameType, statement: Any, *, leaves: bool) -> Iterator[str]:

@@ -1298,6 +1298,99 @@ def test_each_callback_of_an_exit_stack_has_attempts_of_its_own(effects, functio
     assert result.state == ("DEAD" if ship_fails else "COMPLETED")
 
 
+def refund_or_alert(context, effects):
+    try:
+        effects.step(context, "refund")
+    except Exception:
+        effects.append("alert")
+
+
+def guarded_in_the_handler(context, effects):
+    try:
+        effects.step(context, "ship", ALWAYS)
+    except Declined:
+        try:
+            effects.step(context, "refund")
+        except Exception:
+            effects.append("alert")
+        raise
+
+
+def guarded_in_a_helper(context, effects):
+    try:
+        effects.step(context, "ship", ALWAYS)
+    finally:
+        refund_or_alert(context, effects)
+
+
+def guarded_by_a_context_manager(context, effects):
+    @contextmanager
+    def alerting():
+        try:
+            yield
+        except Exception:
+            effects.append("alert")
+
+    try:
+        effects.step(context, "ship", ALWAYS)
+    except Declined:
+        with alerting():
+            effects.step(context, "refund")
+        raise
+
+
+def guarded_after_other_cleanup(context, effects):
+    try:
+        try:
+            effects.step(context, "ship", ALWAYS)
+        finally:
+            context.step("release", lambda: None)
+    except Declined:
+        refund_or_alert(context, effects)
+        raise
+
+
+def guarded_in_an_exit_stack(context, effects):
+    with ExitStack() as undo:
+        undo.callback(refund_or_alert, context, effects)
+        undo.callback(context.step, "release", lambda: None)
+        effects.step(context, "ship", ALWAYS)
+
+
+async def guarded_in_a_coroutine(context, effects):
+    try:
+        await context.astep("ship", effects.do("ship", ALWAYS))
+    except Declined:
+        try:
+            await asyncio.wait_for(context.astep("refund", effects.do("refund")), 60)
+        except Exception:
+            effects.append("alert")
+        raise
+
+
+@pytest.mark.parametrize("program", [value for name, value in globals().copy().items() if name.startswith("guarded_")])
+def test_a_handler_around_a_cleanup_step_sees_nothing_while_the_step_waits_for_the_last_attempt(effects, program):
+    function = ascripted if program is guarded_in_a_coroutine else runs.scripted
+    result = finish(partial(program, effects=effects), function)
+    assert (result.state, effects) == ("DEAD", ["ship!", "ship!", "ship!", "refund"])
+    assert {error.exception_class for error in result.errors} == {Declined}
+
+
+def test_an_outer_handler_sees_each_failed_attempt_although_the_cleanup_waits(effects):
+    def body(context):
+        try:
+            try:
+                effects.step(context, "ship", 2)
+            finally:
+                effects.step(context, "release")
+        except Declined:
+            effects.append("logged")
+            raise
+
+    finish(body)
+    assert effects == ["ship!", "logged", "ship!", "logged", "ship", "release"]
+
+
 class Slot(pydantic.BaseModel):
     id: UUID = pydantic.Field(default_factory=uuid4)
     hour: int

@@ -6,14 +6,17 @@ import traceback
 from dataclasses import dataclass
 from decimal import Decimal
 from urllib.error import URLError
+from uuid import UUID
 
 import pytest
 from django.contrib.auth.models import User
+from django.contrib.sessions.models import Session
 from django.core.exceptions import ValidationError
 from django.utils.translation import gettext_lazy
 
 from django_dhara.encoding import exceptions
 from django_dhara.errors import Retry
+from tests.app.models import Book, Parcel
 from tests.app.typed import Color, Invoice
 
 
@@ -115,6 +118,18 @@ def test_of_another_object_only_the_numbers_are_stored():
     error = with_attributes(response=Response())
     assert copy_of(error)[0].response.status_code == 404
     assert "secret" not in json.dumps(exceptions.describe(error, max_bytes=20_000))
+
+
+@pytest.mark.parametrize(("model", "key"), [(User, 7), (Book, None), (Parcel, UUID(int=7)), (Session, "abc")])
+def test_of_a_model_instance_the_key_is_stored_and_the_row_is_not_loaded_again(model, key):
+    instance = model(pk=key)
+    instance.note = "secret"
+    error = with_attributes(row=instance)
+    copy = copy_of(error)[0].row
+    assert (copy.pk, getattr(copy, model._meta.pk.attname)) == (key, key)
+    assert "secret" not in json.dumps(exceptions.describe(error, max_bytes=20_000))
+    with pytest.raises(Missing, match="row"):
+        copy.save()
 
 
 def test_a_list_that_contains_itself_is_cut_off():
