@@ -93,6 +93,11 @@ def signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> i
         raise
 
 
+def evaluate_annotations(function: Callable[..., Any]) -> None:
+    """Replace the annotations of one of the package's own functions with their values."""
+    function.__annotations__ = inspect.get_annotations(function, eval_str=True)
+
+
 def get_annotations(cls: type) -> dict[str, Any]:
     """Like `inspect.get_annotations()`, but the parts that cannot be evaluated are returned as forward references."""
     if sys.version_info >= (3, 14):  # not as strings, because a TypedDict may inherit fields from another module

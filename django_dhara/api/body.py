@@ -65,6 +65,12 @@ class StrictParser(Parser):
             raise Problem("malformed", f"An integer in the body has more than {max_digits:,} digits.") from None
 
 
+def reject_body(request: HttpRequest) -> None:
+    """Reject a body that the endpoint would ignore. Some clients cannot help sending an empty one, such as `{}`."""
+    if request.body.strip() and StrictParser().parse_body(request):
+        raise Problem("invalid", "This endpoint takes no body. See the API's `docs` for those that do.")
+
+
 def _reject_constant(name: str) -> NoReturn:
     raise Problem("malformed", f"The body is not valid JSON: {name} is not a JSON value.")
 

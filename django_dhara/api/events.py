@@ -114,7 +114,6 @@ def _open_transactions(backend: DharaBackend, subscribers: Sequence[DjangoTask])
 @endpoint("GET", "/topics", tag=_TAG, needs=VIEW_EVENTS, answers={200: event_schemas.Topics})
 def list_topics(request: HttpRequest, query: Query[BackendQuery]) -> event_schemas.Topics:
     """List topics, with their subscribers and the time of their last event."""
-    scope.reject_unknown_parameters(request, BackendQuery)
     backend, caller = scope.backend(query.backend), get_caller(request)
     alias = backend.settings.database
     with scope.time_limited_transaction(alias):
@@ -134,7 +133,6 @@ def list_topics(request: HttpRequest, query: Query[BackendQuery]) -> event_schem
 @endpoint("GET", "/events", tag=_TAG, needs=VIEW_EVENTS, answers={200: event_schemas.Events})
 def list_events(request: HttpRequest, query: Query[event_schemas.EventListQuery]) -> event_schemas.Events:
     """List the events of a topic. Events are kept for the topic's retention period (one day by default)."""
-    scope.reject_unknown_parameters(request, event_schemas.EventListQuery)
     caller, declared_topic = get_caller(request), topics.get_declared_topic(query.topic)
     backend = scope.backend(query.backend or (declared_topic.backend if declared_topic else None))
     alias = backend.settings.database

@@ -26,7 +26,6 @@ _MAX_ROWS = 500
 @endpoint("GET", "/queues", tag="queues", needs=VIEW_QUEUES, answers={200: schemas.Queues})
 def list_queues(request: HttpRequest, query: Query[schemas.BackendQuery]) -> schemas.Queues:
     """List a backend's queues (up to 500). A queue is listed if it is in TASKS, has unfinished tasks, or is paused."""
-    scope.reject_unknown_parameters(request, schemas.BackendQuery)
     backend, caller = scope.backend(query.backend), get_caller(request)
     alias = backend.settings.database
     with scope.time_limited_transaction(alias):
@@ -74,7 +73,6 @@ def resume_queue(request: HttpRequest, name: str, query: Query[schemas.BackendQu
 
 
 def _set_paused(request: HttpRequest, name: str, query: schemas.BackendQuery, *, paused: bool) -> schemas.Paused:
-    scope.reject_unknown_parameters(request, schemas.BackendQuery)
     backend, caller = scope.backend(query.backend), get_caller(request)
     _check_queue_access(name, caller)
     try:
@@ -111,7 +109,6 @@ def _allowed_queues(queues: Iterable[str], caller: Caller) -> list[str]:
 @endpoint("GET", "/workers", tag="workers", needs=VIEW_WORKERS, answers={200: schemas.Workers})
 def list_workers(request: HttpRequest, query: Query[schemas.BackendQuery]) -> schemas.Workers:
     """List the workers of a backend."""
-    scope.reject_unknown_parameters(request, schemas.BackendQuery)
     backend, caller = scope.backend(query.backend), get_caller(request)
     alias = backend.settings.database
     with scope.time_limited_transaction(alias):
@@ -147,7 +144,6 @@ def get_stats(request: HttpRequest, query: Query[schemas.StatsQuery]) -> schemas
 
     For a token that is limited to some queues, the counts of other queues are left out, and `now` is null.
     """
-    scope.reject_unknown_parameters(request, schemas.StatsQuery)
     backend, caller = scope.backend(query.backend), get_caller(request)
     alias = backend.settings.database
     has_all_queues = decision.allows(caller, decision.AllQueues())

@@ -125,7 +125,6 @@ def get_limit(request: HttpRequest, name: str, query: Query[LimitDetailQuery]) -
 
 
 def _authorize_backend(request: HttpRequest, query: BackendQuery, default: str | None = None) -> DharaBackend:
-    scope.reject_unknown_parameters(request, type(query))
     error = Problem("forbidden", "Limits and function pauses affect all queues. Use a token for all queues.")
     decision.require(get_caller(request), decision.AllQueues(), error)
     return scope.backend(query.backend or default)

@@ -66,7 +66,6 @@ def list_logs(request: HttpRequest, task_id: UUID, query: Query[LogQuery]) -> Lo
     By default, only failed and long runs have a log. To follow a running task, repeat the request with `run` and with
     the number of the last line as `after`.
     """
-    scope.reject_unknown_parameters(request, LogQuery)
     if query.after and query.run is None:
         raise Problem("invalid", "Each run numbers its lines separately, so `after` requires `run`.", field="after")
     caller, not_found = get_caller(request), tasks.task_not_found(task_id)

@@ -94,7 +94,6 @@ def list_schedules(
     request: HttpRequest, query: Query[schedule_schemas.ScheduleListQuery]
 ) -> schedule_schemas.Schedules:
     """List the schedules of a backend, sorted by name."""
-    scope.reject_unknown_parameters(request, schedule_schemas.ScheduleListQuery)
     backend, caller = scope.backend(query.backend), get_caller(request)
     rows = _schedule_queryset(backend).filter(_allowed_queues_filter(caller))
     if query.status is not None:
@@ -141,7 +140,6 @@ def set_schedule(
     cannot be changed here. Changing one that was created by `schedules.set()` also requires permission to remove
     schedules.
     """
-    scope.reject_unknown_parameters(request, BackendQuery)
     caller = get_caller(request)
     _check_name(name)
     backend = scope.backend(enqueue.on_backend(enqueue.get_registered_task(item.type), query.backend).backend)
@@ -170,7 +168,6 @@ def remove_schedule(request: HttpRequest, name: str, query: Query[BackendQuery])
 
 
 def _get_backend_and_caller(request: HttpRequest, query: BackendQuery) -> tuple[DharaBackend, Caller]:
-    scope.reject_unknown_parameters(request, BackendQuery)
     return scope.backend(query.backend), get_caller(request)
 
 

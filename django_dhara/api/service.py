@@ -5,17 +5,20 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping
 from datetime import datetime
+from functools import wraps
 from typing import Any, TypeVar
 from uuid import UUID
 
 from django.http import HttpRequest
 from ninja import NinjaAPI
 from ninja.renderers import BaseRenderer
+from pydantic import BaseModel
 
-from django_dhara import __version__
+from django_dhara import __version__, compat
 from django_dhara.api.access import Requirement
-from django_dhara.api.body import StrictParser
+from django_dhara.api.body import StrictParser, reject_body
 from django_dhara.api.schemas import ProblemDocument
+from django_dhara.api.scope import reject_unknown_parameters
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -78,7 +81,23 @@ def endpoint(
             tags=[tag],
             url_name=function.__name__,
             openapi_extra={"security": [{"token": needs.scopes}, {"session": list(needs.permissions)}]},
-        )(function)
+        )(_without_unused_input(function))
         return decorated_view
 
     return declare
+
+
+def _without_unused_input(function: Callable[..., Any]) -> Any:
+    """Make an endpoint reject the input that it would ignore, unless it only reads and has no filters."""
+    compat.evaluate_annotations(function)  # django-ninja would look up their names in the module of `view`
+
+    @wraps(function)
+    def view(request: HttpRequest, **arguments: Any) -> Any:
+        if "query" in arguments or request.method != "GET":
+            reject_unknown_parameters(request, type(arguments["query"]) if "query" in arguments else BaseModel)
+        takes_body = any(isinstance(value, BaseModel) for name, value in arguments.items() if name != "query")
+        if request.method != "GET" and not takes_body:
+            reject_body(request)
+        return function(request, **arguments)
+
+    return view

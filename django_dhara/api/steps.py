@@ -30,7 +30,6 @@ _TAG = "steps"
 @endpoint("GET", "/tasks/{uuid:task_id}/steps", tag=_TAG, needs=VIEW_TASKS, answers={200: step_schemas.Steps})
 def list_steps(request: HttpRequest, task_id: UUID, query: Query[step_schemas.StepListQuery]) -> step_schemas.Steps:
     """List the steps, waits and messages of a task."""
-    scope.reject_unknown_parameters(request, step_schemas.StepListQuery)
     caller = get_caller(request)
     alias = tasks.find_task_database(task_id, caller)
     with scope.time_limited_transaction(alias):

@@ -120,7 +120,6 @@ def list_tasks(request: HttpRequest, query: Query[schemas.TaskListQuery]) -> sch
     can have fewer tasks than `limit` and still not be the last, so follow `next` until it is null. `offset` is slower
     than `next`.
     """
-    scope.reject_unknown_parameters(request, schemas.TaskListQuery)
     backend, caller = scope.backend(query.backend), get_caller(request)
     alias = backend.settings.database
     task_search = filters.build_search(query, query.status, backend.alias, caller)

@@ -63,6 +63,21 @@ def test_no_text_in_any_parameter_or_field_is_a_server_error(api, scene, name):
                 assert (response.status_code in (400, 404), rows()) == (True, before), (path, sent)
 
 
+@pytest.mark.parametrize("name", ROUTES)
+def test_no_endpoint_ignores_input_that_could_change_what_it_does(api, scene, name):
+    operation, (method, path, valid, *_) = ROUTES[name][1], CALLS[name]
+    path, before = path.format(**scene), rows()
+    with_parameter = api(method, f"{path}{'&' if '?' in path else '?'}unused=1", valid)
+    if method == "GET" and not any(parameter["in"] == "query" for parameter in operation["parameters"]):
+        assert with_parameter.status_code == 200
+    else:
+        problem(with_parameter, 400, "unused")
+    if method != "GET":
+        problem(api(method, path, {**(valid or {}), "unused": 1}), 400)
+        assert rows() == before
+        assert api(method, path, valid or {}).status_code < 300
+
+
 @pytest.mark.parametrize("model", [Event, Schedule, Queue, Limit])
 @pytest.mark.parametrize("key", ["default:a%00b", "a%00b:name", "a%2500b:name", "1%00", "1@a%00b"])
 @pytest.mark.thorough
