@@ -21,7 +21,7 @@ def test_no_session_is_held_while_functions_run(crew, database, tmp_path):
     begun = tmp_path / "begun"
     begun.touch()
     for n in range(20):
-        database.add("", str(begun), f"run {n}", 1.0, function="tests.app.faults.wait_offline")
+        database.add("", str(begun), f"run {n}", 60, function="tests.app.faults.wait_offline")
     until(lambda: len(begun.read_text().splitlines()) == 20)
     assert database.states() == {"RUNNING"}
     assert database.value(sessions) - before <= 3
