@@ -436,6 +436,14 @@ def a_correction_is_lost(s, wrong):
     s.note("deed", id="a", name="use", item="first" if wrong else "second")
 
 
+@breaks(fallbacks.a_rental_is_only_refused_if_it_was_cut_off_and_corrected)
+def a_correction_is_refused_without_a_reason(s, wrong):
+    s.add("a", fallbacks.rental).start("a").end("a", "DEAD", "Discard")
+    s.e.versions[-1] = replace(s.e.versions[-1], verb="settle" if wrong else "rescue")
+    s.note("deed", id="a", name="forget", arguments={"item": "second"}).release("a").start("a")
+    s.event("end", id="a", lease=2, error="StepError", message=fallbacks.CUT_OFF).change("a", "DEAD")
+
+
 @breaks(fallbacks.a_skipped_sleep_is_over)
 def a_run_that_is_ending_sleeps_after_a_skip(s, wrong):
     s.add("a", fallbacks.purchase).start("a").note("skipped", id="a").end("a", "PENDING", "Suspended")

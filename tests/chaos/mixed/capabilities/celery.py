@@ -49,10 +49,10 @@ if catalog.IS_IN_A_RUN:
     app.task(errback)
 
 
-@action("user", 2)
+@action("user", 3)
 def enqueue_celery_chain(user):
     user.made = [user.name() for _ in range(3)]
-    behaviors = user.draw.choices(["succeeds", "retries", "dies", "stops"], [2, 1, 2, 2], k=3)
+    behaviors = user.draw.choices(["succeeds", "retries", "dies", "stops"], [2, 1, 3, 2], k=3)
     waits = [{}, *({"after": [uid], "when": "succeeded"} for uid in user.made[:-1])]
     steps = [
         app.tasks[STEP].s(uid=uid, does=does, **own) for uid, does, own in zip(user.made, behaviors, waits, strict=True)

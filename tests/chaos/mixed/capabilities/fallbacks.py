@@ -9,6 +9,7 @@ from django.db import transaction
 from django_dhara import Discard, revive, skip_sleep
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.states import REVIVABLE
+from tests.chaos.mixed import catalog
 from tests.chaos.mixed.capabilities.basics import Planned
 from tests.chaos.mixed.catalog import action, function, occurrence, path_of, rule
 from tests.chaos.mixed.evidence import grouped
@@ -16,6 +17,8 @@ from tests.chaos.mixed.records import note
 
 #: The length of the sleep in seconds, unless it is skipped.
 PAUSE = 4.0
+#: How the error of a corrected task begins if nobody knows what its last run did.
+CUT_OFF = "An earlier run was cut off"
 
 
 def _step(context, name, error=None, **fields):
@@ -45,6 +48,9 @@ def rental(context, uid, is_fatal, item="first"):
         _step(context, "use", Discard if is_fatal else Planned, item=item)
     finally:
         _step(context, "release")
+
+
+catalog.RAISES[path_of(rental)] = {"StepError"}  # a rule below says when
 
 
 @action("user", 1)
@@ -90,6 +96,14 @@ def retry_from_a_failure(operator):
                 note("deed", id=str(id_), name="forget", arguments=arguments)
 
 
+@action("operator", 1)
+def accept_a_run_that_was_cut_off(operator):
+    refused = operator.tasks.filter(function=path_of(rental), state="DEAD", error_class__endswith=".StepError")
+    for id_ in refused.values_list("id", flat=True)[:2]:
+        with suppress(TaskResultDoesNotExist):
+            revive(id_, arguments={})
+
+
 def _deeds(e, function):
     """Yield each task of the function, with the names of its committed steps in order."""
     deeds = grouped(e.noted("deed"), lambda each: each["id"])
@@ -121,6 +135,30 @@ def a_retry_gets_the_corrected_arguments(e):
             items[each["id"]] = each["arguments"]["item"]
         elif each["name"] == "use" and each["item"] != items.get(each["id"], "first"):
             yield f"task {each['id']} has used {each['item']}", each, e.lives[each["id"]]
+
+
+@rule("fallback")
+def a_rental_is_only_refused_if_it_was_cut_off_and_corrected(e):
+    corrections = grouped([each for each in e.noted("deed") if each.fields.get("arguments")], lambda each: each["id"])
+    for life in e.lives_of(rental):
+        corrected = max((each.n for each in corrections.get(life.id, ())), default=0)
+        ends = [version for version in life if version.was == "RUNNING" != version.state]
+        cut_off = [version.n for version in ends if _was_cut_off(e, version)]
+        for version in ends:
+            end = e.end_of.get((life.id, version.lease), {})
+            is_right = end.get("message", "").startswith(CUT_OFF) and cut_off and cut_off[0] < corrected
+            if end.get("error") == "StepError" and not is_right:
+                yield f"task {life.id} was refused: {end['message']}", life
+
+
+def _was_cut_off(e, version):
+    """Was the run ended by a fault, a cancel or a shutdown, and not by its function?"""
+    error = e.end_of.get((version.id, version.lease), {}).get("error")
+    return (
+        version.verb != "settle"
+        or bool(version.cancel_requested_at)
+        or error not in {"Planned", "Discard", "StepError"}
+    )
 
 
 @rule("wake")
