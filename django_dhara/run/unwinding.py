@@ -229,6 +229,8 @@ def _final_raises(block: list[ast.stmt]) -> list[ast.Raise | None]:
     match block[-1:]:
         case [ast.If(body=body, orelse=orelse)]:
             return _final_raises(body) + _final_raises(orelse)
+        case [ast.Try(finalbody=[_, *_] as final)]:
+            return _final_raises(final)
         case [ast.Match(cases=[*_, ast.match_case(pattern=ast.MatchAs(pattern=None), guard=None)] as cases)]:
             return [node for case in cases for node in _final_raises(case.body)]
     return [block[-1] if block and isinstance(block[-1], ast.Raise) else None]

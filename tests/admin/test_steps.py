@@ -257,6 +257,19 @@ def test_a_retry_from_a_failure_first_lists_the_steps_that_are_kept(db):
     assert (Task.objects.get().state, Step.objects.count()) == ("PENDING", 2)
 
 
+def test_a_confirmation_does_not_count_once_the_task_has_run_again(client):
+    """The task may have stored a step, such as a refund, that the confirmation page did not list."""
+    row = a_refunded_task()
+    page = client.post(button("retry_from", row), {"argument": "ship"})
+    assert f'name="lease" value="{row.lease}"' in page.content.decode()
+    form = {"argument": "ship", "confirmed": "yes", "lease": row.lease}
+    Task.objects.update(lease=row.lease + 1)
+    [answer] = messages(client.post(button("retry_from", row), form, follow=True))
+    assert ("retried in the meantime" in answer, Task.objects.get().state, Step.objects.count()) == (True, "DEAD", 3)
+    client.post(button("retry_from", row), form | {"lease": row.lease + 1})
+    assert Task.objects.get().state == "PENDING"
+
+
 @pytest.mark.parametrize("confirmation", [{}, {"confirmed": "yes"}])
 def test_a_retry_from_a_step_that_has_not_failed_is_explained(client, confirmation):
     row = a_refunded_task()

@@ -1357,6 +1357,16 @@ def guarded_in_an_exit_stack(context, effects):
         effects.step(context, "ship", ALWAYS)
 
 
+def guarded_by_a_finally_that_raises(context, effects):
+    try:
+        effects.step(context, "ship", ALWAYS)
+    except Declined as error:
+        try:
+            effects.step(context, "refund")
+        finally:
+            raise error
+
+
 async def guarded_in_a_coroutine(context, effects):
     try:
         await context.astep("ship", effects.do("ship", ALWAYS))

@@ -144,6 +144,9 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         task = self.get_object(request, str(task_id))
         if task is None:
             return self.redirect_with_warning(request, missing_task_message(task_id))
+        if request.POST.get("lease", str(task.lease)) != str(task.lease):  # the user has confirmed an old list of steps
+            text = _("Nothing was changed. The task is neither dead nor canceled, or has been retried in the meantime.")
+            return self.redirect_with_warning(request, text, self.object_url(task.pk))
         try:
             return self._apply_to_task(request, action, task)
         except UnexpectedRepeat as error:

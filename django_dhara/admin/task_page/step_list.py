@@ -127,7 +127,7 @@ def confirmation_context(task: Any, action: TaskAction, name: str) -> dict[str, 
         (format_name(display_name(row.name)), StepState(row.state).label, row.pk == failure.pk)
         for row in rows.only("state")[start : start + MAX_STEPS]
     ]
-    return context | {"listed_steps": listed, "has_more_steps": rows.count() > len(listed)}
+    return context | {"listed_steps": listed, "has_more_steps": rows.count() > len(listed), "lease": str(task.lease)}
 
 
 def _format_step(
