@@ -5,13 +5,15 @@ from __future__ import annotations
 import json
 import re
 import sys
-from collections.abc import Container
+from collections.abc import Container, Mapping
 from typing import Any, NoReturn
 
 from django.http import HttpRequest
 from django.urls.converters import UUIDConverter
 from ninja.parser import Parser
+from pydantic import BaseModel
 
+from django_dhara.api import scope
 from django_dhara.api.problems import MAX_ERRORS, Problem
 from django_dhara.conf import project
 
@@ -47,6 +49,10 @@ def _too_large_error(max_bytes: int) -> Problem:
     return Problem("too-large", f"The body must not be larger than {max_bytes:,} bytes.")
 
 
+#: Whoever sends one of these expects it to narrow or change a request, even if the endpoint has no such field.
+_MEANINGFUL = ("arguments", "from_step", "function", "payload", "state")
+
+
 class StrictParser(Parser):
     """Parses strict JSON in UTF-8. Unlike Python's parser, it rejects NaN and Infinity."""
 
@@ -65,10 +71,27 @@ class StrictParser(Parser):
             raise Problem("malformed", f"An integer in the body has more than {max_digits:,} digits.") from None
 
 
-def reject_body(request: HttpRequest) -> None:
-    """Reject a body that the endpoint would ignore. Some clients cannot help sending an empty one, such as `{}`."""
-    if request.body.strip() and StrictParser().parse_body(request):
-        raise Problem("invalid", "This endpoint takes no body. See the API's `docs` for those that do.")
+def read_unused_body(request: HttpRequest) -> dict[str, Any]:
+    """Return the fields in the body of a request whose endpoint takes none. Clients may send anything there."""
+    try:
+        body = StrictParser().parse_body(request)
+    except Problem:
+        return {}
+    return body if isinstance(body, dict) else {}
+
+
+def reject_misplaced(ignored: Mapping[str, Any], used: BaseModel | None, place: str) -> None:
+    """Reject input that would be ignored if it contradicts the input that is used, or asks for something more."""
+    errors = {}
+    for each in getattr(used, "tasks", [used]):
+        values = dict(each or {})
+        if "backend" in ignored and values.get("backend", "") is None:
+            values["backend"] = scope.backend(None).alias
+        for name, value in ignored.items():
+            if str(value) != str(values[name]) if name in values else name in _MEANINGFUL:
+                errors[name] = f"not accepted in the {place}"
+    if errors:
+        raise Problem("invalid", f"The endpoint does not accept this input in the {place}.", errors=[*errors.items()])
 
 
 def _reject_constant(name: str) -> NoReturn:

@@ -16,7 +16,7 @@ from pydantic import BaseModel
 
 from django_dhara import __version__, compat
 from django_dhara.api.access import Requirement
-from django_dhara.api.body import StrictParser, reject_body
+from django_dhara.api.body import StrictParser, read_unused_body, reject_misplaced
 from django_dhara.api.schemas import ProblemDocument
 from django_dhara.api.scope import reject_unknown_parameters
 
@@ -81,23 +81,26 @@ def endpoint(
             tags=[tag],
             url_name=function.__name__,
             openapi_extra={"security": [{"token": needs.scopes}, {"session": list(needs.permissions)}]},
-        )(_without_unused_input(function))
+        )(_with_input_checks(function))
         return decorated_view
 
     return declare
 
 
-def _without_unused_input(function: Callable[..., Any]) -> Any:
-    """Make an endpoint reject the input that it would ignore, unless it only reads and has no filters."""
+def _with_input_checks(function: Callable[..., Any]) -> Any:
+    """Make an endpoint reject unknown filters, and input that it would ignore although it asks for another change."""
     compat.evaluate_annotations(function)  # django-ninja would look up their names in the module of `view`
 
     @wraps(function)
     def view(request: HttpRequest, **arguments: Any) -> Any:
-        if "query" in arguments or request.method != "GET":
-            reject_unknown_parameters(request, type(arguments["query"]) if "query" in arguments else BaseModel)
-        takes_body = any(isinstance(value, BaseModel) for name, value in arguments.items() if name != "query")
-        if request.method != "GET" and not takes_body:
-            reject_body(request)
+        query = arguments.get("query")
+        body = next((each for each in arguments.values() if isinstance(each, BaseModel) and each is not query), None)
+        if query is not None:
+            reject_unknown_parameters(request, type(query))
+        elif request.method != "GET":
+            reject_misplaced(request.GET.dict(), body, "URL")
+        if body is None and request.method != "GET":
+            reject_misplaced(read_unused_body(request), query, "body")
         return function(request, **arguments)
 
     return view

@@ -3,50 +3,64 @@
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from datetime import timedelta
+from functools import partial
 from inspect import ismethod
 from types import FrameType
-from typing import Any, cast
+from typing import Any
 
 from django_dhara.errors import Cancel, Discard, Retry, Snooze
 from django_dhara.run.step_methods import no_steps
 
+#: The note on an exception that was created without its arguments. The function must not get to see it.
+INCOMPLETE = "The arguments of this exception are not known until the cleanup steps have run."
+_HARMLESS = (float, int, len, max, min, repr, round, str, timedelta)
+
 
 def predict_raise(
-    raised: Any, frame: FrameType, handler: ast.ExceptHandler, error: BaseException
+    raised: Any, frame: FrameType, handler: ast.ExceptHandler, error: BaseException, *, is_certain: bool
 ) -> BaseException | None:
     """Create the exception of a `raise` ahead of time, because its class and its delay decide how the run ends.
 
     Return None if not even its class is known. It may be a `Discard`, so the failed step must not run again.
+
+    Args:
+        is_certain: the handler will reach this statement. Otherwise, nothing is called that could have an effect.
     """
     is_running = handler.lineno <= frame.f_lineno <= (handler.end_lineno or 0)
     callee = resolve(raised.func if isinstance(raised, ast.Call) else raised, frame)
     if raised is None or (ismethod(callee) and callee.__module__.startswith("django_dhara.")):  # Celery's `retry()`
         return error
-    if isinstance(raised, ast.Name) and _is_assigned(raised.id, handler, frame.f_lineno if is_running else 0):
-        return None
-    if isinstance(raised, ast.Name) and raised.id == handler.name:
-        return error
     scope = {**frame.f_globals, **frame.f_locals, handler.name or "": error}
     scope |= {name: "…" for name in frame.f_locals if issubclass(type(scope[name]), Iterator)}  # do not use them up
-    cls = callee if isinstance(callee, type) and issubclass(callee, BaseException) else None
-    outgoing = _create(raised, frame, scope)
-    if outgoing is None and cls is not None:
-        outgoing = _create_in_part(raised, frame, scope, cls, error, is_running=is_running)
-    if outgoing is not None and outgoing is not error and outgoing is not callee:  # leave existing ones as they are
+    unknown = _assigned_names(handler, frame.f_lineno if is_running else 0)
+    create = partial(_create, frame, {name: scope[name] for name in scope.keys() - unknown}, is_certain=is_certain)
+    if not _is_exception_class(callee) or getattr(getattr(raised, "func", raised), "id", None) in unknown:
+        return create(raised)  # it may exist already, so it is left as it is
+    if (outgoing := create(raised)) is None:
+        outgoing = _create_in_part(raised, create, callee, error, is_running=is_running)
+    if outgoing is not None and outgoing is not error:
         BaseException.__setattr__(outgoing, "__cause__", error)
     return outgoing
 
 
-def _is_assigned(name: str, handler: ast.ExceptHandler, line: int) -> bool:
-    """Whether the variable gets a new value in the handler, from this line on."""
+def _is_exception_class(value: object) -> bool:
+    return isinstance(value, type) and issubclass(value, BaseException)
+
+
+def _assigned_names(handler: ast.ExceptHandler, line: int) -> set[str]:
+    """Return the variables that get a new value in the handler, from this line on."""
     names = (node for node in ast.walk(handler) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store))
-    return any(node.id == name and node.lineno >= line for node in names)
+    return {node.id for node in names if node.lineno >= line}
 
 
-def _create(expression: ast.expr, frame: FrameType, scope: dict[str, Any]) -> BaseException | None:
+def _create(frame: FrameType, scope: dict[str, Any], expression: ast.expr, *, is_certain: bool) -> BaseException | None:
     """Return None if the expression needs a value that is not known yet, such as that of a step."""
+    callees = (resolve(node.func, frame) for node in ast.walk(expression) if isinstance(node, ast.Call))
+    if not (is_certain or all(_is_exception_class(callee) or callee in _HARMLESS for callee in callees)):
+        return None
     try:
         with no_steps():
             value = eval(compile(ast.Expression(expression), frame.f_code.co_filename, "eval"), scope)  # noqa: S307
@@ -59,7 +73,7 @@ def _create(expression: ast.expr, frame: FrameType, scope: dict[str, Any]) -> Ba
 
 
 def _create_in_part(
-    raised: Any, frame: FrameType, scope: dict[str, Any], cls: Any, error: BaseException, *, is_running: bool
+    raised: Any, create: Callable[[ast.expr], BaseException | None], cls: Any, error: BaseException, *, is_running: bool
 ) -> BaseException | None:
     """Return an exception of the right class, without the arguments that are not known yet."""
     if issubclass(cls, Discard | Cancel):
@@ -68,12 +82,14 @@ def _create_in_part(
         without_message = ast.copy_location(
             ast.Call(getattr(raised, "func", raised), getattr(raised, "args", [])[:1], []), raised
         )
-        if without_message.args and (outgoing := _create(without_message, frame, scope)):
+        if without_message.args and (outgoing := create(without_message)):
             return outgoing
         if not (is_running and issubclass(cls, Snooze)):  # its own block raises the real Snooze, with the right delay
             return error
     with suppress(TypeError):  # some classes need arguments even for this
-        return cast("BaseException", cls.__new__(cls, *error.args))
+        incomplete: BaseException = cls.__new__(cls, *error.args)
+        vars(incomplete).setdefault("__notes__", [INCOMPLETE])  # `add_note()` fails for a frozen dataclass
+        return incomplete
     return error
 
 

@@ -270,10 +270,10 @@ class Failures:
             self._postpone(error)
 
     def _postpone(self, error: BaseException) -> NoReturn:
-        """End the run with this exception, without the cleanup step. No handler may take it for that step's failure."""
+        """End the run with this exception, and leave the cleanup step for a later run."""
         self._steps.decision.refuse(error, keeps_traceback=True)
         self.has_postponed = True
-        raise Suspended if self.handling and self.handling.is_step_guarded else error
+        raise Suspended if self.handling and self.handling.hides_outgoing else error
 
     def _mark(self, name: str, error: BaseException) -> None:
         """Store that a step follows an exception of plain code. That cannot be replayed, so a replay is checked."""

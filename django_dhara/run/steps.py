@@ -97,8 +97,8 @@ class Steps:
             handling: for a coroutine, the exception that the function was handling when it created the coroutine.
         """
         if self._awaited is None:  # otherwise, the async form has done this on the function's own thread
-            if self.failures.has_postponed and (seen := self.failures.find_handling()) and seen.is_step_guarded:
-                raise Suspended
+            if self.failures.has_postponed and (seen := self.failures.find_handling()) and seen.hides_outgoing:
+                raise Suspended  # `stop_if_ignored()` would raise the exception that postponed an earlier step
             self.decision.stop_if_ignored()
             self.failures.handling = self.failures.find_handling() or handling
         return Block(None, self._decide)

@@ -23,7 +23,7 @@ from django.core.exceptions import ObjectDoesNotExist
 
 from django_dhara.encoding.exceptions import linked
 from django_dhara.errors import Cancel, Discard, Snooze
-from django_dhara.run.raised import predict_raise, resolve
+from django_dhara.run.raised import INCOMPLETE, predict_raise, resolve
 from django_dhara.run.step_methods import StepMethods
 
 _TRY, _WITH = ast.Try | ast.TryStar, ast.With | ast.AsyncWith
@@ -47,8 +47,8 @@ class Handling(NamedTuple):
     is_condition: bool = False
     #: Whether the `except` block ends the run with a `Snooze` of its own.
     snoozes: bool = False
-    #: Whether a block around the step would take `outgoing` for the step's own failure, if the step raised it.
-    is_step_guarded: bool = False
+    #: Whether the step must not raise `outgoing`: it is incomplete, or a block would take it for the step's failure.
+    hides_outgoing: bool = False
     #: Returns the string literals, such as names of steps, in the code that the exception keeps from running.
     find_skipped: Callable[[], Iterable[str]] = tuple
 
@@ -122,7 +122,8 @@ def _predict(error: BaseException) -> Handling:
     snooze = outgoing if isinstance(outgoing, Snooze) and outgoing is not error else None
     for outer, outer_frame in _enclosing_blocks(frame, raised_at):
         outgoing = None if outgoing is None else _after(outer, outer_frame, outgoing)
-    handling = handling._replace(is_step_guarded=_is_guarded(frame, raised_at, outgoing or error))
+    is_incomplete = outgoing is not None and vars(outgoing).get("__notes__") == [INCOMPLETE]
+    handling = handling._replace(hides_outgoing=is_incomplete or _is_guarded(frame, raised_at, outgoing or error))
     return handling._replace(outgoing=outgoing, may_continue=True, snoozes=snooze is not None and outgoing is snooze)
 
 
@@ -214,14 +215,17 @@ def _catches(expression: ast.expr | None, frame: FrameType, error: BaseException
 
 def _raised_by(handler: ast.ExceptHandler, frame: FrameType, error: BaseException, line: int) -> BaseException | None:
     """Return the exception with which a handler ends after this line, or None if it may end in another way."""
-    for node in _exits(handler, line):
+    for earlier, node in enumerate(exits := [*_exits(handler, line)]):
         if not isinstance(node, ast.Raise):
             return None
         if node in handler.body or _is_in_block_of(line, node, handler):
-            return predict_raise(node.exc, frame, handler, error)
+            return predict_raise(node.exc, frame, handler, error, is_certain=not earlier)
     nodes = _final_raises(handler.body)
-    finals = [predict_raise(node.exc, frame, handler, error) for node in nodes if node] if all(nodes) else [None]
-    return next((each for each in finals if not isinstance(each, Discard | Cancel | Snooze)), finals[0])
+    if not all(nodes):
+        return None
+    finals = [predict_raise(node.exc, frame, handler, error, is_certain=len(exits) == 1) for node in nodes if node]
+    retried = (each for each in finals if each is not None and not isinstance(each, Discard | Cancel | Snooze))
+    return next(retried, None if None in finals else finals[0])
 
 
 def _final_raises(block: list[ast.stmt]) -> list[ast.Raise | None]:

@@ -67,15 +67,24 @@ def test_no_text_in_any_parameter_or_field_is_a_server_error(api, scene, name):
 def test_no_endpoint_ignores_input_that_could_change_what_it_does(api, scene, name):
     operation, (method, path, valid, *_) = ROUTES[name][1], CALLS[name]
     path, before = path.format(**scene), rows()
-    with_parameter = api(method, f"{path}{'&' if '?' in path else '?'}unused=1", valid)
-    if method == "GET" and not any(parameter["in"] == "query" for parameter in operation["parameters"]):
-        assert with_parameter.status_code == 200
-    else:
-        problem(with_parameter, 400, "unused")
+    url = f"{path}{'&' if '?' in path else '?'}"
+    parameters = [parameter["name"] for parameter in operation["parameters"] if parameter["in"] == "query"]
+    if parameters:
+        problem(api(method, f"{url}unused=1", valid), 400, "unused")
     if method != "GET":
-        problem(api(method, path, {**(valid or {}), "unused": 1}), 400)
-        assert rows() == before
-        assert api(method, path, valid or {}).status_code < 300
+        for field in "from_step", *(valid or {}).keys() - {"tasks"}:
+            problem(api(method, f"{url}{field}=other", valid), 400, field)
+        for field in "from_step", *parameters:
+            problem(api(method, path, {**(valid or {}), field: "other"}), 400)
+    assert rows() == before
+    # Released versions ignored this input, and did what was meant.
+    harmless = "backend=default" if "backend" in parameters else "" if parameters else "backend=default&_=1"
+    body = valid if "requestBody" in operation or method == "GET" else {"reason": "a duplicate", "backend": "default"}
+    assert api(method, url + harmless, body).status_code < 300
+
+
+def test_a_field_of_a_bulk_enqueue_is_not_ignored_in_the_url(api, scene):
+    problem(api("POST", "/tasks/bulk?queue=other", {"tasks": [{"type": "tests.app.tasks.add"}]}), 400, "queue")
 
 
 @pytest.mark.parametrize("model", [Event, Schedule, Queue, Limit])

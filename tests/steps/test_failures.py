@@ -985,6 +985,87 @@ def test_each_form_of_a_raise_after_a_cleanup_decides_whether_the_step_is_retrie
     )
 
 
+def in_a_branch(context, effects, block):
+    try:
+        effects.step(context, "charge", 1)
+    except Declined as error:
+        effects.step(context, "release")
+        if error.code == "fraud":
+            raise block() from error
+        else:  # noqa: RET506
+            raise
+
+
+def in_an_argument_in_a_branch(context, effects, block):
+    try:
+        effects.step(context, "charge", 1)
+    except Declined as error:
+        effects.step(context, "release")
+        if error.code == "fraud":
+            raise Retry(block()) from error
+        else:  # noqa: RET506
+            raise
+
+
+def after_another_raise(context, effects, block):
+    try:
+        effects.step(context, "charge", 1)
+    except Declined as error:
+        effects.step(context, "release")
+        if error.code != "fraud":
+            raise
+        raise ValueError(block()) from error
+
+
+@pytest.mark.parametrize("program", [in_a_branch, in_an_argument_in_a_branch, after_another_raise])
+def test_a_raise_that_is_not_reached_calls_no_function(effects, program):
+    result = finish(partial(program, effects=effects, block=partial(effects.append, "blocked")))
+    assert (result.state, effects) == ("COMPLETED", ["charge!", "charge"])
+
+
+def test_the_old_value_of_a_variable_does_not_decide_what_a_handler_raises(effects):
+    def body(context):
+        is_refunded = False
+        try:
+            effects.step(context, "ship", 1)
+        except Declined as error:
+            is_refunded = effects.step(context, "refund") or True
+            raise (Discard("refunded") if is_refunded else error) from None
+
+    assert (finish(body).state, effects) == ("DEAD", ["ship!", "refund"])
+
+
+def test_no_handler_sees_an_exception_whose_arguments_are_not_known_yet(effects):
+    def body(context):
+        try:
+            try:
+                effects.step(context, "ship", 1)
+            except Declined as error:
+                ticket = {"id": effects.step(context, "ticket")}
+                raise Wrapped(ticket) from error
+        except Wrapped as wrapped:
+            effects.append(wrapped.args)
+            raise
+
+    result = finish(body)
+    assert (result.state, effects) == ("COMPLETED", ["ship!", "ship"])
+    assert "not known until the cleanup steps have run" in result.errors[0].traceback
+
+
+def test_a_function_in_a_raise_may_itself_raise_a_retry(effects):
+    def later():
+        raise Retry(3000)
+
+    def body(context):
+        try:
+            effects.step(context, "ship", 1)
+        except Declined:
+            effects.step(context, "refund")
+            raise later() from None
+
+    assert (finish(body).state, effects) == ("COMPLETED", ["ship!", "ship"])
+
+
 def test_an_exception_that_a_handler_raises_from_a_variable_keeps_its_own_cause(effects):
     prepared = Discard("no funds")
 
@@ -993,7 +1074,7 @@ def test_an_exception_that_a_handler_raises_from_a_variable_keeps_its_own_cause(
             effects.step(context, "charge", ALWAYS)
         except Declined:
             effects.step(context, "release")
-            raise prepared  # noqa: B904
+            raise [prepared][0]  # noqa: B904
 
     assert (finish(body).state, effects, prepared.__cause__) == ("DEAD", ["charge!", "release"], None)
 
