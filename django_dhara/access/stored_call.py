@@ -6,6 +6,7 @@ import json
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import MISSING, fields, is_dataclass
+from functools import partial
 from inspect import Parameter
 from itertools import takewhile
 from typing import Any, NamedTuple
@@ -17,7 +18,7 @@ from django_dhara.compat import InvalidTask
 from django_dhara.encoding import payload
 from django_dhara.encoding.annotations import Annotation, annotations_of
 from django_dhara.encoding.calls import restore_call_if_possible
-from django_dhara.encoding.from_json import convert_edited
+from django_dhara.encoding.from_json import check_kept_fields, convert_edited
 from django_dhara.encoding.json_reader import convert_value
 from django_dhara.encoding.jsonb import compact
 from django_dhara.encoding.restore import restore
@@ -48,6 +49,8 @@ class StoredArgument(NamedTuple):
     #: The value's type note; see `encoding/typed.py`.
     note: Any
     is_redacted: bool
+    #: The value after redaction.
+    shown: Any = None
 
     @property
     def is_result(self) -> bool:
@@ -97,7 +100,7 @@ class StoredCall:
         self._shown = _shown_values(task, function, encoded)
         self._parameters = {parameter.name: parameter for parameter in parameters.parameters_of(task)}
         arguments = {
-            name: StoredArgument(value, notes.get(name), _differ(value, self._shown.get(name, MISSING)))
+            name: StoredArgument(value, notes.get(name), _differ(value, shown := self._shown.get(name, MISSING)), shown)
             for name, value in values.items()
         }
         self.arguments = {name: each for name, each in arguments.items() if keeps_results or not each.is_result}
@@ -177,6 +180,17 @@ def convert_argument(
     check: Callable[[Any], Any] = lambda value: value,
 ) -> Any:
     """Convert a JSON value to the annotated type, or raise PayloadError. Each converted item passes through `check`."""
+    converted = _convert(parameter, annotation, stored, check, value)
+    if stored and stored.note:
+        check_kept_fields(
+            value, stored.shown, converted, partial(_convert, parameter, annotation, None, check), parameter.name
+        )
+    return converted
+
+
+def _convert(
+    parameter: Parameter, annotation: Annotation, stored: StoredArgument | None, check: Callable[[Any], Any], value: Any
+) -> Any:
     name = parameter.name
     if parameter.kind is Parameter.VAR_POSITIONAL and isinstance(value, list):
         return [check(convert_value(item, annotation, f"{name}[{index}]")) for index, item in enumerate(value)]

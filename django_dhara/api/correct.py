@@ -23,6 +23,7 @@ from django_dhara.conf import project
 from django_dhara.errors import UnknownFunction
 from django_dhara.lifecycle import Tally
 from django_dhara.operate.correct import LockedTask, correct, lock_task
+from django_dhara.steps import repair
 
 
 @endpoint(
@@ -40,7 +41,7 @@ def correct_task(request: HttpRequest, task_id: UUID, item: schemas.CorrectedArg
         locked = _lock(alias, task_id, item)
         decision.require(caller, locked.row, task_not_found(task_id))
         _check_function(request, locked.stored.task, caller)
-        _correct(locked, item.arguments, caller)
+        _correct(locked, item, caller)
         warnings = retry_warnings(alias, [task_id], caller)
     if count := locked.stored.unmatched:
         warnings.append(f"Arguments that the function no longer takes were removed: {count}.")
@@ -72,13 +73,18 @@ def _check_function(request: HttpRequest, task: Any, caller: Caller) -> None:
         enqueue.check_keys(task, caller, "arguments")
 
 
-def _correct(locked: LockedTask, arguments: dict[str, Any], caller: Caller) -> None:
+def _correct(locked: LockedTask, item: schemas.CorrectedArguments, caller: Caller) -> None:
     stored = locked.stored
-    given = {name: value for name, value in arguments.items() if not stored.is_as_shown(name, value)}
+    if item.from_step is not None:
+        try:
+            repair.find_failure(locked.database, locked.row.pk, item.from_step)
+        except ValueError as error:
+            raise Problem("invalid", str(error), field="from_step") from None
+    given = {name: value for name, value in item.arguments.items() if not stored.is_as_shown(name, value)}
     try:
         stored.check_names(given)
         changes = {name: stored.convert(name, value) for name, value in given.items()}
-        correct(locked, changes, by=caller.name, is_input=True)
+        correct(locked, changes, by=caller.name, is_input=True, from_step=item.from_step)
     except InvalidEdit as error:
         raise Problem("invalid", error.detail, field=f"arguments.{error.parameter}".rstrip(".")) from None
     except Error:

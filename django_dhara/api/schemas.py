@@ -158,6 +158,7 @@ class CorrectedArguments(RequestBody):
         "that are left out, or sent back in their redacted form, are kept.",
         examples=[{"order_id": 42}],
     )
+    from_step: Text | None = Field(None, description="A step whose stored failure is forgotten, as with `retry-from`.")
     finished_at: Moment | None = Field(
         None, description="The `finished_at` that you have read. If the task has been retried since, the status is 409."
     )

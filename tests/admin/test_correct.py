@@ -19,6 +19,7 @@ from django_dhara.models import Link, Task
 from django_dhara.operate.tasks import change
 from django_dhara.states import State
 from django_dhara.testing import run_all
+from tests.app import corrected
 from tests.app.corrected import check_out, fetch_rate, fulfill, pay, pay_atomically, price, rent, weigh, weigh_by_id
 from tests.app.models import Effect, Parcel
 from tests.app.typed import untyped
@@ -411,3 +412,29 @@ def test_a_task_remains_a_problem_if_it_has_died_again_or_blocks_a_flow(client):
     submit(client, "edit", blocking, currency="EUR")
     run_all()
     assert (fresh(again).is_resolved, fresh(blocking).is_resolved) == (False, False)
+
+
+@pytest.mark.parametrize("action", ["correct", "edit"])
+@pytest.mark.parametrize("name", ["bill", "prices", "more"])
+def test_a_class_does_not_convert_an_unchanged_field_a_second_time(client, action, name):
+    bill, old_price = corrected.Bill("a", 100), corrected.Price(email="a", cents=5)
+    cancel(corrected.send_bills.enqueue(bill, [corrected.Price(email="c", cents=1), old_price], x=bill))
+    row, fields = Task.objects.get(), '{"email": "b", "cents": %d, "count": 2, "total": 7}'
+    text, shown_cents, original = {
+        "bill": (fields, 130, 100),
+        "prices": ('[{"email": "b", "cents": %d}]', 500, 5),
+        "more": (f'{{"x": {fields}}}', 130, 100),
+    }[name]
+    assert "these fields a second time: cents;" in shown(submit(client, action, row, **{name: text % shown_cents}))
+    assert Task.objects.get().state == State.CANCELED
+    submit(client, action, row, **{name: text % original})
+    run_all()
+    expected = "email='b', cents=500" if name == "prices" else "email='b', cents=130, count=2, total=14"
+    assert expected in Task.objects.get(state=State.COMPLETED).result
+
+
+def test_an_unchanged_text_is_read_again_if_the_stored_value_has_the_wrong_type(client):
+    cancel(corrected.label.enqueue(10115, 9.9, 404, 2, 5))
+    submit(client, "correct", Task.objects.get())
+    run_all()
+    assert Task.objects.get().result == "['10115', Decimal('9.9'), <HTTPStatus.NOT_FOUND: 404>, 2, 5]"

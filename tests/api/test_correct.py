@@ -13,7 +13,7 @@ from django_dhara.models import Task
 from django_dhara.operate.tasks import change
 from django_dhara.states import State
 from django_dhara.testing import run_all
-from tests.app.corrected import export, pay
+from tests.app.corrected import Bill, export, pay, rent, send_bills
 from tests.app.typed import Color, Invoice, Line
 from tests.support.api import Api, a_secret, a_session, problem
 from tests.support.api_calls import csrf
@@ -141,3 +141,27 @@ def test_fields_that_are_left_out_are_not_reset_to_their_defaults(api, db, argum
     assert problem(correct(api, result, **arguments), 400)["detail"].endswith(f"these fields too: {missing}.")
     shown = api.get(f"/tasks/{result.id}").json()["payload"]["kwargs"]
     assert correct(api, result, **shown).json().get("answer") == "retried"
+
+
+def test_a_class_does_not_convert_an_unchanged_field_a_second_time(api, db):
+    cancel(result := send_bills.enqueue(Bill("a", 100)))
+    bill = api.get(f"/tasks/{result.id}").json()["payload"]["args"][0] | {"email": "b"}
+    assert "a second time: cents;" in problem(correct(api, result, bill=bill), 400)["detail"]
+    assert correct(api, result, bill=bill | {"cents": 100}).json()["answer"] == "retried"
+    address, schedule = "/schedules/bills", {"type": send_bills.module_path, "every": 3600, "typed": True}
+    assert api("PUT", address, schedule | {"payload": {"bill": bill | {"cents": 100}}}).status_code == 200
+    assert (
+        "a second time: cents;"
+        in problem(api("PUT", address, schedule | {"payload": {"bill": bill | {"email": "c"}}}), 400)["detail"]
+    )
+
+
+def test_a_stored_failure_is_forgotten_in_the_same_request(api, db):
+    result = rent.enqueue(0)
+    run_all()
+    address, body = f"/tasks/{result.id}/correct", {"arguments": {"days": 10}}
+    assert "'divide'" in problem(api("POST", address, body | {"from_step": "release"}), 400, "from_step")["detail"]
+    assert api("POST", address, body | {"from_step": "divide"}).json()["answer"] == "retried"
+    run_all()
+    result.refresh()
+    assert result.return_value == 3

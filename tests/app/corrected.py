@@ -1,6 +1,11 @@
 """Tasks whose arguments are corrected."""
 
+from dataclasses import dataclass
 from decimal import Decimal
+from http import HTTPStatus
+from typing import Annotated
+
+import pydantic
 
 from django_dhara import Limit, Unique, task
 from django_dhara.errors import Discard
@@ -98,3 +103,30 @@ def hide_card(function, payload):
     if card and payload["kwargs"].get("currency") != "TEST":
         payload["kwargs"]["card"] = {**card, "number": "…"} if isinstance(card, dict) else "…"
     return payload
+
+
+@dataclass
+class Bill:
+    email: str
+    cents: int
+    count: int = 1
+    total: int = 0
+
+    def __post_init__(self):
+        self.cents += 30  # a fee, which each conversion adds again
+        self.total = self.count * 7
+
+
+class Price(pydantic.BaseModel):
+    email: str
+    cents: Annotated[int, pydantic.Field(le=1000), pydantic.AfterValidator(lambda euros: euros * 100)]
+
+
+@task
+def send_bills(bill: Bill | None = None, prices: list[Price] | None = None, **more: Bill):
+    return repr([bill, prices, more])
+
+
+@task
+def label(zip_code: str, amount: Decimal | None, status: HTTPStatus, weight: float, note="none"):
+    return repr([zip_code, amount, status, weight, note])

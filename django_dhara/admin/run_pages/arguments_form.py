@@ -124,7 +124,14 @@ class ArgumentField(forms.CharField):
             stored.restore(self.parameter, self.declared)
         except InvalidEdit:
             return True
-        return self._takes_model and stored.value is not None and not stored.note
+        return stored.value is not None and not stored.note and (self._takes_model or self._has_other_type(stored))
+
+    def _has_other_type(self, stored: StoredArgument) -> bool:
+        """Return whether the text stands for another type than the stored value has, as 10115 does for a string."""
+        if self.annotation is self.declared and isinstance(self.input, inputs.TextInput | inputs.ChoiceInput):
+            with suppress(PayloadError, ValidationError):
+                return type(self._convert(self.input.to_json(self.initial))) not in (type(stored.value), float)
+        return False
 
     @property
     def _takes_model(self) -> bool:
