@@ -7,7 +7,7 @@ values are then encoded like those of any other call.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import MISSING
 from typing import Any
 
@@ -52,11 +52,7 @@ def from_json(
         root = f"args[{argument}]" if isinstance(argument, int) else f"kwargs{key_path(argument)}"
         stored_value, note = _find_previous(argument, annotations, previous)
         if note:
-            converted = convert_edited(value, stored_value, note, annotations[argument], root)
-            check_kept_fields(
-                value, stored_value, converted, lambda plain: convert_value(plain, annotations[argument], root), root
-            )
-            return converted
+            return convert_edited(value, stored_value, note, annotations[argument], root)
         if stored_value is not MISSING and _are_identical(value, stored_value):
             return value
         return convert_value(value, annotations[argument], root)
@@ -112,34 +108,6 @@ def convert_edited(value: Any, stored_value: Any, note: typed.Note, annotation: 
             "new value would lose them; make the annotation more specific"
         )
     return convert_value(value, annotation, root)
-
-
-def check_kept_fields(value: Any, shown: Any, converted: Any, convert: Callable[[Any], Any], root: str) -> None:
-    """Raise PayloadError if a validator has changed a field again that was sent back as it was shown.
-
-    A validator that adds a fee does that each time. A field that is computed from others changes only once.
-    """
-    once = typed.to_plain(converted)
-    results = {*_fields(once)}
-    kept = ({*_fields(value)} & {*_fields(shown)}) - results
-    try:
-        twice = {*_fields(typed.to_plain(convert(once)))} if kept else set()
-    except PayloadError:
-        twice = set()
-    if names := sorted({name for name, _ in kept} & {name for name, _ in results - twice}):
-        raise PayloadError(
-            f"{root}: the class would convert these fields a second time: {', '.join(names)}; enter the values that "
-            "they had before the class converted them"
-        )
-
-
-def _fields(plain: Any, name: str = "") -> Iterator[tuple[str, str]]:
-    """Yield each scalar as JSON, with the name of the innermost field that contains it."""
-    if isinstance(plain, dict | list):
-        for key, item in plain.items() if isinstance(plain, dict) else ((name, item) for item in plain):
-            yield from _fields(item, key)
-    else:
-        yield name or "value", json.dumps(plain, default=repr)
 
 
 def _note_with_tuples_as_lists(note: typed.Note) -> str:

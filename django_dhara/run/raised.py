@@ -5,18 +5,18 @@ from __future__ import annotations
 import ast
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from datetime import timedelta
 from functools import partial
 from inspect import ismethod
 from types import FrameType
 from typing import Any
 
+from django_dhara.encoding.exceptions import linked
 from django_dhara.errors import Cancel, Discard, Retry, Snooze
 from django_dhara.run.step_methods import no_steps
 
 #: The note on an exception that was created without its arguments. The function must not get to see it.
 INCOMPLETE = "The arguments of this exception are not known until the cleanup steps have run."
-_HARMLESS = (float, int, len, max, min, repr, round, str, timedelta)
+_HARMLESS = (int, len, repr, str)
 
 
 def predict_raise(
@@ -27,7 +27,7 @@ def predict_raise(
     Return None if not even its class is known. It may be a `Discard`, so the failed step must not run again.
 
     Args:
-        is_certain: the handler will reach this statement. Otherwise, nothing is called that could have an effect.
+        is_certain: the handler will reach this statement. Otherwise, functions are only called to compute a delay.
     """
     is_running = handler.lineno <= frame.f_lineno <= (handler.end_lineno or 0)
     callee = resolve(raised.func if isinstance(raised, ast.Call) else raised, frame)
@@ -36,14 +36,22 @@ def predict_raise(
     scope = {**frame.f_globals, **frame.f_locals, handler.name or "": error}
     scope |= {name: "…" for name in frame.f_locals if issubclass(type(scope[name]), Iterator)}  # do not use them up
     unknown = _assigned_names(handler, frame.f_lineno if is_running else 0)
-    create = partial(_create, frame, {name: scope[name] for name in scope.keys() - unknown}, is_certain=is_certain)
-    if not _is_exception_class(callee) or getattr(getattr(raised, "func", raised), "id", None) in unknown:
-        return create(raised)  # it may exist already, so it is left as it is
-    if (outgoing := create(raised)) is None:
+    create = partial(_create, frame, {name: scope[name] for name in scope.keys() - unknown})
+    is_class = _is_exception_class(callee) and getattr(getattr(raised, "func", raised), "id", None) not in unknown
+    may_evaluate = is_certain or (is_class and issubclass(callee, Retry | Snooze)) or _is_harmless(raised, frame)
+    if not (may_evaluate or is_class):
+        return error  # like any decision after a cleanup step, this one waits for the last attempt
+    if (outgoing := create(raised) if may_evaluate else None) is None and is_class:
         outgoing = _create_in_part(raised, create, callee, error, is_running=is_running)
-    if outgoing is not None and outgoing is not error:
+    is_new = outgoing is not error and (is_class or isinstance(raised, ast.Call))
+    if is_new and outgoing is not None and linked(outgoing, "__cause__") is None:
         BaseException.__setattr__(outgoing, "__cause__", error)
     return outgoing
+
+
+def _is_harmless(expression: ast.expr, frame: FrameType) -> bool:
+    callees = (resolve(node.func, frame) for node in ast.walk(expression) if isinstance(node, ast.Call))
+    return all(_is_exception_class(callee) or callee in _HARMLESS for callee in callees)
 
 
 def _is_exception_class(value: object) -> bool:
@@ -52,15 +60,14 @@ def _is_exception_class(value: object) -> bool:
 
 def _assigned_names(handler: ast.ExceptHandler, line: int) -> set[str]:
     """Return the variables that get a new value in the handler, from this line on."""
-    names = (node for node in ast.walk(handler) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store))
-    return {node.id for node in names if node.lineno >= line}
+    kinds = ast.Name | ast.Assign | ast.AnnAssign | ast.AugAssign | ast.NamedExpr  # an assignment may have many lines
+    later = (node for node in ast.walk(handler) if isinstance(node, kinds) and (node.end_lineno or 0) >= line)
+    names = (node for each in later for node in ast.walk(each) if isinstance(node, ast.Name))
+    return {node.id for node in names if isinstance(node.ctx, ast.Store)}
 
 
-def _create(frame: FrameType, scope: dict[str, Any], expression: ast.expr, *, is_certain: bool) -> BaseException | None:
+def _create(frame: FrameType, scope: dict[str, Any], expression: ast.expr) -> BaseException | None:
     """Return None if the expression needs a value that is not known yet, such as that of a step."""
-    callees = (resolve(node.func, frame) for node in ast.walk(expression) if isinstance(node, ast.Call))
-    if not (is_certain or all(_is_exception_class(callee) or callee in _HARMLESS for callee in callees)):
-        return None
     try:
         with no_steps():
             value = eval(compile(ast.Expression(expression), frame.f_code.co_filename, "eval"), scope)  # noqa: S307

@@ -46,8 +46,8 @@ MAX_REMEMBERED = 8
 
 _FINAL = (
     "A retry cannot take another path, because the task's stored steps depend on this exception. To try again all the "
-    "same, retry the task from its failed step, after any tasks that the step has called. That does not undo the "
-    "steps that have followed it."
+    "same, retry the task from its failed step. That does not undo the steps that have followed it. If the step has "
+    "called tasks, retry those first."
 )
 _REMEDY = "Catch exceptions inside a step's function, and return what the task needs to know."
 _ENDLESS = (

@@ -1002,7 +1002,7 @@ def in_an_argument_in_a_branch(context, effects, block):
     except Declined as error:
         effects.step(context, "release")
         if error.code == "fraud":
-            raise Retry(block()) from error
+            raise ValueError(block()) from error
         else:  # noqa: RET506
             raise
 
@@ -1029,7 +1029,9 @@ def test_the_old_value_of_a_variable_does_not_decide_what_a_handler_raises(effec
         try:
             effects.step(context, "ship", 1)
         except Declined as error:
-            is_refunded = effects.step(context, "refund") or True
+            is_refunded = not bool(
+                effects.step(context, "refund") == "a value that is long enough to put the step on a line of its own"
+            )
             raise (Discard("refunded") if is_refunded else error) from None
 
     assert (finish(body).state, effects) == ("DEAD", ["ship!", "refund"])
@@ -1063,7 +1065,74 @@ def test_a_function_in_a_raise_may_itself_raise_a_retry(effects):
             effects.step(context, "refund")
             raise later() from None
 
-    assert (finish(body).state, effects) == ("COMPLETED", ["ship!", "ship"])
+    enqueue(body)
+    [run] = work()
+    assert (run.outcome.delay, effects) == (3000, ["ship!"])
+
+
+def ends_with_a_function(ship, headers):
+    try:
+        ship()
+    except Declined as error:
+        if error.code == "fraud":
+            raise Discard from error
+        raise translate(Wrapped) from error
+
+
+def ends_with_a_retry(ship, headers):
+    try:
+        ship()
+    except Declined as error:
+        if error.code == "fraud":
+            raise Discard from error
+        raise Retry(int(headers.get("Retry-After"))) from error
+
+
+def ends_with_a_snooze(ship, headers):
+    try:
+        ship()
+    except Declined as error:
+        if error.code == "fraud":
+            raise Discard from error
+        raise Snooze(int(headers.get("Retry-After"))) from error
+
+
+@pytest.mark.parametrize("handle", [ends_with_a_function, ends_with_a_retry, ends_with_a_snooze])
+def test_a_raise_after_a_branch_that_is_not_taken_keeps_the_retries_and_the_delay(effects, handle):
+    def ship(context):
+        try:
+            effects.step(context, "ship", 1)
+        finally:
+            effects.step(context, "release")
+
+    result = enqueue(lambda context: handle(partial(ship, context), {"Retry-After": "3000"}))
+    run, *_ = work()
+    run_all(include_scheduled=True)
+    result.refresh()
+    assert (result.state, effects) == ("COMPLETED", ["ship!", "ship", "release"])
+    assert (run.outcome.delay == 3000) is (handle is not ends_with_a_function)
+
+
+@pytest.mark.parametrize("is_built", [False, True])
+def test_the_error_of_an_attempt_whose_cleanup_waits_has_its_message_and_its_cause(effects, is_built):
+    def built(context):
+        try:
+            effects.step(context, "ship", 1)
+        except Declined as error:
+            refund_or_alert(context, effects)
+            raise translate(Wrapped) from error
+
+    def after_a_branch(context):
+        try:
+            effects.step(context, "ship", 1)
+        except Declined as error:
+            refund_or_alert(context, effects)
+            if error.code == "fraud":
+                raise Discard from error
+            raise Wrapped({"id": len("a")}) from error
+
+    [error] = finish(built if is_built else after_a_branch).errors
+    assert ("Declined: " in error.traceback, error.traceback.strip().endswith("Wrapped: 1")) == (True, True)
 
 
 def test_an_exception_that_a_handler_raises_from_a_variable_keeps_its_own_cause(effects):
