@@ -49,8 +49,8 @@ def _too_large_error(max_bytes: int) -> Problem:
     return Problem("too-large", f"The body must not be larger than {max_bytes:,} bytes.")
 
 
-#: Whoever sends one of these expects it to narrow or change a request, even if the endpoint has no such field.
-_MEANINGFUL = ("arguments", "from_step", "function", "payload", "state")
+#: A client that sends one of these expects it to narrow or change a request, even if the endpoint has no such field.
+_MEANINGFUL = ("args", "arguments", "dry_run", "from_step", "function", "kwargs", "payload", "state", "status", "type")
 
 
 class StrictParser(Parser):
@@ -71,27 +71,33 @@ class StrictParser(Parser):
             raise Problem("malformed", f"An integer in the body has more than {max_digits:,} digits.") from None
 
 
-def read_unused_body(request: HttpRequest) -> dict[str, Any]:
-    """Return the fields in the body of a request whose endpoint takes none. Clients may send anything there."""
-    try:
-        body = StrictParser().parse_body(request)
-    except Problem:
-        return {}
-    return body if isinstance(body, dict) else {}
+def read_fields(request: HttpRequest) -> dict[str, Any]:
+    """Return the fields of the body as they were sent. If an endpoint takes no body, it need not be a JSON object."""
+    return StrictParser().parse_body(request) if request.body.lstrip().startswith(b"{") else {}
 
 
-def reject_misplaced(ignored: Mapping[str, Any], used: BaseModel | None, place: str) -> None:
-    """Reject input that would be ignored if it contradicts the input that is used, or asks for something more."""
+def reject_misplaced(ignored: Mapping[str, Any], used: BaseModel | None, sent: Mapping[str, Any], place: str) -> None:
+    """Reject input that would be ignored if it contradicts the input that is used, or asks for something more.
+
+    Args:
+        sent: the input that is used, before it was parsed.
+    """
     errors = {}
     for each in getattr(used, "tasks", [used]):
-        values = dict(each or {})
+        values = {name: sent.get(name, value) for name, value in each or ()}
         if "backend" in ignored and values.get("backend", "") is None:
             values["backend"] = scope.backend(None).alias
         for name, value in ignored.items():
-            if str(value) != str(values[name]) if name in values else name in _MEANINGFUL:
+            if value is not None and (
+                _as_text(value) != _as_text(values[name]) if name in values else name in _MEANINGFUL
+            ):
                 errors[name] = f"not accepted in the {place}"
     if errors:
         raise Problem("invalid", f"The endpoint does not accept this input in the {place}.", errors=[*errors.items()])
+
+
+def _as_text(value: Any) -> str:
+    return json.dumps(value) if isinstance(value, bool) else str(value)
 
 
 def _reject_constant(name: str) -> NoReturn:

@@ -16,7 +16,7 @@ from pydantic import BaseModel
 
 from django_dhara import __version__, compat
 from django_dhara.api.access import Requirement
-from django_dhara.api.body import StrictParser, read_unused_body, reject_misplaced
+from django_dhara.api.body import StrictParser, read_fields, reject_misplaced
 from django_dhara.api.schemas import ProblemDocument
 from django_dhara.api.scope import reject_unknown_parameters
 
@@ -97,10 +97,10 @@ def _with_input_checks(function: Callable[..., Any]) -> Any:
         body = next((each for each in arguments.values() if isinstance(each, BaseModel) and each is not query), None)
         if query is not None:
             reject_unknown_parameters(request, type(query))
-        elif request.method != "GET":
-            reject_misplaced(request.GET.dict(), body, "URL")
+        elif request.method != "GET" and request.GET:
+            reject_misplaced(request.GET.dict(), body, read_fields(request), "URL")
         if body is None and request.method != "GET":
-            reject_misplaced(read_unused_body(request), query, "body")
+            reject_misplaced(read_fields(request), query, request.GET.dict(), "body")
         return function(request, **arguments)
 
     return view
