@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
 from functools import partial
 from inspect import Parameter
@@ -14,11 +15,12 @@ from typing import Any, NamedTuple
 from django.utils.translation import gettext as _
 
 from django_dhara.access import redaction
+from django_dhara.access.kept_fields import find_converted_twice, keep_details
 from django_dhara.compat import InvalidTask
 from django_dhara.encoding import payload
 from django_dhara.encoding.annotations import Annotation, annotations_of
 from django_dhara.encoding.calls import restore_call_if_possible
-from django_dhara.encoding.from_json import check_kept_fields, convert_edited
+from django_dhara.encoding.from_json import convert_edited
 from django_dhara.encoding.json_reader import convert_value
 from django_dhara.encoding.jsonb import compact
 from django_dhara.encoding.restore import restore
@@ -49,7 +51,7 @@ class StoredArgument(NamedTuple):
     #: The value's type note; see `encoding/typed.py`.
     note: Any
     is_redacted: bool
-    #: The value after redaction.
+    #: The value after redaction, or MISSING if it is not shown at all.
     shown: Any = None
 
     @property
@@ -135,6 +137,13 @@ class StoredCall:
             raise InvalidEdit(f"A value replaces the whole argument, so give these fields too: {missing}.", name)
         return converted
 
+    def check_kept_fields(self, given: Call, converted: Call) -> None:
+        """Raise PayloadError if converting a call that replaces this one has changed fields that were sent back."""
+        old, new = (_by_parameter(self.task, [*call.args], {**call.kwargs})[0] for call in (given, converted))
+        for name, value in old.items():
+            annotation = annotations_of(self.task).of_parameter(name)
+            _check_kept_fields(value, new[name], self._parameters[name], annotation, self.arguments.get(name))
+
     def is_as_shown(self, name: str, value: Any) -> bool:
         """Return whether a value is the redacted form of an argument, which a client has sent back."""
         stored = self.arguments.get(name)
@@ -181,11 +190,25 @@ def convert_argument(
 ) -> Any:
     """Convert a JSON value to the annotated type, or raise PayloadError. Each converted item passes through `check`."""
     converted = _convert(parameter, annotation, stored, check, value)
-    if stored and stored.note:
-        check_kept_fields(
-            value, stored.shown, converted, partial(_convert, parameter, annotation, None, check), parameter.name
-        )
+    _check_kept_fields(value, converted, parameter, annotation, stored)
+    with suppress(InvalidEdit):  # the old value no longer fits, so it has nothing to keep
+        return keep_details(converted, stored.restore(parameter, annotation)) if stored and stored.note else converted
     return converted
+
+
+def _check_kept_fields(
+    given: Any, converted: Any, parameter: Parameter, annotation: Annotation, stored: StoredArgument | None
+) -> None:
+    convert = partial(_convert, parameter, annotation, None, lambda value: value)
+    if (
+        stored
+        and stored.note
+        and (names := find_converted_twice(given, converted, stored.value, stored.shown, convert))
+    ):
+        raise PayloadError(
+            f"{parameter.name}: the class would convert these fields a second time: {', '.join(names)}; enter the "
+            "values that they had before the class converted them"
+        )
 
 
 def _convert(

@@ -8,6 +8,7 @@ from typing import Any, cast
 from uuid import UUID
 
 from django_dhara import enqueue_many
+from django_dhara.access.stored_call import StoredCall
 from django_dhara.api import decision, scope, serializers
 from django_dhara.api.access import VIEW_TASKS, Caller
 from django_dhara.api.problems import Problem
@@ -87,9 +88,12 @@ def convert_call(call: Call, raw_payload: dict[str, Any], previous: payload.Enco
     max_bytes = shards.any_backend_of(call.task).settings.max_payload_bytes
     try:
         args, kwargs = from_json(call.task, call.args, call.kwargs, max_bytes=max_bytes, previous=previous)
+        converted = Call(call.task, tuple(args), kwargs)
+        if previous and previous.types:
+            StoredCall(call.task, call.task.module_path, previous.text).check_kept_fields(call, converted)
     except PayloadError as error:
         raise payload_problem(error, raw_payload) from None
-    return Call(call.task, tuple(args), kwargs)
+    return converted
 
 
 def _check_queues(task: Task, caller: Caller) -> None:

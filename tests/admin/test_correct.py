@@ -1,9 +1,12 @@
 """The page "Correct and retry", the warnings of the copying actions, and dead tasks whose copy has completed."""
 
+import json
 import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from datetime import datetime
 from decimal import Decimal
+from zoneinfo import ZoneInfo
 
 import pytest
 from django.contrib.admin.models import LogEntry
@@ -438,3 +441,32 @@ def test_an_unchanged_text_is_read_again_if_the_stored_value_has_the_wrong_type(
     submit(client, "correct", Task.objects.get())
     run_all()
     assert Task.objects.get().result == "['10115', Decimal('9.9'), <HTTPStatus.NOT_FOUND: 404>, 2, 5]"
+
+
+@pytest.mark.parametrize("value", [["a", "b"], {"a": 1}, False])
+def test_an_unchanged_list_or_boolean_never_becomes_text(client, value):
+    cancel(corrected.label.enqueue(value, None, 404, 2))
+    submit(client, "correct", Task.objects.get(), weight="3")
+    run_all()
+    assert Task.objects.get().result.startswith(f"[{value!r}, None")
+
+
+@pytest.mark.parametrize("action", ["correct", "edit"])
+def test_an_edit_keeps_time_zones_and_which_fields_were_set(client, action):
+    york, paris = (datetime(2030, 1, 1, 8, tzinfo=ZoneInfo(name)) for name in ("America/New_York", "Europe/Paris"))
+    patches = [corrected.Patch(stock=0), corrected.Patch(name="a", due=york), corrected.Patch(name="c")]
+    cancel(corrected.book.enqueue(patches, corrected.Booking("a", (york, paris, paris)), york))
+    same, eight = {"name": None, "stock": 0, "due": None}, "2030-01-01T08:00:00"
+    edits = {
+        "patches": json.dumps([same | {"name": "b", "due": f"{eight}-05:00"}, same, same | {"name": "c", "stock": 1}]),
+        "booking": json.dumps(
+            {"email": "b", "starts": [f"{eight}{offset}" for offset in ("+01:00", "-05:00", "+09:00")]}
+        ),
+        "until": "2030-01-02T09:00:00-05:00",
+    }
+    submit(client, action, Task.objects.get(), **edits)
+    run_all()
+    assert Task.objects.get(state=State.COMPLETED).result == [
+        [["due", "name"], ["stock"], ["name", "stock"]],
+        ["America/New_York", "Europe/Paris", "America/New_York", "UTC+09:00", "America/New_York"],
+    ]

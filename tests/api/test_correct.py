@@ -2,6 +2,7 @@
 
 from decimal import Decimal
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
@@ -13,7 +14,7 @@ from django_dhara.models import Task
 from django_dhara.operate.tasks import change
 from django_dhara.states import State
 from django_dhara.testing import run_all
-from tests.app.corrected import Bill, export, pay, rent, send_bills
+from tests.app.corrected import Bill, Booking, Patch, Price, book, export, pay, rent, send_bills
 from tests.app.typed import Color, Invoice, Line
 from tests.support.api import Api, a_secret, a_session, problem
 from tests.support.api_calls import csrf
@@ -165,3 +166,37 @@ def test_a_stored_failure_is_forgotten_in_the_same_request(api, db):
     run_all()
     result.refresh()
     assert result.return_value == 3
+
+
+@pytest.mark.parametrize("prices", [[{"cents": 500}, {"cents": 5}], [{"cents": 5}, {"cents": 500}], [{"Cents": 500}]])
+def test_a_field_that_is_converted_twice_is_found_at_any_position_and_under_its_alias(api, db, prices):
+    cancel(result := send_bills.enqueue(prices=[Price(email="a", cents=5)]))
+    answer = correct(api, result, prices=[each | {"email": "b"} for each in prices])
+    assert "a second time: cents;" in problem(answer, 400)["detail"]
+
+
+def hide_cents(function, payload):
+    payload["kwargs"]["bill"]["cents"] = "***"
+    return payload
+
+
+@pytest.mark.parametrize("guess", [129, 130])
+def test_the_refusal_to_convert_twice_does_not_confirm_a_guess_of_a_hidden_field(api, db, settings, guess):
+    settings.DHARA = {"REDACT": f"{__name__}.hide_cents"}
+    schedule, bill = {"type": send_bills.module_path, "every": 3600, "typed": True}, {"count": 1, "total": 7}
+    for email, cents in ("a", 100), ("b", guess):
+        payload = {"bill": bill | {"email": email, "cents": cents}}
+        assert api("PUT", "/schedules/bills", schedule | {"payload": payload}).status_code == 200
+    cancel(result := send_bills.enqueue(bill=Bill("a", 100)))
+    assert correct(api, result, **payload).json()["answer"] == "retried"
+
+
+def test_a_correction_keeps_time_zones_and_which_fields_were_set(api, db):
+    time = timezone.now().astimezone(ZoneInfo("Asia/Tokyo"))
+    cancel(result := book.enqueue(patches=[Patch(name="a", due=time)], booking=Booking("a", (time,)), until=time))
+    shown = api.get(f"/tasks/{result.id}").json()["payload"]["kwargs"]
+    shown["patches"][0]["name"] = shown["booking"]["email"] = "b"
+    correct(api, result, **shown)
+    run_all()
+    result.refresh()
+    assert result.return_value == [[["due", "name"]], ["Asia/Tokyo"] * 3]

@@ -1,6 +1,7 @@
 """Tasks whose arguments are corrected."""
 
 from dataclasses import dataclass
+from datetime import datetime
 from decimal import Decimal
 from http import HTTPStatus
 from typing import Annotated
@@ -119,7 +120,11 @@ class Bill:
 
 class Price(pydantic.BaseModel):
     email: str
-    cents: Annotated[int, pydantic.Field(le=1000), pydantic.AfterValidator(lambda euros: euros * 100)]
+    cents: Annotated[
+        int,
+        pydantic.Field(le=1000, validation_alias=pydantic.AliasChoices("cents", "Cents")),
+        pydantic.AfterValidator(lambda euros: euros * 100),
+    ]
 
 
 @task
@@ -130,3 +135,21 @@ def send_bills(bill: Bill | None = None, prices: list[Price] | None = None, **mo
 @task
 def label(zip_code: str, amount: Decimal | None, status: HTTPStatus, weight: float, note="none"):
     return repr([zip_code, amount, status, weight, note])
+
+
+class Patch(pydantic.BaseModel, frozen=True):
+    name: str | None = None
+    stock: int = 0
+    due: datetime | None = None
+
+
+@dataclass(frozen=True)
+class Booking:
+    email: str
+    starts: tuple[datetime, ...]
+
+
+@task
+def book(patches: list[Patch], booking: Booking, until: datetime):
+    zones = [str(time.tzinfo) for time in (patches[0].due, *booking.starts, until)]
+    return [[sorted(patch.model_fields_set) for patch in patches], zones]

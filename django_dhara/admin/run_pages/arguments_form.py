@@ -128,7 +128,10 @@ class ArgumentField(forms.CharField):
 
     def _has_other_type(self, stored: StoredArgument) -> bool:
         """Return whether the text stands for another type than the stored value has, as 10115 does for a string."""
-        if self.annotation is self.declared and isinstance(self.input, inputs.TextInput | inputs.ChoiceInput):
+        is_simple = type(stored.value) in (str, int, float) and isinstance(
+            self.input, inputs.TextInput | inputs.ChoiceInput
+        )
+        if is_simple and self.annotation is self.declared:
             with suppress(PayloadError, ValidationError):
                 return type(self._convert(self.input.to_json(self.initial))) not in (type(stored.value), float)
         return False

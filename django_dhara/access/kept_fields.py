@@ -1,0 +1,80 @@
+"""Keeps the untouched parts of an argument as they are when someone edits it as JSON.
+
+A form shows a dataclass or a pydantic model as it is after validation, and validates it again when it comes back. A
+validator that turns euros into cents would then change a field that nobody has touched. The JSON also lacks the names
+of time zones, and does not say which fields of a pydantic model were set.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from dataclasses import fields, is_dataclass
+from datetime import datetime
+from typing import Any, TypeAlias
+
+from django_dhara.encoding.typed import kind_of, to_plain
+from django_dhara.errors import PayloadError
+
+#: The keys and indexes that lead to a scalar, and the scalar as JSON.
+_Leaf: TypeAlias = tuple[tuple[str | int, ...], str]
+
+
+def keep_details(new: Any, old: Any) -> Any:
+    """Return the edited value `new` with the details of `old` that JSON cannot show. `new` may be changed in place."""
+    if isinstance(new, datetime) and isinstance(old, datetime):
+        has_lost_zone = new.tzinfo is not None and hasattr(old.tzinfo, "key") and not hasattr(new.tzinfo, "key")
+        in_zone = new.astimezone(old.tzinfo) if has_lost_zone else new
+        return in_zone if in_zone.utcoffset() == new.utcoffset() else new
+    if isinstance(new, dict) and isinstance(old, dict):
+        new.update({key: keep_details(new[key], old[key]) for key in new.keys() & old.keys()})
+    elif isinstance(new, list | tuple | set | frozenset) and isinstance(old, list | tuple | set | frozenset):
+        return getattr(new, "_make", type(new))(_keep_items([*new], [*old]))
+    elif type(new) is type(old) and kind_of(type(new)) in ("dataclass", "pydantic"):
+        names = [field.name for field in fields(new)] if is_dataclass(new) else type(new).model_fields
+        for name in (name for name in names if hasattr(new, name) and hasattr(old, name)):
+            object.__setattr__(new, name, keep_details(getattr(new, name), getattr(old, name)))
+            if name not in getattr(old, "model_fields_set", names) and getattr(new, name) == getattr(old, name):
+                new.model_fields_set.discard(name)
+    return new
+
+
+def _keep_items(new: list[Any], old: list[Any]) -> list[Any]:
+    """Items may have moved. Pair those that look the same, and then the others in order."""
+    new_keys, old_keys = ([json.dumps(to_plain(item), default=repr) for item in items] for items in (new, old))
+    by_key, given = dict(zip(old_keys, old, strict=True)), {*new_keys}
+    others = (item for key, item in zip(old_keys, old, strict=True) if key not in given)
+    partners = (by_key[key] if key in by_key else next(others, None) for key in new_keys)
+    return [keep_details(*pair) for pair in zip(new, partners, strict=True)]
+
+
+def find_converted_twice(
+    given: Any, converted: Any, stored: Any, shown: Any, convert: Callable[[Any], Any]
+) -> list[str]:
+    """Return the names of the fields that were given as they were shown, and that conversion has changed.
+
+    A field that is computed from others does not count, because converting the stored value leaves it as it is.
+    """
+    results = dict(_leaves(to_plain(converted)))
+    changed = [(path, text) for path, text in _leaves(given) if results.get(path) != text]
+    try:
+        stable = {*_leaves(to_plain(convert(stored)))} if changed else set()
+    except PayloadError:  # a converted value may be out of range
+        stable = set()
+    # Items may have moved, so indexes are left out. A path that the result lacks has an alias in it.
+    unstable = {(_name(path), text) for path, text in {*_leaves(stored)} & {*_leaves(shown)} - stable}
+    named = {(_name(path), text) for path, text in changed if path in results}
+    aliased = {text for path, text in changed if path not in results}
+    return sorted({name for name, text in unstable if (name, text) in named or text in aliased})
+
+
+def _leaves(plain: Any, path: tuple[str | int, ...] = ()) -> Iterator[_Leaf]:
+    if isinstance(plain, dict | list):
+        for key, item in plain.items() if isinstance(plain, dict) else enumerate(plain):
+            yield from _leaves(item, (*path, key))
+    else:
+        yield path, json.dumps(plain, default=repr)
+
+
+def _name(path: tuple[str | int, ...]) -> str:
+    return next((key for key in reversed(path) if isinstance(key, str)), "value")
