@@ -119,7 +119,7 @@ class StoredCall:
     def check_names(self, names: Iterable[str]) -> None:
         for name in names:
             if name not in self._parameters:
-                known = ", ".join(self._parameters)
+                known = ", ".join(str(Parameter(each.name, each.kind)) for each in self._parameters.values())
                 raise InvalidEdit(f"{self.task.module_path}({known}) has no parameter {name!r:.100}.")
 
     def restore(self, name: str) -> Any:

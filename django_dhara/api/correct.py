@@ -17,13 +17,12 @@ from django_dhara.api.access import CORRECT, VIEW_TASKS, Caller, get_caller
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
 from django_dhara.api.tasks import find_task_database, log_changes, task_not_found
-from django_dhara.api.warnings import retry_warnings
+from django_dhara.api.warnings import later_step_warnings, retry_warnings
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.conf import project
 from django_dhara.errors import UnknownFunction
 from django_dhara.lifecycle import Tally
 from django_dhara.operate.correct import LockedTask, correct, lock_task
-from django_dhara.steps import repair
 
 
 @endpoint(
@@ -41,8 +40,12 @@ def correct_task(request: HttpRequest, task_id: UUID, item: schemas.CorrectedArg
         locked = _lock(alias, task_id, item)
         decision.require(caller, locked.row, task_not_found(task_id))
         _check_function(request, locked.stored.task, caller)
+        try:
+            warnings = [] if item.from_step is None else later_step_warnings(alias, task_id, item.from_step)
+        except ValueError as error:
+            raise Problem("invalid", str(error), field="from_step") from None
         _correct(locked, item, caller)
-        warnings = retry_warnings(alias, [task_id], caller)
+        warnings += retry_warnings(alias, [task_id], caller)
     if count := locked.stored.unmatched:
         warnings.append(f"Arguments that the function no longer takes were removed: {count}.")
     log_changes("correct", caller, Tally({"revived": [task_id]}))
@@ -75,11 +78,6 @@ def _check_function(request: HttpRequest, task: Any, caller: Caller) -> None:
 
 def _correct(locked: LockedTask, item: schemas.CorrectedArguments, caller: Caller) -> None:
     stored = locked.stored
-    if item.from_step is not None:
-        try:
-            repair.find_failure(locked.database, locked.row.pk, item.from_step)
-        except ValueError as error:
-            raise Problem("invalid", str(error), field="from_step") from None
     given = {name: value for name, value in item.arguments.items() if not stored.is_as_shown(name, value)}
     try:
         stored.check_names(given)

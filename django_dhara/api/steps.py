@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from uuid import UUID
 
 from django.http import HttpRequest
@@ -14,6 +15,7 @@ from django_dhara.api.access import RETRY, SEND, SKIP_SLEEP, VIEW_TASKS, Caller,
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
 from django_dhara.api.step_schemas import MAX_CALLS, MAX_VALUE_LENGTH
+from django_dhara.api.warnings import later_step_warnings
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import sql
@@ -92,7 +94,12 @@ def retry_from_step(request: HttpRequest, task_id: UUID, item: step_schemas.Name
     The failure is forgotten, so the step runs again. All other steps are kept, including those that have followed it.
     """
     refusal = "Only DEAD or CANCELED tasks can be retried."
-    warnings = _change_at_step("retry_from", task_id, item.name, get_caller(request), refusal)
+    caller, warnings = get_caller(request), []
+    alias = tasks.find_task_database(task_id, caller)
+    # If there is no such failure, the change reports that, or else that the task cannot be retried at all.
+    with suppress(ValueError), scope.time_limited_transaction(alias):
+        warnings += later_step_warnings(alias, task_id, item.name)
+    warnings += _change_at_step("retry_from", task_id, item.name, caller, refusal)
     return schemas.Retried(id=task_id, answer="retried", warnings=warnings)
 
 

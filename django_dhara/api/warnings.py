@@ -11,13 +11,28 @@ from django_dhara.api import decision
 from django_dhara.api.access import VIEW_TASKS, Caller
 from django_dhara.database import sql
 from django_dhara.lifecycle.copies import find_new_repeats
+from django_dhara.models import Step
 from django_dhara.operate.handlers import Handler, failure_handlers
+from django_dhara.states import StepKind
+from django_dhara.steps.repair import find_failure
 
 
 class WithWarnings(BaseModel):
     warnings: list[str] = Field(
         default=[], description="For a retry: tasks that have reacted to the failure, and work that is done twice."
     )
+
+
+def later_step_warnings(database: str, task_id: UUID, name: str) -> list[str]:
+    """Warn of the steps that have followed a failure, before it is forgotten.
+
+    Raises:
+        ValueError: the task has no such failure.
+    """
+    failure = find_failure(database, task_id, name)
+    later = Step.objects.using(database).filter(task_id=task_id, started_at__gte=failure.started_at)
+    count = later.exclude(pk=failure.pk).filter(kind__in=(StepKind.STEP, StepKind.EACH, StepKind.CALL)).count()
+    return [f"Steps that have followed the failure are neither undone nor repeated: {count}."] if count else []
 
 
 def retry_warnings(

@@ -174,7 +174,8 @@ class Steps:
         """Return the step's record, and its value as later runs will get it."""
         if iscoroutine(value):
             value.close()
-            raise StepError(f"The function of {name!r} is async. Use `await context.astep(...)`, without atomic=True.")
+            remedy = "Use `await context.astep(...)`, without atomic=True, and await every coroutine in the function."
+            raise StepError(f"The function of {name!r} has returned a coroutine. {remedy}")
         with _explained(name, "cannot be stored"):
             text, types = values.encode(value, annotation, max_bytes=self.run.options.max_result_bytes)
             record = Record(StepKind.STEP, self.failures.row_name(name), StepState.DONE, text, types)

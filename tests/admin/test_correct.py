@@ -470,3 +470,19 @@ def test_an_edit_keeps_time_zones_and_which_fields_were_set(client, action):
         [["due", "name"], ["stock"], ["name", "stock"]],
         ["America/New_York", "Europe/Paris", "America/New_York", "UTC+09:00", "America/New_York"],
     ]
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("null", [None, "null", "null"]),
+        ("None", [None, "None", "None"]),
+        ('""', [""] * 3),
+        ("", ["accounts", "Invoice", None]),
+    ],
+)
+def test_a_string_parameter_can_be_emptied_whatever_its_default(client, text, expected):
+    cancel(corrected.notify.enqueue("a", "b", "c"))
+    submit(client, "correct", Task.objects.get(), copy_to=text, subject=text, note=text)
+    run_all()
+    assert Task.objects.get().result == expected

@@ -144,6 +144,13 @@ def test_fields_that_are_left_out_are_not_reset_to_their_defaults(api, db, argum
     assert correct(api, result, **shown).json().get("answer") == "retried"
 
 
+def test_a_retry_from_a_step_warns_of_the_steps_that_have_followed_it(api, db):
+    result = rent.enqueue(0)
+    run_all()
+    [warning] = api("POST", f"/tasks/{result.id}/retry-from", {"name": "divide"}).json()["warnings"]
+    assert warning.endswith("neither undone nor repeated: 1.")
+
+
 def test_a_class_does_not_convert_an_unchanged_field_a_second_time(api, db):
     cancel(result := send_bills.enqueue(Bill("a", 100)))
     bill = api.get(f"/tasks/{result.id}").json()["payload"]["args"][0] | {"email": "b"}
@@ -162,7 +169,8 @@ def test_a_stored_failure_is_forgotten_in_the_same_request(api, db):
     run_all()
     address, body = f"/tasks/{result.id}/correct", {"arguments": {"days": 10}}
     assert "'divide'" in problem(api("POST", address, body | {"from_step": "release"}), 400, "from_step")["detail"]
-    assert api("POST", address, body | {"from_step": "divide"}).json()["answer"] == "retried"
+    [warning] = api("POST", address, body | {"from_step": "divide"}).json()["warnings"]
+    assert warning.endswith("neither undone nor repeated: 1.")
     run_all()
     result.refresh()
     assert result.return_value == 3

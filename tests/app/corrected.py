@@ -153,3 +153,8 @@ class Booking:
 def book(patches: list[Patch], booking: Booking, until: datetime):
     zones = [str(time.tzinfo) for time in (patches[0].due, *booking.starts, until)]
     return [[sorted(patch.model_fields_set) for patch in patches], zones]
+
+
+@task
+def notify(copy_to: str | None = "accounts", subject: str = "Invoice", note: str | None = None):
+    return [copy_to, subject, note]

@@ -568,7 +568,7 @@ def test_parameters_of_every_kind_are_corrected():
 @pytest.mark.parametrize(
     ("arguments", "error", "text"),
     [
-        ({"frist": 1}, ArgumentsError, r"\(first, second, third, more, named\) has no parameter 'frist'"),
+        ({"frist": 1}, ArgumentsError, r"\(first, second, third, \*more, \*\*named\) has no parameter 'frist'"),
         ({"more": "ab"}, ArgumentsError, "must be a list"),
         ({"first": object()}, PayloadError, "args"),
         ([1], TypeError, "arguments must map"),

@@ -529,7 +529,7 @@ MISTAKES = {
     "needs a function, not a value of type int": lambda context: context.step("a", 1),
     "was given a task": lambda context: context.step("a", add),
     "created with task.bind": lambda context: context.run("a", add),
-    "is async": lambda context: context.step("a", coroutine),
+    "has returned a coroutine": lambda context: context.step("a", coroutine),
     "cannot wait for '1h'": lambda context: context.sleep("a", "1h"),
     "cannot wait for 1800000000": lambda context: context.receive("a", timeout=1_800_000_000),
 }
