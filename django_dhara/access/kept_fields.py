@@ -8,7 +8,9 @@ of time zones, and does not say which fields of a pydantic model were set.
 from __future__ import annotations
 
 import json
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from datetime import datetime
 from typing import Any, TypeAlias
@@ -24,9 +26,10 @@ def keep_details(new: Any, old: Any) -> Any:
     """Return the edited value `new` with the details of `old` that JSON cannot show. `new` may be changed in place."""
     if isinstance(new, datetime) and isinstance(old, datetime):
         has_lost_zone = new.tzinfo is not None and hasattr(old.tzinfo, "key") and not hasattr(new.tzinfo, "key")
-        in_zone = new.astimezone(old.tzinfo) if has_lost_zone else new
-        return in_zone if in_zone.utcoffset() == new.utcoffset() else new
-    if isinstance(new, dict) and isinstance(old, dict):
+        with suppress(OverflowError):  # the year 9999 has no room for another offset
+            if has_lost_zone and (in_zone := new.astimezone(old.tzinfo)).utcoffset() == new.utcoffset():
+                return in_zone
+    elif isinstance(new, dict) and isinstance(old, dict):
         new.update({key: keep_details(new[key], old[key]) for key in new.keys() & old.keys()})
     elif isinstance(new, list | tuple | set | frozenset) and isinstance(old, list | tuple | set | frozenset):
         return getattr(new, "_make", type(new))(_keep_items([*new], [*old]))
@@ -40,12 +43,19 @@ def keep_details(new: Any, old: Any) -> Any:
 
 
 def _keep_items(new: list[Any], old: list[Any]) -> list[Any]:
-    """Items may have moved. Pair those that look the same, and then the others in order."""
-    new_keys, old_keys = ([json.dumps(to_plain(item), default=repr) for item in items] for items in (new, old))
-    by_key, given = dict(zip(old_keys, old, strict=True)), {*new_keys}
-    others = (item for key, item in zip(old_keys, old, strict=True) if key not in given)
-    partners = (by_key[key] if key in by_key else next(others, None) for key in new_keys)
-    return [keep_details(*pair) for pair in zip(new, partners, strict=True)]
+    """Return the new items with the details of the old ones, which may have moved.
+
+    Items that look the same belong together. The others are paired in order, unless some were added or removed.
+    """
+    unpaired: dict[str, deque[int]] = defaultdict(deque)
+    for index, item in enumerate(old):
+        unpaired[json.dumps(to_plain(item), default=repr)].append(index)
+    alike = (unpaired[json.dumps(to_plain(item), default=repr)] for item in new)
+    partners = {index: indexes.popleft() for index, indexes in enumerate(alike) if indexes}
+    if len(new) == len(old):
+        rest = sorted(index for indexes in unpaired.values() for index in indexes)
+        partners |= dict(zip([index for index in range(len(new)) if index not in partners], rest, strict=True))
+    return [keep_details(item, old[partners[n]]) if n in partners else item for n, item in enumerate(new)]
 
 
 def find_converted_twice(
@@ -65,7 +75,10 @@ def find_converted_twice(
     unstable = {(_name(path), text) for path, text in {*_leaves(stored)} & {*_leaves(shown)} - stable}
     named = {(_name(path), text) for path, text in changed if path in results}
     aliased = {text for path, text in changed if path not in results}
-    return sorted({name for name, text in unstable if (name, text) in named or text in aliased})
+    # If a field has only values that it had before, it was given as it was before its first conversion.
+    before, after = (Counter((_name(path), text) for path, text in each) for each in (_leaves(stored), results.items()))
+    differing = {name for name, _ in after - before}
+    return sorted(differing & {name for name, text in unstable if (name, text) in named or text in aliased})
 
 
 def _leaves(plain: Any, path: tuple[str | int, ...] = ()) -> Iterator[_Leaf]:

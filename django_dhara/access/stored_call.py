@@ -129,20 +129,20 @@ class StoredCall:
         """Convert a new JSON value to the type of its parameter, or raise InvalidEdit."""
         annotation = annotations_of(self.task).of_parameter(name)
         try:
-            converted = convert_argument(value, self._parameters[name], annotation, stored := self.arguments.get(name))
+            stored = self.arguments.get(name)
+            return convert_argument(value, self._parameters[name], annotation, stored, needs_all_fields=True)
         except PayloadError as error:
             raise InvalidEdit(str(error).removeprefix(f"{name}: "), name) from None
-        stored_text = compact(stored and stored.value)
-        if missing := ", ".join(sorted({each for each in _defaulted(converted, value) if f'"{each}":' in stored_text})):
-            raise InvalidEdit(f"A value replaces the whole argument, so give these fields too: {missing}.", name)
-        return converted
 
     def check_kept_fields(self, given: Call, converted: Call) -> None:
         """Raise PayloadError if converting a call that replaces this one has changed fields that were sent back."""
         old, new = (_by_parameter(self.task, [*call.args], {**call.kwargs})[0] for call in (given, converted))
+        positions = {
+            name: f"args[{n}]" for n, name in enumerate(parameters.positional_names(self.task)[: len(given.args)])
+        }
         for name, value in old.items():
-            annotation = annotations_of(self.task).of_parameter(name)
-            _check_kept_fields(value, new[name], self._parameters[name], annotation, self.arguments.get(name))
+            annotation, root = annotations_of(self.task).of_parameter(name), positions.get(name, f"kwargs.{name}")
+            _check_kept_fields(value, new[name], self._parameters[name], annotation, self.arguments.get(name), root)
 
     def is_as_shown(self, name: str, value: Any) -> bool:
         """Return whether a value is the redacted form of an argument, which a client has sent back."""
@@ -187,27 +187,33 @@ def convert_argument(
     annotation: Annotation,
     stored: StoredArgument | None,
     check: Callable[[Any], Any] = lambda value: value,
+    *,
+    needs_all_fields: bool = False,
 ) -> Any:
     """Convert a JSON value to the annotated type, or raise PayloadError. Each converted item passes through `check`."""
     converted = _convert(parameter, annotation, stored, check, value)
-    _check_kept_fields(value, converted, parameter, annotation, stored)
+    _check_kept_fields(value, converted, parameter, annotation, stored, parameter.name)
+    if needs_all_fields:  # before `keep_details()`, which would make the answer depend on hidden values
+        stored_text = compact(stored and stored.value)
+        if missing := ", ".join(sorted({each for each in _defaulted(converted, value) if f'"{each}":' in stored_text})):
+            raise InvalidEdit(
+                f"A value replaces the whole argument, so give these fields too: {missing}.", parameter.name
+            )
     with suppress(InvalidEdit):  # the old value no longer fits, so it has nothing to keep
         return keep_details(converted, stored.restore(parameter, annotation)) if stored and stored.note else converted
     return converted
 
 
 def _check_kept_fields(
-    given: Any, converted: Any, parameter: Parameter, annotation: Annotation, stored: StoredArgument | None
+    given: Any, converted: Any, parameter: Parameter, annotation: Annotation, stored: StoredArgument | None, root: str
 ) -> None:
+    if stored is None or not stored.note:
+        return
     convert = partial(_convert, parameter, annotation, None, lambda value: value)
-    if (
-        stored
-        and stored.note
-        and (names := find_converted_twice(given, converted, stored.value, stored.shown, convert))
-    ):
+    if names := find_converted_twice(given, converted, stored.value, stored.shown, convert):
         raise PayloadError(
-            f"{parameter.name}: the class would convert these fields a second time: {', '.join(names)}; enter the "
-            "values that they had before the class converted them"
+            f"{root}: the class would convert these fields a second time: {', '.join(names)}; enter the values that "
+            "they had before the class converted them"
         )
 
 

@@ -50,7 +50,9 @@ def _too_large_error(max_bytes: int) -> Problem:
 
 
 #: A client that sends one of these expects it to narrow or change a request, even if the endpoint has no such field.
-_MEANINGFUL = ("args", "arguments", "dry_run", "from_step", "function", "kwargs", "payload", "state", "status", "type")
+_MEANINGFUL = ("args", "arguments", "dry_run", "from_step", "function", "kwargs", "payload")
+#: In a URL, these look like filters.
+_FILTERS = ("state", "status", "type")
 
 
 class StrictParser(Parser):
@@ -73,7 +75,13 @@ class StrictParser(Parser):
 
 def read_fields(request: HttpRequest) -> dict[str, Any]:
     """Return the fields of the body as they were sent. If an endpoint takes no body, it need not be a JSON object."""
-    return StrictParser().parse_body(request) if request.body.lstrip().startswith(b"{") else {}
+    try:
+        body = StrictParser().parse_body(request)
+    except Problem:
+        if any(f'"{name}"'.encode() in request.body for name in _MEANINGFUL):
+            raise
+        return {}
+    return body if isinstance(body, dict) else {}
 
 
 def reject_misplaced(ignored: Mapping[str, Any], used: BaseModel | None, sent: Mapping[str, Any], place: str) -> None:
@@ -82,22 +90,21 @@ def reject_misplaced(ignored: Mapping[str, Any], used: BaseModel | None, sent: M
     Args:
         sent: the input that is used, before it was parsed.
     """
-    errors = {}
+    errors, meaningful = {}, (*_MEANINGFUL, *(_FILTERS if place == "URL" else ()))
     for each in getattr(used, "tasks", [used]):
         values = {name: sent.get(name, value) for name, value in each or ()}
         if "backend" in ignored and values.get("backend", "") is None:
             values["backend"] = scope.backend(None).alias
         for name, value in ignored.items():
-            if value is not None and (
-                _as_text(value) != _as_text(values[name]) if name in values else name in _MEANINGFUL
-            ):
+            asks_for_more = name in meaningful and value and _as_text(value) != "false"
+            if value is not None and (_as_text(value) != _as_text(values[name]) if name in values else asks_for_more):
                 errors[name] = f"not accepted in the {place}"
     if errors:
         raise Problem("invalid", f"The endpoint does not accept this input in the {place}.", errors=[*errors.items()])
 
 
 def _as_text(value: Any) -> str:
-    return json.dumps(value) if isinstance(value, bool) else str(value)
+    return str(value).lower() if str(value) in ("True", "False") else str(value)
 
 
 def _reject_constant(name: str) -> NoReturn:

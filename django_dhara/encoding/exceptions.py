@@ -31,6 +31,8 @@ from django_dhara.errors import PayloadError
 
 #: How deeply exceptions may be nested in one another, and how deeply lists and dictionaries may be.
 MAX_DEPTH, MAX_LEVELS = 3, 20
+#: How many causes of an exception are examined. They can form a cycle.
+_MAX_CHAIN = 20
 
 #: The method that creates a ValidationError of pydantic, which has no other constructor.
 _FACTORY = "from_exception_data"
@@ -57,6 +59,24 @@ def linked(error: BaseException, name: str) -> BaseException | None:
     """Return the `__cause__` or the `__context__` of an exception, even if its class hides that attribute."""
     found: BaseException | None = vars(BaseException)[name].__get__(error)
     return found
+
+
+def causes(error: BaseException | None, *, by_context: bool = False) -> Iterator[BaseException]:
+    """Yield an exception, and those that it wraps: its cause, or the only member of its group.
+
+    Args:
+        by_context: also yield the exceptions in whose handlers they were raised.
+    """
+    for _ in range(_MAX_CHAIN):
+        if error is None:
+            return
+        yield error
+        if isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+            error = error.exceptions[0]
+        elif (cause := linked(error, "__cause__")) is not None or not by_context:
+            error = cause
+        else:
+            error = linked(error, "__context__")
 
 
 def _attributes(error: BaseException, depth: int) -> Iterator[tuple[str, Any]]:

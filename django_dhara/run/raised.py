@@ -5,18 +5,19 @@ from __future__ import annotations
 import ast
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
-from inspect import ismethod
+from inspect import isfunction, ismethod
 from types import FrameType
 from typing import Any
 
-from django_dhara.encoding.exceptions import linked
+from django_dhara.encoding.exceptions import causes
 from django_dhara.errors import Cancel, Discard, Retry, Snooze
 from django_dhara.run.step_methods import no_steps
 
 #: The note on an exception that was created without its arguments. The function must not get to see it.
 INCOMPLETE = "The arguments of this exception are not known until the cleanup steps have run."
-_HARMLESS = (int, len, repr, str)
+_HARMLESS = (float, int, len, max, min, repr, round, str, timedelta)
 
 
 def predict_raise(
@@ -43,8 +44,14 @@ def predict_raise(
         return error  # like any decision after a cleanup step, this one waits for the last attempt
     if (outgoing := create(raised) if may_evaluate else None) is None and is_class:
         outgoing = _create_in_part(raised, create, callee, error, is_running=is_running)
-    is_new = outgoing is not error and (is_class or isinstance(raised, ast.Call))
-    if is_new and outgoing is not None and linked(outgoing, "__cause__") is None:
+    # A function may return an exception that has been raised before, such as the cause of this one.
+    is_built = is_class or (isinstance(raised, ast.Call) and (isfunction(callee) or ismethod(callee)))
+    if (
+        is_built
+        and outgoing is not None
+        and outgoing.__traceback__ is None
+        and all(each is not outgoing for each in causes(error))
+    ):
         BaseException.__setattr__(outgoing, "__cause__", error)
     return outgoing
 

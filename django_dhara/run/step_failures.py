@@ -16,6 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from django_dhara.encoding import exceptions, payload
+from django_dhara.encoding.exceptions import causes
 from django_dhara.errors import (
     Cancel,
     Discard,
@@ -30,7 +31,7 @@ from django_dhara.errors import (
 )
 from django_dhara.run import backoff
 from django_dhara.run.state import Attempt
-from django_dhara.run.unwinding import Handling, causes, find_handling
+from django_dhara.run.unwinding import Handling, find_handling
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps import failures, path
 from django_dhara.steps.records import MAX_BYTES, Record, display_name

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from django.core.exceptions import ObjectDoesNotExist
 
-from django_dhara.encoding.exceptions import linked
+from django_dhara.encoding.exceptions import causes, linked
 from django_dhara.errors import Cancel, Discard, Snooze
 from django_dhara.run.raised import INCOMPLETE, predict_raise, resolve
 from django_dhara.run.step_methods import StepMethods
@@ -29,8 +29,6 @@ from django_dhara.run.step_methods import StepMethods
 _TRY, _WITH = ast.Try | ast.TryStar, ast.With | ast.AsyncWith
 #: These packages call the task's function. Their handlers are not part of the task.
 _CALLERS = ("django_dhara.run.", "asgiref.", "asyncio.", "threading.")
-#: How many causes of an exception are examined. They can form a cycle.
-_MAX_CHAIN = 20
 
 
 class Handling(NamedTuple):
@@ -72,24 +70,6 @@ def find_handling(is_own: Callable[[BaseException | None], bool], latest: BaseEx
 
 def _is_running(frame: FrameType | None) -> bool:
     return any(frame is running for running, _ in walk_stack(sys._getframe()))  # noqa: SLF001
-
-
-def causes(error: BaseException | None, *, by_context: bool = False) -> Iterator[BaseException]:
-    """Yield an exception, and those that it wraps: its cause, or the only member of its group.
-
-    Args:
-        by_context: also yield the exceptions in whose handlers they were raised.
-    """
-    for _ in range(_MAX_CHAIN):
-        if error is None:
-            return
-        yield error
-        if isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
-            error = error.exceptions[0]
-        elif (cause := linked(error, "__cause__")) is not None or not by_context:
-            error = cause
-        else:
-            error = linked(error, "__context__")
 
 
 def _head(error: BaseException) -> tuple[FrameType | None, int]:

@@ -475,8 +475,9 @@ def test_an_edit_keeps_time_zones_and_which_fields_were_set(client, action):
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("null", [None, "null", "null"]),
-        ("None", [None, "None", "None"]),
+        ("null", [None, "null", None]),
+        ("None", [None, "None", None]),
+        ('"None"', ["None", '"None"', "None"]),
         ('""', [""] * 3),
         ("", ["accounts", "Invoice", None]),
     ],
@@ -486,3 +487,11 @@ def test_a_string_parameter_can_be_emptied_whatever_its_default(client, text, ex
     submit(client, "correct", Task.objects.get(), copy_to=text, subject=text, note=text)
     run_all()
     assert Task.objects.get().result == expected
+
+
+@pytest.mark.parametrize("text", ["None", "null", '""', '"None"', ""])
+def test_a_string_that_looks_like_an_empty_value_is_kept(client, text):
+    cancel(corrected.notify.enqueue(text, text, text))
+    submit(client, "correct", Task.objects.get())
+    run_all()
+    assert Task.objects.get().result == [text] * 3

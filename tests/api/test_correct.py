@@ -1,5 +1,6 @@
 """Correcting the arguments of a task through the API."""
 
+from datetime import UTC, datetime
 from decimal import Decimal
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -9,6 +10,7 @@ import pytest
 from django.utils import timezone
 
 from django_dhara import cancel, command, task
+from django_dhara.access.kept_fields import keep_details
 from django_dhara.admin import TaskAdmin
 from django_dhara.models import Task
 from django_dhara.operate.tasks import change
@@ -148,7 +150,7 @@ def test_a_retry_from_a_step_warns_of_the_steps_that_have_followed_it(api, db):
     result = rent.enqueue(0)
     run_all()
     [warning] = api("POST", f"/tasks/{result.id}/retry-from", {"name": "divide"}).json()["warnings"]
-    assert warning.endswith("neither undone nor repeated: 1.")
+    assert "followed by 1 of the task's steps" in warning
 
 
 def test_a_class_does_not_convert_an_unchanged_field_a_second_time(api, db):
@@ -170,7 +172,7 @@ def test_a_stored_failure_is_forgotten_in_the_same_request(api, db):
     address, body = f"/tasks/{result.id}/correct", {"arguments": {"days": 10}}
     assert "'divide'" in problem(api("POST", address, body | {"from_step": "release"}), 400, "from_step")["detail"]
     [warning] = api("POST", address, body | {"from_step": "divide"}).json()["warnings"]
-    assert warning.endswith("neither undone nor repeated: 1.")
+    assert "followed by 1 of the task's steps" in warning
     run_all()
     result.refresh()
     assert result.return_value == 3
@@ -181,6 +183,47 @@ def test_a_field_that_is_converted_twice_is_found_at_any_position_and_under_its_
     cancel(result := send_bills.enqueue(prices=[Price(email="a", cents=5)]))
     answer = correct(api, result, prices=[each | {"email": "b"} for each in prices])
     assert "a second time: cents;" in problem(answer, 400)["detail"]
+
+
+def test_the_original_values_are_accepted_although_one_of_them_is_also_a_stored_value(api, db):
+    cancel(result := send_bills.enqueue(prices=[Price(email="a", cents=euros) for euros in (1, 100)]))
+    assert correct(api, result, prices=[{"email": "b", "cents": euros} for euros in (1, 100)]).status_code == 200
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        ([{"name": "a"}, {"name": "b", "stock": 0}], ["B"], [["due", "name", "stock"]]),
+        (
+            [{"name": "a", "stock": 0}, {"name": "a"}],
+            ["a", "a", "c"],
+            [["name", "stock"], ["name"], ["due", "name", "stock"]],
+        ),
+    ],
+)
+def test_an_item_does_not_get_the_details_of_another_item(old, new, expected):
+    edited = keep_details([Patch(name=name, stock=0, due=None) for name in new], [Patch(**fields) for fields in old])
+    assert [sorted(patch.model_fields_set) for patch in edited] == expected
+
+
+def test_the_last_possible_time_keeps_its_offset():
+    last = datetime.max.replace(tzinfo=UTC)
+    assert keep_details(last, datetime.now(ZoneInfo("Europe/Paris"))) is last
+
+
+class Login(pydantic.BaseModel):
+    name: str
+    token: str = pydantic.Field("secret", alias="Token")
+
+
+@task
+def log_in(login: Login):
+    pass
+
+
+def test_a_field_that_is_given_under_its_alias_counts_as_given_whatever_its_value(api, db):
+    cancel(result := log_in.enqueue(Login(name="a")))
+    assert correct(api, result, login={"name": "b", "Token": "secret"}).status_code == 200
 
 
 def hide_cents(function, payload):

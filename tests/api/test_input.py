@@ -86,7 +86,8 @@ def test_no_endpoint_ignores_input_that_could_change_what_it_does(api, scene, na
 def test_input_in_the_wrong_place_is_accepted_if_it_makes_no_difference(api, scene):
     body = {"retrying": False, "created_after": "2030-01-31T08:00:00Z", "status": "PENDING"}
     assert api("POST", "/tasks/cancel?retrying=false&created_after=2030-01-31T08:00:00Z", body).status_code == 200
-    assert api("POST", "/queues/mail/pause", {"backend": None, "from_step": None}).status_code == 200
+    assert api("POST", "/queues/mail/pause", {"backend": None, "dry_run": False, "type": "manual"}).status_code == 200
+    assert api("POST", "/tasks/cancel?retrying=False", body).status_code == 200
 
 
 def test_a_field_of_a_bulk_enqueue_is_not_ignored_in_the_url(api, scene):

@@ -1070,6 +1070,25 @@ def test_a_function_in_a_raise_may_itself_raise_a_retry(effects):
     assert (run.outcome.delay, effects) == (3000, ["ship!"])
 
 
+def test_a_function_in_a_raise_may_return_the_cause_of_the_exception(effects):
+    root = ConnectionError()
+
+    def find_root(error):
+        return error.__cause__
+
+    def ship():
+        raise Declined from root
+
+    def body(context):
+        try:
+            context.step("ship", ship)
+        except Declined as error:
+            effects.step(context, "refund")
+            raise find_root(error)  # noqa: B904
+
+    assert (finish(body).state, effects, root.__cause__) == ("DEAD", ["refund"], None)
+
+
 def ends_with_a_function(ship, headers):
     try:
         ship()

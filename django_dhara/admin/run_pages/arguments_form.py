@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime
 from inspect import Parameter
+from types import NoneType
 from typing import Any
 
 from django import forms
@@ -133,7 +134,11 @@ class ArgumentField(forms.CharField):
         )
         if is_simple and self.annotation is self.declared:
             with suppress(PayloadError, ValidationError):
-                return type(self._convert(self.input.to_json(self.initial))) not in (type(stored.value), float)
+                return type(self._convert(self.input.to_json(self.initial))) not in (
+                    type(stored.value),
+                    float,
+                    NoneType,
+                )
         return False
 
     @property
@@ -145,22 +150,11 @@ class ArgumentField(forms.CharField):
             if self.stored and self.is_kept(value):
                 return self.stored.restore(self.parameter, self.declared)
             text = _with_newlines(super().clean(value))
-            if text.strip() in self._empty_values:
-                return self._empty_values[text.strip()]
             return self._convert(self.input.to_json(text)) if text.strip() else self._empty_value()
         except InvalidEdit as error:
             raise ValidationError(error.detail) from None
         except PayloadError as error:
             raise ValidationError(_as_sentence(str(error).removeprefix(f"{self.parameter.name}: "))) from None
-
-    @property
-    def _empty_values(self) -> dict[str, Any]:
-        """The words for the empty values of a string parameter that an empty field does not stand for."""
-        default = self.parameter.default
-        if not (isinstance(self.input, inputs.TextInput) and self.input.cls is str and default is not OMITTED):
-            return {}
-        words = {'""': "", **({"None": None, "null": None} if self.input.is_optional else {})}
-        return {word: value for word, value in words.items() if value != default}
 
     def _empty_value(self) -> Any:
         if self.parameter.default is not OMITTED or self.is_variadic:

@@ -88,12 +88,20 @@ class TextInput(Input):
             return f"{_HINTS[datetime]} {zone}"
         return str(_HINTS[self.cls])
 
+    @property
+    def _words(self) -> dict[str, Any]:
+        """The texts that stand for something else in a string field. In quotes, they stand for themselves."""
+        words: dict[str, Any] = {'""': "", **(dict.fromkeys(("None", "null")) if self.is_optional else {})}
+        return words | {json.dumps(word): word for word in words} if self.cls is str else {}
+
     def to_text(self, value: Any) -> str:
+        if isinstance(value, str) and value in self._words:
+            return json.dumps(value)
         return "" if value is None else value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
     def to_json(self, text: str) -> Any:
         if self.cls is str:
-            return text if "\n" in text else text.strip()
+            return text if "\n" in text else self._words.get(text.strip(), text.strip())
         if self.is_optional and text.strip() in ("None", "null"):
             return None
         return parse_json(text) if text.lstrip().startswith("[") else text.strip()  # a composite key is a list
