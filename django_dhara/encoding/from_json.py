@@ -99,19 +99,27 @@ def convert_edited(value: Any, stored_value: Any, note: typed.Note, annotation: 
     _, new_note = typed.convert(converted_previous, annotation, root, Walk(2**31)) or (None, None)
     # When comparing the old and new values, allow harmless differences: a list that becomes a tuple, or equal times
     # with different time zone names.
-    if (
-        _note_with_tuples_as_lists(new_note) != _note_with_tuples_as_lists(note)
-        and converted_previous != previous_value
-    ):
+    if _types_in(new_note) != _types_in(note) and converted_previous != previous_value:
         raise PayloadError(
             f"{root}: the current value has types that the annotation of {annotation.label} does not determine, so a "
-            "new value would lose them; make the annotation more specific"
+            "new value would lose them; make the annotation more specific, or pass the new value from Python"
         )
     return convert_value(value, annotation, root)
 
 
-def _note_with_tuples_as_lists(note: typed.Note) -> str:
-    return json.dumps(note, sort_keys=True).replace('["tuple"', '["list"')
+def _types_in(note: typed.Note) -> Any:
+    """Return a note without the details that an edit need not keep."""
+    match note:
+        case dict():
+            return {key: _types_in(inner) for key, inner in note.items()}
+        case ["datetime", _]:
+            return "datetime"
+        case ["pydantic", name, notes, _]:
+            return ["pydantic", name, _types_in(notes)]
+        case ["list" | "tuple", *notes]:
+            items = [_types_in(inner) for inner in notes]
+            return ["list", *(items[:1] if all(item == items[0] for item in items) else items)]
+    return [_types_in(inner) for inner in note] if isinstance(note, list) else note
 
 
 def _are_identical(first: Any, second: Any) -> bool:

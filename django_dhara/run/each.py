@@ -93,9 +93,14 @@ def _check_queryset(name: str, rows: object, atomic_database: str | None) -> Any
     return queryset.using(database)  # never a replica, which could return rows that are out of date
 
 
-def _checksum(queryset: QuerySet[Any]) -> int:
+def _checksum(queryset: Any) -> int:
+    """Return a number that changes with the query, its prefetches or its database."""
+    parts = [queryset._db] if queryset._db else []
+    for lookup in queryset._prefetch_related_lookups:
+        inner = getattr(lookup, "queryset", None)
+        parts += [getattr(lookup, "prefetch_to", lookup), "" if inner is None else str(_checksum(inner))]
     try:
-        return crc32(str(_without_lock(queryset).query).encode(errors="replace"))
+        return crc32(" ".join([str(_without_lock(queryset).query), *parts]).encode(errors="replace"))
     except EmptyResultSet:
         return 0
 

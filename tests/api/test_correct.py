@@ -16,7 +16,7 @@ from django_dhara.models import Task
 from django_dhara.operate.tasks import change
 from django_dhara.states import State
 from django_dhara.testing import run_all
-from tests.app.corrected import Bill, Booking, Patch, Price, book, export, pay, rent, send_bills
+from tests.app.corrected import Bill, Booking, Offer, Patch, Price, book, export, make_offers, pay, rent, send_bills
 from tests.app.typed import Color, Invoice, Line
 from tests.support.api import Api, a_secret, a_session, problem
 from tests.support.api_calls import csrf
@@ -224,6 +224,15 @@ def log_in(login: Login):
 def test_a_field_that_is_given_under_its_alias_counts_as_given_whatever_its_value(api, db):
     cancel(result := log_in.enqueue(Login(name="a")))
     assert correct(api, result, login={"name": "b", "Token": "secret"}).status_code == 200
+
+
+def test_a_model_with_a_converting_validator_and_an_unset_field_can_be_corrected(api, db):
+    cancel(result := make_offers.enqueue([Offer(email="a", cents=5), Offer(email="b", cents=6, note="n")]))
+    offers = [{"email": "a", "cents": 7, "note": ""}, {"email": "b", "cents": 6, "note": "n"}]
+    assert correct(api, result, offers=offers).status_code == 200
+    run_all()
+    result.refresh()
+    assert result.return_value == [{"email": "a", "cents": 700}, {"email": "b", "cents": 600, "note": "n"}]
 
 
 def hide_cents(function, payload):

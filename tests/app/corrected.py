@@ -127,6 +127,15 @@ class Price(pydantic.BaseModel):
     ]
 
 
+class Offer(Price):
+    note: str = ""
+
+
+@task
+def make_offers(offers: list[Offer]):
+    return [offer.model_dump(exclude_unset=True) for offer in offers]
+
+
 @task
 def send_bills(bill: Bill | None = None, prices: list[Price] | None = None, **more: Bill):
     return repr([bill, prices, more])

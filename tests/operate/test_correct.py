@@ -10,6 +10,7 @@ from uuid import UUID, uuid4
 
 import pytest
 from django.db import connections, transaction
+from django.db.models import Prefetch
 
 from django_dhara import Cancel, cancel, on, revive, send, task
 from django_dhara.access.corrections import read_corrections
@@ -43,7 +44,7 @@ from tests.app.corrected import (
     weigh,
     weigh_by_id,
 )
-from tests.app.models import Effect, Parcel
+from tests.app.models import Book, Effect, Parcel, Shelf
 from tests.app.typed import untyped
 from tests.support.rows import a_task, ago, row
 
@@ -334,6 +335,16 @@ def test_the_query_of_a_step_after_a_forgotten_failure_is_compared():
 
     Effect.objects.create()
     assert "The query of 'all' has changed" in die_and_correct(body, 1, from_step="coupon").errors[-1].traceback
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_the_prefetches_of_a_query_are_compared_too(is_changed):
+    def body(context, value):
+        books = Prefetch("books", Book.objects.filter(pk__gte=value * is_changed))
+        context.each("all", Shelf.objects.prefetch_related(books), id)
+        context.step("divide", lambda: 1 / value)
+
+    assert ("The query of 'all' has changed" in die_and_correct(body, 1).errors[-1].traceback) is is_changed
 
 
 def test_an_unfinished_each_does_not_continue_on_another_path():

@@ -378,6 +378,15 @@ def test_a_queryset_can_be_inspected():
     assert (name.rhs, others.negated, others.children[0].rhs.is_sliced) == ("a", True, True)
 
 
+@relies_on("Django", "_prefetch_related_lookups", "run/each.py")
+def test_a_queryset_lists_its_prefetches():
+    """`each()` compares them across a correction of its task's arguments."""
+    from django.db.models import Prefetch
+
+    name, prefetch = Group.objects.prefetch_related("user_set", Prefetch("permissions"))._prefetch_related_lookups
+    assert (name, prefetch.prefetch_to, prefetch.queryset) == ("user_set", "permissions", None)
+
+
 @relies_on("Django", "_db", "admin/model_actions/selection.py run/each.py")
 def test_a_queryset_knows_whether_its_database_was_chosen():
     """Without `using()`, the router is asked where to write. The public `db` would ask it where to read."""
