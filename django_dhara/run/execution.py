@@ -230,6 +230,8 @@ async def _aexecute(run: Run) -> Outcome:
             value = await (soft_timeout.acall(seconds, begin(run)()) if seconds else begin(run)())
     except BaseException as error:
         return outcome_for_exception(run, error)
+    if run.steps is not None:
+        await run.steps.aclose()
     return complete(run, value)
 
 
@@ -363,6 +365,7 @@ def _outcome_of_error(run: Run, error: BaseException) -> Outcome:
 
 def _outcome_of_steps(run: Run, steps: Steps, error: BaseException | None) -> Outcome | None:
     """Return the outcome if the run's steps decide it. `error` is what the function raised, or None if it returned."""
+    steps.is_closed = True
     refusal = steps.refusal_at_return() if error is None else steps.decision.refusal()
     if isinstance(refusal, Suspended):
         if not isinstance(error, Suspended | CancelledError | BaseExceptionGroup):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from asyncio import CancelledError
+from asyncio import CancelledError, sleep
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -50,6 +50,10 @@ FOREVER = 10 * 365 * 86_400.0
 #: A run starts new steps for this fraction of its timeout, and then a new run continues. So each step has the rest.
 TIMEOUT_FRACTION = 0.1
 
+_TOO_LATE = (
+    "A step was refused, because the function had already ended. Await the asyncio tasks that it creates, and wrap an "
+    "asynchronous generator in contextlib.aclosing()."
+)
 _METHODS = {
     StepKind.STEP: "step()",
     StepKind.EACH: "each()",
@@ -81,6 +85,8 @@ class Steps:
         self._awaited: str | None = None
         #: The coroutines of steps that have been created but have not started, with their names.
         self.unstarted: dict[Any, object] = {}
+        #: True once the function has ended. Generators and coroutines that it has left behind may not start steps.
+        self.is_closed = False
         self._has_progressed = False
         #: How far into the run its first new step began, in seconds.
         self._replay_seconds: float | None = None
@@ -97,6 +103,8 @@ class Steps:
             handling: for a coroutine, the exception that the function was handling when it created the coroutine.
         """
         if self._awaited is None:  # otherwise, the async form has done this on the function's own thread
+            if self.is_closed:
+                raise self.decision.refuse(StepError(_TOO_LATE))
             if self.failures.has_postponed and (seen := self.failures.find_handling()) and seen.hides_outgoing:
                 raise Suspended  # `stop_if_ignored()` would raise the exception that postponed an earlier step
             self.decision.stop_if_ignored()
@@ -111,6 +119,14 @@ class Steps:
             self.failures.interrupted(error)
         else:
             self.decision.refuse(error)
+
+    async def aclose(self) -> None:
+        """Once the function has returned, give the generators that it has dropped a chance to ask for a step."""
+        self.refusal_at_return()
+        self.is_closed = True
+        with suppress(CancelledError):  # the function has ended, so there is nothing left to cancel
+            for _ in range(3):  # asyncio closes a generator in a task, which a callback creates
+                await sleep(0)
 
     def refusal_at_return(self) -> BaseException | None:
         """Return the exception that decides the run, although the function has returned."""

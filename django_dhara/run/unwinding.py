@@ -62,7 +62,10 @@ def find_handling(is_own: Callable[[BaseException | None], bool], latest: BaseEx
         return None
     handling = _predict(error)
     if not handling.may_continue:
-        for earlier in causes(linked(error, "__context__"), by_context=True):
+        context = linked(error, "__context__")
+        if context is None and isinstance(error, GeneratorExit):  # that of an asynchronous generator has no context
+            context = latest
+        for earlier in causes(context, by_context=True):
             if is_own(earlier) and _is_running(_head(earlier)[0]) and (outer := _predict(earlier)).may_continue:
                 return outer
     return handling

@@ -2,7 +2,7 @@
 
 import asyncio
 import gc
-from contextlib import AsyncExitStack, ExitStack, closing, contextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, aclosing, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, repeat
@@ -696,6 +696,34 @@ def test_a_failed_step_keeps_its_retries_in_a_loop_over_a_closed_generator(effec
                 effects.step(context, "use", 1)
 
     assert (finish(body).state, effects) == ("COMPLETED", ["use!", "use", "release"])
+
+
+@pytest.mark.parametrize(
+    ("is_closed", "failures", "expected"),
+    [
+        (True, 0, ("COMPLETED", ["use", "release"])),
+        (True, 1, ("COMPLETED", ["use!", "use", "release"])),
+        (True, ALWAYS, ("DEAD", ["use!", "use!", "use!", "release"])),
+        (False, 0, ("DEAD", ["use"])),
+        (False, 1, ("DEAD", ["use!", "use"])),
+    ],
+)
+def test_the_cleanup_of_an_asynchronous_generator_runs_once_or_is_refused(effects, is_closed, failures, expected):
+    async def pages(context):
+        try:
+            yield 1
+        finally:
+            await context.astep("release", effects.do("release"))
+
+    async def body(context):
+        async with AsyncExitStack() if not is_closed else aclosing(numbers := pages(context)):
+            async for _ in numbers if is_closed else pages(context):
+                return await context.astep("use", effects.do("use", failures))
+        return None
+
+    result = finish(body, ascripted)
+    assert (result.state, effects) == expected
+    assert is_closed or "aclosing()" in result.errors[-1].traceback
 
 
 def test_a_soft_timeout_does_not_leave_a_step_in_progress(effects, monkeypatch):
