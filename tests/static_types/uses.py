@@ -260,6 +260,6 @@ async def async_steps(context: Context, users: QuerySet[User], read: Callable[[]
     assert_type(await context.arun("fetch", [fetch.bind("/")]), list[bytes])
     await context.asleep("pause", 60)
     await asend(crawl, "paid", key="order-7")
-    assert_type(await context.astep("count", users.count, atomic=True), int)
+    assert_type(await context.astep("count", lambda: len("abc"), atomic=True), int)
     await context.astep("count", users.count)  # wrong, with stubs
     await context.astep("read", read())  # wrong
