@@ -33,6 +33,7 @@ from django_dhara.tasks.routing import OtherShardError
 MAX_EDITED_LENGTH = 50_000
 #: The value of a parameter that is not passed, so that the function uses its default.
 OMITTED: Any = Parameter.empty
+_BY_NAME = Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY
 _CONTAINERS: dict[Any, tuple[type, ...]] = {Parameter.VAR_POSITIONAL: (list, tuple), Parameter.VAR_KEYWORD: (dict,)}
 
 
@@ -243,6 +244,9 @@ def arrange(task: Any, values: Mapping[str, Any], positional_count: int) -> tupl
         if each.name in values and not isinstance(values[each.name], _CONTAINERS.get(each.kind, object)):
             raise InvalidEdit(f"The value for {each} must be a {_CONTAINERS[each.kind][0].__name__}.", each.name)
     rest = {each.kind: values.pop(each.name, ()) for each in declared if each.kind in parameters.VARIADIC}
+    for each in declared:
+        if each.kind in _BY_NAME and each.name in rest.get(Parameter.VAR_KEYWORD, ()):
+            raise InvalidEdit(f"{each.name!r} is a parameter of its own, so it cannot be among the other keywords.")
     more_args = rest.get(Parameter.VAR_POSITIONAL, ())
     positional = [each for each in declared if each.kind in parameters.POSITIONAL]
     ends = (

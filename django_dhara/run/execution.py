@@ -48,6 +48,7 @@ from django_dhara.results import has_typed_value
 from django_dhara.run import backoff, checkpoints, soft_timeout, unstarted
 from django_dhara.run.context import Context, build_run_result
 from django_dhara.run.state import Run
+from django_dhara.run.step_methods import may_have_skipped_steps, steps_of
 from django_dhara.signals import calls_user_code, current_run, current_task, has_active_receivers, send_signal
 from django_dhara.states import (
     EXPIRED,
@@ -180,6 +181,8 @@ def _execute_plain(run: Run) -> Outcome:
     seconds = run.soft_timeout
     value = soft_timeout.call(seconds, begin(run)) if seconds else begin(run)()
     unstarted.refuse(run, value)
+    if may_have_skipped_steps(run):
+        steps_of(run).load()  # so that the return is checked against them
     return complete(run, value)
 
 
@@ -228,11 +231,17 @@ async def _aexecute(run: Run) -> Outcome:
             if run.types:
                 await sync_to_async(_restore_arguments)(run)
             value = await (soft_timeout.acall(seconds, begin(run)()) if seconds else begin(run)())
+        await _aclose_steps(run)
     except BaseException as error:
         return outcome_for_exception(run, error)
+    return complete(run, value)
+
+
+async def _aclose_steps(run: Run) -> None:
     if run.steps is not None:
         await run.steps.aclose()
-    return complete(run, value)
+    if may_have_skipped_steps(run):
+        await sync_to_async(steps_of(run).load)()
 
 
 def _refuse_if_replaced(run: Run) -> None:

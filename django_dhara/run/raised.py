@@ -56,6 +56,19 @@ def predict_raise(
     return outgoing
 
 
+def predict_text(expression: ast.expr, frame: FrameType, handler: ast.ExceptHandler) -> str | None:
+    """Return the value that a string will have later in the handler, or None if that is not known yet."""
+    unknown = _assigned_names(handler, frame.f_lineno)
+    scope = {name: value for name, value in {**frame.f_globals, **frame.f_locals}.items() if name not in unknown}
+    with suppress(Exception):  # it needs one of the unknown variables, or its own line will raise this error
+        return str(_evaluate(expression, frame, scope)) if _is_harmless(expression, frame) else None
+    return None
+
+
+def _evaluate(expression: ast.expr, frame: FrameType, scope: dict[str, Any]) -> Any:
+    return eval(compile(ast.Expression(expression), frame.f_code.co_filename, "eval"), scope)  # noqa: S307
+
+
 def _is_harmless(expression: ast.expr, frame: FrameType) -> bool:
     callees = (resolve(node.func, frame) for node in ast.walk(expression) if isinstance(node, ast.Call))
     return all(_is_exception_class(callee) or callee in _HARMLESS for callee in callees)
@@ -77,7 +90,7 @@ def _create(frame: FrameType, scope: dict[str, Any], expression: ast.expr) -> Ba
     """Return None if the expression needs a value that is not known yet, such as that of a step."""
     try:
         with no_steps():
-            value = eval(compile(ast.Expression(expression), frame.f_code.co_filename, "eval"), scope)  # noqa: S307
+            value = _evaluate(expression, frame, scope)
             value = value() if isinstance(value, type) else value
     except (Retry, Snooze) as requested:  # a function has raised it, instead of returning it
         return requested

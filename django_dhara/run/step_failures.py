@@ -163,9 +163,20 @@ class Failures:
         claim = self._steps.run.claim
         self.path = path.StoredPath(path.read_note(claim.id, claim.payload), self._steps.records)
         for record in filter(failures.is_failure, self._steps.records):
-            if record.name.startswith(failures.BEFORE):
+            if record.name.startswith(failures.BEFORE) and self._is_binding(record):
                 reason = f"In an earlier run, the code between the steps raised {record.value}"
                 self._expected[record.name] = reason
+
+    def _is_binding(self, mark: Record) -> bool:
+        """The mark of a condition only counts between the first and the last step of its handler."""
+        if (last := failures.details_of(mark).get("last")) is None:
+            return True
+        names = mark.name.removeprefix(failures.BEFORE), last
+        first, final = (
+            next(filter(None, (self._steps.stored(kind, name) for kind in StepKind)), None) for name in names
+        )
+        is_ongoing = final is not None and final.state is StepState.OPEN and final.kind is not StepKind.SLEEP
+        return first is not None and (final is None or is_ongoing or final.state is StepState.SENT)
 
     def before_step(self, name: str, find: Callable[[], Record | None]) -> None:
         """Deal with the exceptions that this step follows. Then raise its own failure, if that is stored.
@@ -203,10 +214,10 @@ class Failures:
             if failure.store:
                 self._steps.stop_if_canceled()  # the cancellation may have caused the failure
                 failure.store({"attempt": attempt, **sequel})
-        if handling is not None and is_plain_error and not handling.is_condition:
+        if handling is not None and is_plain_error and (handling.last_step or not handling.is_condition):
             if problem := self.path.explain(f"starts {name!r}", name):  # a mark would count as a new step
                 raise StepError(problem)
-            self._mark(name, handling.error)
+            self._mark(name, handling)
 
     def _attempt_of(self, failure: _Failure) -> Attempt | None:
         return self._steps.run.attempt if failure.store else failure.attempt
@@ -235,7 +246,7 @@ class Failures:
         """
         error, origin = handling.error, self._origin(handling.error, latest)
         mark = self._steps.stored(StepKind.STEP, failures.BEFORE + name)
-        if is_marked := mark is not None and failures.details_of(mark) == self._place_of(error):
+        if is_marked := mark is not None and failures.details_of(mark) == self._place_of(handling):
             self._reach(failures.BEFORE + name)
         if not is_marked and (origin is None or origin.store):
             self._steps.stop_if_canceled()
@@ -277,15 +288,18 @@ class Failures:
         self.has_postponed = True
         raise Suspended if self.handling and self.handling.hides_outgoing else error
 
-    def _mark(self, name: str, error: BaseException) -> None:
+    def _mark(self, name: str, handling: Handling) -> None:
         """Store that a step follows an exception of plain code. That cannot be replayed, so a replay is checked."""
-        self._steps.insert(record := failures.to_record(failures.BEFORE + name, error, self._place_of(error)))
+        self._steps.insert(
+            record := failures.to_record(failures.BEFORE + name, handling.error, self._place_of(handling))
+        )
         self._steps.committed(record, may_interrupt=False)
         self._reach(record.name)
 
-    def _place_of(self, error: BaseException) -> dict[str, Any]:
+    def _place_of(self, handling: Handling) -> dict[str, Any]:
         """Return what a replay must have in common with a mark. The message may well contain a time or an address."""
-        return {"class": type(error).__name__, "after": len(self._reached)}
+        place = {"last": handling.last_step} if handling.last_step else {"after": len(self._reached)}
+        return {"class": type(handling.error).__name__, **place}
 
     def _reach(self, row_name: str) -> None:
         self._reached.add(row_name)

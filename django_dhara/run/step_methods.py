@@ -13,7 +13,7 @@ from contextlib import nullcontext
 from contextvars import ContextVar
 from datetime import datetime, timedelta
 from functools import partial, wraps
-from inspect import isawaitable, iscoroutinefunction
+from inspect import isawaitable, iscoroutinefunction, unwrap
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 
 from asgiref.sync import async_to_sync, markcoroutinefunction, sync_to_async
@@ -44,6 +44,23 @@ Calls = Call[Any] | Iterable[Call[Any]]
 
 BATCH_SIZE = 500
 _allows_steps = ContextVar("allows_steps", default=True)
+
+
+def steps_of(run: Run) -> Steps:
+    from django_dhara.run.steps import Steps
+
+    if run.steps is None:
+        backend: Any = task_backends[run.alias]
+        run.steps = Steps(run, backend.step_store(*run.key, run.worker))
+    return run.steps
+
+
+def may_have_skipped_steps(run: Run) -> bool:
+    """Whether a function that seems to have steps has returned from a later run without asking for any."""
+    if run.claim.lease == 1 or run.is_atomic or (run.steps is not None and run.steps.is_loaded):
+        return False
+    code = getattr(unwrap(run.task.func), "__code__", None) if run.task and run.task.takes_context else None
+    return code is not None and not {"step", "astep", "each", "aeach"}.isdisjoint(code.co_names)
 
 
 def no_steps() -> Block[None]:
@@ -92,13 +109,7 @@ class StepMethods:
 
     @property
     def _steps(self) -> Steps:
-        from django_dhara.run.steps import Steps
-
-        run = self._run
-        if run.steps is None:
-            backend: Any = task_backends[run.alias]
-            run.steps = Steps(run, backend.step_store(*run.key, run.worker))
-        return run.steps
+        return self._run.steps or steps_of(self._run)
 
     async def _in_thread(self, name: str, method: Callable[[], T]) -> T:
         """Call a synchronous method on the function's thread.

@@ -297,6 +297,12 @@ class Steps:
 
     # ------------------------------------------------------------------------------------------------------- storing
 
+    def load(self) -> None:
+        self._records = {(record.kind, record.name): record for record in self.store.load()}
+        self.size, self._loaded_at = sum(record.size for record in self._records.values()), monotonic()
+        self.is_loaded = True
+        self.failures.loaded()
+
     @async_unsafe
     def _begin(self, kind: StepKind, name: str) -> Record | None:
         self.decision.raise_if_decided()
@@ -305,10 +311,7 @@ class Steps:
             raise StepError(f"The name {name!r} is used twice. In a loop, add an index or an id to the name.")
         self._check_no_transaction(name)
         if not self.is_loaded:
-            self._records = {(record.kind, record.name): record for record in self.store.load()}
-            self.size, self._loaded_at = sum(record.size for record in self._records.values()), monotonic()
-            self.is_loaded = True
-            self.failures.loaded()
+            self.load()
         self._check_not_dropped()
         self.failures.before_step(name, partial(self._find, kind, name))
         if (record := self._find(kind, name)) is None:

@@ -23,10 +23,11 @@ from django.core.exceptions import ObjectDoesNotExist
 
 from django_dhara.encoding.exceptions import causes, linked
 from django_dhara.errors import Cancel, Discard, Snooze
-from django_dhara.run.raised import INCOMPLETE, predict_raise, resolve
+from django_dhara.run.raised import INCOMPLETE, predict_raise, predict_text, resolve
 from django_dhara.run.step_methods import StepMethods
 
 _TRY, _WITH = ast.Try | ast.TryStar, ast.With | ast.AsyncWith
+_STEP_METHODS = {prefix + name for name in ("step", "each", "sleep", "receive", "run") for prefix in ("", "a")}
 #: These packages call the task's function. Their handlers are not part of the task.
 _CALLERS = ("django_dhara.run.", "asgiref.", "asyncio.", "threading.")
 
@@ -43,6 +44,8 @@ class Handling(NamedTuple):
     skips_steps: bool = True
     #: Whether the `try` merely stands for an `if`, as in "get the row, or else create it".
     is_condition: bool = False
+    #: For a condition, the name of the last step in its `except` block, if that step comes after this line.
+    last_step: str | None = None
     #: Whether the `except` block ends the run with a `Snooze` of its own.
     snoozes: bool = False
     #: Whether the step must not raise `outgoing`: it is incomplete, or a block would take it for the step's failure.
@@ -100,7 +103,10 @@ def _predict(error: BaseException) -> Handling:
     handling = Handling(error, skips_steps=leaves or _skips_steps(statement, frame, error), find_skipped=find_skipped)
     if handler is not None:
         if not any(isinstance(node, ast.Raise) for node in exits):
-            return handling._replace(is_condition=not (exits or handling.skips_steps))
+            is_condition = not (exits or handling.skips_steps or _decides_later_code(handler, error))
+            return handling._replace(
+                is_condition=is_condition, last_step=_find_last_step(handler, frame) if is_condition else None
+            )
         outgoing = _raised_by(handler, frame, outgoing or error, frame.f_lineno)
     snooze = outgoing if isinstance(outgoing, Snooze) and outgoing is not error else None
     for outer, outer_frame in _enclosing_blocks(frame, raised_at):
@@ -108,6 +114,24 @@ def _predict(error: BaseException) -> Handling:
     is_incomplete = outgoing is not None and vars(outgoing).get("__notes__") == [INCOMPLETE]
     handling = handling._replace(hides_outgoing=is_incomplete or _is_guarded(frame, raised_at, outgoing or error))
     return handling._replace(outgoing=outgoing, may_continue=True, snoozes=snooze is not None and outgoing is snooze)
+
+
+def _decides_later_code(handler: ast.ExceptHandler, error: BaseException) -> bool:
+    """Whether the handler sets a variable. If something was merely missing, a replay is likely to find it instead."""
+    is_missing = isinstance(error, ObjectDoesNotExist | LookupError | FileNotFoundError)
+    return not is_missing and any(isinstance(getattr(node, "ctx", None), ast.Store) for node in ast.walk(handler))
+
+
+def _find_last_step(handler: ast.ExceptHandler, frame: FrameType) -> str | None:
+    """Return the name of the last step that the handler is certain to ask for after this line, if it can be told."""
+    later = (each for each in handler.body if isinstance(each, ast.Expr | ast.Assign) and each.lineno > frame.f_lineno)
+    for statement in reversed([*later]):
+        call = statement.value.value if isinstance(statement.value, ast.Await) else statement.value
+        match call:
+            case ast.Call(func=ast.Attribute(value=owner, attr=method), args=[name, *_]):
+                if method in _STEP_METHODS and issubclass(type(resolve(owner, frame)), StepMethods):
+                    return predict_text(name, frame, handler)
+    return None
 
 
 def _is_guarded(head: FrameType, raised_at: int, error: BaseException) -> bool:

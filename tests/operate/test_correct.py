@@ -579,6 +579,7 @@ def test_parameters_of_every_kind_are_corrected():
 @pytest.mark.parametrize(
     ("arguments", "error", "text"),
     [
+        ({"named": {"third": 2}}, ArgumentsError, "is a parameter of its own"),
         ({"frist": 1}, ArgumentsError, r"\(first, second, third, \*more, \*\*named\) has no parameter 'frist'"),
         ({"more": "ab"}, ArgumentsError, "must be a list"),
         ({"first": object()}, PayloadError, "args"),

@@ -1759,6 +1759,88 @@ def test_a_task_may_clean_up_when_a_replay_finds_that_its_row_is_gone(effects, e
     assert (outcome(result), effects) == (None if ending == "return" else "CANCELED", ["release"])
 
 
+def sets_a_flag(context, effects, look_up):
+    is_paid = False
+    try:
+        look_up(ConnectionError)
+    except ConnectionError:
+        effects.step(context, "wallet")
+        is_paid = True
+    context.sleep("pause", 3600)
+    if not is_paid:
+        effects.step(context, "card")
+
+
+def fails_in_the_handler(context, effects, look_up):
+    try:
+        look_up(KeyError)
+    except KeyError as error:
+        effects.step(context, "wallet")
+        context.step(f"welcome {len(error.args)}", partial(divmod, 1, context.lease - 1))
+    effects.step(context, "end")
+
+
+@pytest.mark.parametrize("program", [sets_a_flag, fails_in_the_handler])
+def test_a_replay_does_not_skip_a_handler_that_is_unfinished_or_has_set_a_variable(effects, program):
+    def look_up(error):
+        if not effects:
+            raise error
+
+    result = finish(partial(program, effects=effects, look_up=look_up))
+    assert (result.state, effects) == ("DEAD", ["wallet"])
+    assert "the code between the steps raised" in result.errors[-1].traceback
+
+
+@task(takes_context=True)
+def waits_in_its_handler(context):
+    try:
+        divmod(1, context.lease - 1)
+    except ZeroDivisionError:
+        context.step("hold", bool)
+        context.sleep("pause", 3600)
+        context.step("release", bool)
+
+
+@task(takes_context=True)
+async def awaits_in_its_handler(context):
+    try:
+        divmod(1, context.lease - 1)
+    except ZeroDivisionError:
+        await context.astep("hold", bool, atomic=True)
+        await context.asleep("pause", 3600)
+        await context.astep("release", bool, atomic=True)
+
+
+@pytest.mark.parametrize("function", [waits_in_its_handler, awaits_in_its_handler])
+def test_a_replay_that_returns_before_any_step_does_not_skip_the_rest_of_a_handler(function):
+    result = function.enqueue()
+    run_all(include_scheduled=True)
+    result.refresh()
+    assert result.state == "DEAD"
+    assert "This run returns on another path" in result.errors[-1].traceback
+
+
+@pytest.mark.parametrize("failing", ["create 0", "create 1", "end", None])
+def test_a_replay_may_skip_a_handler_that_has_created_what_was_missing(effects, failing):
+    def do(name):
+        effects.append(f"{name}!" if name == failing and f"{name}!" not in effects else name)
+        return 1 / (effects[-1] == name)
+
+    def body(context):
+        for number in range(2):
+            try:
+                found = dict.fromkeys(effects, 1)[f"create {number}"]
+            except KeyError:
+                found = context.step(f"create {number}", partial(do, f"create {number}"))
+                context.step(f"welcome {number}", partial(do, f"welcome {number}"))
+        context.step("end", partial(do, "end"))
+        context.sleep("pause", 3600)
+        return bool(found)
+
+    assert finish(body).state == "COMPLETED"
+    assert [name for name in effects if "!" not in name] == ["create 0", "welcome 0", "create 1", "welcome 1", "end"]
+
+
 def test_plain_code_may_catch_an_exception_that_a_step_then_prevents(effects):
     def body(context):
         try:
