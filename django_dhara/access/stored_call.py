@@ -246,7 +246,7 @@ def arrange(task: Any, values: Mapping[str, Any], positional_count: int) -> tupl
     rest = {each.kind: values.pop(each.name, ()) for each in declared if each.kind in parameters.VARIADIC}
     for each in declared:
         if each.kind in _BY_NAME and each.name in rest.get(Parameter.VAR_KEYWORD, ()):
-            raise InvalidEdit(f"{each.name!r} is a parameter of its own, so it cannot be among the other keywords.")
+            raise InvalidEdit(f"{each.name!r} is a parameter of its own, so it would get multiple values.")
     more_args = rest.get(Parameter.VAR_POSITIONAL, ())
     positional = [each for each in declared if each.kind in parameters.POSITIONAL]
     ends = (

@@ -233,8 +233,14 @@ async def _aexecute(run: Run) -> Outcome:
             value = await (soft_timeout.acall(seconds, begin(run)()) if seconds else begin(run)())
         await _aclose_steps(run)
     except BaseException as error:
+        _close_steps(run)
         return outcome_for_exception(run, error)
     return complete(run, value)
+
+
+def _close_steps(run: Run) -> None:
+    if run.steps is not None:
+        run.steps.is_closed = True
 
 
 async def _aclose_steps(run: Run) -> None:
@@ -374,7 +380,6 @@ def _outcome_of_error(run: Run, error: BaseException) -> Outcome:
 
 def _outcome_of_steps(run: Run, steps: Steps, error: BaseException | None) -> Outcome | None:
     """Return the outcome if the run's steps decide it. `error` is what the function raised, or None if it returned."""
-    steps.is_closed = True
     refusal = steps.refusal_at_return() if error is None else steps.decision.refusal()
     if isinstance(refusal, Suspended):
         if not isinstance(error, Suspended | CancelledError | BaseExceptionGroup):

@@ -10,6 +10,7 @@ from functools import partial
 from inspect import isfunction, ismethod
 from types import FrameType
 from typing import Any
+from uuid import UUID
 
 from django_dhara.encoding.exceptions import causes
 from django_dhara.errors import Cancel, Discard, Retry, Snooze
@@ -59,9 +60,12 @@ def predict_raise(
 def predict_text(expression: ast.expr, frame: FrameType, handler: ast.ExceptHandler) -> str | None:
     """Return the value that a string will have later in the handler, or None if that is not known yet."""
     unknown = _assigned_names(handler, frame.f_lineno)
-    scope = {name: value for name, value in {**frame.f_globals, **frame.f_locals}.items() if name not in unknown}
-    with suppress(Exception):  # it needs one of the unknown variables, or its own line will raise this error
-        return str(_evaluate(expression, frame, scope)) if _is_harmless(expression, frame) else None
+    values = {**frame.f_globals, **frame.f_locals}
+    scope = {name: value for name, value in values.items() if name not in unknown and type(value) in (str, int, UUID)}
+    parts = ast.Constant | ast.JoinedStr | ast.FormattedValue | ast.Name | ast.Load  # anything else may yet change
+    is_known = all(isinstance(node, parts) for node in ast.walk(expression))
+    with suppress(NameError):
+        return str(_evaluate(expression, frame, scope)) if is_known else None
     return None
 
 

@@ -90,6 +90,8 @@ class Failures:
         self._reached: set[str] = set()
         #: The rows that the function must come to before it does anything new, each with the reason.
         self._expected: dict[str, str] = {}
+        #: The marks that a replay may skip; see `_is_binding`.
+        self._optional: set[str] = set()
         self.path = path.StoredPath({}, ())
         self._expects_all = False
         #: The exception that the function was handling when it asked for the current step.
@@ -163,7 +165,9 @@ class Failures:
         claim = self._steps.run.claim
         self.path = path.StoredPath(path.read_note(claim.id, claim.payload), self._steps.records)
         for record in filter(failures.is_failure, self._steps.records):
-            if record.name.startswith(failures.BEFORE) and self._is_binding(record):
+            if record.name.startswith(failures.BEFORE) and not self._is_binding(record):
+                self._optional.add(record.name)
+            elif record.name.startswith(failures.BEFORE):
                 reason = f"In an earlier run, the code between the steps raised {record.value}"
                 self._expected[record.name] = reason
 
@@ -176,7 +180,7 @@ class Failures:
             next(filter(None, (self._steps.stored(kind, name) for kind in StepKind)), None) for name in names
         )
         is_ongoing = final is not None and final.state is StepState.OPEN and final.kind is not StepKind.SLEEP
-        return first is not None and (final is None or is_ongoing or final.state is StepState.SENT)
+        return first is not None and (final is None or is_ongoing)
 
     def before_step(self, name: str, find: Callable[[], Record | None]) -> None:
         """Deal with the exceptions that this step follows. Then raise its own failure, if that is stored.
@@ -261,7 +265,8 @@ class Failures:
     def _check_not_behind(self, handling: Handling, name: str, *, is_plain: bool) -> None:
         """If an earlier run got past the code that has failed, a fallback or a compensation would contradict it."""
         error, early = handling.error, (StepKind.MESSAGE, StepState.SENT)  # a message may have arrived early
-        ahead = {each.name for each in self._steps.records if (each.kind, each.state) != early} - self._reached
+        ahead = {each.name for each in self._steps.records if (each.kind, each.state) != early}
+        ahead -= self._reached | self._optional
         if not (ahead and handling.skips_steps) or (handling.outgoing is error and isinstance(error, Cancel | Discard)):
             return
         # A deploy may have added the step that has failed. But it may also have removed those that were not reached.
@@ -308,7 +313,8 @@ class Failures:
 
     def unreached(self) -> list[str]:
         """Return the names of the stored rows that this run has not come to yet."""
-        return [record.name for record in self._steps.records if record.name not in self._reached]
+        passed = self._reached | self._optional
+        return [record.name for record in self._steps.records if record.name not in passed]
 
     def _remember(self, failure: _Failure) -> None:
         self._followed.pop(id(failure.error), None)

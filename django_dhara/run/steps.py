@@ -85,7 +85,7 @@ class Steps:
         self._awaited: str | None = None
         #: The coroutines of steps that have been created but have not started, with their names.
         self.unstarted: dict[Any, object] = {}
-        #: True once the function has ended. Generators and coroutines that it has left behind may not start steps.
+        #: True once an `async def` function has ended. Coroutines that it has left behind may not start steps.
         self.is_closed = False
         self._has_progressed = False
         #: How far into the run its first new step began, in seconds.

@@ -12,7 +12,7 @@ import linecache
 import sys
 from asyncio import CancelledError
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dis import get_instructions
 from functools import lru_cache, partial
 from traceback import walk_stack, walk_tb
@@ -27,7 +27,7 @@ from django_dhara.run.raised import INCOMPLETE, predict_raise, predict_text, res
 from django_dhara.run.step_methods import StepMethods
 
 _TRY, _WITH = ast.Try | ast.TryStar, ast.With | ast.AsyncWith
-_STEP_METHODS = {prefix + name for name in ("step", "each", "sleep", "receive", "run") for prefix in ("", "a")}
+_STEP_METHODS = {prefix + name for name in ("step", "each", "sleep") for prefix in ("", "a")}
 #: These packages call the task's function. Their handlers are not part of the task.
 _CALLERS = ("django_dhara.run.", "asgiref.", "asyncio.", "threading.")
 
@@ -67,11 +67,18 @@ def find_handling(is_own: Callable[[BaseException | None], bool], latest: BaseEx
     if not handling.may_continue:
         context = linked(error, "__context__")
         if context is None and isinstance(error, GeneratorExit):  # that of an asynchronous generator has no context
-            context = latest
+            context = _closed_for()
         for earlier in causes(context, by_context=True):
             if is_own(earlier) and _is_running(_head(earlier)[0]) and (outer := _predict(earlier)).may_continue:
                 return outer
     return handling
+
+
+def _closed_for() -> BaseException | None:
+    """Return the exception because of which `aclosing()` is closing a generator, if any."""
+    frames = (frame for frame, _ in walk_stack(sys._getframe()))  # noqa: SLF001
+    exits = (frame for frame in frames if frame.f_code is aclosing.__aexit__.__code__)
+    return next((frame.f_locals["exc_info"][1] for frame in exits), None)
 
 
 def _is_running(frame: FrameType | None) -> bool:
@@ -117,9 +124,10 @@ def _predict(error: BaseException) -> Handling:
 
 
 def _decides_later_code(handler: ast.ExceptHandler, error: BaseException) -> bool:
-    """Whether the handler sets a variable. If something was merely missing, a replay is likely to find it instead."""
+    """Whether the handler sets a variable to something that a replay, which finds what was missing, would lack."""
+    assignments = (node for node in ast.walk(handler) if isinstance(node, ast.Assign | ast.AugAssign | ast.AnnAssign))
     is_missing = isinstance(error, ObjectDoesNotExist | LookupError | FileNotFoundError)
-    return not is_missing and any(isinstance(getattr(node, "ctx", None), ast.Store) for node in ast.walk(handler))
+    return not is_missing and any(isinstance(node.value, ast.Constant) for node in assignments)
 
 
 def _find_last_step(handler: ast.ExceptHandler, frame: FrameType) -> str | None:

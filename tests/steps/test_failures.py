@@ -726,6 +726,25 @@ def test_the_cleanup_of_an_asynchronous_generator_runs_once_or_is_refused(effect
     assert is_closed or "aclosing()" in result.errors[-1].traceback
 
 
+def test_a_failure_that_was_handled_is_not_retried_when_a_generator_is_closed(effects):
+    async def pages(context):
+        try:
+            yield 1
+        finally:
+            await context.astep("release", effects.do("release"))
+
+    async def body(context):
+        async with aclosing(pages(context)) as numbers:
+            async for _ in numbers:
+                try:
+                    await context.astep("card", effects.do("card", ALWAYS))
+                except Declined:
+                    break
+        await context.astep("wallet", effects.do("wallet"))
+
+    assert (finish(body, ascripted).state, effects) == ("COMPLETED", ["card!", "release", "wallet"])
+
+
 def test_a_soft_timeout_does_not_leave_a_step_in_progress(effects, monkeypatch):
     def entered(self, kind, name):
         block = original(self, kind, name)
@@ -1774,9 +1793,9 @@ def sets_a_flag(context, effects, look_up):
 def fails_in_the_handler(context, effects, look_up):
     try:
         look_up(KeyError)
-    except KeyError as error:
+    except KeyError:
         effects.step(context, "wallet")
-        context.step(f"welcome {len(error.args)}", partial(divmod, 1, context.lease - 1))
+        context.step("welcome", partial(divmod, 1, context.lease - 1))
     effects.step(context, "end")
 
 
@@ -1839,6 +1858,29 @@ def test_a_replay_may_skip_a_handler_that_has_created_what_was_missing(effects, 
 
     assert finish(body).state == "COMPLETED"
     assert [name for name in effects if "!" not in name] == ["create 0", "welcome 0", "create 1", "welcome 1", "end"]
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_handler_that_only_creates_something_does_not_hinder_later_steps(effects, fails):
+    def create(context):
+        effects.append("create")
+        return 1 / (not fails)
+
+    def body(context):
+        made = {"id": None}
+        try:
+            effects.index("create")
+        except ValueError:
+            made["id"] = context.step("create", partial(create, context))
+            context.step("welcome", bool)
+            context.step("report" if fails else f"report {made['id']}", bool)
+        try:
+            int("x")
+        except ValueError:
+            effects.step(context, "fallback")
+        context.sleep("pause", 3600)
+
+    assert (finish(body).state, effects) == ("COMPLETED", ["create", "fallback"])
 
 
 def test_plain_code_may_catch_an_exception_that_a_step_then_prevents(effects):
