@@ -32,11 +32,8 @@ def later_step_warnings(database: str, task_id: UUID, name: str) -> list[str]:
     failure = find_failure(database, task_id, name)
     later = Step.objects.using(database).filter(task_id=task_id, started_at__gte=failure.started_at)
     count = later.exclude(pk=failure.pk).filter(kind__in=(StepKind.STEP, StepKind.EACH, StepKind.CALL)).count()
-    return (
-        [f"The failure was followed by {count} of the task's steps, which are neither undone nor repeated."]
-        if count
-        else []
-    )
+    warning = f"The failure was followed by {count} of the task's steps, which are neither undone nor repeated."
+    return [warning] if count else []
 
 
 def retry_warnings(

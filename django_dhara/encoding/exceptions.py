@@ -235,7 +235,7 @@ class Rebuilder:
         if (original, path) not in self._stand_ins:
             module, _, name = original.partition(":")
             members = {"__module__": module, "__qualname__": name, "__str__": _stored_message}
-            bases = (found,) if _is_exception_class(found := _look_up(path)) else self._search(path)
+            bases = (found,) if is_exception_class(found := _look_up(path)) else self._search(path)
             try:
                 self._stand_ins[original, path] = type(name.rpartition(".")[2], bases, members)
             except Exception:  # noqa: BLE001 - the class cannot be extended, so the caller tries its base class
@@ -265,7 +265,7 @@ def _is_stand_in(cls: type) -> bool:
 
 def _create(cls: Any, attributes: dict[str, Any]) -> BaseException | None:
     """Return an instance with these attributes, or None if the class cannot be created without its constructor."""
-    if not _is_exception_class(cls):
+    if not is_exception_class(cls):
         return None
     try:
         args = attributes["args"] if issubclass(cls, BaseExceptionGroup) else ()
@@ -294,5 +294,5 @@ def _search(path: str) -> tuple[type, ...]:
     return tuple(dict.fromkeys(cls for cls in classes if _path(cls) == path and not _is_stand_in(cls)))
 
 
-def _is_exception_class(cls: object) -> bool:
+def is_exception_class(cls: object) -> bool:
     return isinstance(cls, type) and issubclass(cls, BaseException)

@@ -12,7 +12,7 @@ from types import FrameType
 from typing import Any
 from uuid import UUID
 
-from django_dhara.encoding.exceptions import causes
+from django_dhara.encoding.exceptions import causes, is_exception_class
 from django_dhara.errors import Cancel, Discard, Retry, Snooze
 from django_dhara.run.step_methods import no_steps
 
@@ -39,7 +39,7 @@ def predict_raise(
     scope |= {name: "…" for name in frame.f_locals if issubclass(type(scope[name]), Iterator)}  # do not use them up
     unknown = _assigned_names(handler, frame.f_lineno if is_running else 0)
     create = partial(_create, frame, {name: scope[name] for name in scope.keys() - unknown})
-    is_class = _is_exception_class(callee) and getattr(getattr(raised, "func", raised), "id", None) not in unknown
+    is_class = is_exception_class(callee) and getattr(getattr(raised, "func", raised), "id", None) not in unknown
     may_evaluate = is_certain or (is_class and issubclass(callee, Retry | Snooze)) or _is_harmless(raised, frame)
     if not (may_evaluate or is_class):
         return error  # like any decision after a cleanup step, this one waits for the last attempt
@@ -75,11 +75,7 @@ def _evaluate(expression: ast.expr, frame: FrameType, scope: dict[str, Any]) -> 
 
 def _is_harmless(expression: ast.expr, frame: FrameType) -> bool:
     callees = (resolve(node.func, frame) for node in ast.walk(expression) if isinstance(node, ast.Call))
-    return all(_is_exception_class(callee) or callee in _HARMLESS for callee in callees)
-
-
-def _is_exception_class(value: object) -> bool:
-    return isinstance(value, type) and issubclass(value, BaseException)
+    return all(is_exception_class(callee) or callee in _HARMLESS for callee in callees)
 
 
 def _assigned_names(handler: ast.ExceptHandler, line: int) -> set[str]:

@@ -124,7 +124,7 @@ def _predict(error: BaseException) -> Handling:
 
 
 def _decides_later_code(handler: ast.ExceptHandler, error: BaseException) -> bool:
-    """Whether the handler sets a variable to something that a replay, which finds what was missing, would lack."""
+    """Whether the handler sets a flag, such as `paid = True`, which a replay that skips it would lack."""
     assignments = (node for node in ast.walk(handler) if isinstance(node, ast.Assign | ast.AugAssign | ast.AnnAssign))
     is_missing = isinstance(error, ObjectDoesNotExist | LookupError | FileNotFoundError)
     return not is_missing and any(isinstance(node.value, ast.Constant) for node in assignments)

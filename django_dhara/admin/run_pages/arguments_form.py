@@ -129,16 +129,11 @@ class ArgumentField(forms.CharField):
 
     def _has_other_type(self, stored: StoredArgument) -> bool:
         """Return whether the text stands for another type than the stored value has, as 10115 does for a string."""
-        is_simple = type(stored.value) in (str, int, float) and isinstance(
-            self.input, inputs.TextInput | inputs.ChoiceInput
-        )
-        if is_simple and self.annotation is self.declared:
+        is_simple = isinstance(self.input, inputs.TextInput | inputs.ChoiceInput) and self.annotation is self.declared
+        if is_simple and type(stored.value) in (str, int, float):
             with suppress(PayloadError, ValidationError):
-                return type(self._convert(self.input.to_json(self.initial))) not in (
-                    type(stored.value),
-                    float,
-                    NoneType,
-                )
+                typed_in = self._convert(self.input.to_json(self.initial))
+                return type(typed_in) not in (type(stored.value), float, NoneType)
         return False
 
     @property
