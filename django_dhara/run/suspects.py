@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from time import monotonic
+from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 
@@ -36,11 +37,11 @@ class SuspectProcess:
         done: called with each finished run, on the thread that ran it.
         ring: a callback that wakes the control loop.
         fail: called when a thread has crashed.
-        max_tasks: see `ProcessExecutor`.
+        limits: `max_tasks` and `is_too_large`; see `ProcessExecutor`.
     """
 
-    def __init__(self, done: DoneCallback, *, ring: Callable[[], None], fail: FailCallback, max_tasks: int) -> None:
-        self._done, self._wake_loop, self._fail, self._max_tasks = done, ring, fail, max_tasks
+    def __init__(self, done: DoneCallback, *, ring: Callable[[], None], fail: FailCallback, **limits: Any) -> None:
+        self._done, self._wake_loop, self._fail, self._limits = done, ring, fail, limits
         #: The executor that owns the child, or None if there is no child.
         self.ground: ProcessExecutor | None = None
         #: When this executor last ran a task.
@@ -59,7 +60,7 @@ class SuspectProcess:
         if self.ground is None and self._last_used >= self._fallback_until:
             try:
                 self.ground = ProcessExecutor(
-                    1, self._done, None, ring=self._wake_loop, fail=self._on_failure, max_tasks=self._max_tasks
+                    1, self._done, None, ring=self._wake_loop, fail=self._on_failure, **self._limits
                 )
             except ImproperlyConfigured as error:
                 self._give_up(str(error))

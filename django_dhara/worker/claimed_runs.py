@@ -27,7 +27,7 @@ from django_dhara.telemetry import log_lines
 from django_dhara.worker.endings import Endings
 from django_dhara.worker.held_suspects import HeldSuspects
 from django_dhara.worker.lease_backup import LeaseBackup
-from django_dhara.worker.memory_limits import is_child_too_large
+from django_dhara.worker.memory_limits import child_limits
 from django_dhara.worker.prefetch import Demand, Load, MixedClaimSizer, Prefetch
 from django_dhara.worker.unknown_functions import UnknownFunctions
 from django_dhara.worker.waker import Waker
@@ -91,8 +91,7 @@ class ClaimedRuns:
         self._signal_thread = SignalThread(fail, reuse_connections=options.reuse_connections)
         self._loop = AsyncExecutor(max(options.async_concurrency, 1), self._on_ended, fail)
         self._plain = self._create_plain_executor(fail)
-        max_tasks = options.max_tasks_per_child
-        new_process = partial(SuspectProcess, self._on_ended, ring=self._wake, fail=fail, max_tasks=max_tasks)
+        new_process = partial(SuspectProcess, self._on_ended, ring=self._wake, fail=fail, **child_limits(options))
         self._suspects = HeldSuspects(options.max_suspects, new_process)
 
     def _create_plain_executor(self, fail: Callable[[str], None]) -> PlainExecutor:
@@ -101,9 +100,8 @@ class ClaimedRuns:
             return ThreadExecutor(options.concurrency, on_ended, submit_async, fail)
         from django_dhara.run.process_executor import ProcessExecutor
 
-        create = partial(ProcessExecutor, ring=self._wake, fail=fail, max_tasks=options.max_tasks_per_child)
-        is_too_large = partial(is_child_too_large, options.max_child_memory_mb) if options.max_child_memory_mb else None
-        return create(options.processes, on_ended, submit_async, is_too_large=is_too_large)
+        limits = child_limits(options)
+        return ProcessExecutor(options.processes, on_ended, submit_async, ring=self._wake, fail=fail, **limits)
 
     # -------------------------------------------------------------------------------------------------------- state
 

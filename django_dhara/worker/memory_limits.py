@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from functools import partial
 from math import inf
 from time import monotonic
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from django_dhara.database.sql import Execute
 from django_dhara.telemetry import log_lines
 from django_dhara.worker import memory
 
 if TYPE_CHECKING:
+    from django_dhara.conf import Options
     from django_dhara.worker.loop import Worker
 
 MEGABYTE = 1024 * 1024
@@ -54,6 +56,12 @@ class MemoryLimit:
 def _has_had_tasks(worker: Worker) -> bool:
     state = worker.get_state()
     return bool(state.totals) or any(state.load)
+
+
+def child_limits(options: Options) -> dict[str, Any]:
+    """Return the arguments of `ProcessExecutor` that decide when a child is replaced."""
+    is_too_large = partial(is_child_too_large, options.max_child_memory_mb) if options.max_child_memory_mb else None
+    return {"max_tasks": options.max_tasks_per_child, "is_too_large": is_too_large}
 
 
 def is_child_too_large(limit: int, pid: int) -> bool:

@@ -53,3 +53,12 @@ def test_a_limit_that_cannot_be_measured_is_reported(monkeypatch, tmp_path, capl
     monkeypatch.setattr(memory, "_PROC", tmp_path)
     assert not memory_limits.is_child_too_large(1, 1)
     assert "MAX_CHILD_MEMORY_MB has no effect" in caplog.text
+
+
+@pytest.mark.parametrize("flags", [(), ("--processes", "1")])
+def test_the_child_of_a_suspect_has_the_same_limit(crew, database, flags):
+    crew.start("--max-child-memory-mb", "300", *flags)
+    for megabytes in 1, 300, 1:
+        task = database.add("", "leaked", megabytes, lost=1, **LEAK)
+        until(lambda task=task: database.states(task) == ["COMPLETED"], 30)
+    assert database.rows("SELECT count(*) FROM app_effect GROUP BY worker ORDER BY min(id)") == [(2,), (1,)]

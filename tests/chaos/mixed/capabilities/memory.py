@@ -52,16 +52,16 @@ def _record_limits(record):
 
 def _record_children():
     """The worker logs only some of the children that it replaces."""
-    from django_dhara.worker import claimed_runs
+    from django_dhara.worker import memory_limits
 
-    is_too_large = claimed_runs.is_child_too_large
+    is_too_large = memory_limits.is_child_too_large
 
     def measures(limit, pid):
         if answer := is_too_large(limit, pid):
             event("child too large", child=pid)
         return answer
 
-    claimed_runs.is_child_too_large = measures
+    memory_limits.is_child_too_large = measures
 
 
 def _make_children_leak():
