@@ -230,6 +230,13 @@ def _only_used_tables_are_emptied():
 
 
 @pytest.fixture
+def strict_replays(settings):
+    """Set STRICT_REPLAYS. Ask for this fixture before one that replaces the backend."""
+    default = settings.TASKS["default"]
+    settings.TASKS = settings.TASKS | {"default": default | {"OPTIONS": default["OPTIONS"] | {"STRICT_REPLAYS": True}}}
+
+
+@pytest.fixture
 def commits(transactional_db):
     """The test's transactions are real ones."""
 

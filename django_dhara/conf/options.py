@@ -103,6 +103,9 @@ class Options:
     #: Reject arguments that would change when converted to JSON and back, such as tuples, bytes, 1e16 and keys that are
     #: not strings.
     strict_json: bool = False
+    #: Make a durable task DEAD, instead of logging a warning, if a replay
+    #: [takes another path](../steps.md#when-a-replay-takes-another-path) than its stored steps.
+    strict_replays: bool = False
 
     #: Which runs keep their [log](../logs.md): "auto" for failed and long runs, "always" or "never".
     keep_logs: str = field(default="auto", metadata={"choices": ("auto", "always", "never")})

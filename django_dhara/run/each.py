@@ -26,6 +26,7 @@ from django_dhara.encoding.jsonb import compact
 from django_dhara.errors import LeaseLost, Snooze, SoftTimeout, StepError
 from django_dhara.run.step_failures import add_note
 from django_dhara.states import StepKind, StepState
+from django_dhara.steps.path import QUERY
 from django_dhara.steps.records import Record
 
 if TYPE_CHECKING:
@@ -48,12 +49,12 @@ def each(
             raise StepError(f"The batch_size of {name!r} must be a whole number of 1 or more, not {batch_size!r}.")
         path, database = steps.failures.path, steps.run.options.database if atomic else None
         position = json.loads(record.value or "{}") if record else {}
-        is_compared = "query" in position and path.needs_same_query(name)  # a position is useless for other rows
-        if is_compared and position["query"] != _checksum(_check_queryset(name, rows, database)):
-            path.changed_queries.append(name)
+        is_compared = record and "query" in position and path.predates_correction(record)
+        if record and is_compared and position["query"] != _checksum(_check_queryset(name, rows, database)):
+            path.note_difference(record, QUERY)  # a position is useless for other rows
         if record is not None and record.state is StepState.DONE:
             return int(position["done"])
-        if problem := path.explain(f"continues {name!r}", name):
+        if problem := path.check(f"continues {name!r}", name):
             raise StepError(problem)
         queryset = _check_queryset(name, rows, database)
         return _Pager(steps, record or _begin(steps, name, queryset), queryset, function, atomic).run(batch_size)

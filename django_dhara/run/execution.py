@@ -182,7 +182,7 @@ def _execute_plain(run: Run) -> Outcome:
     value = soft_timeout.call(seconds, begin(run)) if seconds else begin(run)()
     unstarted.refuse(run, value)
     if may_have_skipped_steps(run):
-        steps_of(run).load()  # so that the return is checked against them
+        steps_of(run).load_for_return()
     return complete(run, value)
 
 
@@ -247,7 +247,7 @@ async def _aclose_steps(run: Run) -> None:
     if run.steps is not None:
         await run.steps.aclose()
     if may_have_skipped_steps(run):
-        await sync_to_async(steps_of(run).load)()
+        await sync_to_async(steps_of(run).load_for_return)()
 
 
 def _refuse_if_replaced(run: Run) -> None:

@@ -33,7 +33,8 @@ from django_dhara.run import backoff
 from django_dhara.run.state import Attempt
 from django_dhara.run.unwinding import Handling, find_handling
 from django_dhara.states import StepKind, StepState
-from django_dhara.steps import failures, path
+from django_dhara.steps import failures
+from django_dhara.steps.path import StoredPath
 from django_dhara.steps.records import MAX_BYTES, Record, display_name
 
 if TYPE_CHECKING:
@@ -76,6 +77,9 @@ class _Failure:
 class Failures:
     """The exceptions of one run that matter for its replays."""
 
+    #: This exists once the steps have been loaded.
+    path: StoredPath
+
     def __init__(self, steps: Steps) -> None:
         self._steps, self._rebuilder = steps, exceptions.Rebuilder(self._refuse_attribute)
         #: The exception of the most recent step, until the next step starts, and the name of that step.
@@ -92,7 +96,6 @@ class Failures:
         self._expected: dict[str, str] = {}
         #: The marks that a replay may skip; see `_is_binding`.
         self._optional: set[str] = set()
-        self.path = path.StoredPath({}, ())
         self._expects_all = False
         #: The exception that the function was handling when it asked for the current step.
         self.handling: Handling | None = None
@@ -161,9 +164,9 @@ class Failures:
         return is_ordinary and error is not self._steps.run.outer_error
 
     def loaded(self) -> None:
-        """Read the note of a correction, and the marks of earlier runs; see `_mark`."""
-        claim = self._steps.run.claim
-        self.path = path.StoredPath(path.read_note(claim.id, claim.payload), self._steps.records)
+        """Read the note of repairs, and the marks of earlier runs; see `_mark`."""
+        run = self._steps.run
+        self.path = StoredPath(run.claim, self._steps.records, is_strict=run.options.strict_replays)
         for record in filter(failures.is_failure, self._steps.records):
             if record.name.startswith(failures.BEFORE) and not self._is_binding(record):
                 self._optional.add(record.name)
@@ -197,7 +200,7 @@ class Failures:
             self._counts[name] += 1
             raise self.replay(record, name)
         action = f"starts {name!r}"
-        if find() is None and (problem := self.divergence(action) or self.path.explain(action, name)):
+        if find() is None and (problem := self.divergence(action) or self.path.check(action, name)):
             raise StepError(problem)
 
     def _follow(self, name: str, *, is_new: bool) -> None:
@@ -219,7 +222,7 @@ class Failures:
                 self._steps.stop_if_canceled()  # the cancellation may have caused the failure
                 failure.store({"attempt": attempt, **sequel})
         if handling is not None and is_plain_error and (handling.last_step or not handling.is_condition):
-            if problem := self.path.explain(f"starts {name!r}", name):  # a mark would count as a new step
+            if problem := self.path.check(f"starts {name!r}", name):  # a mark would count as a new step
                 raise StepError(problem)
             self._mark(name, handling)
 
@@ -309,7 +312,7 @@ class Failures:
     def _reach(self, row_name: str) -> None:
         self._reached.add(row_name)
         self._expected.pop(row_name, None)
-        self.path.missed.discard(row_name)
+        self.path.reach(row_name)
 
     def unreached(self) -> list[str]:
         """Return the names of the stored rows that this run has not come to yet."""
@@ -405,7 +408,8 @@ class Failures:
 
     def check_return(self) -> None:
         """Refuse to complete if the function has taken another path, or has not seen the value of its last step."""
-        if divergence := self.divergence("returns") or self.path.explain("returns"):
+        may_complete = self._steps.is_loaded and self._steps.decision.refusal() is None
+        if may_complete and (divergence := self.divergence("returns") or self.path.check("returns")):
             self._steps.decision.refuse(StepError(divergence))
         if self.interruption is not None and self._latest is None and not self._steps.run.canceled:
             self._refuse_interruption(self.interruption)

@@ -56,11 +56,13 @@ def steps_of(run: Run) -> Steps:
 
 
 def may_have_skipped_steps(run: Run) -> bool:
-    """Whether a function that seems to have steps has returned from a later run without asking for any."""
+    """Whether a function that may have steps has returned from a later run without asking for any."""
     if run.claim.lease == 1 or run.is_atomic or (run.steps is not None and run.steps.is_loaded):
         return False
-    code = getattr(unwrap(run.task.func), "__code__", None) if run.task and run.task.takes_context else None
-    return code is not None and not {"step", "astep", "each", "aeach"}.isdisjoint(code.co_names)
+    if run.task is None or not run.task.takes_context:
+        return False
+    names = getattr(getattr(unwrap(run.task.func), "__code__", None), "co_names", ())
+    return run.options.strict_replays or not {"step", "astep", "each", "aeach"}.isdisjoint(names)
 
 
 def no_steps() -> Block[None]:

@@ -13,8 +13,9 @@ from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
-from django.db import IntegrityError, connections
+from django.db import IntegrityError, ProgrammingError, connections
 from django.utils.asyncio import async_unsafe
+from psycopg.errors import UndefinedTable
 
 from django_dhara.encoding.jsonb import compact
 from django_dhara.errors import (
@@ -33,7 +34,7 @@ from django_dhara.run import soft_timeout
 from django_dhara.run.decision import Block, Decision
 from django_dhara.run.step_failures import Failures
 from django_dhara.states import StepKind, StepState
-from django_dhara.steps import failures, values
+from django_dhara.steps import differences, failures, path, values
 from django_dhara.steps.explain import WAIT_KINDS
 from django_dhara.steps.records import MAX_BYTES, MAX_STEPS, Record, StepStore
 from django_dhara.steps.store import is_test
@@ -200,7 +201,7 @@ class Steps:
     def sleep(self, name: str, seconds: float) -> None:
         """See `Context.sleep`."""
         with self.entered(StepKind.SLEEP, name) as stored:
-            record = stored or self._open(Record(StepKind.SLEEP, name, StepState.OPEN, seconds_left=seconds))
+            record = self._compare_time(stored, seconds) if stored else self._open(StepKind.SLEEP, name, seconds)
             if record.state is StepState.OPEN:
                 self._suspend_until_due(record)
                 self.change(record, state=StepState.DONE)
@@ -208,7 +209,7 @@ class Steps:
     def receive(self, name: str, timeout: float | None, returns: object) -> Any:
         """See `Context.receive`."""
         with self.entered(StepKind.MESSAGE, name) as stored:
-            record = stored or self._open(Record(StepKind.MESSAGE, name, StepState.OPEN, seconds_left=timeout))
+            record = self._compare_time(stored, timeout) if stored else self._open(StepKind.MESSAGE, name, timeout)
             if record.state is StepState.OPEN:
                 self._suspend_until_due(record)
                 record = self._try_change(record, state=StepState.TIMED_OUT)
@@ -218,6 +219,12 @@ class Steps:
             if record.state is StepState.TIMED_OUT:
                 raise self.failures.timed_out(f"The message {name!r} did not arrive in time.")
             return self._decode_message(record, returns)
+
+    def _compare_time(self, record: Record, seconds: float | None) -> Record:
+        has_time = record.kind is StepKind.SLEEP or record.state is StepState.OPEN
+        if has_time and self.failures.path.predates_correction(record) and differences.has_other_time(record, seconds):
+            self.failures.path.note_difference(record, path.NEW_TIME if record.is_open else path.OLD_TIME)
+        return record
 
     def _decode_message(self, record: Record, returns: object) -> Any:
         name = record.name
@@ -235,12 +242,8 @@ class Steps:
         """See `Context.run`. Return a list of values, or None if they are ignored."""
         with self.entered(StepKind.CALL, name) as stored:
             record = stored or self._start_calls(name, calls, timeout)
-            if (count := len(json.loads(record.tasks or "[]"))) != len(calls):
-                raise StepError(
-                    f"{name!r} was given {len(calls)} calls, but had {count} in an earlier run. Choose the calls in a "
-                    "step, so that each run gets the same ones."
-                )
-            if record.state in (StepState.OPEN, StepState.SENT):
+            self._compare_calls(record, calls)
+            if record.is_open:
                 record = self._finish_calls(record, ignore_result=ignore_result)
             self._used_names.add(name)
             if record.state is StepState.TIMED_OUT:
@@ -249,6 +252,20 @@ class Steps:
                 raise self.failures.replay(record, name, TaskFailed(json.loads(record.value or "null")))
             with _explained(name, "cannot be restored"):
                 return None if ignore_result else values.decode_results(record.value, record.types, calls)
+
+    def _compare_calls(self, record: Record, calls: Sequence[Call]) -> None:
+        """Without a correction, only the order counts, because an argument may well be the current time."""
+        if len(ids := json.loads(record.tasks or "[]")) != len(calls):
+            raise StepError(
+                f"{record.name!r} was given {len(calls)} calls, but had {len(ids)} in an earlier run. Choose the calls "
+                "in a step, so that each run gets the same ones."
+            )
+        is_corrected, options = self.failures.path.predates_correction(record), self.run.options
+        if is_corrected or (len(ids) > 1 and (record.is_open or options.strict_replays)):
+            tasks = self.store.read_arguments(record.name, ids)
+            is_changed, is_reordered = differences.compare_calls(tasks, calls, options)
+            if is_reordered or (is_changed and is_corrected):
+                self.failures.path.note_difference(record, path.ORDER if is_reordered else path.CALLS)
 
     def _start_calls(self, name: str, calls: Sequence[Call], timeout: float | None) -> Record:
         def start() -> Record:
@@ -302,6 +319,14 @@ class Steps:
         self.size, self._loaded_at = sum(record.size for record in self._records.values()), monotonic()
         self.is_loaded = True
         self.failures.loaded()
+
+    def load_for_return(self) -> None:
+        """Load the steps although the function has asked for none, so that its return is checked against them."""
+        try:
+            self.load()
+        except ProgrammingError as error:
+            if not isinstance(error.__cause__, UndefinedTable):  # without that migration, there are no steps
+                raise
 
     @async_unsafe
     def _begin(self, kind: StepKind, name: str) -> Record | None:
@@ -392,9 +417,10 @@ class Steps:
         if not self.store.insert(record, seconds=seconds):
             raise self._conflict(record)
 
-    def _open(self, record: Record) -> Record:
+    def _open(self, kind: StepKind, name: str, seconds: float | None) -> Record:
         """Begin a wait. Return its record, or that of a message that has arrived early."""
         self.stop_if_canceled()
+        record = Record(kind, name, StepState.OPEN, types=differences.describe_time(seconds), seconds_left=seconds)
         if not self.store.insert(record):
             return self._read(record)
         self.committed(record, may_interrupt=False)

@@ -12,6 +12,7 @@ from uuid import UUID
 
 from django_dhara.database import sql
 from django_dhara.database.link_sql import ANY_STATUS, CANCELED, COMPLETED, DEAD, OPEN
+from django_dhara.encoding import private
 from django_dhara.errors import StepError
 from django_dhara.flows.follow_up import follow_up
 from django_dhara.flows.link_tasks import check_upstreams_on_commit, waits_for_task
@@ -21,6 +22,7 @@ from django_dhara.lifecycle.waits import step_id_sql
 from django_dhara.models import Task
 from django_dhara.results import describe_failure, read_results
 from django_dhara.states import ERASED, REPLACED, State
+from django_dhara.steps.records import CalledTask
 
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
@@ -37,6 +39,9 @@ RETURNING upstream_id::text"""
 _OF_STEP = f"{ANY_STATUS} AND owner_id = %(task)s AND kind = 'CALL' AND argument = {_STEP_ID}"
 _STATUSES = f"/* dhara:step_links */ SELECT upstream_id::text, status FROM dhara_link WHERE {_OF_STEP}"
 _RELEASE = f"/* dhara:step_unlink */ UPDATE dhara_link SET argument = NULL WHERE {_OF_STEP}"
+_ARGUMENTS = f"""/* dhara:step_arguments */
+SELECT id::text, function, (payload - '{private.KEY}')::text FROM dhara_task
+WHERE id = ANY (%(id)s::uuid[]) AND reason IS DISTINCT FROM '{ERASED}'"""
 #: Locks the called tasks that have ended, as enqueuing does, and tells whether each one's result is still there.
 _IS_AVAILABLE = f"""/* dhara:step_available */
 SELECT coalesce((SELECT true FROM dhara_task WHERE id = given.id AND finished_at IS NULL),
@@ -106,6 +111,12 @@ def read(database: str, task: UUID, name: str, ids: Sequence[str]) -> list[TaskR
         mark(sql.on(database), unfinished_ids)
         return None
     return [result_or_failure(id_, results.get(id_), statuses.get(id_, COMPLETED)) for id_ in ids]
+
+
+def read_arguments(database: str, ids: Sequence[str]) -> list[CalledTask | None]:
+    """See `StepStore.read_arguments`."""
+    tasks = {id_: CalledTask(*rest) for id_, *rest in sql.on(database)(_ARGUMENTS, {"id": sql.array(ids)})}
+    return [tasks.get(id_) for id_ in ids]
 
 
 def _read_statuses(database: str, task: UUID, name: str) -> dict[str, int]:

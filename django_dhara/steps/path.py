@@ -1,15 +1,22 @@
-"""Keeps a task whose arguments were corrected on the path of its stored steps.
+"""Keeps a task on the path of its stored steps.
 
-Steps are matched by name, so new arguments could lead to another branch, which would run in addition to the stored one.
-A corrected task must therefore reach those steps before it starts a new one, unless an operator has seen and accepted
-the difference. For this, a correction leaves a note in the private part of the payload, with these keys:
+Steps are matched by name, so a replay could take another branch, which would run in addition to the stored one. Each
+run should therefore reach the stored steps before it does new work or returns. If it does not, a warning is logged,
+because a deploy may have removed them. After a correction of the arguments, or with `STRICT_REPLAYS`, the task stops
+instead, until an operator has seen and accepted the difference.
+
+Repairs leave a note in the private part of the payload, with these keys:
+
+    accepted  the messages of the errors that an operator has accepted
+    followed  the steps that followed a failure which an operator has had forgotten; a replay may miss them
+
+A correction adds these:
 
     lease     the last run before the correction
     done      the first few names of the steps that had taken effect
     open      the names of the steps that had failed or not ended
     failed    the stored failures; a step whose failure is then forgotten runs at once, since stored steps may follow it
     unstored  the steps that may have taken effect without being stored, with "" for one whose name is unknown
-    accepted  the messages of the errors that an operator has accepted
 """
 
 from __future__ import annotations
@@ -17,34 +24,50 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Any
 from uuid import UUID
 
 from django_dhara.database import sql
 from django_dhara.encoding import private
+from django_dhara.encoding.jsonb import compact
+from django_dhara.errors import StepError
 from django_dhara.lifecycle import Claim
 from django_dhara.lifecycle.waits import has_table
 from django_dhara.states import StepKind, StepState
-from django_dhara.steps.failures import step_name
+from django_dhara.steps.failures import BEFORE, step_name
 from django_dhara.steps.records import Record, display_name
+from django_dhara.telemetry import log_lines
 
 #: The key of the note in the private part.
 KEY = "steps"
 #: The message of a run that a cancellation has interrupted.
 STOPPED = "the run was stopped before it finished"
-_CONFIRM = "correct the task again with `arguments={}`."
+#: The ways in which a stored step can differ from the one that a replay asks for.
+QUERY = "The query of {!r} has changed, but the step keeps its old position and end."
+CALLS = "The calls of {!r} have changed, but its tasks keep their old arguments unless you correct them too."
+ORDER = "The calls of {!r} are in another order, but their values keep the old one."
+NEW_TIME = "The time of {!r} has changed, so that wait would have to begin again."
+OLD_TIME = "The time of {!r} has changed, but that sleep is over."
+_OTHERS = "The same goes for other steps that have ended."
+_CONFIRM = "with `arguments={}`."
 _MISSED = "It has not reached these steps of earlier runs, and nothing has undone them:"
 _UNKNOWN = "An earlier run was cut off, so one of its steps may have taken effect without being stored."
 _UNSTORED = "\nThe step '{}' was not stored, but may have taken effect."
-_QUERY = "The query of {!r} has changed, but the step keeps its old position and end."
 #: An error names this many steps, and then ends its list with `_MORE`.
 _SHOWN, _MORE = 10, " and others"
+#: Matches the `repr()` of a name.
+_QUOTED = r"'(?:[^'\\]|\\.)*'|\"[^\"]*\""
 #: The kinds of steps that take effect while they are open.
 _ONGOING = StepKind.EACH, StepKind.CALL
 _FAILED = StepState.FAILED, StepState.TIMED_OUT
 _STORED = "SELECT name, kind, state, coalesce(lease, 0) FROM dhara_step WHERE task_id = %(task)s"
-_LAST_ERROR = "SELECT message FROM dhara_attempt WHERE task_id = %(task)s AND lease = %(lease)s"
+_LAST_ERROR = """SELECT message FROM dhara_attempt
+WHERE task_id = %(task)s AND lease = %(lease)s AND error_class = 'django_dhara.errors.StepError'"""
+_DELETE_WAIT = "DELETE FROM dhara_step WHERE task_id = %(task)s AND name = %(name)s AND state = 'OPEN' RETURNING 1"
+_READ_PRIVATE = f"SELECT payload ->> '{private.KEY}' FROM dhara_task WHERE id = %(task)s"
+_WRITE_PRIVATE = f"""UPDATE dhara_task SET payload = payload || jsonb_build_object('{private.KEY}', %(text)s::text)
+WHERE id = %(task)s RETURNING 1"""
 #: The errors since the last stored step. An interrupted run is only counted, and `Cancel` leaves only a reason.
 _ERRORS = """SELECT right(message, 300), message = %(stopped)s OR error_class = ANY (%(classes)s::text[])
 FROM dhara_attempt WHERE task_id = %(task)s AND lease >= %(lease)s
@@ -69,19 +92,33 @@ def make_note(database: str, task: UUID, lease: int, old_note: dict[str, Any]) -
         "done": sorted(name for name, kind, state in rows if state == StepState.DONE or kind in _ONGOING)[: _SHOWN + 1],
         "open": [step_name(name) for name, _, state in rows if state != StepState.DONE],
         "failed": [step_name(name) for name, _, state in rows if state in _FAILED],
+        "followed": old_note.get("followed", []),
     }
     return note | {"lease": lease, "unstored": sorted(unstored), "accepted": ""} if rows or unstored else {}
 
 
 def accept(database: str, task: UUID, lease: int, note: dict[str, Any]) -> dict[str, Any]:
     """Return a note that accepts the differences that have ended the run `lease`, and no others."""
-    message = find_refusal(database, task, lease, note)
-    return note | {"accepted": note["accepted"] + message} if message else note
+    if not (message := find_refusal(database, task, lease, note)):
+        return note
+    for name, *_ in sql.on(database)(_STORED, {"task": task}):
+        if NEW_TIME.format(name) in message:
+            sql.on(database)(_DELETE_WAIT, {"task": task, "name": name})
+    return note | {"accepted": note.get("accepted", "") + message}
+
+
+def allow_missing(database: str, task: UUID, names: Collection[str]) -> None:
+    """Note the steps that have followed a forgotten failure. Call this in a transaction that has locked the task."""
+    [[text]] = sql.on(database)(_READ_PRIVATE, {"task": task})
+    values = json.loads(text or "{}")
+    note = values.setdefault(KEY, {}).setdefault(str(task), {})
+    note["followed"] = sorted({*note.get("followed", ()), *names})
+    sql.on(database)(_WRITE_PRIVATE, {"task": task, "text": compact(values)})
 
 
 def find_refusal(database: str, task: UUID, lease: int, note: dict[str, Any]) -> str:
     """Return the error of the run `lease` if an operator can accept it."""
-    rows = sql.on(database)(_LAST_ERROR, {"task": task, "lease": lease}) if note and lease > note["lease"] else ()
+    rows = sql.on(database)(_LAST_ERROR, {"task": task, "lease": lease}) if lease > note.get("lease", 0) else ()
     return next((message for [message] in rows if message.endswith(_CONFIRM)), "")
 
 
@@ -96,47 +133,98 @@ def explain_return(claim: Claim) -> str | None:
     """Say what is wrong if a run returns without asking for any step. After a wait, it may have reached them before."""
     note = {} if claim.snoozed else read_note(claim.id, claim.payload)
     names = *note.get("done", ()), *note.get("unstored", ())
-    missed = [name for name in names if name and not _may_miss(name, note["accepted"])]
-    return _explain("returns", missed, []) if missed else None
+    missed = _not_accepted(names, note.get("accepted", ""))
+    return _explain_correction("returns", _list_facts(missed, ())) if missed else None
 
 
 class StoredPath:
-    """What a run has to do before it starts new work or returns. Without a note, that is nothing."""
+    """What a run has to do before it starts new work or returns."""
 
-    def __init__(self, note: dict[str, Any], records: Collection[Record]) -> None:
-        self._accepted = note.get("accepted", "")
-        old = [record for record in records if record.lease <= note["lease"]] if note else []
+    def __init__(self, claim: Claim, records: Collection[Record], *, is_strict: bool) -> None:
+        self._claim, self._is_strict, note = claim, is_strict, read_note(claim.id, claim.payload)
+        self._accepted, lease = note.get("accepted", ""), note.get("lease", -1)
+        # `Failures` checks the marks of exceptions between steps.
+        names = {name for name in _with_effect(records) if not name.startswith(BEFORE)} - {*note.get("followed", ())}
+        #: The steps that the run has yet to reach, and the differences that it has found without a correction.
+        self._unreached = _not_accepted(names, self._accepted)
+        self._deviations: list[str] = []
+
+        old = [record for record in records if record.lease <= lease]
         self._retried = Counter(note.get("failed", ())) - Counter(step_name(r.name) for r in old if r.state in _FAILED)
         # A new step was only started if all was well, and later deploys may change the path.
-        is_over = bool(note) and bool({step_name(r.name) for r in records if r.lease > note["lease"]} - {*note["open"]})
-        # A wait has no effect until it has ended.
-        names = [r.name for r in old if r.state != StepState.OPEN or r.kind in _ONGOING] + note.get("unstored", [])
-        #: The steps that the run has yet to reach.
-        self.missed = {name for name in names if name and not (is_over or _may_miss(name, self._accepted))}
-        self._is_unsure = "" in names and not (is_over or _UNKNOWN in self._accepted)
-        self._compared = {record.name for record in old if not is_over or record.state is StepState.OPEN}
-        #: The `each()` steps whose query has changed.
-        self.changed_queries: list[str] = []
+        is_over = lease < 0 or bool({step_name(r.name) for r in records if r.lease > lease} - {*note["open"]})
+        names = set() if is_over else {*_with_effect(old), *note["unstored"]}
+        #: The steps from before a correction that the run has yet to reach, and how those that it has reached differ.
+        self._missed = _not_accepted(names, self._accepted)
+        self._changes: dict[str, str] = {}
+        self._is_unsure = "" in names and _UNKNOWN not in self._accepted
+        self._compared = {record.name for record in old if not is_over or record.is_open}
 
-    def needs_same_query(self, name: str) -> bool:
-        return name in self._compared and _QUERY.format(name) not in self._accepted
+    def reach(self, row_name: str) -> None:
+        self._unreached.discard(row_name)
+        self._missed.discard(row_name)
 
-    def explain(self, action: str, name: str | None = None) -> str | None:
-        """Say what is wrong if the run does this now. `name` is that of the step that it wants to start or continue."""
-        is_wrong = name in self.changed_queries if name in self._retried else self.missed or self.changed_queries
-        if is_wrong:
-            return _explain(action, sorted(self.missed), self.changed_queries, is_unsure=self._is_unsure)
-        remedy = f"Look for that effect before this run {action} with the corrected arguments. To go on, {_CONFIRM}"
-        return f"{_UNKNOWN} {remedy}" if self._is_unsure else None
+    def predates_correction(self, record: Record) -> bool:
+        return record.name in self._compared
+
+    def note_difference(self, record: Record, difference: str) -> None:
+        """Note that the run has asked for a stored step in another way.
+
+        Raises:
+            StepError: the step has not ended, and the run may not continue it.
+        """
+        text = difference.format(record.name)
+        if text in self._accepted or (_OTHERS in self._accepted and not record.is_open):
+            return
+        if self.predates_correction(record):
+            self._changes[record.name] = text
+        else:
+            self._deviations.append(text)
+        if record.is_open and (problem := self.check(f"continues {record.name!r}", record.name)):
+            raise StepError(problem)
+
+    def check(self, action: str, name: str | None = None) -> str | None:
+        """Return why the run may not do this now. `name` is that of the step that it wants to start or continue."""
+        if name in self._changes if name in self._retried else self._missed or self._changes:
+            facts = _list_facts(self._missed, [*self._changes.values()])
+            return _explain_correction(action, f"{_UNKNOWN} {facts}" if self._is_unsure else facts)
+        if self._is_unsure:
+            remedy = f"Look for that effect before this run {action} with the corrected arguments."
+            return f"{_UNKNOWN} {remedy} To go on, correct the task again {_CONFIRM}"
+        return self._check_replay(action) if self._unreached or self._deviations else None
+
+    def _check_replay(self, action: str) -> str | None:
+        facts = _list_facts(self._unreached, self._deviations)
+        if self._is_strict:
+            remedy = "Put each value that decides the path into a step, and keep the old steps for older tasks."
+            return f"This replay {action} on another path. {facts} {remedy} To accept this, retry the task {_CONFIRM}"
+        claim, self._unreached, self._deviations = self._claim, set(), []
+        log_lines.PATH_CHANGED.log_throttled(
+            (claim.id, facts), task_id=claim.id, function=claim.function, action=action, change=facts
+        )
+        return None
 
 
-def _may_miss(name: str, accepted: str) -> bool:
-    lists = re.findall(f"{_MISSED}(.*?) (?:The query of|Put the old arguments back)", accepted)
-    return any(repr(display_name(name)) in names or names.endswith(f"{_MORE}.") for names in lists)
+def _with_effect(records: Collection[Record]) -> list[str]:
+    """Return the names of the steps that have taken effect. A wait has no effect until it has ended."""
+    return [record.name for record in records if record.state != StepState.OPEN or record.kind in _ONGOING]
 
 
-def _explain(action: str, missed: list[str], queries: list[str], *, is_unsure: bool = False) -> str:
-    names = ", ".join(repr(display_name(name)) for name in missed[:_SHOWN]) + _MORE * (len(missed) > _SHOWN)
-    facts = [_UNKNOWN] * is_unsure + [f"{_MISSED} {names}."] * bool(missed) + [*map(_QUERY.format, queries)]
-    remedy = f"Put the old arguments back, or, to accept this, {_CONFIRM}"
-    return f"The arguments were corrected, and this run {action} on another path. {' '.join(facts)} {remedy}"
+def _not_accepted(names: Collection[str], accepted: str) -> set[str]:
+    """Return the names that are in no accepted list of missed steps."""
+    lists = re.findall(f"{_MISSED} ((?:(?:{_QUOTED})(?:, )?)+)({_MORE})?", accepted) if accepted else ()
+    if any(has_more for _, has_more in lists):
+        return set()
+    listed = {name for text, _ in lists for name in re.findall(_QUOTED, text)}
+    return {name for name in names if name and not (listed and repr(display_name(name)) in listed)}
+
+
+def _list_facts(missed: Collection[str], differences: Sequence[str]) -> str:
+    names = ", ".join(repr(display_name(name)) for name in sorted(missed)[:_SHOWN]) + _MORE * (len(missed) > _SHOWN)
+    facts = [f"{_MISSED} {names}."] * bool(missed) + [*differences[-_SHOWN:]]
+    return " ".join(facts + [_OTHERS] * (len(differences) > _SHOWN))
+
+
+def _explain_correction(action: str, facts: str) -> str:
+    remedy = f"Put the old arguments back, or, to accept this, correct the task again {_CONFIRM}"
+    return f"The arguments were corrected, and this run {action} on another path. {facts} {remedy}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from django_dhara.errors import StepError
 from django_dhara.states import StepKind, StepState
@@ -21,7 +21,10 @@ MAX_NAME_LENGTH = 200
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """A stored step. `value`, `types` and `tasks` are JSON text; see the model `Step`."""
+    """A stored step. `value`, `types` and `tasks` are JSON text; see the model `Step`.
+
+    In a sleep, and in a wait for a message that has not arrived, `types` is the time that the function has asked for.
+    """
 
     kind: StepKind
     name: str
@@ -39,8 +42,20 @@ class Record:
         return sum(len(text.encode()) for text in (self.value, self.types, self.tasks) if text)
 
     @property
+    def is_open(self) -> bool:
+        """Whether the function has yet to get the step's value or failure."""
+        return self.state in (StepState.OPEN, StepState.SENT)
+
+    @property
     def is_due(self) -> bool:
         return self.seconds_left is not None and self.seconds_left <= 0
+
+
+class CalledTask(NamedTuple):
+    """The function and the encoded arguments of a task that a step has called."""
+
+    function: str
+    payload: str
 
 
 class StepStore(Protocol):
@@ -66,6 +81,9 @@ class StepStore(Protocol):
 
     def read_calls(self, name: str, ids: Sequence[str]) -> list[TaskResult | str] | None:
         """Return None if a called task has not ended. Otherwise, return each one's result, or why it has none."""
+
+    def read_arguments(self, name: str, ids: Sequence[str]) -> list[CalledTask | None]:
+        """Return the called tasks of a step in order, with None for one that was pruned or erased."""
 
     def release_calls(self, name: str) -> None:
         """Allow the called tasks of a step to be pruned. Call this inside `atomic()`."""

@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 from uuid import UUID
 
+from django.db.models import Q
 from django.db.models.functions import Length, Now
 
 from django_dhara.database import sql
 from django_dhara.lifecycle.waits import has_table
 from django_dhara.models import Step
 from django_dhara.states import StepKind, StepState
-from django_dhara.steps import calls
+from django_dhara.steps import calls, path
 from django_dhara.steps.failures import step_name
 from django_dhara.steps.records import display_name
 
@@ -50,6 +51,11 @@ def forget_failure(database: str, task: UUID, name: str) -> None:
         ValueError: the task has no such failure, or the tasks of a call cannot be waited for again.
     """
     failure = find_failure(database, task, name)
+    # A message may have been sent long before the task received it.
+    is_later = Q(started_at__gte=failure.started_at) | Q(kind=StepKind.MESSAGE, lease__gte=failure.lease or 0)
+    later = Step.objects.using(database).filter(is_later, task_id=task).exclude(pk=failure.pk)
+    if names := [*later.values_list("name", flat=True)]:
+        path.allow_missing(database, task, names)
     row = Step.objects.using(database).filter(pk=failure.pk)
     if failure.kind != StepKind.CALL:
         row.delete()

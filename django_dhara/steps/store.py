@@ -13,7 +13,7 @@ from django_dhara.database import sql
 from django_dhara.errors import LeaseLost
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps import calls as called_tasks
-from django_dhara.steps.records import Record
+from django_dhara.steps.records import CalledTask, Record
 
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
@@ -108,6 +108,9 @@ class DatabaseSteps:
 
     def read_calls(self, name: str, ids: Sequence[str]) -> list[TaskResult | str] | None:
         return called_tasks.read(self._database, self._task, name, ids)
+
+    def read_arguments(self, name: str, ids: Sequence[str]) -> list[CalledTask | None]:
+        return called_tasks.read_arguments(self._database, ids)
 
     def release_calls(self, name: str) -> None:
         called_tasks.release(self._database, self._task, name)

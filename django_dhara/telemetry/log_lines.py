@@ -249,6 +249,12 @@ WAIT_CAUGHT = _worker_event(
     "Task %(task_id)s (%(function)s) had to wait at %(step)r, so what its function returned or raised afterward is "
     "ignored. Catch Exception instead of BaseException, and do not return or raise in a finally block",
 )
+PATH_CHANGED = _worker_event(
+    "run.path_changed",
+    WARNING,
+    "A replay of task %(task_id)s (%(function)s) %(action)s on another path. %(change)s Put each value that decides "
+    "the path into a step. To stop such tasks, set STRICT_REPLAYS",
+)
 CONNECTION_LEFT = _worker_event(
     "run.left_connection",
     WARNING,

@@ -17,7 +17,7 @@ from django_dhara.errors import LeaseLost, PayloadTooLarge, StepError
 from django_dhara.states import FINAL, State, StepKind, StepState
 from django_dhara.steps.calls import result_or_failure
 from django_dhara.steps.explain import WAIT_KINDS
-from django_dhara.steps.records import MAX_STEPS, Record
+from django_dhara.steps.records import MAX_STEPS, CalledTask, Record
 from django_dhara.testing import graph
 
 if TYPE_CHECKING:
@@ -115,6 +115,9 @@ class MemorySteps:
     def read_calls(self, name: str, ids: Sequence[str]) -> list[TaskResult | str] | None:
         raise NotImplementedError
 
+    def read_arguments(self, name: str, ids: Sequence[str]) -> list[CalledTask | None]:
+        raise NotImplementedError
+
     def release_calls(self, name: str) -> None:
         """Do nothing, because in-memory tasks are not pruned."""
 
@@ -165,6 +168,12 @@ class EntrySteps(MemorySteps):
         return [
             result_or_failure(str(entry.id), entry.result, DEAD if graph.find_incomplete_part(entry) else COMPLETED)
             for entry in called
+        ]
+
+    def read_arguments(self, name: str, ids: Sequence[str]) -> list[CalledTask | None]:
+        return [
+            None if entry.result.erased else CalledTask(entry.claim.function, entry.claim.payload or "")
+            for entry in self._entry.called[name]
         ]
 
     def reset_budgets(self) -> bool:

@@ -97,8 +97,8 @@ def test_the_form_does_not_guess_which_positional_argument_was_removed(client):
 
 
 def test_the_form_warns_of_a_stored_failure(client, order):
-    assert "Retry from here" not in shown(client.get(button("correct", order)))
-    assert "Retry from here" in shown(client.get(button("correct", dead_task(rent.bind(0)))))
+    assert "retried from that step" not in shown(client.get(button("correct", order)))
+    assert "retried from that step" in shown(client.get(button("correct", dead_task(rent.bind(0)))))
 
 
 def test_a_stale_form_does_not_undo_another_correction(client, order):
@@ -495,3 +495,31 @@ def test_a_string_that_looks_like_an_empty_value_is_kept(client, text):
     submit(client, "correct", Task.objects.get())
     run_all()
     assert Task.objects.get().result == [text] * 3
+
+
+@pytest.mark.parametrize(("may_retry", "step"), [(True, "divide"), (True, "multiply"), (False, "divide")])
+def test_a_correction_can_run_a_failed_step_again(may_retry, step):
+    client, row = a_client("view_task", "enqueue_task", *["revive_task"] * may_retry), dead_task(rent.bind(0))
+    address = button("correct", row)
+    assert ('name="from_step"' in client.get(address).text) == may_retry
+    response = client.post(address, fill(client, address, days="3") | {"from_step": step}, follow=True)
+    run_all()
+    if may_retry and step == "divide":
+        assert fresh(row).state == State.COMPLETED
+        assert LogEntry.objects.get().change_message.endswith("Changed: days. Retried from the step “divide”.")
+    else:
+        assert ("Select a valid choice" in response.text, fresh(row).lease) == (True, row.lease)
+
+
+@task(takes_context=True, backoff=0)
+def waver(context):
+    context.step("card" if context.lease == 1 else "wallet", bool)
+    return 1 / (context.lease - 1)
+
+
+def test_another_path_is_accepted_even_for_a_function_without_parameters(strict_replays, client):
+    row = dead_task(waver.bind())
+    assert button("correct", row) in client.get(page_of(row)).text
+    assert "you accept this" in client.get(button("correct", row)).text
+    submit(client, "correct", row), run_all()
+    assert fresh(row).state == State.COMPLETED

@@ -4,6 +4,7 @@ import re
 import threading
 from asyncio import CancelledError
 from contextlib import suppress
+from datetime import timedelta
 from decimal import Decimal
 from functools import partial
 from uuid import UUID, uuid4
@@ -11,6 +12,7 @@ from uuid import UUID, uuid4
 import pytest
 from django.db import connections, transaction
 from django.db.models import Prefetch
+from django.utils import timezone
 
 from django_dhara import Cancel, cancel, on, revive, send, task
 from django_dhara.access.corrections import read_corrections
@@ -26,11 +28,11 @@ from django_dhara.errors import (
     UnknownFunction,
 )
 from django_dhara.lifecycle.retention import erase_all
-from django_dhara.models import Attempt, Link, Task
+from django_dhara.models import Attempt, Link, Step, Task
 from django_dhara.operate.tasks import change
-from django_dhara.states import State
+from django_dhara.states import ERASED, State
 from django_dhara.tasks import registry
-from django_dhara.testing import run_all
+from django_dhara.testing import run_all, run_one
 from tests.app.by_hand import variadic
 from tests.app.corrected import (
     check_out,
@@ -468,6 +470,96 @@ def test_a_retry_from_a_failure_lets_only_that_step_run_unchecked(method, is_one
     assert re.search("undone them: .*'refund'", result.errors[-1].traceback)
     revive(result, arguments={})
     assert effects_after_run(result)[0] == State.COMPLETED
+
+
+@task(max_attempts=1)
+def invert(number, unit=None):
+    return 1 / number
+
+
+def last_error(result):
+    run_all(), result.refresh()
+    assert result.state == State.DEAD
+    return result.errors[-1].traceback
+
+
+def test_a_called_task_must_be_corrected_too():
+    result = die_and_correct(lambda context, value: context.run("call", invert.bind(value, Decimal(1))), 2)
+    assert "The calls of 'call' have changed" in last_error(result)
+    revive(Task.objects.get(function=invert.module_path).pk, arguments={"number": 2}), revive(result)
+    assert value_of(result) == 0.5
+
+
+@pytest.mark.parametrize(("numbers", "problem"), [([1, 4], "have changed"), ([2, 1], "are in another order")])
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_the_values_of_other_calls_must_be_accepted(numbers, problem, has_ended):
+    scripted.func.body = lambda context, value: [context.run("call", map(invert.bind, value)), context.receive("go")][0]
+    result = scripted.enqueue([1, 2])
+    (run_all if has_ended else run_one)(), cancel(result), send(result, "go")
+    for arguments in {"value": numbers}, None:
+        revive(result, arguments=arguments)
+        assert f"The calls of 'call' {problem}" in last_error(result)
+    revive(result, arguments={})
+    assert value_of(result) == [1, 0.5]
+
+
+def test_an_erased_task_is_not_compared():
+    scripted.func.body = lambda context, value: context.run("call", invert.bind(1)) / value
+    result = scripted.enqueue(0)
+    run_all(), Task.objects.exclude(pk=result.id).update(payload={"args": [], "kwargs": {}}, reason=ERASED)
+    revive(result, arguments={"value": 2})
+    assert value_of(result) == 0.5
+
+
+WAITS = {
+    "length": lambda context, hours: context.sleep("wait", timedelta(hours=hours)),
+    "date": lambda context, hours: context.sleep("wait", context.task_result.enqueued_at + timedelta(hours=hours)),
+    "timeout": lambda context, hours: context.receive("wait", timeout=3600 * hours),
+    "no timeout": lambda context, hours: context.receive("wait", timeout=None if hours == 1 else 3600 * hours),
+}
+
+
+@pytest.mark.parametrize("wait", WAITS)
+def test_a_wait_begins_again_once_its_new_time_is_accepted(wait):
+    scripted.func.body = WAITS[wait]
+    result = scripted.enqueue(1)
+    run_all(), cancel(result), revive(result, arguments={"value": 5})
+    assert "The time of 'wait' has changed, so that wait would have to begin again." in last_error(result)
+    revive(result, arguments={}), run_all(), result.refresh()
+    assert (result.state, round((Step.objects.get().deadline - result.enqueued_at) / timedelta(hours=1))) == (
+        "PENDING",
+        5,
+    )
+
+
+@pytest.mark.parametrize("wait", [*WAITS, "of an earlier release"])
+def test_a_wait_whose_time_is_the_same_keeps_its_deadline(wait, monkeypatch):
+    scripted.func.body = lambda context, value: WAITS.get(wait, WAITS["length"])(context, 1)
+    result = scripted.enqueue(1)
+    run_all(), cancel(result), revive(result, arguments={"value": 5})
+    if wait not in WAITS:
+        Step.objects.update(types=None)
+    deadline, later = Step.objects.get().deadline, timezone.now() + timedelta(minutes=10)
+    monkeypatch.setattr(timezone, "now", lambda: later)
+    run_one(), result.refresh()
+    assert (result.state, Step.objects.get().deadline) == (State.PENDING, deadline)
+
+
+@pytest.mark.parametrize("count", [1, 25])
+def test_new_times_of_sleeps_that_are_over_are_accepted_at_once(count):
+    def body(context, value):
+        context.sleep("skipped", 60)
+        for number in range(count):
+            context.sleep(f"wait {number}", value)
+        return 60 / value
+
+    scripted.func.body = body
+    result = scripted.enqueue(0)
+    run_all(skip_sleeps=True), revive(result, arguments={"value": 60})
+    assert "has changed, but that sleep is over" in last_error(result)
+    assert "skipped" not in last_error(result)
+    revive(result, arguments={})
+    assert value_of(result) == 1
 
 
 def test_the_original_and_the_corrected_call_are_both_duplicates():

@@ -7,10 +7,12 @@ The programs are generated from consecutive seeds. This runs 20,000 of them, and
 
 import logging
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 
 from django_dhara.states import State
+from django_dhara.telemetry import log_lines
 from django_dhara.testing import causes
 from tests.support.effort import times
 from tests.support.program_reference import verify
@@ -55,8 +57,11 @@ def test_a_handler_that_goes_on_differently_names_the_earlier_exception(dhara_ma
 
 @pytest.mark.timeout(120 + times(10))
 @pytest.mark.parametrize("replay", [False, True])
-def test_a_task_has_the_effects_of_one_plain_execution(dhara_manual, replay):
+def test_a_task_has_the_effects_of_one_plain_execution(dhara_manual, replay, monkeypatch):
+    """No replay may warn of another path either, so these programs do the same with STRICT_REPLAYS."""
     endings, problems = Counter(), []
+    event = SimpleNamespace(log_throttled=lambda _, **fields: problems.append(f"Seed {seed} has warned: {fields}"))
+    monkeypatch.setattr(log_lines, "PATH_CHANGED", event)
     for seed in range(times(100)):
         try:
             endings[run_and_verify(seed, dhara_manual, replay=replay)] += 1

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 from uuid import UUID
 
+from django import forms
 from django.contrib import messages
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.db import Error
@@ -20,13 +22,29 @@ from django_dhara.admin.readonly import TIMEOUT_SECONDS
 from django_dhara.admin.run_pages.arguments_form import ArgumentsForm
 from django_dhara.admin.run_pages.functions import find_offered_task
 from django_dhara.admin.run_pages.views import RunAdmin, read_arguments
+from django_dhara.admin.task_list.bulk_changes import has_action_permission
 from django_dhara.admin.task_list.copies import refuse_repeats
+from django_dhara.admin.task_list.operations import RETRY_FROM
 from django_dhara.admin.text import format_name, visible
-from django_dhara.models import Step
 from django_dhara.operate.correct import correct, lock_task
-from django_dhara.states import REVIVABLE, StepState
+from django_dhara.states import REVIVABLE
 from django_dhara.steps.path import find_refusal, read_note
+from django_dhara.steps.records import display_name
+from django_dhara.steps.repair import stored_failures
 from django_dhara.tasks import parameters
+
+
+class FailureForm(forms.Form):
+    """Lets a correction forget one of the task's stored failures, as "Retry from here" does."""
+
+    def __init__(self, data: Any, names: Iterable[str]) -> None:
+        super().__init__(data)
+        self.fields["from_step"] = forms.ChoiceField(
+            label=_("Failed step to run again"),
+            choices=[("", "---------"), *((name, visible(display_name(name))) for name in names)],
+            required=False,
+            help_text=_("The steps that have followed it, such as a refund, are neither undone nor repeated."),
+        )
 
 
 class CorrectAdmin(RunAdmin):
@@ -39,8 +57,9 @@ class CorrectAdmin(RunAdmin):
     def correct_url(self, request: HttpRequest, row: Any) -> str:
         """Return the URL of "Correct and retry", or "" if that does not apply or is not available to the user."""
         is_offered = row.state in REVIVABLE and self.edit_url(request, row)
-        has_parameters = is_offered and parameters.parameters_of(find_offered_task(row.function))
-        return self.object_url(row.pk, "correct") if has_parameters else ""
+        may_be_refused = (row.error_class or "").endswith(".StepError")  # the form also accepts another path
+        is_useful = is_offered and (may_be_refused or parameters.parameters_of(find_offered_task(row.function)))
+        return self.object_url(row.pk, "correct") if is_useful else ""
 
     def correct_view(self, request: HttpRequest, task_id: UUID) -> HttpResponse:
         return self.with_original(request, task_id, self._handle_correction)
@@ -53,8 +72,10 @@ class CorrectAdmin(RunAdmin):
         if version is None or (data is not None and data.get("version") != version):
             return self._refuse(request, row)
         stored = read_arguments(task, row, keeps_results=True)
-        form = ArgumentsForm(task, data, stored)
-        if form.is_valid() and (response := self._correct(request, row, form)):
+        failures, may_forget = stored_failures(row.database, row.pk), has_action_permission(request, RETRY_FROM)
+        form, failure_form = ArgumentsForm(task, data, stored), FailureForm(data, failures if may_forget else ())
+        is_valid = form.is_valid() and failure_form.is_valid()
+        if is_valid and (response := self._correct(request, row, form, failure_form.cleaned_data["from_step"])):
             return response
         has_steps, note = steps.count_steps(row.database, row.pk), read_note(row.pk, row.payload_text)
         context |= {
@@ -62,17 +83,17 @@ class CorrectAdmin(RunAdmin):
             "function": format_name(task.module_path),
             "arguments": form,
             "form": form,
-            "summary": list_errors(form),
+            "summary": list_errors(form, failure_form),
             "hidden": {"version": version},
             "is_unreadable": stored is None,
             "has_steps": has_steps,
             "refusal": visible(find_refusal(row.database, row.pk, row.lease, note).rpartition(". ")[0]),
-            "has_failure": has_steps
-            and Step.objects.using(row.database).filter(task_id=row.pk, state=StepState.FAILED).exists(),
+            "has_failure": bool(failures),
+            "failure_form": failure_form if failures and may_forget else (),
         }
         return self.render_page(request, "admin/dhara/task/correct.html", context)
 
-    def _correct(self, request: HttpRequest, row: Any, form: ArgumentsForm) -> HttpResponse | None:
+    def _correct(self, request: HttpRequest, row: Any, form: ArgumentsForm, step: str) -> HttpResponse | None:
         """Correct the task and redirect to it. If that fails, add an error to the form and return None."""
         kept, user = form.kept, request.user
         changes = {name: value for name, value in form.cleaned_data.items() if name not in kept}
@@ -80,10 +101,11 @@ class CorrectAdmin(RunAdmin):
             with databases.time_limit(row.database, TIMEOUT_SECONDS):
                 if (locked := lock_task(row.database, row.pk, row.finished_at)) is None:
                     return self._refuse(request, row)
-                changed = correct(locked, changes, by=user.get_username(), is_input=True)
+                changed = correct(locked, changes, by=user.get_username(), is_input=True, from_step=step or None)
                 if "unwarned" in request.POST:
                     refuse_repeats(row.database, [row.pk])
                 message = f"{audit.CORRECTED} Changed: {', '.join(changed)}." if changed else "Retried."
+                message += f" {RETRY_FROM.answers['revived'][1] % display_name(step)}" if step else ""
                 LogEntry.objects.log_actions(user.pk, [row], CHANGE, message)  # type: ignore[arg-type]
         except databases.TooSlow:
             form.add_error(None, _("The database is busy. Try again."))

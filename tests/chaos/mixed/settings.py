@@ -18,7 +18,7 @@ MIDDLEWARE, TEMPLATES, ROOT_URLCONF = [], [], None
 if os.environ["CHAOS_ROLE"].startswith("operator"):  # the system checks of a worker would import the API
     ROOT_URLCONF = "django_dhara.api.urls"
 TASKS["default"]["OPTIONS"] |= {f"RETAIN_{state}_SECONDS": seconds for state, seconds in RETENTION.items()}
-TASKS["default"]["OPTIONS"] |= {"PRUNE_SECONDS": 1, "BACKOFF_CAP_SECONDS": 0.5}
+TASKS["default"]["OPTIONS"] |= {"PRUNE_SECONDS": 1, "BACKOFF_CAP_SECONDS": 0.5, "STRICT_REPLAYS": True}
 if tenancy.HAS_HOOK:
     TASKS["default"]["OPTIONS"] |= {"HOOKS": ["django_dhara.contrib.tenants.Tenant"]}
 tenancy.install()

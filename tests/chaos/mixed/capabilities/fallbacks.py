@@ -22,11 +22,11 @@ CUT_OFF = "An earlier run was cut off"
 
 
 def _step(context, name, error=None, **fields):
-    """Run an atomic step. If there is an error, the first run raises it, so the step would succeed if asked again."""
+    """Run an atomic step. If there is an error, only early runs raise it, so the step would succeed if asked again."""
 
     def work():
         note("deed", id=context.task_result.id, name=name, **fields)
-        if error and context.lease == 1:
+        if error and context.lease <= (3 if error is Discard else 1):  # faults take many first runs
             raise error
 
     context.step(name, work, atomic=True)
@@ -42,6 +42,13 @@ def purchase(context, uid):
 
 
 @function()
+def wavering_purchase(context, uid):
+    """Its replay takes the other branch, which STRICT_REPLAYS must stop."""
+    _step(context, "card" if context.lease % 2 else "cash")
+    context.sleep("pause", 0.1)
+
+
+@function()
 def rental(context, uid, is_fatal, item="first"):
     _step(context, "rent")
     try:
@@ -51,6 +58,7 @@ def rental(context, uid, is_fatal, item="first"):
 
 
 catalog.RAISES[path_of(rental)] = {"StepError"}  # a rule below says when
+catalog.RAISES[path_of(wavering_purchase)] = {"StepError"}
 
 
 @action("user", 1)
@@ -63,6 +71,12 @@ def buy_and_skip(user):
         sleep(user.draw.uniform(0, 0.05))
         if _skip(result.id):
             return
+
+
+@action("user", 1)
+def waver(user):
+    user.made.append(user.name())
+    wavering_purchase.enqueue(uid=user.made[0])
 
 
 @action("operator", 2)
@@ -113,7 +127,7 @@ def _deeds(e, function):
 
 @rule("fallback")
 def a_purchase_is_paid_once(e):
-    for life, names in _deeds(e, purchase):
+    for life, names in [*_deeds(e, purchase), *_deeds(e, wavering_purchase)]:
         if len(names) > 1 or (life[-1].state == "COMPLETED" and not names):
             yield f"task {life.id} is {life[-1].state} and was paid by {names}", life
 
@@ -171,6 +185,11 @@ def a_skipped_sleep_is_over(e):
             )
             if version.n > each.n and is_snooze and version.verb == "settle" and version.run_at > version.at + 0.5:
                 yield f"task {life.id} sleeps although its sleep was skipped", each, life
+
+
+@occurrence("replays stopped on another path", 1)
+def stopped_replays(e):
+    return sum(any(version.state == "DEAD" for version in life) for life in e.lives_of(wavering_purchase))
 
 
 def _count(name, e):

@@ -1,0 +1,55 @@
+"""Compares a stored wait or call with the one that a replay asks for. `path.py` decides what a difference means."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+
+from django.utils import timezone
+
+from django_dhara.conf import Options
+from django_dhara.encoding import payload
+from django_dhara.encoding.jsonb import compact
+from django_dhara.errors import PayloadError
+from django_dhara.flows import inputs
+from django_dhara.steps.records import CalledTask, Record
+from django_dhara.tasks import Call, registry
+
+#: Two times count as equal if they differ by less than this many seconds.
+TOLERANCE = 1.0
+
+
+def describe_time(seconds: float | None) -> str:
+    """Return the length and the end of a new wait, as JSON. Its deadline will not do, as a sleep can be skipped."""
+    return compact(None if seconds is None else [seconds, timezone.now().timestamp() + seconds])
+
+
+def has_other_time(record: Record, seconds: float | None) -> bool:
+    """Whether a wait had neither this length nor this end. That is unknown if an earlier release has stored it."""
+    if record.types is None:
+        return False
+    stored = json.loads(record.types)
+    if stored is None or seconds is None:
+        return stored is not seconds
+    length, left = stored[0], max(stored[1] - timezone.now().timestamp(), 0.0)
+    return all(abs(seconds - old) >= TOLERANCE for old in (length, left))
+
+
+def compare_calls(tasks: Sequence[CalledTask | None], calls: Sequence[Call], options: Options) -> tuple[bool, bool]:
+    """Return whether any call differs from its task, and whether any matches another task instead."""
+    stored = [task and _identify_task(task) for task in tasks]
+    given = (_identify_call(call, options) for call in calls)
+    changed = {new for old, new in zip(stored, given, strict=True) if old not in (None, new)}
+    return bool(changed), not changed.isdisjoint(stored)
+
+
+def _identify_task(task: CalledTask) -> tuple[str, bytes]:
+    function = getattr(registry.find(task.function), "module_path", task.function)  # it may have been renamed
+    return function, payload.canonical_hash(payload.read(task.payload))
+
+
+def _identify_call(call: Call, options: Options) -> tuple[str, bytes]:
+    with suppress(PayloadError):  # then it differs from every task
+        return call.task.module_path, payload.canonical_hash(inputs.encode(call, options)[0])
+    return call.task.module_path, b""

@@ -1,0 +1,228 @@
+"""A replay that leaves the path of its stored steps is reported, and with STRICT_REPLAYS it is stopped."""
+
+from contextlib import suppress
+from functools import partial
+from random import Random
+
+import pytest
+from django.db import connection
+
+from django_dhara import Discard, Snooze, revive, send
+from django_dhara.models import Task
+from django_dhara.states import Completed
+from django_dhara.testing import run_all, steps_of
+from tests.app.tasks import add
+from tests.support.durable_runs import (
+    ascripted,
+    call,
+    claim,
+    deploy,
+    enqueue,
+    fail,
+    note,
+    notes,
+    outcome,
+    pass_deadlines,
+    run_next,
+    work,
+)
+from tests.support.effort import times
+
+pytestmark = pytest.mark.django_db
+
+
+def warnings(caplog):
+    return [record.getMessage() for record in caplog.records if record.dhara_event == "run.path_changed"]
+
+
+def work_and_wait(result):
+    work(), pass_deadlines(), work()
+    return outcome(result)
+
+
+def guarded_by_its_own_effect(context):
+    context.step("first", bool)
+    if not notes():
+        context.step("card", note("card"))
+        context.sleep("pause", 60)
+        context.step("ship", note("ship"))
+
+
+def chosen_by_the_attempt(context):
+    context.step(name := "card" if context.attempt == 1 else "wallet", note(name))
+    if name == "card":
+        fail()
+
+
+def skips_a_handler(context):
+    paid = None
+    try:
+        notes()[0]
+    except IndexError:
+        paid = context.step("card", note("card"))
+        context.sleep("pause", 60)
+    if not paid:
+        context.step("wallet", note("wallet"))
+
+
+def compensates_and_snoozes(context):
+    try:
+        context.step("ship", note("ship") if notes() else fail)
+    except ValueError:
+        context.step("card", note("card"))
+        raise Snooze(60) from None
+
+
+DETOURS = pytest.mark.parametrize(
+    ("body", "action"),
+    [
+        (guarded_by_its_own_effect, "returns"),
+        (chosen_by_the_attempt, "starts 'wallet'"),
+        (skips_a_handler, "starts 'wallet'"),
+        (compensates_and_snoozes, "starts 'ship'"),
+    ],
+)
+
+
+@DETOURS
+def test_a_missed_step_is_a_warning_by_default(caplog, body, action):
+    assert work_and_wait(result := enqueue(body)) is None
+    [warning] = warnings(caplog)
+    assert all(part in warning for part in (result.id, f"{action} on another path", "'card'.", "STRICT_REPLAYS"))
+
+
+@DETOURS
+def test_a_strict_replay_stops_before_it_does_anything_new(strict_replays, body, action):
+    error = work_and_wait(enqueue(body))
+    assert f"StepError: This replay {action} on another path." in error
+    assert ("undone them: 'card'." in error, notes()) == (True, ["card"])
+
+
+def test_a_return_before_any_step_is_checked_wherever_the_steps_are(strict_replays):
+    async def body(context):
+        if context.lease == 1:
+            await context.astep("card", bool)
+            await context.asleep("pause", 60)
+
+    assert "returns on another path" in work_and_wait(enqueue(body, ascripted))
+    result = enqueue(lambda context: notes() or guarded_by_its_own_effect(context))
+    assert "returns on another path" in work_and_wait(result)
+
+
+@pytest.mark.usefixtures("commits")
+def test_a_retry_without_steps_needs_no_table_for_them(strict_replays):
+    enqueue(lambda context: 1 / (context.attempt - 1)), run_next()
+    run = claim()
+    with connection.cursor() as cursor:
+        cursor.execute("ALTER TABLE dhara_step RENAME TO hidden")
+    try:
+        assert isinstance(call(run).outcome, Completed)
+    finally:
+        with connection.cursor() as cursor:
+            cursor.execute("ALTER TABLE hidden RENAME TO dhara_step")
+
+
+@pytest.mark.parametrize("name", ["old", "it's", "'a', \"b\" and others.", "back\\"])
+def test_an_operator_accepts_only_the_steps_that_the_error_names(strict_replays, name):
+    def with_steps(*names):
+        return lambda context: [*(context.step(each, note(each)) for each in names), context.receive("go")][-1]
+
+    result = enqueue(with_steps(name, "a"))
+    work(), deploy(result, with_steps("a", "new"))
+    assert f"them: {name!r}." in work_and_wait(result)
+    revive(result), work()
+    assert f"them: {name!r}." in outcome(result)
+    revive(result, arguments={}), work()
+    assert (outcome(result), notes()) == ("PENDING", [name, "a", "new"])
+    deploy(result, with_steps("new"))
+    assert work_and_wait(result) == "PENDING"
+    send(result, "go")
+    assert "them: 'a'." in work_and_wait(result)
+
+
+def test_an_error_that_quotes_a_refusal_accepts_nothing(strict_replays):
+    def quote(context):
+        raise Discard(refusal)
+
+    refusal = work_and_wait(result := enqueue(guarded_by_its_own_effect))
+    deploy(result, quote), revive(result), work()
+    deploy(result, guarded_by_its_own_effect), revive(result, arguments={}), work()
+    assert outcome(result) == refusal
+
+
+@pytest.mark.parametrize("misses_another", [False, True])
+def test_a_retry_from_a_failure_may_miss_only_the_steps_that_followed_it(strict_replays, misses_another):
+    def body(context):
+        if not (notes() and misses_another):
+            context.step("charge", bool)
+        try:
+            context.step("ship", note("ship") if notes() else fail)
+        except ValueError:
+            context.receive("approved")
+            context.step("refund", note("refund"))
+            raise Discard from None
+        context.sleep("pause", 60)
+        return "done"
+
+    send(result := enqueue(body), "approved")
+    work(), revive(result, from_step="ship")
+    assert ("them: 'charge'." if misses_another else "done") in work_and_wait(result)
+    assert not result.corrected
+
+
+def adding(*orders):
+    """Return a function whose runs pass their calls in these orders."""
+
+    def body(context):
+        values = context.run("sums", [add.bind(number, 0) for number in orders[min(context.lease, len(orders)) - 1]])
+        context.sleep("pause", 60)
+        return values
+
+    return body
+
+
+def test_calls_in_another_order_are_a_warning_by_default(caplog):
+    assert work_and_wait(enqueue(adding([1, 2], [2, 1]))) == [1, 2]
+    assert "The calls of 'sums' are in another order" in warnings(caplog)[0]
+
+
+@pytest.mark.parametrize("orders", [([1, 2], [2, 1]), ([1, 2], [2, 3]), ([1, 2], [1, 2], [2, 1])])
+def test_a_strict_replay_does_not_pair_calls_with_the_values_of_others(strict_replays, orders):
+    result = enqueue(adding(*orders))
+    assert "The calls of 'sums' are in another order" in work_and_wait(result)
+    revive(result, arguments={})
+    assert work_and_wait(result) == [1, 2]
+
+
+def test_the_test_backends_compare_calls_too(strict_replays, dhara_manual):
+    result = enqueue(adding([1, 2], [2, 1]))
+    run_all()
+    assert "in another order" in outcome(result)
+
+
+def test_calls_may_have_new_arguments_and_their_tasks_may_be_gone(strict_replays):
+    result = enqueue(adding([1, 2], [3, object()], [1, 2]))
+    work(), Task.objects.exclude(id=result.id).delete()
+    assert work_and_wait(result) == [1, 2]
+
+
+def wander(draw, context):
+    """Go down a tree of steps. Each is named by the way to it, which a replay may not find again."""
+    name = ""
+    while len(name) < 5 and (choice := draw.choices("ab.", [30, 2, 1])[0]) != ".":
+        name += choice
+        with suppress(ValueError):
+            context.step(name, fail if len(name) == 2 else bool)
+    return name
+
+
+def test_a_function_that_branches_at_random_keeps_to_one_path_or_dies(strict_replays, dhara_manual):
+    endings = set()
+    for seed in range(times(60)):
+        result = enqueue(partial(wander, Random(seed)))
+        run_all(replay=True)
+        ending, names = outcome(result), list(steps_of(result))
+        assert all(names[-1].startswith(name) for name in names), seed
+        assert "on another path" in ending or all(map(ending.startswith, names)), seed
+        endings.add(result.state)
+    assert endings == {"COMPLETED", "DEAD"}
