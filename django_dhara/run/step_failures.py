@@ -182,6 +182,7 @@ class Failures:
         first, final = (
             next(filter(None, (self._steps.stored(kind, name) for kind in StepKind)), None) for name in names
         )
+        final = final or self._steps.store.read(StepKind.MESSAGE, last)  # one that has arrived is not loaded
         is_ongoing = final is not None and final.state is StepState.OPEN and final.kind is not StepKind.SLEEP
         return first is not None and (final is None or is_ongoing)
 

@@ -25,7 +25,7 @@ from django_dhara.durations import SMALLEST_TIMESTAMP, to_seconds
 from django_dhara.errors import ShardError, StepError
 from django_dhara.run.decision import Block
 from django_dhara.steps.records import check_name
-from django_dhara.tasks import Call, Task
+from django_dhara.tasks import Call, Task, registry
 from django_dhara.tasks.calls import validate_calls
 from django_dhara.tasks.routing import route
 
@@ -59,7 +59,7 @@ def may_have_skipped_steps(run: Run) -> bool:
     """Whether a function that may have steps has returned from a later run without asking for any."""
     if run.claim.lease == 1 or run.is_atomic or (run.steps is not None and run.steps.is_loaded):
         return False
-    if run.task is None or not run.task.takes_context:
+    if run.task is None or not run.task.takes_context or run.claim.function in registry.internal:
         return False
     names = getattr(getattr(unwrap(run.task.func), "__code__", None), "co_names", ())
     return run.options.strict_replays or not {"step", "astep", "each", "aeach"}.isdisjoint(names)

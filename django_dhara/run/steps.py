@@ -222,8 +222,12 @@ class Steps:
 
     def _compare_time(self, record: Record, seconds: float | None) -> Record:
         has_time = record.kind is StepKind.SLEEP or record.state is StepState.OPEN
-        if has_time and self.failures.path.predates_correction(record) and differences.has_other_time(record, seconds):
+        if not (has_time and self.failures.path.predates_correction(record)):
+            return record
+        if differences.has_other_time(record, seconds):
             self.failures.path.note_difference(record, path.NEW_TIME if record.is_open else path.OLD_TIME)
+        elif record.is_open:
+            self.store.update(record, record)  # this run takes the wait over, so that a later deploy may change it
         return record
 
     def _decode_message(self, record: Record, returns: object) -> Any:
@@ -254,7 +258,7 @@ class Steps:
                 return None if ignore_result else values.decode_results(record.value, record.types, calls)
 
     def _compare_calls(self, record: Record, calls: Sequence[Call]) -> None:
-        """Without a correction, only the order counts, because an argument may well be the current time."""
+        """The values of several calls are matched by position. A single call is only compared after a correction."""
         if len(ids := json.loads(record.tasks or "[]")) != len(calls):
             raise StepError(
                 f"{record.name!r} was given {len(calls)} calls, but had {len(ids)} in an earlier run. Choose the calls "
@@ -263,9 +267,8 @@ class Steps:
         is_corrected, options = self.failures.path.predates_correction(record), self.run.options
         if is_corrected or (len(ids) > 1 and (record.is_open or options.strict_replays)):
             tasks = self.store.read_arguments(record.name, ids)
-            is_changed, is_reordered = differences.compare_calls(tasks, calls, options)
-            if is_reordered or (is_changed and is_corrected):
-                self.failures.path.note_difference(record, path.ORDER if is_reordered else path.CALLS)
+            if differences.have_other_calls(tasks, calls, options, is_corrected=is_corrected):
+                self.failures.path.note_difference(record, path.CALLS)
 
     def _start_calls(self, name: str, calls: Sequence[Call], timeout: float | None) -> Record:
         def start() -> Record:
@@ -322,6 +325,9 @@ class Steps:
 
     def load_for_return(self) -> None:
         """Load the steps although the function has asked for none, so that its return is checked against them."""
+        connection = connections[self.run.options.database]
+        if connection.connection is not None and not connection.in_atomic_block and not connection.is_usable():
+            connection.close()  # a connection that has timed out must not make the function run again
         try:
             self.load()
         except ProgrammingError as error:
@@ -509,6 +515,7 @@ class Steps:
             raise TaskCanceled(f"the run was stopped before {repr(self.active) if self.active else 'its next step'}")
 
     def _suspend_until_due(self, record: Record) -> None:
+        self.failures.path.check_differences(record)
         if record.seconds_left is None:
             self.suspend(FOREVER, record.name)
         if not record.is_due:

@@ -27,7 +27,7 @@ from django_dhara.run.raised import INCOMPLETE, predict_raise, predict_text, res
 from django_dhara.run.step_methods import StepMethods
 
 _TRY, _WITH = ast.Try | ast.TryStar, ast.With | ast.AsyncWith
-_STEP_METHODS = {prefix + name for name in ("step", "each", "sleep") for prefix in ("", "a")}
+_STEP_METHODS = {prefix + name for name in ("step", "each", "sleep", "receive", "run") for prefix in ("", "a")}
 #: These packages call the task's function. Their handlers are not part of the task.
 _CALLERS = ("django_dhara.run.", "asgiref.", "asyncio.", "threading.")
 

@@ -13,6 +13,8 @@ from uuid import UUID
 from django_dhara.database import sql
 from django_dhara.database.link_sql import ANY_STATUS, CANCELED, COMPLETED, DEAD, OPEN
 from django_dhara.encoding import private
+from django_dhara.encoding.payload import OPTIONS_KEY
+from django_dhara.encoding.rare_options import CORRECTIONS
 from django_dhara.errors import StepError
 from django_dhara.flows.follow_up import follow_up
 from django_dhara.flows.link_tasks import check_upstreams_on_commit, waits_for_task
@@ -40,8 +42,9 @@ _OF_STEP = f"{ANY_STATUS} AND owner_id = %(task)s AND kind = 'CALL' AND argument
 _STATUSES = f"/* dhara:step_links */ SELECT upstream_id::text, status FROM dhara_link WHERE {_OF_STEP}"
 _RELEASE = f"/* dhara:step_unlink */ UPDATE dhara_link SET argument = NULL WHERE {_OF_STEP}"
 _ARGUMENTS = f"""/* dhara:step_arguments */
-SELECT id::text, function, (payload - '{private.KEY}')::text FROM dhara_task
-WHERE id = ANY (%(id)s::uuid[]) AND reason IS DISTINCT FROM '{ERASED}'"""
+SELECT id::text, function, (payload - '{private.KEY}')::text,
+       (metadata -> '{OPTIONS_KEY}' -> '{CORRECTIONS}') IS NOT NULL
+FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND reason IS DISTINCT FROM '{ERASED}'"""
 #: Locks the called tasks that have ended, as enqueuing does, and tells whether each one's result is still there.
 _IS_AVAILABLE = f"""/* dhara:step_available */
 SELECT coalesce((SELECT true FROM dhara_task WHERE id = given.id AND finished_at IS NULL),

@@ -36,12 +36,19 @@ def has_other_time(record: Record, seconds: float | None) -> bool:
     return all(abs(seconds - old) >= TOLERANCE for old in (length, left))
 
 
-def compare_calls(tasks: Sequence[CalledTask | None], calls: Sequence[Call], options: Options) -> tuple[bool, bool]:
-    """Return whether any call differs from its task, and whether any matches another task instead."""
-    stored = [task and _identify_task(task) for task in tasks]
-    given = (_identify_call(call, options) for call in calls)
-    changed = {new for old, new in zip(stored, given, strict=True) if old not in (None, new)}
-    return bool(changed), not changed.isdisjoint(stored)
+def have_other_calls(
+    tasks: Sequence[CalledTask | None], calls: Sequence[Call], options: Options, *, is_corrected: bool
+) -> bool:
+    """Whether any call differs from its task. `is_corrected` says that the caller has got new arguments since."""
+    moved_from, moved_to = set(), set()
+    for task, call in zip(tasks, calls, strict=True):
+        if task is not None and (old := _identify_task(task)) != (new := _identify_call(call, options)):
+            if is_corrected or not (task.is_corrected or getattr(call.task, "unique", None)):
+                return True
+            # These tasks may have other arguments than their calls, but not those of each other's calls.
+            moved_from.add(old)
+            moved_to.add(new)
+    return not moved_from.isdisjoint(moved_to)
 
 
 def _identify_task(task: CalledTask) -> tuple[str, bytes]:

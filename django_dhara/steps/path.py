@@ -45,8 +45,7 @@ KEY = "steps"
 STOPPED = "the run was stopped before it finished"
 #: The ways in which a stored step can differ from the one that a replay asks for.
 QUERY = "The query of {!r} has changed, but the step keeps its old position and end."
-CALLS = "The calls of {!r} have changed, but its tasks keep their old arguments unless you correct them too."
-ORDER = "The calls of {!r} are in another order, but their values keep the old one."
+CALLS = "The calls of {!r} have changed, but the tasks that it has called keep their old arguments and order."
 NEW_TIME = "The time of {!r} has changed, so that wait would have to begin again."
 OLD_TIME = "The time of {!r} has changed, but that sleep is over."
 _OTHERS = "The same goes for other steps that have ended."
@@ -180,7 +179,12 @@ class StoredPath:
             self._changes[record.name] = text
         else:
             self._deviations.append(text)
-        if record.is_open and (problem := self.check(f"continues {record.name!r}", record.name)):
+        self.check_differences(record)
+
+    def check_differences(self, record: Record) -> None:
+        """Stop before an open step if any step has differed. After a long wait, that might no longer be noticed."""
+        has_differed = record.is_open and (self._changes or self._deviations)
+        if has_differed and (problem := self.check(f"continues {record.name!r}", record.name)):
             raise StepError(problem)
 
     def check(self, action: str, name: str | None = None) -> str | None:

@@ -56,6 +56,7 @@ class CalledTask(NamedTuple):
 
     function: str
     payload: str
+    is_corrected: bool = False
 
 
 class StepStore(Protocol):

@@ -14,7 +14,7 @@ from django.db import connections, transaction
 from django.db.models import Prefetch
 from django.utils import timezone
 
-from django_dhara import Cancel, cancel, on, revive, send, task
+from django_dhara import Cancel, cancel, on, revive, run_now, send, task
 from django_dhara.access.corrections import read_corrections
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import sql
@@ -490,16 +490,16 @@ def test_a_called_task_must_be_corrected_too():
     assert value_of(result) == 0.5
 
 
-@pytest.mark.parametrize(("numbers", "problem"), [([1, 4], "have changed"), ([2, 1], "are in another order")])
+@pytest.mark.parametrize("numbers", [[1, 4], [2, 1]])
 @pytest.mark.parametrize("has_ended", [False, True])
-def test_the_values_of_other_calls_must_be_accepted(numbers, problem, has_ended):
+def test_the_values_of_other_calls_must_be_accepted(numbers, has_ended):
     scripted.func.body = lambda context, value: [context.run("call", map(invert.bind, value)), context.receive("go")][0]
     result = scripted.enqueue([1, 2])
-    (run_all if has_ended else run_one)(), cancel(result), send(result, "go")
+    (run_all if has_ended else run_one)(), cancel(result)
     for arguments in {"value": numbers}, None:
         revive(result, arguments=arguments)
-        assert f"The calls of 'call' {problem}" in last_error(result)
-    revive(result, arguments={})
+        assert "The calls of 'call' have changed" in last_error(result)
+    revive(result, arguments={}), send(result, "go")
     assert value_of(result) == [1, 0.5]
 
 
@@ -541,6 +541,8 @@ def test_a_wait_whose_time_is_the_same_keeps_its_deadline(wait, monkeypatch):
         Step.objects.update(types=None)
     deadline, later = Step.objects.get().deadline, timezone.now() + timedelta(minutes=10)
     monkeypatch.setattr(timezone, "now", lambda: later)
+    run_one(), run_now(result)
+    scripted.func.body = WAITS.get(wait, WAITS["length"])  # a later deploy may change the time
     run_one(), result.refresh()
     assert (result.state, Step.objects.get().deadline) == (State.PENDING, deadline)
 

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 from django.db import connection
 
-from django_dhara import Discard, Snooze, revive, send
+from django_dhara import Discard, Snooze, Unique, revive, send, task
 from django_dhara.models import Task
 from django_dhara.states import Completed
 from django_dhara.testing import run_all, steps_of
@@ -183,13 +183,15 @@ def adding(*orders):
 
 def test_calls_in_another_order_are_a_warning_by_default(caplog):
     assert work_and_wait(enqueue(adding([1, 2], [2, 1]))) == [1, 2]
-    assert "The calls of 'sums' are in another order" in warnings(caplog)[0]
+    assert "The calls of 'sums' have changed" in warnings(caplog)[0]
 
 
-@pytest.mark.parametrize("orders", [([1, 2], [2, 1]), ([1, 2], [2, 3]), ([1, 2], [1, 2], [2, 1])])
+@pytest.mark.parametrize(
+    "orders", [([1, 2], [2, 1]), ([1, 2], [3, 4]), ([1, 2], [1, object()]), ([1, 2], [1, 2], [2, 1])]
+)
 def test_a_strict_replay_does_not_pair_calls_with_the_values_of_others(strict_replays, orders):
     result = enqueue(adding(*orders))
-    assert "The calls of 'sums' are in another order" in work_and_wait(result)
+    assert "The calls of 'sums' have changed" in work_and_wait(result)
     revive(result, arguments={})
     assert work_and_wait(result) == [1, 2]
 
@@ -197,13 +199,64 @@ def test_a_strict_replay_does_not_pair_calls_with_the_values_of_others(strict_re
 def test_the_test_backends_compare_calls_too(strict_replays, dhara_manual):
     result = enqueue(adding([1, 2], [2, 1]))
     run_all()
-    assert "in another order" in outcome(result)
+    assert "have changed" in outcome(result)
 
 
-def test_calls_may_have_new_arguments_and_their_tasks_may_be_gone(strict_replays):
-    result = enqueue(adding([1, 2], [3, object()], [1, 2]))
+def test_called_tasks_may_be_gone(strict_replays):
+    result = enqueue(adding([1, 2]))
     work(), Task.objects.exclude(id=result.id).delete()
     assert work_and_wait(result) == [1, 2]
+
+
+@task(max_attempts=1)
+def invert(number):
+    return 1 / number
+
+
+@task(unique=Unique("name"))
+def once(name, number):
+    return number
+
+
+def test_a_called_task_may_have_been_corrected_or_merged_with_another(strict_replays):
+    calls = [invert.bind(0), invert.bind(2), once.bind("a", 1), once.bind("a", 2)]
+    result = enqueue(lambda context: context.run("all", calls))
+    work(), revive(Task.objects.get(function=invert.module_path, state="DEAD").pk, arguments={"number": 2})
+    revive(result)
+    assert work_and_wait(result) == [0.5, 0.5, 1, 1]
+
+
+def test_unique_calls_may_not_swap_places(strict_replays):
+    result = enqueue(lambda context: context.run("all", [once.bind(x, 1) for x in ("ab", "ba")[context.lease > 1]]))
+    assert "have changed" in work_and_wait(result)
+
+
+@pytest.mark.usefixtures("commits")
+def test_a_connection_that_was_lost_does_not_fail_a_function_without_steps(strict_replays, other_session):
+    def body(context):
+        if context.lease == 1:
+            fail()
+        with other_session.cursor() as cursor:
+            cursor.execute("SELECT pg_terminate_backend(%s, 10000)", [connection.connection.info.backend_pid])
+            return cursor.fetchone()[0]
+
+    result = enqueue(body)
+    assert (len(work()), outcome(result)) == (2, True)
+
+
+@pytest.mark.parametrize("is_sent", [False, True])
+def test_a_replay_does_not_skip_a_message_that_a_handler_is_waiting_for(is_sent):
+    def body(context):
+        try:
+            notes()[0]
+        except IndexError:
+            context.step("create", note("create"))
+            context.receive("approved", timeout=60)
+        return context.step("ship", note("shipped"))
+
+    result = enqueue(body)
+    work(), is_sent and send(result, "approved")
+    assert ("shipped" if is_sent else "on another path") in work_and_wait(result)
 
 
 def wander(draw, context):

@@ -105,3 +105,15 @@ def test_the_previous_version_stops_at_a_stored_failure_and_a_retry_continues(sh
     shell("present", f"from django_dhara import revive; revive('{database.value('SELECT id FROM dhara_task')}')")
     assert crews["present"].run("dhara_worker", "--burst").ends(30) == 0
     assert (results(database), effects(database)) == ({"falls_back": 7}, {"card": 1, "wallet": 1})
+
+
+def test_the_previous_version_continues_the_waits_of_this_one(shell, both, crews, database):
+    both[1].migrate()
+    shell("present", "from tests.app.upgraded import *; sleeps.enqueue(), receives.enqueue()")
+    assert crews["present"].run("dhara_worker", "--burst").ends(30) == 0
+    assert database.value("SELECT count(types) FROM dhara_step WHERE state = 'OPEN'") == 2
+    shell("previous", SEND)
+    database.rows("UPDATE dhara_step SET deadline = now() WHERE kind = 'SLEEP'")
+    database.rows("UPDATE dhara_task SET run_at = now()")
+    assert crews["previous"].run("dhara_worker", "--burst").ends(30) == 0
+    assert results(database) == {"sleeps": "rested", "receives": 7}
