@@ -13,7 +13,7 @@ from django_dhara.database import sql
 from django_dhara.lifecycle.copies import find_new_repeats
 from django_dhara.models import Step
 from django_dhara.operate.handlers import Handler, failure_handlers
-from django_dhara.states import StepKind
+from django_dhara.states import StepKind, StepState
 from django_dhara.steps.repair import find_failure
 
 
@@ -33,7 +33,9 @@ def later_step_warnings(database: str, task_id: UUID, name: str) -> list[str]:
     later = Step.objects.using(database).filter(task_id=task_id, started_at__gte=failure.started_at)
     count = later.exclude(pk=failure.pk).filter(kind__in=(StepKind.STEP, StepKind.EACH, StepKind.CALL)).count()
     warning = f"The failure was followed by {count} of the task's steps, which are neither undone nor repeated."
-    return [warning] if count else []
+    # The step may have raised an exception, or have been stored after an earlier failure of the same step.
+    guess = "A step that has handled the failure, such as a refund, may have taken effect. It is not undone."
+    return [warning] if count else [guess] if failure.state == StepState.FAILED else []
 
 
 def retry_warnings(

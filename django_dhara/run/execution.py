@@ -179,11 +179,19 @@ def _execute_plain(run: Run) -> Outcome:
     if run.types:
         _restore_arguments(run)
     seconds = run.soft_timeout
-    value = soft_timeout.call(seconds, begin(run)) if seconds else begin(run)()
+    try:
+        value = soft_timeout.call(seconds, begin(run)) if seconds else begin(run)()
+    except Cancel:
+        _load_skipped_steps(run)
+        raise
     unstarted.refuse(run, value)
+    _load_skipped_steps(run)
+    return complete(run, value)
+
+
+def _load_skipped_steps(run: Run) -> None:
     if may_have_skipped_steps(run):
         steps_of(run).load_for_return()
-    return complete(run, value)
 
 
 def _execute_atomic(run: Run) -> Outcome:
@@ -224,18 +232,26 @@ async def _aexecute(run: Run) -> Outcome:
             await sync_to_async(_refuse_if_replaced)(run)
         if run.follows or run.inputs:
             await sync_to_async(_read_results)(run)
-        value, seconds = None, run.soft_timeout
+        value = None
         async with AsyncExitStack() as stack:
             for hook in map(hooks.load, run.options.hooks):
                 await stack.enter_async_context(hook.around_async_run(Context(run)))
             if run.types:
                 await sync_to_async(_restore_arguments)(run)
-            value = await (soft_timeout.acall(seconds, begin(run)()) if seconds else begin(run)())
+            value = await _acall(run)
         await _aclose_steps(run)
     except BaseException as error:
         _close_steps(run)
         return outcome_for_exception(run, error)
     return complete(run, value)
+
+
+async def _acall(run: Run) -> Any:
+    try:
+        return await (soft_timeout.acall(run.soft_timeout, begin(run)()) if run.soft_timeout else begin(run)())
+    except Cancel:
+        await _aload_skipped_steps(run)
+        raise
 
 
 def _close_steps(run: Run) -> None:
@@ -246,6 +262,10 @@ def _close_steps(run: Run) -> None:
 async def _aclose_steps(run: Run) -> None:
     if run.steps is not None:
         await run.steps.aclose()
+    await _aload_skipped_steps(run)
+
+
+async def _aload_skipped_steps(run: Run) -> None:
     if may_have_skipped_steps(run):
         await sync_to_async(steps_of(run).load_for_return)()
 
@@ -380,6 +400,8 @@ def _outcome_of_error(run: Run, error: BaseException) -> Outcome:
 
 def _outcome_of_steps(run: Run, steps: Steps, error: BaseException | None) -> Outcome | None:
     """Return the outcome if the run's steps decide it. `error` is what the function raised, or None if it returned."""
+    if isinstance(error, Cancel):
+        steps.failures.check_cancel()
     refusal = steps.refusal_at_return() if error is None else steps.decision.refusal()
     if isinstance(refusal, Suspended):
         if not isinstance(error, Suspended | CancelledError | BaseExceptionGroup):

@@ -166,7 +166,7 @@ class Failures:
     def loaded(self) -> None:
         """Read the note of repairs, and the marks of earlier runs; see `_mark`."""
         run = self._steps.run
-        self.path = StoredPath(run.claim, self._steps.records, is_strict=run.options.strict_replays)
+        self.path = StoredPath(run.claim, self._steps.records, run.options)
         for record in filter(failures.is_failure, self._steps.records):
             if record.name.startswith(failures.BEFORE) and not self._is_binding(record):
                 self._optional.add(record.name)
@@ -414,6 +414,12 @@ class Failures:
             self._steps.decision.refuse(StepError(divergence))
         if self.interruption is not None and self._latest is None and not self._steps.run.canceled:
             self._refuse_interruption(self.interruption)
+
+    def check_cancel(self) -> None:
+        """Like a return, a `Cancel` in front of stored steps may leave their work half done."""
+        may_cancel = self._steps.is_loaded and self._steps.decision.refusal() is None and not self._steps.run.canceled
+        if may_cancel and (problem := self.path.check_replay("raises Cancel")):
+            self._steps.decision.refuse(StepError(problem))
 
     def explain_detour(self, mistake: StepError) -> None:
         """If the function has made a mistake on a path that it should not have taken, say that too."""

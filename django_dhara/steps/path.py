@@ -8,6 +8,7 @@ instead, until an operator has seen and accepted the difference.
 Repairs leave a note in the private part of the payload, with these keys:
 
     accepted  the messages of the errors that an operator has accepted
+    excused   the steps that those errors have missed, until a run reaches them again
     followed  the steps that followed a failure which an operator has had forgotten; a replay may miss them
 
 A correction adds these:
@@ -24,10 +25,11 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 from uuid import UUID
 
+from django_dhara.conf import Options
 from django_dhara.database import sql
 from django_dhara.encoding import private
 from django_dhara.encoding.jsonb import compact
@@ -66,7 +68,7 @@ WHERE task_id = %(task)s AND lease = %(lease)s AND error_class = 'django_dhara.e
 _DELETE_WAIT = "DELETE FROM dhara_step WHERE task_id = %(task)s AND name = %(name)s AND state = 'OPEN' RETURNING 1"
 _READ_PRIVATE = f"SELECT payload ->> '{private.KEY}' FROM dhara_task WHERE id = %(task)s"
 _WRITE_PRIVATE = f"""UPDATE dhara_task SET payload = payload || jsonb_build_object('{private.KEY}', %(text)s::text)
-WHERE id = %(task)s RETURNING 1"""
+WHERE id = %(task)s AND (%(lease)s::bigint IS NULL OR (lease = %(lease)s AND state || '' = 'RUNNING')) RETURNING 1"""
 #: The errors since the last stored step. An interrupted run is only counted, and `Cancel` leaves only a reason.
 _ERRORS = """SELECT right(message, 300), message = %(stopped)s OR error_class = ANY (%(classes)s::text[])
 FROM dhara_attempt WHERE task_id = %(task)s AND lease >= %(lease)s
@@ -100,19 +102,25 @@ def accept(database: str, task: UUID, lease: int, note: dict[str, Any]) -> dict[
     """Return a note that accepts the differences that have ended the run `lease`, and no others."""
     if not (message := find_refusal(database, task, lease, note)):
         return note
-    for name, *_ in sql.on(database)(_STORED, {"task": task}):
-        if NEW_TIME.format(name) in message:
-            sql.on(database)(_DELETE_WAIT, {"task": task, "name": name})
-    return note | {"accepted": note.get("accepted", "") + message}
+    names = {name for name, *_ in sql.on(database)(_STORED, {"task": task})}
+    for name in (name for name in names if NEW_TIME.format(name) in message):
+        sql.on(database)(_DELETE_WAIT, {"task": task, "name": name})
+    excused = {*note.get("excused", ()), *(names - _not_accepted(names, message))}
+    return note | {"accepted": note.get("accepted", "") + message, "excused": sorted(excused)}
 
 
 def allow_missing(database: str, task: UUID, names: Collection[str]) -> None:
     """Note the steps that have followed a forgotten failure. Call this in a transaction that has locked the task."""
-    [[text]] = sql.on(database)(_READ_PRIVATE, {"task": task})
-    values = json.loads(text or "{}")
-    note = values.setdefault(KEY, {}).setdefault(str(task), {})
-    note["followed"] = sorted({*note.get("followed", ()), *names})
-    sql.on(database)(_WRITE_PRIVATE, {"task": task, "text": compact(values)})
+    _change_names(database, task, None, "followed", lambda old: old.union(names))
+
+
+def _change_names(database: str, task: UUID, lease: int | None, key: str, change: Callable[[set[str]], Any]) -> None:
+    """Change one list in the note. If a lease is given, do so only while that run owns the task."""
+    for [text] in sql.on(database)(_READ_PRIVATE, {"task": task}):
+        values = json.loads(text or "{}")
+        note = values.setdefault(KEY, {}).setdefault(str(task), {})
+        note[key] = sorted(change({*note.get(key, ())}))
+        sql.on(database)(_WRITE_PRIVATE, {"task": task, "lease": lease, "text": compact(values)})
 
 
 def find_refusal(database: str, task: UUID, lease: int, note: dict[str, Any]) -> str:
@@ -139,14 +147,17 @@ def explain_return(claim: Claim) -> str | None:
 class StoredPath:
     """What a run has to do before it starts new work or returns."""
 
-    def __init__(self, claim: Claim, records: Collection[Record], *, is_strict: bool) -> None:
-        self._claim, self._is_strict, note = claim, is_strict, read_note(claim.id, claim.payload)
+    def __init__(self, claim: Claim, records: Collection[Record], options: Options) -> None:
+        self._claim, self._options, note = claim, options, read_note(claim.id, claim.payload)
         self._accepted, lease = note.get("accepted", ""), note.get("lease", -1)
         # `Failures` checks the marks of exceptions between steps.
         names = {name for name in _with_effect(records) if not name.startswith(BEFORE)} - {*note.get("followed", ())}
         #: The steps that the run has yet to reach, and the differences that it has found without a correction.
-        self._unreached = _not_accepted(names, self._accepted)
+        self._unreached = names - {*note.get("excused", ())}
         self._deviations: list[str] = []
+        #: The steps that the run may miss, and those of them that it has reached all the same.
+        self._excused = names - self._unreached
+        self._regained: set[str] = set()
 
         old = [record for record in records if record.lease <= lease]
         self._retried = Counter(note.get("failed", ())) - Counter(step_name(r.name) for r in old if r.state in _FAILED)
@@ -162,6 +173,14 @@ class StoredPath:
     def reach(self, row_name: str) -> None:
         self._unreached.discard(row_name)
         self._missed.discard(row_name)
+        if row_name in self._excused:
+            self._regained.add(row_name)
+
+    def _store_regained(self) -> None:
+        """An operator may have accepted a new step in front of these. Later replays must not miss them."""
+        if self._regained:
+            names, self._regained, claim = self._regained, set(), self._claim
+            _change_names(self._options.database, claim.id, claim.lease, "excused", lambda old: old - names)
 
     def predates_correction(self, record: Record) -> bool:
         return record.name in self._compared
@@ -183,6 +202,7 @@ class StoredPath:
 
     def check_differences(self, record: Record) -> None:
         """Stop before an open step if any step has differed. After a long wait, that might no longer be noticed."""
+        self._store_regained()
         has_differed = record.is_open and (self._changes or self._deviations)
         if has_differed and (problem := self.check(f"continues {record.name!r}", record.name)):
             raise StepError(problem)
@@ -195,13 +215,19 @@ class StoredPath:
         if self._is_unsure:
             remedy = f"Look for that effect before this run {action} with the corrected arguments."
             return f"{_UNKNOWN} {remedy} To go on, correct the task again {_CONFIRM}"
-        return self._check_replay(action) if self._unreached or self._deviations else None
+        if name is not None:
+            self._store_regained()
+        return self.check_replay(action)
 
-    def _check_replay(self, action: str) -> str | None:
+    def check_replay(self, action: str) -> str | None:
+        """The part of `check` that does not depend on a correction."""
+        if not (self._unreached or self._deviations):
+            return None
         facts = _list_facts(self._unreached, self._deviations)
-        if self._is_strict:
+        if self._options.strict_replays:
             remedy = "Put each value that decides the path into a step, and keep the old steps for older tasks."
-            return f"This replay {action} on another path. {facts} {remedy} To accept this, retry the task {_CONFIRM}"
+            way_out = f"To accept this, and run every step that is not stored, retry the task {_CONFIRM}"
+            return f"This replay {action} on another path. {facts} {remedy} {way_out}"
         claim, self._unreached, self._deviations = self._claim, set(), []
         log_lines.PATH_CHANGED.log_throttled(
             (claim.id, facts), task_id=claim.id, function=claim.function, action=action, change=facts

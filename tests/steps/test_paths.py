@@ -5,9 +5,10 @@ from functools import partial
 from random import Random
 
 import pytest
+from asgiref.sync import sync_to_async
 from django.db import connection
 
-from django_dhara import Discard, Snooze, Unique, revive, send, task
+from django_dhara import Cancel, Discard, Snooze, Unique, revive, send, task
 from django_dhara.models import Task
 from django_dhara.states import Completed
 from django_dhara.testing import run_all, steps_of
@@ -19,10 +20,13 @@ from tests.support.durable_runs import (
     deploy,
     enqueue,
     fail,
+    here,
     note,
     notes,
     outcome,
     pass_deadlines,
+    rescue,
+    row,
     run_next,
     work,
 )
@@ -138,6 +142,45 @@ def test_an_operator_accepts_only_the_steps_that_the_error_names(strict_replays,
     assert work_and_wait(result) == "PENDING"
     send(result, "go")
     assert "them: 'a'." in work_and_wait(result)
+
+
+@pytest.mark.parametrize("count", [1, 12])
+@pytest.mark.parametrize("is_waiting", [False, True])
+def test_steps_that_are_reached_again_after_an_acceptance_may_not_be_missed_later(strict_replays, count, is_waiting):
+    def body(names, context):
+        for name in names:
+            context.step(name, bool)
+        context.receive("go") if is_waiting else context.step("last", fail)
+
+    names = [f"card {number}" for number in range(count)]
+    result = enqueue(partial(body, names), max_attempts=1)
+    work(), deploy(result, partial(body, ["audit", *names])), revive(result)
+    assert "starts 'audit' on another path" in work_and_wait(result)
+    revive(result, arguments={})
+    assert "another path" not in work_and_wait(result)
+    deploy(result, partial(body, ["audit", *names[1:], "wallet"])), revive(result)
+    assert "them: 'card 0'." in work_and_wait(result)
+
+
+def test_a_run_that_has_lost_its_task_does_not_change_the_note(strict_replays):
+    result = enqueue(lambda context: [context.step("card", bool), context.receive("go")])
+    work(), deploy(result, lambda context: None), work_and_wait(result), revive(result, arguments={})
+    deploy(result, lambda context: [context.step("card", bool), context.receive("go")])
+    run, before = claim(), row(result).payload
+    rescue(here, run), call(run)
+    assert row(result).payload == before
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(("is_early", "ending"), [(True, "raises Cancel on another path"), (False, "CANCELED")])
+def test_a_function_may_only_cancel_itself_after_its_stored_steps(strict_replays, is_async, is_early, ending):
+    def body(context):
+        if not (is_early and notes()):
+            context.step("debit", note("debit"))
+            context.sleep("pause", 60)
+        raise Cancel
+
+    assert ending in work_and_wait(enqueue(sync_to_async(body), ascripted) if is_async else enqueue(body))
 
 
 def test_an_error_that_quotes_a_refusal_accepts_nothing(strict_replays):
