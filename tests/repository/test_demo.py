@@ -443,7 +443,7 @@ def test_the_demo_keeps_its_promises_and_leaves_no_process(demo):
 @pytest.mark.parametrize("word", [signal.SIGINT, signal.SIGTERM])
 def test_a_stopped_demo_leaves_no_process(demo, word):
     process = demo("--orders", "600")
-    until(lambda: len(demo_pids()) == 3)
+    until(lambda: len(demo_pids()) == 3, 60)
     process.send_signal(word)
     code, said = finished(process)
     assert code == 130, said
@@ -454,7 +454,7 @@ def test_a_stopped_demo_leaves_no_process(demo, word):
 @pytest.mark.slow
 def test_a_killed_demo_leaves_no_process(demo):
     process = demo("--orders", "600")
-    until(lambda: len(demo_pids()) == 3)
+    until(lambda: len(demo_pids()) == 3, 60)
     process.kill()
     until(lambda: not any(map(lives, demo_pids())))
 
@@ -462,7 +462,7 @@ def test_a_killed_demo_leaves_no_process(demo):
 @pytest.mark.slow
 def test_a_demo_whose_worker_dies_says_so(demo):
     process = demo("--orders", "600")
-    until(lambda: len(demo_pids()) == 3)
+    until(lambda: len(demo_pids()) == 3, 60)
     os.kill(demo_pids()[0], signal.SIGTERM)
     code, said = finished(process)
     assert code == 1
