@@ -17,6 +17,7 @@ from django.db import IntegrityError, ProgrammingError, connections
 from django.utils.asyncio import async_unsafe
 from psycopg.errors import UndefinedTable
 
+from django_dhara.encoding import rare_options
 from django_dhara.encoding.jsonb import compact
 from django_dhara.errors import (
     DharaError,
@@ -50,6 +51,9 @@ T = TypeVar("T")
 FOREVER = 10 * 365 * 86_400.0
 #: A run starts new steps for this fraction of its timeout, and then a new run continues. So each step has the rest.
 TIMEOUT_FRACTION = 0.1
+#: The same for a task whose slot or unique key another task could take between its runs. Such a run also ends once its
+#: longest step would take more than this fraction of the remaining time.
+EXCLUSIVE_FRACTION = 0.75
 
 _TOO_LATE = (
     "A step was refused, because the function had already ended. Await the asyncio tasks that it creates, and wrap an "
@@ -91,6 +95,8 @@ class Steps:
         self._has_progressed = False
         #: How far into the run its first new step began, in seconds.
         self._replay_seconds: float | None = None
+        #: How far into the run its latest new step began, and the longest time from one new step to the next.
+        self._latest_start = self._longest_step = 0.0
         self.is_loaded, self._loaded_at = False, monotonic()
 
     # ----------------------------------------------------------------------------------------------------- deciding
@@ -248,7 +254,7 @@ class Steps:
             record = stored or self._start_calls(name, calls, timeout)
             self._compare_calls(record, calls)
             if record.is_open:
-                record = self._finish_calls(record, ignore_result=ignore_result)
+                record = self._finish_calls(record, calls, ignore_result=ignore_result)
             self._used_names.add(name)
             if record.state is StepState.TIMED_OUT:
                 raise self.failures.timed_out(f"The tasks of {name!r} did not end in time.")
@@ -264,11 +270,15 @@ class Steps:
                 f"{record.name!r} was given {len(calls)} calls, but had {len(ids)} in an earlier run. Choose the calls "
                 "in a step, so that each run gets the same ones."
             )
-        is_corrected, options = self.failures.path.predates_correction(record), self.run.options
-        if is_corrected or (len(ids) > 1 and (record.is_open or options.strict_replays)):
-            tasks = self.store.read_arguments(record.name, ids)
-            if differences.have_other_calls(tasks, calls, options, is_corrected=is_corrected):
-                self.failures.path.note_difference(record, path.CALLS)
+        has_order = len(ids) > 1 and (record.is_open or self.run.options.strict_replays)
+        if has_order or self.failures.path.predates_correction(record):
+            self._compare_arguments(record, calls)
+
+    def _compare_arguments(self, record: Record, calls: Sequence[Call]) -> None:
+        tasks = self.store.read_arguments(record.name, json.loads(record.tasks or "[]"))
+        is_corrected = self.failures.path.predates_correction(record)
+        if differences.have_other_calls(tasks, calls, self.run.options, is_corrected=is_corrected):
+            self.failures.path.note_difference(record, path.CALLS)
 
     def _start_calls(self, name: str, calls: Sequence[Call], timeout: float | None) -> Record:
         def start() -> Record:
@@ -282,7 +292,7 @@ class Steps:
             self.suspend(FOREVER if timeout is None else timeout, name)
         return record
 
-    def _finish_calls(self, record: Record, *, ignore_result: bool) -> Record:
+    def _finish_calls(self, record: Record, calls: Sequence[Call], *, ignore_result: bool) -> Record:
         results = self.store.read_calls(record.name, json.loads(record.tasks or "[]"))
         if results is None:
             if record.state is StepState.SENT:  # a called task has been retried
@@ -291,6 +301,8 @@ class Steps:
             return self._end_calls(record, state=StepState.TIMED_OUT)
         if failure := next((result for result in results if isinstance(result, str)), None):
             self._raise_failure(record, failure)
+        if len(results) == 1 and getattr(results[0], "corrected", False):  # the caller may still have the wrong value
+            self._compare_arguments(record, calls)
         with _explained(record.name, "is missing"):
             value, types = (None, None) if ignore_result else values.encode_results(results)
         return self._end_calls(record, state=StepState.DONE, value=value, types=types)
@@ -493,9 +505,13 @@ class Steps:
     @property
     def seconds_left(self) -> float:
         """How long the run may go on starting new work before it should make way for a new run."""
-        limit = min(self.run.timeout, self.run.soft_timeout or inf)
-        used = (self.run.seconds or 0.0) - (self._replay_seconds or 0.0)
-        return limit * TIMEOUT_FRACTION - used if self.run.survives_loss else inf
+        run = self.run
+        if not run.survives_loss:
+            return inf
+        limit, used = min(run.timeout, run.soft_timeout or inf), run.seconds or 0.0
+        if run.claim.line or rare_options.replace_key(run.claim.metadata):
+            return min(limit * EXCLUSIVE_FRACTION, limit - self._longest_step / EXCLUSIVE_FRACTION) - used
+        return limit * TIMEOUT_FRACTION + (self._replay_seconds or 0.0) - used
 
     @property
     def should_stop(self) -> bool:
@@ -505,8 +521,10 @@ class Steps:
     def stop_if_needed(self) -> None:
         """End the run before it starts new work if it was canceled, its worker is stopping, or its timeout is near."""
         self.stop_if_canceled()
+        now = self.run.seconds or 0.0
         if self._replay_seconds is None:
-            self._replay_seconds = self.run.seconds or 0.0
+            self._replay_seconds = self._latest_start = now
+        self._latest_start, self._longest_step = now, max(self._longest_step, now - self._latest_start)
         if self.should_stop or (self._has_progressed and self.seconds_left <= 0):
             self.suspend(0.0, self.active or "")
 

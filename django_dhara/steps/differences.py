@@ -43,9 +43,9 @@ def have_other_calls(
     moved_from, moved_to = set(), set()
     for task, call in zip(tasks, calls, strict=True):
         if task is not None and (old := _identify_task(task)) != (new := _identify_call(call, options)):
-            if is_corrected or not (task.is_corrected or getattr(call.task, "unique", None)):
+            if is_corrected or task.is_corrected or not getattr(call.task, "unique", None):
                 return True
-            # These tasks may have other arguments than their calls, but not those of each other's calls.
+            # Unique tasks may have other arguments than their calls, but not those of each other's calls.
             moved_from.add(old)
             moved_to.add(new)
     return not moved_from.isdisjoint(moved_to)

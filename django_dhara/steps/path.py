@@ -47,7 +47,7 @@ KEY = "steps"
 STOPPED = "the run was stopped before it finished"
 #: The ways in which a stored step can differ from the one that a replay asks for.
 QUERY = "The query of {!r} has changed, but the step keeps its old position and end."
-CALLS = "The calls of {!r} have changed, but the tasks that it has called keep their old arguments and order."
+CALLS = "The calls of {!r} differ from the tasks that it has called, in their arguments or their order."
 NEW_TIME = "The time of {!r} has changed, so that wait would have to begin again."
 OLD_TIME = "The time of {!r} has changed, but that sleep is over."
 _OTHERS = "The same goes for other steps that have ended."

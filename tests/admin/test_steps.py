@@ -250,7 +250,7 @@ def test_a_retry_from_a_failure_first_lists_the_steps_that_are_kept(db):
     name = "before\N{NO-BREAK SPACE}refund"
     row, client = a_refunded_task(name), a_client("view_task", "revive_task")
     page = shown(client.get(page_of(row)))
-    assert ("Code before refund ✕ Failed" in page, "stored failure again" in page) == (True, True)
+    assert ("Code before refund ✕ Failed" in page, "failure is stored" in page) == (True, True)
     page, answers = confirm(client, "retry_from", row, name)
     assert ("charge: Done before refund: will run again refund: Done" in page, answers) == (True, ["1 task retried."])
     assert LogEntry.objects.get().change_message == "Retried from the step “before refund”."

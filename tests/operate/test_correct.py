@@ -485,7 +485,7 @@ def last_error(result):
 
 def test_a_called_task_must_be_corrected_too():
     result = die_and_correct(lambda context, value: context.run("call", invert.bind(value, Decimal(1))), 2)
-    assert "The calls of 'call' have changed" in last_error(result)
+    assert "The calls of 'call' differ from the tasks" in last_error(result)
     revive(Task.objects.get(function=invert.module_path).pk, arguments={"number": 2}), revive(result)
     assert value_of(result) == 0.5
 
@@ -498,7 +498,7 @@ def test_the_values_of_other_calls_must_be_accepted(numbers, has_ended):
     (run_all if has_ended else run_one)(), cancel(result)
     for arguments in {"value": numbers}, None:
         revive(result, arguments=arguments)
-        assert "The calls of 'call' have changed" in last_error(result)
+        assert "The calls of 'call' differ from the tasks" in last_error(result)
     revive(result, arguments={}), send(result, "go")
     assert value_of(result) == [1, 0.5]
 

@@ -1,5 +1,6 @@
 """A replay that leaves the path of its stored steps is reported, and with STRICT_REPLAYS it is stopped."""
 
+from collections import Counter
 from contextlib import suppress
 from functools import partial
 from random import Random
@@ -8,8 +9,9 @@ import pytest
 from asgiref.sync import sync_to_async
 from django.db import connection
 
-from django_dhara import Cancel, Discard, Snooze, Unique, revive, send, task
+from django_dhara import Cancel, Discard, Limit, Snooze, Unique, revive, send, task
 from django_dhara.models import Task
+from django_dhara.run.state import Run
 from django_dhara.states import Completed
 from django_dhara.testing import run_all, steps_of
 from tests.app.tasks import add
@@ -28,6 +30,7 @@ from tests.support.durable_runs import (
     rescue,
     row,
     run_next,
+    scripted,
     work,
 )
 from tests.support.effort import times
@@ -226,7 +229,7 @@ def adding(*orders):
 
 def test_calls_in_another_order_are_a_warning_by_default(caplog):
     assert work_and_wait(enqueue(adding([1, 2], [2, 1]))) == [1, 2]
-    assert "The calls of 'sums' have changed" in warnings(caplog)[0]
+    assert "The calls of 'sums' differ from the tasks" in warnings(caplog)[0]
 
 
 @pytest.mark.parametrize(
@@ -234,7 +237,7 @@ def test_calls_in_another_order_are_a_warning_by_default(caplog):
 )
 def test_a_strict_replay_does_not_pair_calls_with_the_values_of_others(strict_replays, orders):
     result = enqueue(adding(*orders))
-    assert "The calls of 'sums' have changed" in work_and_wait(result)
+    assert "The calls of 'sums' differ from the tasks" in work_and_wait(result)
     revive(result, arguments={})
     assert work_and_wait(result) == [1, 2]
 
@@ -242,7 +245,7 @@ def test_a_strict_replay_does_not_pair_calls_with_the_values_of_others(strict_re
 def test_the_test_backends_compare_calls_too(strict_replays, dhara_manual):
     result = enqueue(adding([1, 2], [2, 1]))
     run_all()
-    assert "have changed" in outcome(result)
+    assert "differ from the tasks" in outcome(result)
 
 
 def test_called_tasks_may_be_gone(strict_replays):
@@ -256,22 +259,46 @@ def invert(number):
     return 1 / number
 
 
-@task(unique=Unique("name"))
+@task(unique=Unique("name"), max_attempts=1)
 def once(name, number):
-    return number
+    return 1 / number
 
 
-def test_a_called_task_may_have_been_corrected_or_merged_with_another(strict_replays):
-    calls = [invert.bind(0), invert.bind(2), once.bind("a", 1), once.bind("a", 2)]
-    result = enqueue(lambda context: context.run("all", calls))
-    work(), revive(Task.objects.get(function=invert.module_path, state="DEAD").pk, arguments={"number": 2})
-    revive(result)
-    assert work_and_wait(result) == [0.5, 0.5, 1, 1]
+@task(takes_context=True, limits=Limit(1))
+def limited(context, key):
+    return scripted.func(context, key)
+
+
+def test_a_unique_call_may_have_been_merged_with_another(strict_replays):
+    assert work_and_wait(enqueue(lambda context: context.run("all", [once.bind("a", 1), once.bind("a", 2)]))) == [1, 1]
+
+
+@pytest.mark.parametrize("calls", [[invert.bind(0)], [invert.bind(0), invert.bind(2)], [once.bind("a", 0)]])
+def test_a_caller_does_not_go_on_with_a_value_that_was_corrected_in_its_called_task(strict_replays, calls):
+    result = enqueue(lambda context: context.run("all", calls)[0])
+    work(), revive(Task.objects.exclude(pk=result.id).get(state="DEAD").pk, arguments={"number": 2}), revive(result)
+    assert "differ from the tasks" in work_and_wait(result)
+    revive(result, arguments={})
+    assert work_and_wait(result) == 0.5
+
+
+@pytest.mark.parametrize("function", [limited, scripted.using(unique=Unique(replace=True))])
+@pytest.mark.parametrize(("seconds", "runs"), [([10, 10, 10], 1), ([30, 30, 30], 3), ([10] * 5, 2)])
+def test_a_task_that_excludes_others_stays_in_its_run_while_its_steps_fit(monkeypatch, function, seconds, runs):
+    def body(context):
+        for number, duration in enumerate(seconds):
+            context.step(str(number), partial(used.update, {context.lease: duration}))
+
+    used = Counter()
+    monkeypatch.setattr(Run, "seconds", property(lambda run: used[run.claim.lease]))
+    result = enqueue(body, function, timeout=50)
+    run_all()
+    assert (outcome(result), len(used)) == (None, runs)
 
 
 def test_unique_calls_may_not_swap_places(strict_replays):
     result = enqueue(lambda context: context.run("all", [once.bind(x, 1) for x in ("ab", "ba")[context.lease > 1]]))
-    assert "have changed" in work_and_wait(result)
+    assert "differ from the tasks" in work_and_wait(result)
 
 
 @pytest.mark.usefixtures("commits")
