@@ -54,6 +54,8 @@ STACK_BEFORE_TIMEOUT_SECONDS = 0.3
 EXIT_WAIT_SECONDS = 5.0
 #: The parent gives up on a child that is not ready after this many seconds.
 START_SECONDS = 120.0
+#: No message is this long. If a function writes to the child's connection, its bytes usually look like a larger length.
+MAX_MESSAGE_BYTES = 500_000_000
 
 #: The child's startup script. It takes the database names from the parent, because in tests they differ from the
 #: settings.
@@ -144,7 +146,7 @@ class ChildProcess:
         try:
             while self.is_alive and monotonic() < deadline:
                 if self._connection.poll(TICK_SECONDS):
-                    return self._connection.recv()
+                    return self._receive()
         except (EOFError, OSError):
             self.end(TICK_SECONDS)
         return None
@@ -241,11 +243,19 @@ class ChildProcess:
         while True:
             if not self._has_message.poll(0):
                 self._wait_for_message(run, put_back)
-            kind, *values = self._connection.recv()
+            kind, *values = self._receive()
             if kind == "ended":
                 return tuple(values)
             self._supervise(run, put_back)
             self._on_message(run, kind, *values)
+
+    def _receive(self) -> Any:
+        try:
+            return pickle.loads(self._connection.recv_bytes(MAX_MESSAGE_BYTES))  # noqa: S301 - from our own child
+        except OSError as error:
+            if self._connection.readable:
+                raise
+            raise ValueError("its length is invalid") from error
 
     def _wait_for_message(self, run: Run, put_back: Callable[[list[Run]], None]) -> None:
         if len(self._runs) == 1:
