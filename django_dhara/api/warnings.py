@@ -33,7 +33,7 @@ def later_step_warnings(database: str, task_id: UUID, name: str) -> list[str]:
     later = Step.objects.using(database).filter(task_id=task_id, started_at__gte=failure.started_at)
     count = later.exclude(pk=failure.pk).filter(kind__in=(StepKind.STEP, StepKind.EACH, StepKind.CALL)).count()
     warning = f"The failure was followed by {count} of the task's steps, which are neither undone nor repeated."
-    # The step may have raised an exception, or have been stored after an earlier failure of the same step.
+    # The handler's step may have raised an exception, or have been stored after an earlier failure of the same step.
     guess = "A step that has handled the failure, such as a refund, may have taken effect. It is not undone."
     return [warning] if count else [guess] if failure.state == StepState.FAILED else []
 

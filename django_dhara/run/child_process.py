@@ -147,7 +147,7 @@ class ChildProcess:
             while self.is_alive and monotonic() < deadline:
                 if self._connection.poll(TICK_SECONDS):
                     return self._receive()
-        except (EOFError, OSError):
+        except (EOFError, OSError, ValueError):
             self.end(TICK_SECONDS)
         return None
 

@@ -401,7 +401,7 @@ def _outcome_of_error(run: Run, error: BaseException) -> Outcome:
 def _outcome_of_steps(run: Run, steps: Steps, error: BaseException | None) -> Outcome | None:
     """Return the outcome if the run's steps decide it. `error` is what the function raised, or None if it returned."""
     if isinstance(error, Cancel):
-        steps.failures.check_cancel()
+        steps.failures.check_cancel(error)
     refusal = steps.refusal_at_return() if error is None else steps.decision.refusal()
     if isinstance(refusal, Suspended):
         if not isinstance(error, Suspended | CancelledError | BaseExceptionGroup):

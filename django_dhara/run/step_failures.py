@@ -7,6 +7,7 @@ would thus end all retries, so they wait for the last attempt.
 
 from __future__ import annotations
 
+import json
 import sys
 from asyncio import CancelledError, sleep
 from collections import Counter
@@ -32,7 +33,7 @@ from django_dhara.errors import (
 from django_dhara.run import backoff
 from django_dhara.run.state import Attempt
 from django_dhara.run.unwinding import Handling, find_handling
-from django_dhara.states import StepKind, StepState
+from django_dhara.states import EXPIRED, StepKind, StepState
 from django_dhara.steps import failures
 from django_dhara.steps.path import StoredPath
 from django_dhara.steps.records import MAX_BYTES, Record, display_name
@@ -182,9 +183,17 @@ class Failures:
         first, final = (
             next(filter(None, (self._steps.stored(kind, name) for kind in StepKind)), None) for name in names
         )
-        final = final or self._steps.store.read(StepKind.MESSAGE, last)  # one that has arrived is not loaded
-        is_ongoing = final is not None and final.state is StepState.OPEN and final.kind is not StepKind.SLEEP
-        return first is not None and (final is None or is_ongoing)
+        return first is not None and not self._has_ended_well(last, final)
+
+    def _has_ended_well(self, name: str, record: Record | None) -> bool:
+        """Whether a replay that skips this step misses neither work nor a failure."""
+        if record is None:  # a message that has arrived is not loaded, and has a lease only if a run has waited for it
+            message = self._steps.store.read(StepKind.MESSAGE, name)
+            return message is not None and message.lease > 0
+        if record.kind is StepKind.CALL and record.is_open:
+            results = self._steps.store.read_calls(name, json.loads(record.tasks or "[]"))
+            return results is not None and not any(isinstance(result, str) for result in results)
+        return record.kind is StepKind.SLEEP or not record.is_open
 
     def before_step(self, name: str, find: Callable[[], Record | None]) -> None:
         """Deal with the exceptions that this step follows. Then raise its own failure, if that is stored.
@@ -415,11 +424,17 @@ class Failures:
         if self.interruption is not None and self._latest is None and not self._steps.run.canceled:
             self._refuse_interruption(self.interruption)
 
-    def check_cancel(self) -> None:
+    def check_cancel(self, cancel: Cancel) -> None:
         """Like a return, a `Cancel` in front of stored steps may leave their work half done."""
-        may_cancel = self._steps.is_loaded and self._steps.decision.refusal() is None and not self._steps.run.canceled
-        if may_cancel and (problem := self.path.check_replay("raises Cancel")):
-            self._steps.decision.refuse(StepError(problem))
+        steps = self._steps
+        is_own = not steps.run.canceled and cancel.args != (EXPIRED,)  # the Celery layer raises that one
+        if (
+            is_own
+            and steps.is_loaded
+            and steps.decision.refusal() is None
+            and (problem := self.path.check_replay("raises Cancel"))
+        ):
+            steps.decision.refuse(StepError(problem)).__cause__ = cancel
 
     def explain_detour(self, mistake: StepError) -> None:
         """If the function has made a mistake on a path that it should not have taken, say that too."""

@@ -277,8 +277,8 @@ class Steps:
     def _compare_arguments(self, record: Record, calls: Sequence[Call]) -> None:
         tasks = self.store.read_arguments(record.name, json.loads(record.tasks or "[]"))
         is_corrected = self.failures.path.predates_correction(record)
-        if differences.have_other_calls(tasks, calls, self.run.options, is_corrected=is_corrected):
-            self.failures.path.note_difference(record, path.CALLS)
+        for difference in differences.compare_calls(tasks, calls, self.run.options, is_corrected=is_corrected):
+            self.failures.path.note_difference(record, difference)
 
     def _start_calls(self, name: str, calls: Sequence[Call], timeout: float | None) -> Record:
         def start() -> Record:
@@ -509,7 +509,8 @@ class Steps:
         if not run.survives_loss:
             return inf
         limit, used = min(run.timeout, run.soft_timeout or inf), run.seconds or 0.0
-        if run.claim.line or rare_options.replace_key(run.claim.metadata):
+        shares_slot = run.claim.line and not all(each.fifo for each in getattr(run.task, "limits", None) or ())
+        if shares_slot or rare_options.replace_key(run.claim.metadata):
             return min(limit * EXCLUSIVE_FRACTION, limit - self._longest_step / EXCLUSIVE_FRACTION) - used
         return limit * TIMEOUT_FRACTION + (self._replay_seconds or 0.0) - used
 

@@ -13,6 +13,7 @@ from django_dhara.encoding import payload
 from django_dhara.encoding.jsonb import compact
 from django_dhara.errors import PayloadError
 from django_dhara.flows import inputs
+from django_dhara.steps import path
 from django_dhara.steps.records import CalledTask, Record
 from django_dhara.tasks import Call, registry
 
@@ -36,19 +37,20 @@ def has_other_time(record: Record, seconds: float | None) -> bool:
     return all(abs(seconds - old) >= TOLERANCE for old in (length, left))
 
 
-def have_other_calls(
+def compare_calls(
     tasks: Sequence[CalledTask | None], calls: Sequence[Call], options: Options, *, is_corrected: bool
-) -> bool:
-    """Whether any call differs from its task. `is_corrected` says that the caller has got new arguments since."""
-    moved_from, moved_to = set(), set()
+) -> list[str]:
+    """Return the ways in which the calls differ from their tasks. `is_corrected` refers to the caller."""
+    found, moved_from, moved_to = set(), set(), set()
     for task, call in zip(tasks, calls, strict=True):
         if task is not None and (old := _identify_task(task)) != (new := _identify_call(call, options)):
-            if is_corrected or task.is_corrected or not getattr(call.task, "unique", None):
-                return True
-            # Unique tasks may have other arguments than their calls, but not those of each other's calls.
             moved_from.add(old)
             moved_to.add(new)
-    return not moved_from.isdisjoint(moved_to)
+            if task.is_corrected:
+                found.add(path.CORRECTED)
+            elif is_corrected or not getattr(call.task, "unique", None):  # a unique call may have met another task
+                found.add(path.CALLS)
+    return [path.ORDER] if moved_from & moved_to else sorted(found)
 
 
 def _identify_task(task: CalledTask) -> tuple[str, bytes]:

@@ -47,7 +47,9 @@ KEY = "steps"
 STOPPED = "the run was stopped before it finished"
 #: The ways in which a stored step can differ from the one that a replay asks for.
 QUERY = "The query of {!r} has changed, but the step keeps its old position and end."
-CALLS = "The calls of {!r} differ from the tasks that it has called, in their arguments or their order."
+CALLS = "The calls of {!r} differ from the tasks that it has called."
+ORDER = "The calls of {!r} differ from the tasks that it has called in their order."
+CORRECTED = "The calls of {!r} differ from the tasks that it has called, which were corrected. Correct this task too."
 NEW_TIME = "The time of {!r} has changed, so that wait would have to begin again."
 OLD_TIME = "The time of {!r} has changed, but that sleep is over."
 _OTHERS = "The same goes for other steps that have ended."
@@ -155,7 +157,7 @@ class StoredPath:
         #: The steps that the run has yet to reach, and the differences that it has found without a correction.
         self._unreached = names - {*note.get("excused", ())}
         self._deviations: list[str] = []
-        #: The steps that the run may miss, and those of them that it has reached all the same.
+        #: The steps that the run may miss, and those that it has reached but not yet removed from the note.
         self._excused = names - self._unreached
         self._regained: set[str] = set()
 
@@ -174,11 +176,13 @@ class StoredPath:
         self._unreached.discard(row_name)
         self._missed.discard(row_name)
         if row_name in self._excused:
-            self._regained.add(row_name)
+            self._regain(row_name)
 
-    def _store_regained(self) -> None:
-        """An operator may have accepted a new step in front of these. Later replays must not miss them."""
-        if self._regained:
+    def _regain(self, row_name: str) -> None:
+        """An operator may only have accepted a new step in front of this one, so later replays must not miss it."""
+        self._excused.remove(row_name)
+        self._regained.add(row_name)
+        if len(self._regained) > len(self._excused) // 20:  # a long list is rewritten in batches
             names, self._regained, claim = self._regained, set(), self._claim
             _change_names(self._options.database, claim.id, claim.lease, "excused", lambda old: old - names)
 
@@ -202,7 +206,6 @@ class StoredPath:
 
     def check_differences(self, record: Record) -> None:
         """Stop before an open step if any step has differed. After a long wait, that might no longer be noticed."""
-        self._store_regained()
         has_differed = record.is_open and (self._changes or self._deviations)
         if has_differed and (problem := self.check(f"continues {record.name!r}", record.name)):
             raise StepError(problem)
@@ -215,8 +218,6 @@ class StoredPath:
         if self._is_unsure:
             remedy = f"Look for that effect before this run {action} with the corrected arguments."
             return f"{_UNKNOWN} {remedy} To go on, correct the task again {_CONFIRM}"
-        if name is not None:
-            self._store_regained()
         return self.check_replay(action)
 
     def check_replay(self, action: str) -> str | None:

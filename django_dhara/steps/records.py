@@ -34,7 +34,7 @@ class Record:
     tasks: str | None = None
     #: The seconds from when the record was read until its deadline, or None if it has no deadline.
     seconds_left: float | None = None
-    #: The run that last changed the step, if the record was read from the database.
+    #: The run that last changed the step, if the record was read from a store.
     lease: int = field(default=0, compare=False)
 
     @property

@@ -140,7 +140,7 @@ class EntrySteps(MemorySteps):
 
     def insert(self, record: Record, *, seconds: float = 0.0) -> bool:
         self._check_lease(record)
-        return super().insert(record, seconds=seconds)
+        return super().insert(replace(record, lease=self._lease), seconds=seconds)
 
     def update(self, old: Record, new: Record) -> bool:
         self._check_lease(new)

@@ -12,7 +12,7 @@ from django.db import connection
 from django_dhara import Cancel, Discard, Limit, Snooze, Unique, revive, send, task
 from django_dhara.models import Task
 from django_dhara.run.state import Run
-from django_dhara.states import Completed
+from django_dhara.states import EXPIRED, Completed
 from django_dhara.testing import run_all, steps_of
 from tests.app.tasks import add
 from tests.support.durable_runs import (
@@ -147,13 +147,13 @@ def test_an_operator_accepts_only_the_steps_that_the_error_names(strict_replays,
     assert "them: 'a'." in work_and_wait(result)
 
 
-@pytest.mark.parametrize("count", [1, 12])
+@pytest.mark.parametrize("count", [1, 60])
 @pytest.mark.parametrize("is_waiting", [False, True])
 def test_steps_that_are_reached_again_after_an_acceptance_may_not_be_missed_later(strict_replays, count, is_waiting):
     def body(names, context):
         for name in names:
             context.step(name, bool)
-        context.receive("go") if is_waiting else context.step("last", fail)
+        context.receive("go") if is_waiting else fail()
 
     names = [f"card {number}" for number in range(count)]
     result = enqueue(partial(body, names), max_attempts=1)
@@ -294,6 +294,63 @@ def test_a_task_that_excludes_others_stays_in_its_run_while_its_steps_fit(monkey
     result = enqueue(body, function, timeout=50)
     run_all()
     assert (outcome(result), len(used)) == (None, runs)
+
+
+@task(takes_context=True, limits=Limit(1, fifo=True), timeout=50)
+def in_line(context):
+    context.step("first", lambda: setattr(context._run, "started", context._run.started - 10))
+    return context.step("second", lambda: context.lease)
+
+
+def test_a_task_that_keeps_its_place_in_line_makes_room_for_a_long_step():
+    result = in_line.enqueue()
+    run_all()
+    assert outcome(result) == 2
+
+
+def test_accepting_a_corrected_task_does_not_accept_another_order(strict_replays):
+    numbers = [0, 4]
+    result = enqueue(lambda context: [context.run("all", map(invert.bind, numbers)), context.sleep("pause", 60)])
+    work(), revive(Task.objects.exclude(pk=result.id).get(state="DEAD").pk, arguments={"number": 2}), revive(result)
+    assert "Correct this task too" in work_and_wait(result)
+    revive(result, arguments={}), work(), numbers.reverse()
+    assert "in their order" in work_and_wait(result)
+
+
+def test_an_expiry_of_the_celery_layer_is_not_another_path(strict_replays):
+    def expire(context):
+        raise Cancel(EXPIRED)
+
+    result = enqueue(guarded_by_its_own_effect)
+    work(), deploy(result, expire)
+    assert work_and_wait(result) == "CANCELED"
+
+
+@pytest.mark.parametrize(("number", "ending"), [(1, "shipped"), (0, "on another path")])
+def test_a_replay_does_not_skip_the_failure_of_a_task_that_a_handler_has_called(number, ending):
+    def body(context):
+        try:
+            notes()[0]
+        except IndexError:
+            context.step("create", note("create"))
+            context.run("pay", invert.bind(number))
+        return context.step("ship", note("shipped"))
+
+    assert ending in work_and_wait(enqueue(body))
+
+
+def test_an_early_message_does_not_let_a_replay_skip_the_rest_of_a_handler():
+    def body(context):
+        try:
+            notes()[0]
+        except IndexError:
+            context.step("create", note("create"))
+            context.step("charge", fail)
+            context.receive("approved")
+        context.step("ship", bool)
+
+    send(result := enqueue(body), "approved")
+    assert "on another path" in work_and_wait(result)
 
 
 def test_unique_calls_may_not_swap_places(strict_replays):
