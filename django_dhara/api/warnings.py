@@ -66,5 +66,6 @@ def retry_warnings(
 
 def _describe(handler: Handler, caller: Caller) -> str:
     is_visible = caller.has_access(VIEW_TASKS) and decision.allows(caller, handler.queue)
-    subject = f"The failure handler {handler.function} {handler.id}" if is_visible else "A failure handler"
+    kind = "copy" if handler.is_copy else "failure handler"
+    subject = f"The {kind} {handler.function} {handler.id}" if is_visible else f"A {kind}"
     return f"{subject} {'has already started' if handler.has_started else 'is about to run'}. A retry does not undo it."

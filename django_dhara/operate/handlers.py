@@ -40,6 +40,8 @@ class Handler(NamedTuple):
     queue: str
     state: str
     has_started: bool
+    #: True if it is not a handler in the strict sense, but comes from "Edit and run again".
+    is_copy: bool = False
 
 
 class FailureHandlers(NamedTuple):
@@ -102,7 +104,8 @@ candidate(id, is_handler, is_dead) AS (
        OR CASE WHEN pg_column_size(payload) < 500 THEN payload ->> 'ended' = same.id::text END
           AND task.function || ' ' || child.function <> ALL (%(follows_success)s::text[])
 )
-SELECT DISTINCT task.id, function, queue, state, lease > 0 AS has_started
+SELECT DISTINCT task.id, function, queue, state, lease > 0 AS has_started,
+                starts_with(idempotency_key, '{BY_HAND}') IS TRUE
 FROM candidate CROSS JOIN LATERAL (SELECT * FROM dhara_task WHERE id = candidate.id OFFSET 0) AS task
 WHERE (is_handler OR coalesce(awaits, {RELEASED_WHEN}, 'dead') = 'dead')
   AND (lease > 0 OR (finished_at IS NULL AND (awaits IS NULL OR is_dead)))

@@ -47,7 +47,7 @@ KEY = "steps"
 STOPPED = "the run was stopped before it finished"
 #: The ways in which a stored step can differ from the one that a replay asks for.
 QUERY = "The query of {!r} has changed, but the step keeps its old position and end."
-CALLS = "The calls of {!r} differ from the tasks that it has called."
+CALLS = "The calls of {!r} differ from the tasks that it has called, which only change if you correct them."
 ORDER = "The calls of {!r} differ from the tasks that it has called in their order."
 CORRECTED = "The calls of {!r} differ from the tasks that it has called, which were corrected. Correct this task too."
 NEW_TIME = "The time of {!r} has changed, so that wait would have to begin again."

@@ -12,6 +12,7 @@ from django.utils import timezone
 from django_dhara import cancel, command, task
 from django_dhara.access.kept_fields import keep_details
 from django_dhara.admin import TaskAdmin
+from django_dhara.lifecycle.resolve import BY_HAND
 from django_dhara.models import Task
 from django_dhara.operate.tasks import change
 from django_dhara.states import State
@@ -263,3 +264,10 @@ def test_a_correction_keeps_time_zones_and_which_fields_were_set(api, db):
     run_all()
     result.refresh()
     assert result.return_value == [[["due", "name"]], ["Asia/Tokyo"] * 3]
+
+
+def test_an_edited_copy_is_not_called_a_failure_handler(api, db):
+    result = rent.enqueue(0)
+    run_all()
+    Task.objects.filter(pk=rent.enqueue(1).id).update(parent_id=result.id, idempotency_key=f"{BY_HAND}1")
+    assert api("POST", f"/tasks/{result.id}/retry").json()["warnings"][0].startswith("The copy tests.")
