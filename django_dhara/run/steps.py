@@ -39,6 +39,7 @@ from django_dhara.steps import differences, failures, path, values
 from django_dhara.steps.explain import WAIT_KINDS
 from django_dhara.steps.records import MAX_BYTES, MAX_STEPS, Record, StepStore
 from django_dhara.steps.store import is_test
+from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
     from django_dhara.run.state import Run
@@ -202,7 +203,11 @@ class Steps:
         with _explained(name, "cannot be stored"):
             text, types = values.encode(value, annotation, max_bytes=self.run.options.max_result_bytes)
             record = Record(StepKind.STEP, self.failures.row_name(name), StepState.DONE, text, types)
-            return record, values.decode(text, types, annotation)
+            copy, claim = values.decode(text, types, annotation), self.run.claim
+        if loss := values.find_loss(value, copy):
+            fields = {"task_id": claim.id, "function": claim.function, "step": name, "change": loss}
+            log_lines.STEP_VALUE_CHANGED.log_throttled((claim.function, loss), **fields)
+        return record, copy
 
     def sleep(self, name: str, seconds: float) -> None:
         """See `Context.sleep`."""

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable, Sequence
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import fields, is_dataclass
 from functools import partial
 from inspect import Signature, unwrap
 from typing import Any
@@ -23,6 +25,7 @@ from django_dhara.tasks import Call, registry
 
 #: Returns the annotation that lists the classes of a value. It is only called for values that are not plain JSON.
 GetAnnotation = Callable[[], Annotation]
+_UNCHANGING = frozenset({str, int, float, bool, type(None)})
 
 
 def encode(value: object, annotation: GetAnnotation, *, max_bytes: int) -> tuple[str, str | None]:
@@ -49,6 +52,28 @@ def decode(text: str | None, types: str | None, annotation: GetAnnotation) -> An
     """Restore a value, and load its model instances. See `restore.restore()` for the errors."""
     plain = json.loads(text or "null")
     return restore(plain, json.loads(types), annotation(), load=True) if types else plain
+
+
+def find_loss(value: Any, copy: Any) -> str | None:
+    """Say how a restored value behaves differently from the one that was stored. A tuple may become a list."""
+    if not isinstance(copy, value.__class__) and (type(value), type(copy)) not in ((tuple, list), (OrderedDict, dict)):
+        return f"a value of the type {type(value).__name__} has become a {type(copy).__name__}"
+    if isinstance(value, Model):
+        extra = [name for name in vars(value) if not name.startswith("_") and not hasattr(type(copy), name)]
+        lost = [*vars(value).get("_prefetched_objects_cache", ()), *(name for name in extra if name not in vars(copy))]
+        return f"an instance of {type(value).__name__} has lost its prefetched or added {lost[0]!r}" if lost else None
+    if isinstance(value, dict) and value.keys() != copy.keys():
+        return "the keys of a dictionary have become strings"
+    pairs = zip(_parts(value), _parts(copy), strict=False)
+    return next(filter(None, (find_loss(old, new) for old, new in pairs if type(old) not in _UNCHANGING)), None)
+
+
+def _parts(value: Any) -> Iterable[Any]:
+    if isinstance(value, dict | list | tuple):
+        return value.values() if isinstance(value, dict) else value
+    if is_dataclass(value):
+        return (getattr(value, each.name, None) for each in fields(value) if each.init)
+    return (getattr(value, name, None) for name in getattr(type(value), "model_fields", ()))
 
 
 def decode_message(

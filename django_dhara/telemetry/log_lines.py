@@ -255,6 +255,12 @@ PATH_CHANGED = _worker_event(
     "A replay of task %(task_id)s (%(function)s) %(action)s on another path. %(change)s Put each value that decides "
     "the path into a step. To stop such tasks, set STRICT_REPLAYS",
 )
+STEP_VALUE_CHANGED = _worker_event(
+    "run.step_value_changed",
+    WARNING,
+    "Task %(task_id)s (%(function)s) gets a copy of the value of %(step)r, in which %(change)s. Return only what the "
+    "task needs, as plain values",
+)
 CONNECTION_LEFT = _worker_event(
     "run.left_connection",
     WARNING,

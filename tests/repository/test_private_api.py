@@ -387,6 +387,24 @@ def test_a_queryset_lists_its_prefetches():
     assert (name, prefetch.prefetch_to, prefetch.queryset) == ("user_set", "permissions", None)
 
 
+@relies_on("Django", "_prefetched_objects_cache", "steps/values.py")
+def test_an_instance_lists_its_prefetched_rows(db):
+    """A step warns that its value loses them."""
+    Group.objects.create()
+    assert list(vars(Group.objects.prefetch_related("permissions").get())["_prefetched_objects_cache"]) == [
+        "permissions"
+    ]
+
+
+@relies_on("Django", "is_usable", "run/steps.py")
+def test_a_connection_knows_whether_it_still_works(other_session):
+    """A lost connection is replaced before the return of a function is compared with its steps."""
+    other_session.ensure_connection()
+    assert other_session.is_usable()
+    other_session.connection.close()
+    assert not other_session.is_usable()
+
+
 @relies_on("Django", "_db", "admin/model_actions/selection.py run/each.py")
 def test_a_queryset_knows_whether_its_database_was_chosen():
     """Without `using()`, the router is asked where to write. The public `db` would ask it where to read."""

@@ -1,0 +1,67 @@
+"""A function gets a copy of a step's value, and the log says if that copy behaves differently."""
+
+from collections import Counter, OrderedDict, deque
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from typing import Any
+
+import pytest
+from django.db.models import Value
+from django.http import HttpResponse
+from pydantic import BaseModel
+
+from django_dhara.states import State
+from tests.app.models import Book, Shelf
+from tests.support.durable_runs import finish
+
+pytestmark = pytest.mark.django_db
+BOOKS = Book.shelf.field.remote_field.accessor_name
+
+
+@dataclass
+class Box:
+    content: Any
+
+
+class Crate(BaseModel):
+    content: Any
+
+
+def changes(caplog, function):
+    Shelf.objects.create()
+    assert finish(lambda context: [context.step("load", function, returns=Box | Crate | Shelf), "done"][1]) == "done"
+    return [record.dhara_change for record in caplog.records if record.dhara_event == "run.step_value_changed"]
+
+
+@pytest.mark.parametrize(
+    ("function", "change"),
+    [
+        (lambda: HttpResponse().headers, "ResponseHeaders has become a dict"),
+        (lambda: {"totals": [Counter(ann=1)]}, "Counter has become a dict"),
+        (lambda: Box(Counter(ann=1)), "Counter has become a dict"),
+        (lambda: Crate(content=Counter(ann=1)), "Counter has become a dict"),
+        (lambda: (1, deque([1])), "deque has become a list"),
+        (lambda: State.DEAD, "State has become a str"),
+        (lambda: {1: "a"}, "keys of a dictionary"),
+        (lambda: Shelf.objects.annotate(total=Value(1)).get(), "'total'"),
+        (lambda: [Shelf.objects.prefetch_related(BOOKS).get()], "Shelf has lost"),
+    ],
+)
+def test_a_copy_that_behaves_differently_is_reported(caplog, function, change):
+    [reported] = changes(caplog, function)
+    assert change in reported
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda: (None, 1e16, {"b": [1], "a": {}}),
+        lambda: OrderedDict(b=1, a=2),
+        lambda: {1: Decimal(1), date(2026, 1, 1): {"a", "b"}},
+        lambda: Box((1, b"a")),
+        lambda: Shelf.objects.only("pk").get(),
+    ],
+)
+def test_a_faithful_copy_is_not_reported(caplog, function):
+    assert changes(caplog, function) == []
