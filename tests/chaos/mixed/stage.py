@@ -76,9 +76,9 @@ class MixedStage(Stage):
             e = self.evidence(self.limits())
         except psycopg.OperationalError:  # the server is down
             return False
-        if self.plan.plant not in PLANTS:
+        _, broken = PLANTS.get(self.plan.plant, (None, ()))
+        if not broken or "left" in broken:  # while the load lasts, tasks are always left
             return not Verdict([], verdict.hits(e), self.floors).missed
-        _, broken = PLANTS[self.plan.plant]
         return any(any(rule(e)) for rule, name in catalog.RULES.items() if name in broken)
 
     def _drain(self, seconds):
