@@ -128,9 +128,11 @@ class StoredCall:
 
     def convert(self, name: str, value: Any) -> Any:
         """Convert a new JSON value to the type of its parameter, or raise InvalidEdit."""
-        annotation = annotations_of(self.task).of_parameter(name)
+        annotation, stored = annotations_of(self.task).of_parameter(name), self.arguments.get(name)
+        if stored and stored.is_redacted and _drops_hidden_part(value, stored.value, stored.shown):
+            remedy = "Give those parts too, or use revive() in Python."
+            raise InvalidEdit(f"A value replaces the whole argument, parts of which are not shown. {remedy}", name)
         try:
-            stored = self.arguments.get(name)
             return convert_argument(value, self._parameters[name], annotation, stored, needs_all_fields=True)
         except PayloadError as error:
             raise InvalidEdit(str(error).removeprefix(f"{name}: "), name) from None
@@ -314,6 +316,18 @@ def _defaulted(value: Any, given: Any) -> Iterator[str]:
         pairs = zip(*(each.values() if isinstance(each, dict) else each for each in (value, given)), strict=False)
     for pair in pairs:
         yield from _defaulted(*pair)
+
+
+def _drops_hidden_part(new: Any, stored: Any, shown: Any) -> bool:
+    """Whether a new value lacks a key or an item that `REDACT` has removed, so that its sender cannot know of it."""
+    values = [dict(enumerate(each)) if isinstance(each, list) else each for each in (new, stored, shown)]
+    if not all(isinstance(each, dict) for each in values):
+        return False
+    new, stored, shown = values
+    return any(
+        _drops_hidden_part(new.get(key), item, shown[key]) if key in shown else key not in new
+        for key, item in stored.items()
+    )
 
 
 def _strings_in(value: Any) -> Iterator[str]:

@@ -34,7 +34,7 @@ def later_step_warnings(database: str, task_id: UUID, name: str) -> list[str]:
     count = later.exclude(pk=failure.pk).filter(kind__in=(StepKind.STEP, StepKind.EACH, StepKind.CALL)).count()
     warning = f"The failure was followed by {count} of the task's steps, which are neither undone nor repeated."
     # The handler's step may have raised an exception, or have been stored after an earlier failure of the same step.
-    guess = "A step that has handled the failure, such as a refund, may have taken effect. It is not undone."
+    guess = "A step that has followed the failure, such as a refund, may have taken effect. It is not undone."
     return [warning] if count else [guess] if failure.state == StepState.FAILED else []
 
 
@@ -68,4 +68,5 @@ def _describe(handler: Handler, caller: Caller) -> str:
     is_visible = caller.has_access(VIEW_TASKS) and decision.allows(caller, handler.queue)
     kind = "copy" if handler.is_copy else "failure handler"
     subject = f"The {kind} {handler.function} {handler.id}" if is_visible else f"A {kind}"
-    return f"{subject} {'has already started' if handler.has_started else 'is about to run'}. A retry does not undo it."
+    consequence = "A retry does its work a second time" if handler.is_copy else "A retry does not undo it"
+    return f"{subject} {'has already started' if handler.has_started else 'is about to run'}. {consequence}."

@@ -352,7 +352,8 @@ class Failures:
             if exceptions.is_lost(details["error"], error):
                 raise StepError(
                     f"The step {name!r} has failed with {details['error']['classes'][0].replace(':', '.')}, which "
-                    f"cannot be restored. If that class has been renamed, keep its old name as an alias. {_REMEDY}"
+                    "cannot be restored. Its arguments may have been too large to store. If that class has been "
+                    f"renamed, keep its old name as an alias. {_REMEDY}"
                 )
             if not (details["is_exact"] and exceptions.is_exact(error)):
                 self._expect_all(f"The step {name!r} has failed with {record.value}, which cannot be replayed exactly")

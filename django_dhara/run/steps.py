@@ -204,7 +204,7 @@ class Steps:
             text, types = values.encode(value, annotation, max_bytes=self.run.options.max_result_bytes)
             record = Record(StepKind.STEP, self.failures.row_name(name), StepState.DONE, text, types)
             copy, claim = values.decode(text, types, annotation), self.run.claim
-        if loss := values.find_loss(value, copy):
+        if loss := values.find_loss(value, copy, set()):
             fields = {"task_id": claim.id, "function": claim.function, "step": name, "change": loss}
             log_lines.STEP_VALUE_CHANGED.log_throttled((claim.function, loss), **fields)
         return record, copy

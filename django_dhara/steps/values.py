@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import fields, is_dataclass
 from functools import partial
 from inspect import Signature, unwrap
@@ -54,8 +54,12 @@ def decode(text: str | None, types: str | None, annotation: GetAnnotation) -> An
     return restore(plain, json.loads(types), annotation(), load=True) if types else plain
 
 
-def find_loss(value: Any, copy: Any) -> str | None:
+def find_loss(value: Any, copy: Any, seen: set[int]) -> str | None:
     """Say how a restored value behaves differently from the one that was stored. A tuple may become a list."""
+    if id(value) in seen:
+        return f"one {type(value).__name__} that was in several places has become separate objects"
+    if not isinstance(value, Hashable):  # it is mutable
+        seen.add(id(value))
     if not isinstance(copy, value.__class__) and (type(value), type(copy)) not in ((tuple, list), (OrderedDict, dict)):
         return f"a value of the type {type(value).__name__} has become a {type(copy).__name__}"
     if isinstance(value, Model):
@@ -65,7 +69,7 @@ def find_loss(value: Any, copy: Any) -> str | None:
     if isinstance(value, dict) and value.keys() != copy.keys():
         return "the keys of a dictionary have become strings"
     pairs = zip(_parts(value), _parts(copy), strict=False)
-    return next(filter(None, (find_loss(old, new) for old, new in pairs if type(old) not in _UNCHANGING)), None)
+    return next(filter(None, (find_loss(old, new, seen) for old, new in pairs if type(old) not in _UNCHANGING)), None)
 
 
 def _parts(value: Any) -> Iterable[Any]:

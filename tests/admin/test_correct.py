@@ -523,3 +523,17 @@ def test_another_path_is_accepted_even_for_a_function_without_parameters(strict_
     assert "you accept this" in client.get(button("correct", row)).text
     submit(client, "correct", row), run_all()
     assert fresh(row).state == State.COMPLETED
+
+
+@task(takes_context=True, max_attempts=1)
+def report(context, number: int):
+    return [context.previous_slot.day, context.slot.day, 1 / number]
+
+
+def test_an_edited_copy_covers_the_same_period_as_its_scheduled_original(client):
+    row = dead_task(report.bind(0))
+    slot = {"schedule": "nightly", "slot": "2026-05-02T12:00:00+00:00", "previous": "2026-05-01T12:00:00+00:00"}
+    Task.objects.update(metadata={"dhara.slot": slot, "tenant": 7})
+    submit(client, "edit", row, number="1"), run_all()
+    copy = Task.objects.get(parent_id=row.pk)
+    assert (copy.result, copy.metadata["tenant"]) == ([1, 2, 1], 7)

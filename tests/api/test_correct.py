@@ -271,3 +271,19 @@ def test_an_edited_copy_is_not_called_a_failure_handler(api, db):
     run_all()
     Task.objects.filter(pk=rent.enqueue(1).id).update(parent_id=result.id, idempotency_key=f"{BY_HAND}1")
     assert api("POST", f"/tasks/{result.id}/retry").json()["warnings"][0].startswith("The copy tests.")
+
+
+def remove_parts(function, payload):
+    card = payload["kwargs"]["card"]
+    del card["owners"][0]["name"], card["owners"][1:]
+    return payload
+
+
+@pytest.mark.parametrize(
+    ("owners", "status"), [([{}, {}], 400), ([{"name": "b"}], 400), ([{"name": "b"}, {}], 200), (None, 200)]
+)
+def test_a_part_that_redaction_removes_is_not_lost_unnoticed(api, db, settings, owners, status):
+    settings.DHARA = {"REDACT": f"{__name__}.remove_parts"}
+    cancel(result := pay.enqueue(Decimal(1), card={"zip": "1", "owners": [{"name": "a"}, {}]}))
+    response = correct(api, result, card={"zip": "2", "owners": owners})
+    assert (response.status_code, "not shown" in response.text) == (status, status == 400)

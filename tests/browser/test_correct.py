@@ -4,7 +4,7 @@ import pytest
 
 from django_dhara.models import Step
 from django_dhara.testing import run_all
-from tests.app.corrected import fulfill
+from tests.app.corrected import fulfill, rent
 from tests.support.admin import a_worker
 from tests.support.browser import LOOKS, WIDE
 from tests.support.rows import a_task, ago, an_attempt
@@ -45,3 +45,19 @@ def test_a_dead_task_is_corrected_instead_of_copied(browse, picture, accessible,
         page.goto(f"/admin/dhara/task/{task.id}/correct/")
         check(page, "correct-accept")
         assert "has undone them: 'paid', 'wallet'" in page.locator(".dhara-dead").first.inner_text()
+
+
+def test_a_correction_runs_a_failed_step_again(browse, picture, accessible):
+    result = rent.enqueue(0)
+    run_all()
+    with browse() as page:
+        page.goto(f"/admin/dhara/task/{result.id}/change/")
+        picture(page, "correct-failure")
+        page.get_by_text("Correct and retry", exact=True).click()
+        page.get_by_label("days").fill("3")
+        page.get_by_label("Failed step to run again").select_option("divide")
+        accessible(page), picture(page, "correct-from-step")
+        page.get_by_role("button", name="Correct and retry").click()
+        assert "corrected and retried" in page.locator(".messagelist").inner_text()
+    run_all(), result.refresh()
+    assert result.return_value == 10

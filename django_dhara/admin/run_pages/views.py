@@ -36,6 +36,7 @@ from django_dhara.errors import DharaError, PayloadError
 from django_dhara.lifecycle.resolve import BY_HAND
 from django_dhara.models import Task as Row
 from django_dhara.operate.handlers import failure_handlers
+from django_dhara.schedules.slots import as_metadata, parse_slot
 from django_dhara.search import flow
 from django_dhara.states import FINAL, REVIVABLE, State
 from django_dhara.tasks import Call, Task, parameters, registry, routing
@@ -260,7 +261,10 @@ def _record(user: Any, task: Row, form: ArgumentsForm, original: Any) -> None:
         LogEntry.objects.log_actions(user.pk, [task], ADDITION, "Started by hand.")
         return
     key = Coalesce("idempotency_key", Value(f"{BY_HAND}{task.pk}"))  # the key identifies the task as a copy
-    Row.objects.using(original.database).filter(pk=task.pk).update(parent_id=original.pk, idempotency_key=key)
+    copy = Row.objects.using(original.database).filter(pk=task.pk)
+    copy.update(parent_id=original.pk, idempotency_key=key)
+    if slot := parse_slot(original.metadata):  # the copy does the work of the same period
+        copy.update(metadata=(copy.values_list("metadata", flat=True).get() or {}) | as_metadata(slot))
     changes = f"Changed: {', '.join(form.changed_data) or 'nothing'}."
     LogEntry.objects.log_actions(user.pk, [task], ADDITION, f"Started by hand from task {original.pk}. {changes}")
     LogEntry.objects.log_actions(user.pk, [original], CHANGE, f"Run again as task {task.pk}. {changes}")
