@@ -320,6 +320,8 @@ def _defaulted(value: Any, given: Any) -> Iterator[str]:
 
 def _drops_hidden_part(new: Any, stored: Any, shown: Any) -> bool:
     """Whether a new value lacks a key or an item that `REDACT` has removed, so that its sender cannot know of it."""
+    if not isinstance(shown, str | dict | list) and new == shown != stored:  # text is left to `check_hidden_values`
+        return True
     values = [dict(enumerate(each)) if isinstance(each, list) else each for each in (new, stored, shown)]
     if not all(isinstance(each, dict) for each in values):
         return False

@@ -105,7 +105,7 @@ candidate(id, is_handler, is_dead) AS (
           AND task.function || ' ' || child.function <> ALL (%(follows_success)s::text[])
 )
 SELECT DISTINCT task.id, function, queue, state, lease > 0 AS has_started,
-                starts_with(idempotency_key, '{BY_HAND}') IS TRUE
+                (starts_with(idempotency_key, '{BY_HAND}') AND parent_id IN (SELECT id FROM same)) IS TRUE
 FROM candidate CROSS JOIN LATERAL (SELECT * FROM dhara_task WHERE id = candidate.id OFFSET 0) AS task
 WHERE (is_handler OR coalesce(awaits, {RELEASED_WHEN}, 'dead') = 'dead')
   AND (lease > 0 OR (finished_at IS NULL AND (awaits IS NULL OR is_dead)))

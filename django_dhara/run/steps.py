@@ -203,11 +203,21 @@ class Steps:
         with _explained(name, "cannot be stored"):
             text, types = values.encode(value, annotation, max_bytes=self.run.options.max_result_bytes)
             record = Record(StepKind.STEP, self.failures.row_name(name), StepState.DONE, text, types)
-            copy, claim = values.decode(text, types, annotation), self.run.claim
-        if loss := values.find_loss(value, copy, set()):
+            copy = values.decode(text, types, annotation)
+        self._warn_of_loss(name, value, copy)
+        return record, copy
+
+    def _warn_of_loss(self, name: str, value: object, copy: object) -> None:
+        try:
+            loss = values.find_loss(value, copy, set())
+        except SoftTimeout:
+            raise
+        except Exception as error:  # the step has taken effect, so the code of a value's class must not fail it now
+            loss = f"something may have changed, since comparing the two raised {type(error).__name__}"
+        if loss:
+            claim = self.run.claim
             fields = {"task_id": claim.id, "function": claim.function, "step": name, "change": loss}
             log_lines.STEP_VALUE_CHANGED.log_throttled((claim.function, loss), **fields)
-        return record, copy
 
     def sleep(self, name: str, seconds: float) -> None:
         """See `Context.sleep`."""

@@ -50,7 +50,7 @@ def compare_calls(
                 found.add(path.CORRECTED)
             elif is_corrected or not getattr(call.task, "unique", None):  # a unique call may have met another task
                 found.add(path.CALLS)
-    return [path.ORDER] if moved_from & moved_to else sorted(found)
+    return [path.ORDER] * bool(moved_from & moved_to) + ([] if moved_from == moved_to else sorted(found))
 
 
 def _identify_task(task: CalledTask) -> tuple[str, bytes]:

@@ -48,7 +48,7 @@ STOPPED = "the run was stopped before it finished"
 #: The ways in which a stored step can differ from the one that a replay asks for.
 QUERY = "The query of {!r} has changed, but the step keeps its old position and end."
 CALLS = "The calls of {!r} differ from the tasks that it has called, which only change if you correct them."
-ORDER = "The calls of {!r} differ from the tasks that it has called in their order."
+ORDER = "The calls of {!r} differ from the tasks that it has called, because their order has changed."
 CORRECTED = "The calls of {!r} differ from the tasks that it has called, which were corrected. Correct this task too."
 NEW_TIME = "The time of {!r} has changed, so that wait would have to begin again."
 OLD_TIME = "The time of {!r} has changed, but that sleep is over."
@@ -183,6 +183,10 @@ class StoredPath:
         self._excused.remove(row_name)
         self._regained.add(row_name)
         if len(self._regained) > len(self._excused) // 20:  # a long list is rewritten in batches
+            self._store_regained()
+
+    def _store_regained(self) -> None:
+        if self._regained:
             names, self._regained, claim = self._regained, set(), self._claim
             _change_names(self._options.database, claim.id, claim.lease, "excused", lambda old: old - names)
 
@@ -206,6 +210,7 @@ class StoredPath:
 
     def check_differences(self, record: Record) -> None:
         """Stop before an open step if any step has differed. After a long wait, that might no longer be noticed."""
+        self._store_regained()
         has_differed = record.is_open and (self._changes or self._deviations)
         if has_differed and (problem := self.check(f"continues {record.name!r}", record.name)):
             raise StepError(problem)
@@ -218,6 +223,8 @@ class StoredPath:
         if self._is_unsure:
             remedy = f"Look for that effect before this run {action} with the corrected arguments."
             return f"{_UNKNOWN} {remedy} To go on, correct the task again {_CONFIRM}"
+        if name is not None:
+            self._store_regained()
         return self.check_replay(action)
 
     def check_replay(self, action: str) -> str | None:

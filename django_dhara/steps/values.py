@@ -56,16 +56,18 @@ def decode(text: str | None, types: str | None, annotation: GetAnnotation) -> An
 
 def find_loss(value: Any, copy: Any, seen: set[int]) -> str | None:
     """Say how a restored value behaves differently from the one that was stored. A tuple may become a list."""
+    if value is copy:  # such as the member of an enum
+        return None
     if id(value) in seen:
         return f"one {type(value).__name__} that was in several places has become separate objects"
     if not isinstance(value, Hashable):  # it is mutable
         seen.add(id(value))
     if not isinstance(copy, value.__class__) and (type(value), type(copy)) not in ((tuple, list), (OrderedDict, dict)):
-        return f"a value of the type {type(value).__name__} has become a {type(copy).__name__}"
+        return f"a value has changed from {type(value).__name__} to {type(copy).__name__}"
     if isinstance(value, Model):
         extra = [name for name in vars(value) if not name.startswith("_") and not hasattr(type(copy), name)]
         lost = [*vars(value).get("_prefetched_objects_cache", ()), *(name for name in extra if name not in vars(copy))]
-        return f"an instance of {type(value).__name__} has lost its prefetched or added {lost[0]!r}" if lost else None
+        return f"an instance of {type(value).__name__} has lost the attribute or rows {lost[0]!r}" if lost else None
     if isinstance(value, dict) and value.keys() != copy.keys():
         return "the keys of a dictionary have become strings"
     pairs = zip(_parts(value), _parts(copy), strict=False)
@@ -77,7 +79,9 @@ def _parts(value: Any) -> Iterable[Any]:
         return value.values() if isinstance(value, dict) else value
     if is_dataclass(value):
         return (getattr(value, each.name, None) for each in fields(value) if each.init)
-    return (getattr(value, name, None) for name in getattr(type(value), "model_fields", ()))
+    return (
+        (vars(value).get(name) for name in type(value).model_fields) if hasattr(type(value), "model_fields_set") else ()
+    )
 
 
 def decode_message(

@@ -1,5 +1,6 @@
 """Correcting the arguments of a task through the API."""
 
+from contextlib import suppress
 from datetime import UTC, datetime
 from decimal import Decimal
 from uuid import UUID
@@ -12,6 +13,7 @@ from django.utils import timezone
 from django_dhara import cancel, command, task
 from django_dhara.access.kept_fields import keep_details
 from django_dhara.admin import TaskAdmin
+from django_dhara.errors import TaskFailed
 from django_dhara.lifecycle.resolve import BY_HAND
 from django_dhara.models import Task
 from django_dhara.operate.tasks import change
@@ -271,6 +273,29 @@ def test_an_edited_copy_is_not_called_a_failure_handler(api, db):
     run_all()
     Task.objects.filter(pk=rent.enqueue(1).id).update(parent_id=result.id, idempotency_key=f"{BY_HAND}1")
     assert api("POST", f"/tasks/{result.id}/retry").json()["warnings"][0].startswith("The copy tests.")
+
+
+@task(takes_context=True)
+def rent_or_refund(context):
+    with suppress(TaskFailed):
+        context.run("rent", rent.bind(0))
+    context.step("refund", bool)
+
+
+def test_a_caller_that_was_started_by_hand_is_not_called_a_copy(api, db):
+    rent_or_refund.using(idempotency_key=f"{BY_HAND}1").enqueue(), run_all()
+    [warning] = api("POST", f"/tasks/{Task.objects.get(state=State.DEAD).id}/retry").json()["warnings"]
+    assert warning.startswith("The failure handler")
+
+
+def blank_the_number(function, payload):
+    payload["kwargs"]["card"]["number"] = None
+    return payload
+
+
+def test_a_part_that_redaction_shows_as_null_is_not_overwritten(api, dead, settings):
+    settings.DHARA = {"REDACT": f"{__name__}.blank_the_number"}
+    assert "not shown" in problem(correct(api, dead, card={"number": None, "zip": "2"}), 400)["detail"]
 
 
 def remove_parts(function, payload):

@@ -165,6 +165,26 @@ def test_steps_that_are_reached_again_after_an_acceptance_may_not_be_missed_late
     assert "them: 'card 0'." in work_and_wait(result)
 
 
+@pytest.mark.parametrize("waits", [False, True])
+def test_one_step_is_required_again_although_many_stay_excused(strict_replays, waits):
+    def body(names, context):
+        for name in names:
+            context.step(name, bool)
+        context.receive("go") if waits else context.step("last", fail)
+
+    result = enqueue(partial(body, ["card", *map(str, range(25))]), max_attempts=1)
+    work(), deploy(result, partial(body, ["new", "card"])), revive(result), work_and_wait(result)
+    revive(result, arguments={}), work()
+    deploy(result, partial(body, ["new", "wallet"])), revive(result)
+    assert "them: 'card'." in work_and_wait(result)
+
+
+def test_accepting_another_order_does_not_accept_other_arguments(strict_replays):
+    result = enqueue(adding([1, 2, 5], [2, 1, 100]))
+    work(), revive(result, arguments={})
+    assert "only change if you correct them" in work_and_wait(result)
+
+
 def test_a_run_that_has_lost_its_task_does_not_change_the_note(strict_replays):
     result = enqueue(lambda context: [context.step("card", bool), context.receive("go")])
     work(), deploy(result, lambda context: None), work_and_wait(result), revive(result, arguments={})
@@ -314,7 +334,7 @@ def test_accepting_a_corrected_task_does_not_accept_another_order(strict_replays
     work(), revive(Task.objects.exclude(pk=result.id).get(state="DEAD").pk, arguments={"number": 2}), revive(result)
     assert "Correct this task too" in work_and_wait(result)
     revive(result, arguments={}), work(), numbers.reverse()
-    assert "in their order" in work_and_wait(result)
+    assert "their order has changed" in work_and_wait(result)
 
 
 def test_an_expiry_of_the_celery_layer_is_not_another_path(strict_replays):

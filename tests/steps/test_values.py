@@ -37,12 +37,12 @@ def changes(caplog, function):
 @pytest.mark.parametrize(
     ("function", "change"),
     [
-        (lambda: HttpResponse().headers, "ResponseHeaders has become a dict"),
-        (lambda: {"totals": [Counter(ann=1)]}, "Counter has become a dict"),
-        (lambda: Box(Counter(ann=1)), "Counter has become a dict"),
-        (lambda: Crate(content=Counter(ann=1)), "Counter has become a dict"),
-        (lambda: (1, deque([1])), "deque has become a list"),
-        (lambda: State.DEAD, "State has become a str"),
+        (lambda: HttpResponse().headers, "ResponseHeaders to dict"),
+        (lambda: {"totals": [Counter(ann=1)]}, "Counter to dict"),
+        (lambda: Box(Counter(ann=1)), "Counter to dict"),
+        (lambda: Crate(content=Counter(ann=1)), "Counter to dict"),
+        (lambda: (1, deque([1])), "deque to list"),
+        (lambda: State.DEAD, "State to str"),
         (lambda: [{"left": 100}] * 2, "separate objects"),
         (lambda: {1: "a"}, "keys of a dictionary"),
         (lambda: Shelf.objects.annotate(total=Value(1)).get(), "'total'"),
@@ -67,3 +67,8 @@ def test_a_copy_that_behaves_differently_is_reported(caplog, function, change):
 )
 def test_a_faithful_copy_is_not_reported(caplog, function):
     assert changes(caplog, function) == []
+
+
+def test_a_value_that_cannot_be_compared_does_not_fail_its_step(caplog, monkeypatch):
+    monkeypatch.setattr("django_dhara.steps.values._parts", lambda value: 1 / 0)
+    assert "raised ZeroDivisionError" in changes(caplog, lambda: Box(1))[0]
