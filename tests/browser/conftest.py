@@ -8,6 +8,7 @@ from shutil import which
 import pytest
 from django.conf import settings as django_settings
 from django.contrib.auth.models import User
+from django.db import connections
 from django.test import override_settings
 
 from tests.browser.office import _warehouse, office  # noqa: F401
@@ -35,6 +36,7 @@ def chromium():
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=ARGUMENTS)
         yield browser
         browser.close()
+        connections.close_all()  # those that were opened under Playwright's loop cannot be reached afterward
     if before is None:
         del os.environ["DJANGO_ALLOW_ASYNC_UNSAFE"]
 
