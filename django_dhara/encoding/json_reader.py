@@ -29,7 +29,7 @@ MAX_COLLISIONS = 1000
 MAX_QUOTED = 60
 
 
-def convert_value(value: Any, annotation: Annotation, root: str) -> Any:
+def convert_value(value: Any, annotation: Annotation, root: str, *, is_stored: bool = True) -> Any:
     """Convert one JSON value, or raise PayloadError. `root` names the value in error messages."""
     try:
         converted = _Reader(annotation).read(value, annotation.value, _Location(annotation))
@@ -41,7 +41,7 @@ def convert_value(value: Any, annotation: Annotation, root: str) -> Any:
         raise refusal.under(root) from None
     except (UnresolvedAnnotation, RecursionError) as error:
         raise PayloadError(f"{root}: {error}") from error
-    if converted is value or typed.convert(converted, annotation, root, Walk(2**31)):
+    if converted is value or not is_stored or typed.convert(converted, annotation, root, Walk(2**31)):
         return converted
     # The value will be stored as plain JSON. Normalize it, because STRICT_JSON would reject a tuple.
     return normalised(converted, root, Walk(2**31))
@@ -230,11 +230,7 @@ class _Reader:
         return cls(**self._read_fields(value, hint, required, location))
 
     def _read_typeddict(self, value: Any, hint: Any, location: _Location) -> dict[str, Any]:
-        cls, required = get_origin(hint) or hint, {}
-        for name, source in get_annotations(cls).items():
-            marker = re.search(r"\b(Not)?Required\[", str(source))  # `__required_keys__` ignores string annotations
-            required[name] = not marker[1] if marker else name in cls.__required_keys__
-        return self._read_fields(value, hint, required, location)
+        return self._read_fields(value, hint, required_keys(get_origin(hint) or hint), location)
 
     def _read_fields(self, value: Any, hint: Any, required: dict[str, bool], location: _Location) -> dict[str, Any]:
         cls = get_origin(hint) or hint
@@ -280,6 +276,15 @@ _CONTAINERS: tuple[tuple[type, str], ...] = (
     (AbstractSet, "set"),
     (Iterable, "list"),
 )
+
+
+def required_keys(cls: Any) -> dict[str, bool]:
+    """Return for each key of a TypedDict whether it is required."""
+    required = {}
+    for name, source in get_annotations(cls).items():
+        marker = re.search(r"\b(Not)?Required\[", str(source))  # `__required_keys__` ignores string annotations
+        required[name] = not marker[1] if marker else name in cls.__required_keys__
+    return required
 
 
 def _definition_of(hint: Any, label: str) -> Any:

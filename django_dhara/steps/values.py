@@ -9,15 +9,17 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import fields, is_dataclass
 from functools import partial
 from inspect import Signature, unwrap
-from typing import Any
+from itertools import cycle
+from types import UnionType
+from typing import Any, Literal, Union, get_args, get_origin
 
 from django.db.models import Model
 
 from django_dhara.compat import TaskResult, signature
 from django_dhara.encoding import payload, typed
-from django_dhara.encoding.annotations import Annotation
+from django_dhara.encoding.annotations import Annotation, UnresolvedAnnotation
 from django_dhara.encoding.calls import TypedResult
-from django_dhara.encoding.json_reader import convert_value
+from django_dhara.encoding.json_reader import convert_value, required_keys
 from django_dhara.encoding.jsonb import Walk, compact
 from django_dhara.encoding.restore import restore
 from django_dhara.errors import PayloadError, ResultMissing, UnknownFunction
@@ -89,21 +91,44 @@ def decode_message(
 ) -> Any:
     """Like `decode`, but convert a value that is not of the type `returns` yet."""
     value = decode(text, types, annotation)
-    if returns is None or (types and not _has_other_class(value, returns)):
+    if returns is None or (types and _fits(value, returns, annotation())):
         return value
     return convert(json.loads(text or "null"), annotation(), store)
 
 
-def _has_other_class(value: object, returns: object) -> bool:
+def _fits(value: Any, hint: Any, annotation: Annotation) -> bool:
+    """Whether a value has the type of the hint, as far as that can be told. Your own classes are not looked into."""
+    cls, hints = get_origin(hint) or hint, get_args(hint)
+    if cls in (Union, UnionType):
+        return any(_fits(value, member, annotation) for member in hints)
+    if cls is Literal:
+        return value in hints
     try:
-        return isinstance(returns, type) and not isinstance(value, returns)
-    except TypeError:  # Any and TypedDict are classes, but do not support isinstance()
+        return all(_fits(*pair, annotation) for pair in _hinted_parts(value, cls, hints, annotation))
+    except LookupError:
         return False
+    except (TypeError, UnresolvedAnnotation):  # the hint does not support isinstance(), as with Any
+        return True
+
+
+def _hinted_parts(value: Any, cls: Any, hints: tuple[Any, ...], annotation: Annotation) -> Iterable[tuple[Any, Any]]:
+    """Return the parts of a container, each with its hint. Raise LookupError if the value itself does not fit."""
+    if hasattr(cls, "__required_keys__"):
+        keys = required_keys(cls)
+        if not isinstance(value, dict):
+            raise LookupError
+        return [(value[key], annotation.of_field(cls, key).value) for key in keys if keys[key] or key in value]
+    if not isinstance(value, (int, float) if cls is float else cls):
+        raise LookupError
+    if isinstance(value, dict):
+        return (pair for item in value.items() for pair in zip(item, hints, strict=False))
+    item_hints = hints if cls is tuple and ... not in hints else cycle(hints[:1])
+    return zip(value, item_hints, strict=False) if isinstance(value, list | tuple | set | frozenset) else ()
 
 
 def convert(plain: Any, annotation: Annotation, store: Callable[..., object] | None = None) -> Any:
     """Convert plain JSON, as the admin and the HTTP API send it, to the annotated type. Model instances are loaded."""
-    value = convert_value(plain, annotation, "value")
+    value = convert_value(plain, annotation, "value", is_stored=False)
     if converted := typed.convert(value, annotation, "value", Walk(2**31)):
         text, types = (payload.encode_value(part, "value", max_bytes=2**31) for part in converted)
         value = decode(text, types, lambda: annotation)
