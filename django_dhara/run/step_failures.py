@@ -183,17 +183,14 @@ class Failures:
         first, final = (
             next(filter(None, (self._steps.stored(kind, name) for kind in StepKind)), None) for name in names
         )
-        return first is not None and not self._has_ended_well(last, final)
+        return first is not None and not (final and self._has_ended_well(final))
 
-    def _has_ended_well(self, name: str, record: Record | None) -> bool:
+    def _has_ended_well(self, record: Record) -> bool:
         """Whether a replay that skips this step misses neither work nor a failure."""
-        if record is None:  # a message that has arrived is not loaded, and has a lease only if a run has waited for it
-            message = self._steps.store.read(StepKind.MESSAGE, name)
-            return message is not None and message.lease > 0
         if record.kind is StepKind.CALL and record.is_open:
-            results = self._steps.store.read_calls(name, json.loads(record.tasks or "[]"))
+            results = self._steps.store.read_calls(record.name, json.loads(record.tasks or "[]"))
             return results is not None and not any(isinstance(result, str) for result in results)
-        return record.kind is StepKind.SLEEP or not record.is_open
+        return record.kind is StepKind.SLEEP or record.state is not StepState.OPEN
 
     def before_step(self, name: str, find: Callable[[], Record | None]) -> None:
         """Deal with the exceptions that this step follows. Then raise its own failure, if that is stored.

@@ -66,7 +66,7 @@ class StepStore(Protocol):
         """Return a context manager in which the function's writes commit together with those of the store."""
 
     def load(self) -> list[Record]:
-        """Return all steps, except for messages that the task has not received yet."""
+        """Return all steps, except for messages that the task has not asked for yet."""
 
     def read(self, kind: StepKind, name: str) -> Record | None:
         """Return the current state of one step."""

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _SELECT = """/* dhara:step_read */
 SELECT kind, name, state, value, types, tasks, date_part('epoch', deadline - statement_timestamp()), coalesce(lease, 0)
 FROM dhara_step WHERE task_id = %(task)s"""
-_LOAD = f"{_SELECT} AND NOT (kind = 'MESSAGE' AND state = 'SENT')"
+_LOAD = f"{_SELECT} AND NOT (kind = 'MESSAGE' AND state = 'SENT' AND lease IS NULL)"
 _READ = f"{_SELECT} AND kind = %(kind)s AND name = %(name)s"
 
 #: Every write selects from this CTE, which is empty unless the run still owns its task.

@@ -89,7 +89,7 @@ class MemorySteps:
 
     def load(self) -> list[Record]:
         records = (step.read() for step in self._steps.values())
-        return [record for record in records if (record.kind, record.state) != (StepKind.MESSAGE, StepState.SENT)]
+        return [each for each in records if each.lease or (each.kind, each.state) != (StepKind.MESSAGE, StepState.SENT)]
 
     def read(self, kind: StepKind, name: str) -> Record | None:
         step = self._steps.get((kind, name))

@@ -503,6 +503,15 @@ def test_the_values_of_other_calls_must_be_accepted(numbers, has_ended):
     assert value_of(result) == [1, 0.5]
 
 
+@pytest.mark.parametrize(("is_answered", "state"), [(False, State.COMPLETED), (True, State.DEAD)])
+def test_a_correction_does_not_lead_past_an_answer_unnoticed(strict_replays, is_answered, state):
+    scripted.func.body = lambda context, value: (value < 1000 or context.receive("ok")) and context.step("pay", bool)
+    result = scripted.enqueue(2000)
+    run_all(), cancel(result), is_answered and send(result, "ok", False), revive(result, arguments={"value": 900})
+    assert effects_after_run(result)[0] == state
+    assert not is_answered or "The arguments were corrected" in last_error(result)
+
+
 def test_an_erased_task_is_not_compared():
     scripted.func.body = lambda context, value: context.run("call", invert.bind(1)) / value
     result = scripted.enqueue(0)

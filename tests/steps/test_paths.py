@@ -10,6 +10,7 @@ from asgiref.sync import sync_to_async
 from django.db import connection
 
 from django_dhara import Cancel, Discard, Limit, Snooze, Unique, revive, send, task
+from django_dhara.errors import WaitTimeout
 from django_dhara.models import Task
 from django_dhara.run.state import Run
 from django_dhara.states import EXPIRED, Completed
@@ -95,14 +96,35 @@ DETOURS = pytest.mark.parametrize(
 def test_a_missed_step_is_a_warning_by_default(caplog, body, action):
     assert work_and_wait(result := enqueue(body)) is None
     [warning] = warnings(caplog)
-    assert all(part in warning for part in (result.id, f"{action} on another path", "'card'.", "STRICT_REPLAYS"))
+    assert all(part in warning for part in (result.id, f"{action} on another path", "them: 'card'", "STRICT_REPLAYS"))
 
 
 @DETOURS
 def test_a_strict_replay_stops_before_it_does_anything_new(strict_replays, body, action):
     error = work_and_wait(enqueue(body))
     assert f"StepError: This replay {action} on another path." in error
-    assert ("undone them: 'card'." in error, notes()) == (True, ["card"])
+    assert ("undone them: 'card'" in error, notes()) == (True, ["card"])
+
+
+@pytest.mark.parametrize("backend", ["db", "dhara_manual"])
+@pytest.mark.parametrize(
+    "ending", [{"messages": {"paid": 1}}, {"messages": {"paid": WaitTimeout}}, {"skip_sleeps": True}]
+)
+def test_a_replay_must_come_back_to_the_wait_that_it_was_in(strict_replays, request, backend, ending):
+    def body(context):
+        if context.lease == 1:
+            context.receive("paid", timeout=60) if "messages" in ending else context.sleep("paid", 60)
+        context.step("ship", bool)
+
+    request.getfixturevalue(backend)
+    result = enqueue(body)
+    run_all(**ending)
+    assert "them: 'paid'." in outcome(result)
+
+
+def test_a_message_that_the_task_never_asks_for_is_not_missed(strict_replays):
+    send(result := enqueue(lambda context: context.step("ship", int)), "other")
+    assert work_and_wait(result) == 0
 
 
 def test_a_return_before_any_step_is_checked_wherever_the_steps_are(strict_replays):
@@ -132,18 +154,18 @@ def test_a_retry_without_steps_needs_no_table_for_them(strict_replays):
 @pytest.mark.parametrize("name", ["old", "it's", "'a', \"b\" and others.", "back\\"])
 def test_an_operator_accepts_only_the_steps_that_the_error_names(strict_replays, name):
     def with_steps(*names):
-        return lambda context: [*(context.step(each, note(each)) for each in names), context.receive("go")][-1]
+        return lambda context: [*(context.step(each, note(each)) for each in names), context.receive("wait")][-1]
 
     result = enqueue(with_steps(name, "a"))
     work(), deploy(result, with_steps("a", "new"))
-    assert f"them: {name!r}." in work_and_wait(result)
+    assert f"them: {name!r}, 'wait'." in work_and_wait(result)
     revive(result), work()
-    assert f"them: {name!r}." in outcome(result)
+    assert f"them: {name!r}, 'wait'." in outcome(result)
     revive(result, arguments={}), work()
     assert (outcome(result), notes()) == ("PENDING", [name, "a", "new"])
     deploy(result, with_steps("new"))
     assert work_and_wait(result) == "PENDING"
-    send(result, "go")
+    send(result, "wait")
     assert "them: 'a'." in work_and_wait(result)
 
 
@@ -162,7 +184,7 @@ def test_steps_that_are_reached_again_after_an_acceptance_may_not_be_missed_late
     revive(result, arguments={})
     assert "another path" not in work_and_wait(result)
     deploy(result, partial(body, ["audit", *names[1:], "wallet"])), revive(result)
-    assert "them: 'card 0'." in work_and_wait(result)
+    assert ("them: 'card 0', 'go'." if is_waiting else "them: 'card 0'.") in work_and_wait(result)
 
 
 @pytest.mark.parametrize("waits", [False, True])
@@ -176,7 +198,7 @@ def test_one_step_is_required_again_although_many_stay_excused(strict_replays, w
     work(), deploy(result, partial(body, ["new", "card"])), revive(result), work_and_wait(result)
     revive(result, arguments={}), work()
     deploy(result, partial(body, ["new", "wallet"])), revive(result)
-    assert "them: 'card'." in work_and_wait(result)
+    assert ("them: 'card', 'go'." if waits else "them: 'card'.") in work_and_wait(result)
 
 
 def test_accepting_another_order_does_not_accept_other_arguments(strict_replays):
