@@ -82,18 +82,26 @@ def start_and_send(user):
     user.made.append(user.name())
     result = user.draw.choice(FUNCTIONS).enqueue(uid=user.made[0], patience=user.draw.choice([0.1, DAY]))
     user.made.clear()  # the rollback below does not undo the task
+    if user.draw.random() < 0.5:  # under a backlog, every message from here would be early
+        return
     sleep(user.draw.uniform(0, 0.25))
     with user.maybe_transaction():
         _send(user, result.id)
 
 
-def _send(user, id_):
+def _send(user, id_, **fields):
     value = user.name()
     with suppress(TaskResultDoesNotExist), transaction.atomic():
-        note("message", id=id_, value=value, answer=send(id_, "go", value))
+        note("message", id=id_, value=value, answer=send(id_, "go", value), **fields)
 
 
-@action("user", 1)
+@action("operator", 3)
+def send_to_those_that_wait(operator):
+    waits = apps.get_model("dhara", "Step").objects.filter(name="go", state="OPEN")
+    for id_ in waits.values_list("task_id", flat=True)[:5]:
+        _send(operator, str(id_), is_awaited=True)
+
+
 @hook("close")
 def send_the_rest(user):
     """Some messages were rolled back or failed in an outage. A duplicate does not wake a task."""
@@ -139,6 +147,11 @@ def sender_and_task_agree(e):
 @occurrence("durable tasks completed", 4)
 def completed(e):
     return sum(life[-1].state == "COMPLETED" for life in _lives(e))
+
+
+@occurrence("messages sent to a waiting task", 2)
+def awaited(e):
+    return sum("is_awaited" in each.fields and each["answer"] == "sent" for each in e.noted("message"))
 
 
 @occurrence("messages received", 2)
