@@ -81,9 +81,8 @@ def _parts(value: Any) -> Iterable[Any]:
         return value.values() if isinstance(value, dict) else value
     if is_dataclass(value):
         return (getattr(value, each.name, None) for each in fields(value) if each.init)
-    return (
-        (vars(value).get(name) for name in type(value).model_fields) if hasattr(type(value), "model_fields_set") else ()
-    )
+    is_pydantic = hasattr(type(value), "model_fields_set")
+    return map(vars(value).get, type(value).model_fields) if is_pydantic else ()
 
 
 def decode_message(
@@ -118,7 +117,8 @@ def _hinted_parts(value: Any, cls: Any, hints: tuple[Any, ...], annotation: Anno
         if not isinstance(value, dict):
             raise LookupError
         return [(value[key], annotation.of_field(cls, key).value) for key in keys if keys[key] or key in value]
-    if not isinstance(value, (int, float) if cls is float else cls):
+    is_sequence = hints and cls in (list, tuple)  # converting one into the other could lose the types of its items
+    if not isinstance(value, (list, tuple) if is_sequence else (int, float) if cls is float else cls):
         raise LookupError
     if isinstance(value, dict):
         return (pair for item in value.items() for pair in zip(item, hints, strict=False))

@@ -99,6 +99,7 @@ ONE = Decimal(1)
         (list[Line] | None, [Line(ONE)], ...),
         (tuple[Decimal, bool], (ONE, "false"), (ONE, False)),
         (tuple[Decimal | float, ...], (ONE, 1), ...),
+        (list[dict], ({"a": ONE},), ...),
         (dict[str, Any], {"a": ONE}, ...),
         (dict[int, Decimal], {"7": ONE}, {7: ONE}),
         (dict[int, int], {7: 500}, ...),
