@@ -65,6 +65,7 @@ def test_a_visitor_imports_products_and_watches_the_progress(browse, look, size,
         look(page, "progress-import", size, scheme)
         run_all()
         page.get_by_text("3 of 3, 1 failed").wait_for()
+        page.get_by_text("Done, with errors").wait_for()  # the closing task ends after the last row
         assert (status.inner_text(), page.title(), Product.objects.count()) == ("Done, with errors", "partial", 2)
 
 

@@ -228,7 +228,7 @@ def test_a_step_whose_reply_is_lost_does_not_run_again(guard, is_caught):
         return context.step("charge", note("charged"))
 
     result = enqueue(body)
-    with guard.in_sql(("AND NOT (kind = 'MESSAGE' AND state = 'SENT')", "AND false")):
+    with guard.in_sql(("AND NOT (kind = 'MESSAGE' AND state = 'SENT' AND lease IS NULL)", "AND false")):
         with after_statement("step_insert", lose_reply):
             runs.run_next()
         runs.pass_deadlines()
