@@ -2,7 +2,7 @@
 
 The first test checks every operation against a row that is right, and against rows that are wrong in one way each. The
 second finds the lease, state and lock conditions in the SQL that those checks send, removes one at a time, and expects
-a check to fail. So a new condition needs a new case here. The claim of tasks with limits is tested in tests/limits.
+a check to fail. So a new condition needs a new case here.
 """
 
 import re
@@ -17,13 +17,24 @@ import psycopg
 import pytest
 
 from django_dhara import lifecycle
+from django_dhara.database import sql
 from django_dhara.errors import LeaseLost
-from django_dhara.lifecycle import ClaimView, QueueSelection, SettleResult, claim_one
+from django_dhara.lifecycle import ClaimView, QueueSelection, SettleResult, claim_one, waits
 from django_dhara.lifecycle.checkpoint import write_checkpoint
+from django_dhara.lifecycle.reclaim import reclaim
 from django_dhara.lifecycle.rescue import extend_expired_leases
+from django_dhara.lifecycle.running import get_owned_runs
 from django_dhara.lifecycle.settle import settle_in_transaction
+from django_dhara.limits.capacity import Capacities
+from django_dhara.limits.claim import claim_limited
+from django_dhara.limits.fairness import LineStarts
+from django_dhara.limits.fifo import FifoPositions
+from django_dhara.limits.holders import LastScan
+from django_dhara.limits.keys import START, Lane, Position
+from django_dhara.limits.rules import Rule
 from django_dhara.models import Step, Worker
-from django_dhara.states import Completed, State, StepKind, StepState
+from django_dhara.states import FINAL, Completed, State, StepKind, StepState
+from django_dhara.steps import messages
 from django_dhara.steps.records import Record
 from django_dhara.steps.store import DatabaseSteps
 from django_dhara.tasks import registry
@@ -36,16 +47,21 @@ pytestmark = pytest.mark.thorough
 
 #: PostgreSQL's row locks, the weakest first.
 LOCKS = ("KEY SHARE", "SHARE", "NO KEY UPDATE", "UPDATE")
+LINE = "pdf\n"
 ONE = {"limit": 1, "suspects": 0, "lease_seconds": 60.0}
 _CONTENTS = """SELECT to_jsonb(task), ARRAY(SELECT to_jsonb(step) FROM dhara_step AS step WHERE task_id = task.id)
 FROM dhara_task AS task WHERE id = %(id)s"""
 
 _COLUMN = r'(?:"?\w+"?\.)?"?(?:state|lease|lease_until|worker_id)"?'
-_VALUE = r"(?:\('\w+'(?:, '\w+')*\)|'\w+'|%\(\w+\)s|\(\w+\(\)\)|\w+\(\)|[\w.]+)"
+_VALUE = r"(?:\('\w+'(?:, '\w+')*\)|'\w+'|%\(\w+\)s|\(\w+\(\)\)|\w+\(\)|[\w.]+(?: - 1)?)"
 #: What to find in a statement, and what to put in the place of the pattern's group.
 REMOVALS = (
     (rf"(?:WHERE|AND|\()\s*({_COLUMN}(?: \|\| '')? (?:=|<|<>|IN) {_VALUE})", "true"),
     (r"(least\(worker.heartbeat_at, dhara_task.lease_until\)\s+> [^\n]+)", "true"),
+    # Where `LIMITED` follows from the state, by the table's constraints, it only selects an index.
+    (r"(awaits IS NULL)(?! AND finished_at[^\n]* state [=>] ')", "true"),
+    (r"((?<!awaits IS NULL AND )finished_at IS NULL|stamp = given.stamp|state > 'HELD')", "true"),
+    (r"(state = \(SELECT 'HELD'\)|state BETWEEN 'HELD' AND 'HELD')", "true"),
     (r"(attempt.ended = 'LOST'|value IS NOT DISTINCT FROM %\(old_value\)s)", "true"),
     (r"(FOR (?:NO KEY UPDATE|UPDATE|KEY SHARE)(?: OF task)?(?: SKIP LOCKED)?)", ""),
     (r"(SKIP LOCKED)", ""),
@@ -54,6 +70,7 @@ REMOVALS = (
 EXEMPT = re.compile(
     r"""( WHERE\ task\.id\ =\ held\.id\ AND\ [^\n]*  # repeats a condition of rows that the statement has locked
         | FROM\ (dhara_command\s+|dhara_worker\ )WHERE\ [^\n]*  # concerns neither a task nor a step
+        | CASE\ WHEN\ line\ IS\ NULL\ AND\   # chooses the state of a follower's new task
         | verb\ =\ 'interrupt'\ AND\   # chooses what to write into the history
         | \n\ \ ON\ task\.id\ =\ own_run\.id\ AND\   # `_READ_BACK`, whose rows Python looks up by their lease
         )\Z""",
@@ -105,6 +122,27 @@ def claim_by_id(execute, task):
     claim_one.claim_one(execute, task.id, QueueSelection(task.backend), claim_one.ClaimSettings(OTHER_WORKER, 60))
 
 
+def read_key(execute, task, *, fifo=False, last_scan=None):
+    return Capacities(execute, task.backend, {"pdf": Rule(5, fifo=fifo)}, ["pdf"], last_scan=last_scan)
+
+
+def add_key(task):
+    read_key(here := sql.on("default"), task).create_missing(here, ["pdf"])
+
+
+def take(execute, task, *, fifo=False, read=None, **positions):
+    """Claim one task that has a limit, and return the ids of those that were claimed."""
+    lane, terms = Lane(task.queue, task.function, task.priority), claim_one.ClaimSettings(OTHER_WORKER, 60)
+    known = FifoPositions()
+    known.save(LINE, positions.pop("position", START))
+    read = read or read_key(execute, task, fifo=fifo)
+    return [each.id for each in claim_limited(execute, lane, {LINE: 1}, read, terms, fifo=known, **positions).claims]
+
+
+def claim_again(execute, task):
+    reclaim(execute, WORKER, [(task.id, task.lease + 1)], lease_seconds=60, max_lost=20)
+
+
 def complete_atomically(outcome, execute, task):
     settle_in_transaction(execute, WORKER, an_ending(task, outcome=outcome))
 
@@ -123,7 +161,20 @@ def open_step(task, **columns):
     Step.objects.create(task_id=task.id, started_at=ago(0), **values)
 
 
+answer = partial(open_step, kind=StepKind.MESSAGE, state=StepState.SENT, wakes=True)
+
+
+def wake(execute, task):
+    return [each.id for each in waits.wake_answered(execute, [task.id])]
+
+
+def send(execute, task):
+    """Return whether the message has answered a wait, and whether it was stored for a later one."""
+    return execute(messages._SEND, {"task": task.id, "name": OPEN.name, "value": "1", "types": None})[0][2:4]
+
+
 claiming = partial(Operation, state=State.PENDING, lock="UPDATE", prepare=add_neighbors)
+taking = partial(claiming, state=State.HELD, right={"line": LINE}, wrong=({"awaits": "ended"},), prepare=add_key)
 of_lease = partial(Operation, wrong=({"lease": 2},))
 of_run = partial(Operation, wrong=({"lease": 2}, {"worker_id": OTHER_WORKER}))
 of_expired = partial(Operation, right={"lease_until": ago(1)}, wrong=({"lease_until": ahead(60)},))
@@ -136,6 +187,8 @@ OPERATIONS = {
         ),
         claiming(claim_by_id),
     ],
+    "reclaim": [Operation(claim_again, State.PENDING, "UPDATE", wrong=({"lease": 2},))],
+    "limits": [taking(take), taking(partial(take, fifo=True))],
     "settle": [
         of_run(partial(verbs.settle, "complete")),
         of_run(partial(verbs.settle, "fail")),
@@ -160,6 +213,7 @@ OPERATIONS = {
         of_run(lambda *run: steps_of(*run).update(OPEN, DONE), lock="KEY SHARE", waits=True, prepare=open_step),
         of_lease(lambda *run: steps_of(*run).reset_budgets(), right={"failures": 1}, waits=True),
     ],
+    "waits": [Operation(wake, State.PENDING, also_in=(State.HELD, *FINAL), prepare=answer)],
 }
 
 
@@ -177,7 +231,7 @@ class Checks:
             session.begin()
         try:
             self._worker.connection.execute("SET LOCAL lock_timeout = '100ms'")
-            check(lambda statement, parameters: self._worker.execute(rewrite(statement), parameters))
+            check(lambda statement, values, then=str: self._worker.execute(then(rewrite(statement)), values))
         finally:
             for session in self._worker, self._other:
                 session.end("ROLLBACK")
@@ -213,8 +267,11 @@ class Checks:
         """The weakest lock conflicts only with the strongest, the second with the two strongest, and so on."""
         return next((LOCKS[-1 - at] for at, lock in enumerate(LOCKS) if not self._can_lock(task, lock)), None)
 
-    def _expect_answer(self, call, task, expected):
+    def _expect_answer(self, call, task, expected, *, locked=None):
+        """`locked` names the table and the rows that another session locks first, and how it locks them."""
+
         def check(execute):
+            assert not locked or self._other.execute(f"SELECT FROM {locked}", {"id": task.id, "backend": task.backend})
             assert call(execute, task) == expected
 
         self.all.append(check)
@@ -233,6 +290,77 @@ class Checks:
 
         for queues in (), ("m", "p"):
             self._expect_answer(partial(due_in, queues), None, None)
+
+    def _add_reclaim(self):
+        """A run cannot go on if one of its steps is about to commit."""
+
+        def state_afterward(execute, task):
+            claim_again(execute, task)
+            return self._worker.execute("SELECT state FROM dhara_task WHERE id = %(id)s", {"id": task.id})
+
+        task = OPERATIONS["reclaim"][0].a_task()
+        self._expect_answer(state_afterward, task, [("PENDING",)], locked="dhara_task WHERE id = %(id)s FOR KEY SHARE")
+
+    def _add_limits(self):
+        """A key must not have changed since it was read, and only the right tasks hold its slots or stand in line."""
+        operation = OPERATIONS["limits"][0]
+
+        def with_neighbor(state, **columns):
+            task = operation.a_task()
+            a_task(state, backend=task.backend, line=LINE, run_at=ago(100), enqueued_at=ago(100), **columns)
+            return task
+
+        def take_twice(execute, task):
+            read = read_key(execute, task)
+            return [len(take(execute, task, read=read)) for _ in range(2)]
+
+        def take_as_oldest(execute, task):
+            """As if the task had been the oldest in line, and had changed just before the statement locked it."""
+            pretend = partial(re.sub, r"(?<=SELECT share.line, coalesce\()", f"'{task.id}'::uuid, ")
+            return take(partial(execute, then=pretend), task, fifo=True)
+
+        def is_left_in_line(execute, task):
+            take(execute, task, starts=(starts := LineStarts()))
+            return starts.get(LINE).id != START.id
+
+        self._expect_answer(take_twice, with_neighbor(State.HELD), [1, 0])
+        self._expect_answer(
+            take, operation.a_task(), [], locked="dhara_limit_key WHERE backend = %(backend)s FOR SHARE"
+        )
+        for state, awaits in (State.RUNNING, None), (State.PENDING, None), (State.DEAD, None), (State.HELD, "ended"):
+            task = with_neighbor(state, awaits=awaits, lease=1)
+            for position in START, Position("infinity", START.id):
+                self._expect_answer(partial(take, fifo=True, position=position), task, [task.id])
+            self._expect_answer(take_as_oldest, operation.a_task(state, awaits=awaits), [])
+            self._expect_answer(is_left_in_line, task, False)
+            self._expect_answer(self._count_holders, task, [int(state in (State.RUNNING, State.PENDING))] * 2)
+
+    def _count_holders(self, execute, task):
+        """Count by a scan, and then by a list in the key's row that names every task."""
+        scanned = read_key(execute, task, last_scan=(last_scan := LastScan()))
+        ids = "SELECT string_agg(uuid_send(id), '') FROM dhara_task WHERE backend = %(backend)s"
+        self._worker.execute(
+            f"UPDATE dhara_limit_key SET holders = uuid_send(stamp) || ({ids}) RETURNING 1", vars(task)
+        )
+        last_scan.is_migrated = False  # the statement that also creates keys has the same conditions
+        return [each["pdf"].running for each in (scanned, read_key(execute, task, last_scan=last_scan))]
+
+    def _add_waits(self):
+        for state, step, is_woken in (
+            (State.PENDING, {"kind": StepKind.CALL}, True),
+            (State.DEAD, {"kind": StepKind.CALL}, False),
+            (State.PENDING, {"kind": StepKind.CALL, "state": StepState.DONE}, False),
+        ):
+            open_step(task := a_task(state), **step)
+            self._expect_answer(wake, task, [task.id] * is_woken)
+        answer(task := a_task())
+        self._expect_answer(wake, task, [task.id], locked="dhara_step WHERE task_id = %(id)s FOR SHARE")
+        answer(task := a_task(State.DEAD), state=StepState.DONE)
+        self._expect(OPERATIONS["waits"][0], task, (False, "NO KEY UPDATE"))
+        for state in StepState:
+            open_step(task := a_task(), kind=StepKind.MESSAGE, state=state)
+            self._expect_answer(send, task, (state == StepState.OPEN, False))
+        self._expect_answer(send, a_task(State.COMPLETED), (False, False))
 
     def _add_settle(self):
         """A run that has changed nothing asks whether an earlier statement of its own has settled the task."""
@@ -253,6 +381,9 @@ class Checks:
         operation = OPERATIONS["running"][0]
         for task in operation.a_task(lease=2), operation.a_task(State.PENDING):
             self._expect_answer(lambda *run: len(verbs.renew(*run).refused), task, 1)
+        task = a_task(State.RUNNING, worker_id=(worker := uuid4()))
+        a_task(State.DEAD, worker_id=worker)
+        self._expect_answer(lambda execute, _: get_owned_runs(execute, worker), task, {(task.id, 1)})
 
     def _add_rescue(self):
         """A worker that still writes heartbeats gets more time. The other cases have a worker that does not."""
@@ -294,7 +425,7 @@ def test_a_check_fails_without_any_one_condition(sessions, group):
     def fails(check, old, new):
         try:
             checks.run(check, lambda statement: new if statement == old else statement)
-        except (AssertionError, psycopg.IntegrityError):
+        except (AssertionError, psycopg.IntegrityError, psycopg.errors.LockNotAvailable):
             return True
         return False
 
@@ -305,4 +436,5 @@ def test_a_check_fails_without_any_one_condition(sessions, group):
     ]
     print(f"{len(is_noticed)} conditions in {len(senders)} statements")
     assert all(any(removals(statement)) for statement in senders)
-    assert [place for place, noticed in is_noticed if not noticed] == []
+    unnoticed = [place for place, noticed in is_noticed if not noticed]
+    assert not unnoticed, "\n".join(unnoticed)
