@@ -4,7 +4,6 @@
 """
 
 import re
-from itertools import product
 from types import ModuleType
 
 import pytest
@@ -28,8 +27,15 @@ pytestmark = [pytest.mark.browser, pytest.mark.timeout(300)]
 
 THEMES = ("django", "unfold", "jazzmin")
 SIZES = {"narrow": NARROW, "wide": WIDE}
-#: One look for each theme. The others only run before a release: each page has its own test for Django's templates.
-USUAL = {("unfold", "narrow", "dark"), ("jazzmin", "narrow", "light")}
+#: Each theme in both sizes and both schemes. For Django's templates, each page also has a test of its own.
+LOOKS = [
+    ("unfold", "narrow", "dark"),
+    ("jazzmin", "narrow", "light"),
+    pytest.param("unfold", "wide", "light", marks=SLOW),
+    pytest.param("jazzmin", "wide", "dark", marks=SLOW),
+    pytest.param("django", "narrow", "dark", marks=SLOW),
+    pytest.param("django", "wide", "light", marks=SLOW),
+]
 #: The color of the state DEAD shows whether we follow the theme's dark mode.
 DEAD = {"light": "rgb(150, 25, 29)", "dark": "rgb(255, 170, 165)"}
 #: Preloading would fetch and parse the theme's large stylesheets again for each page.
@@ -132,11 +138,7 @@ def defects():
     return find
 
 
-@pytest.mark.parametrize(
-    ("theme", "size", "scheme"),
-    [pytest.param(*look, marks=() if look in USUAL else SLOW) for look in product(THEMES, SIZES, ("light", "dark"))],
-    indirect=["theme"],
-)
+@pytest.mark.parametrize(("theme", "size", "scheme"), LOOKS, indirect=["theme"])
 def test_every_page_is_usable(theme, browse, client, examples, picture, defects, size, scheme):
     (theme_name, site), found = theme, {}
     with browse(SIZES[size], scheme) as page:

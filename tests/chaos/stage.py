@@ -23,6 +23,8 @@ from tests.support.processes import Process, Proxy
 
 #: Draining may take as long as the load plus this many seconds, because faults can leave over half of it undone.
 DRAIN_SECONDS = 120.0
+#: Tasks are stuck if nothing has changed for this many seconds of the drain.
+STALLED = 30.0
 #: A run of at least this many minutes has the extra workers of its profile.
 LONG_MINUTES = 1
 
@@ -170,8 +172,12 @@ class Stage:
 
     def _drain(self, seconds):
         """Wait until all tasks have ended or the time is up. The checker reports any that remain."""
-        ends = monotonic() + seconds
-        while self.server.value(_LEFT) and monotonic() < ends:
+        ends, changed, last = monotonic() + seconds, monotonic(), None
+        while (left := self.server.value(_LEFT)) and monotonic() < ends:
+            if left != last:
+                changed, last = monotonic(), left
+            elif self.plan.plant and monotonic() > changed + STALLED:
+                return
             sleep(0.2)
 
     # ---------------------------------------------------------------------------------------------------- the evidence

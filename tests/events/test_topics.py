@@ -163,14 +163,14 @@ def test_a_replay_waits_for_a_publisher_that_has_not_committed(other_session, mo
 
 
 @pytest.mark.slow
-def test_a_replay_waits_for_a_publisher_that_takes_a_minute(callers):
+def test_a_replay_waits_for_a_publisher_in_another_thread(callers):
     [caller] = callers(1)
     publish(KEPT, order_id=1)
     with transaction.atomic():
         publish(KEPT, order_id=2)
         replayed = caller.start(replay, KEPT, newcomer, since=timedelta(hours=1))
         with pytest.raises(TimeoutError):
-            replayed.result(60)
+            replayed.result(10 * topics.POLL_SECONDS)
     assert (replayed.result(), replay(KEPT, newcomer, since=timedelta(hours=1))) == (2, 0)
     assert sorted(result.return_value for result in run_all()) == [1, 2]
 

@@ -1,4 +1,4 @@
-"""The cost of claiming, pruning and idle workers when the table is large. The larger sizes are marked slow."""
+"""The cost of claiming, pruning and idle workers when the table is large. test_plans.py tries a million rows."""
 
 import json
 from concurrent.futures import ThreadPoolExecutor
@@ -28,8 +28,7 @@ from tests.support.verbs import claim
 
 pytestmark = pytest.mark.thorough
 
-BACKLOGS = [pytest.param(100_000, id="100k"), pytest.param(1_000_000, id="1M", marks=pytest.mark.slow)]
-HISTORIES = [pytest.param(50_000, id="50k"), pytest.param(1_000_000, id="1M", marks=pytest.mark.slow)]
+BACKLOG, HISTORY = 100_000, 50_000
 
 _MANY = """
 INSERT INTO dhara_task (id, backend, function, queue, priority, payload, state, lease, run_at, enqueued_at, finished_at)
@@ -103,10 +102,8 @@ def a_client():
 # ------------------------------------------------------------------------------------------------------- claims
 
 
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("number", HISTORIES)
-def test_finished_rows_do_not_slow_down_a_claim(commits, number):  # K04
-    many(number, State.COMPLETED)
+def test_finished_rows_do_not_slow_down_a_claim(commits):  # K04
+    many(HISTORY, State.COMPLETED)
     for _ in range(100):
         a_task()
     with explained() as explain:
@@ -116,10 +113,8 @@ def test_finished_rows_do_not_slow_down_a_claim(commits, number):  # K04
     assert Task.objects.running().count() == 10  # EXPLAIN ANALYZE really claims
 
 
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("number", BACKLOGS)
-def test_backlog_does_not_slow_down_a_claim(commits, number):  # K06
-    many(number)
+def test_backlog_does_not_slow_down_a_claim(commits):  # K06
+    many(BACKLOG)
     with explained() as explain:
         plan = claim_ten(explain)
         assert not plan.scans_whole("dhara_task")
@@ -127,10 +122,8 @@ def test_backlog_does_not_slow_down_a_claim(commits, number):  # K06
     assert Task.objects.running().count() == 10
 
 
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("number", HISTORIES)
-def test_counts_are_capped_and_the_admin_lists_a_large_table(commits, number):  # K01, K05
-    many(number, State.DEAD)
+def test_counts_are_capped_and_the_admin_lists_a_large_table(commits):  # K01, K05
+    many(HISTORY, State.DEAD)
     many(20_000)
     assert stats.standing("default", "default").ready == stats.COUNT_LIMIT
     with a_client() as client:
@@ -141,12 +134,10 @@ def test_counts_are_capped_and_the_admin_lists_a_large_table(commits, number):  
 # ------------------------------------------------------------------------------------------------------- pruning
 
 
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("number", [pytest.param(50_000), pytest.param(2_000_000, marks=pytest.mark.slow)])
-def test_pruning_uses_short_statements_and_does_not_block_claims(commits, sessions, number):  # K03
-    many(number, State.COMPLETED)
+def test_pruning_uses_short_statements_and_does_not_block_claims(commits, sessions):  # K03
+    many(HISTORY, State.COMPLETED)
     with connection.cursor() as cursor:
-        cursor.execute(_MANY, {"number": number // 10, "state": State.PENDING, "final": False})
+        cursor.execute(_MANY, {"number": HISTORY // 10, "state": State.PENDING, "final": False})
     [pruning, claiming] = sessions(2)
     for session in (pruning, claiming):
         session.connection.execute("SET lock_timeout = '200ms'")
@@ -164,7 +155,7 @@ def test_pruning_uses_short_statements_and_does_not_block_claims(commits, sessio
         batches.append(count)
     ended.set()
     claims.result(20)
-    assert (sum(batches), len(batches)) == (number, number // Pruner.BATCH)
+    assert (sum(batches), len(batches)) == (HISTORY, HISTORY // Pruner.BATCH)
     assert not Task.objects.finished().exists()
     assert len(claimed) > 20, "no claims went on meanwhile"
     assert all(seconds > 0 for _, seconds in get_retention_periods(options)), "by default something is kept for ever"

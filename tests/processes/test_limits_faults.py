@@ -1,10 +1,9 @@
 """Limits and rates hold under faults across four workers, two of which run older code with a higher limit.
 
 A trigger logs when each run claims and releases its task, and the functions record when they ran. Both are checked.
-`FAULT_SECONDS` sets the duration of the slow test.
+The slow test lasts one minute, or ten with `EFFORT=10`.
 """
 
-import os
 import random
 from bisect import bisect_right
 from collections import Counter
@@ -18,12 +17,13 @@ from django.db import connections
 
 from django_dhara import enqueue_many, limits, pause, resume
 from tests.app.recorded import PACE, SLOTS, load, occupy, paced
+from tests.support import effort
 from tests.support.failover import between
 from tests.support.polling import WaitExpired, until
 from tests.support.processes import Crew
 from tests.support.upgrades import connected
 
-SECONDS = float(os.environ.get("FAULT_SECONDS", "600"))
+SECONDS = effort.times(60)
 OLDER, NEWER, RAISED, LOWERED = 6, 3, 5, 2
 #: The limit in each worker's code, in the order in which the workers start.
 CODES = (OLDER, OLDER, NEWER, NEWER)
@@ -254,7 +254,7 @@ def pair_crew(pair, tmp_path, settings, django_db_blocker):
 
 @pytest.mark.slow
 @pytest.mark.timeout(SECONDS + 300)
-def test_limits_hold_for_ten_minutes_of_faults_and_a_failover(pair_crew, pair, tmp_path):
+def test_limits_hold_through_random_faults_and_a_failover(pair_crew, pair, tmp_path):
     trial, began = Trial(pair_crew, tmp_path), monotonic()
     for ends in (began + SECONDS / 2, began + SECONDS):
         while monotonic() < ends:

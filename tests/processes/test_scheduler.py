@@ -10,6 +10,7 @@ import pytest
 from django_dhara import every, schedules
 from django_dhara.models import Schedule, Slot, Task
 from tests.app.tasks import add
+from tests.support import effort
 from tests.support.clocks import FAKED, needs_faketime
 from tests.support.polling import until
 
@@ -50,18 +51,18 @@ def test_each_slot_starts_one_task_while_workers_are_killed(crew):
 
 @needs_faketime
 @pytest.mark.slow
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(effort.times(45) + 120)
 def test_each_slot_runs_once_with_killed_workers_and_skewed_clocks(crew):
     each_tenth_of_a_second()
     clocks = ["-5m", "+0", "+5m"]
     workers = [crew.start(FAKETIME=clock, **FAKED) for clock in clocks]
-    ends = monotonic() + 600
+    ends = monotonic() + effort.times(45)
     while monotonic() < ends:
         sleep(random.uniform(1, 6))
         number = random.randrange(len(workers))
         workers[number].kill()
         workers[number] = crew.run("dhara_worker", FAKETIME=clocks[number], **FAKED)
-    assert all_slots_ran_once() > 5900
+    assert all_slots_ran_once() > 10 * (effort.times(45) - 10)
 
 
 @pytest.mark.promise

@@ -5,12 +5,10 @@ from django.conf import settings
 
 WIDE, NARROW = {"width": 1280, "height": 900}, {"width": 390, "height": 844}
 SLOW = pytest.mark.slow
-#: A narrow window reveals most layout problems, so the other combinations only run before a release.
+#: The size decides the layout and the scheme decides the colors. A narrow window reveals most problems.
 LOOKS = [
     pytest.param(NARROW, "light", id="narrow-light"),
     pytest.param(WIDE, "dark", id="wide-dark", marks=SLOW),
-    pytest.param(WIDE, "light", id="wide-light", marks=SLOW),
-    pytest.param(NARROW, "dark", id="narrow-dark", marks=SLOW),
 ]
 #: Nothing but our own files: no inline script or style, no other host.
 POLICY = (

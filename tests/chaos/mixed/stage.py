@@ -15,14 +15,12 @@ from tests.chaos.mixed.evidence import MixedEvidence
 from tests.chaos.mixed.plants import PLANTS
 from tests.chaos.profiles import EAST
 from tests.chaos.server import DATABASE
-from tests.chaos.stage import LONG_MINUTES, Stage
+from tests.chaos.stage import LONG_MINUTES, STALLED, Stage
 from tests.support.processes import Process, free_port
 
 ACTOR = ("-m", "tests.chaos.mixed.actor")
 #: A short load is extended, up to this many seconds in total, until every expected event has occurred.
 OVERTIME = 150.0
-#: Draining stops if no task has changed for this many seconds.
-STALLED = 30.0
 
 _LEFT = """
 SELECT EXISTS (SELECT FROM dhara_task) OR EXISTS (SELECT FROM dhara_link), (SELECT last_value FROM chaos_order)
