@@ -22,7 +22,7 @@ from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines, log_receivers
 
 pytest.register_assert_rewrite("tests.support")
-pytest_plugins = ["tests.support.second_tries"]
+pytest_plugins = ["tests.support.outcomes", "tests.support.rotation", "tests.support.second_tries"]
 
 from tests.support.effort import examples  # noqa: E402
 from tests.support.sessions import Caller, Session  # noqa: E402
@@ -115,17 +115,6 @@ def pytest_collection_modifyitems(config, items):
             item.add_marker("extra_case")
             if is_whole_suite:
                 item.add_marker("thorough")
-
-
-@pytest.hookimpl(specname="pytest_collection_modifyitems", trylast=True)
-def pytest_take_part(config, items):
-    """`PART=2/4` runs the second quarter of what was chosen. pytest finds a hook only if its name begins like this."""
-    if "PART" not in os.environ:
-        return
-    part, parts = map(int, os.environ["PART"].split("/"))
-    is_mine = {item: crc32(item.nodeid.encode()) % parts == part - 1 for item in items}
-    config.hook.pytest_deselected(items=[item for item in items if not is_mine[item]])
-    items[:] = [item for item in items if is_mine[item]]
 
 
 def pytest_collection_finish():
