@@ -2,6 +2,7 @@
 
 import pickle
 from datetime import timedelta
+from math import inf
 from uuid import uuid4
 
 import pytest
@@ -17,8 +18,10 @@ from django_dhara.limits import fairness, keys, rate_tokens, rules
 from django_dhara.limits.capacity import Capacities
 from django_dhara.limits.claim import claim_limited, hold_again
 from django_dhara.limits.claim_planner import LimitClaimer
+from django_dhara.limits.options import of_task
 from django_dhara.models import LimitKey, Override, Task, Worker
 from django_dhara.operate.tasks import change
+from django_dhara.tasks import registry
 from django_dhara.testing import run_all, run_one
 from django_dhara.worker.maintenance import prune_limits
 from tests.app.limited import API, PDF, be_refused, book, call, mail, preview, refund, reindex, render, sync
@@ -437,3 +440,27 @@ def test_a_large_bulk_with_idempotency_keys_keeps_the_order_of_its_calls(db):
     rows = Task.objects.order_by("enqueued_at", "id").values_list("payload__args__1", flat=True)
     assert list(rows) == list(range(1200))
     assert {number for _, number in arguments(taken(10))} <= set(range(100))
+
+
+def test_the_default_name_of_a_limit_has_its_function_period_and_argument():
+    given = [Limit(1), Limit(1, per="a"), Rate(1, 60), Rate(1, 60, per="a")]
+    names = [limit.name.removeprefix(add.module_path) for limit in of_task(add, given)]
+    assert names == ["", ":a", "@60s", "@60s:a"]
+
+
+def test_a_new_worker_scans_for_limited_tasks_only_if_its_code_has_limits(monkeypatch):
+    claimer = LimitClaimer(QueueSelection("default"), 1)
+    assert claimer.is_needed
+    monkeypatch.setattr(registry, "limited", {})
+    assert not claimer.is_needed
+    assert not claimer.has_work_within((), 1)
+
+
+def test_a_line_that_shares_a_full_key_is_not_tried_until_the_key_is_freed():
+    rotation = fairness.RoundRobin("default", RENDER)
+    rotation.block_line("full\na\n", "full", inf)
+    rotation.add("b\nfull\n")
+    rotation.add("c\n")
+    assert rotation.pop(9) == ["c\n"]
+    rotation.free("full")
+    assert rotation.pop(9) == ["full\na\n", "b\nfull\n"]

@@ -136,6 +136,27 @@ def test_an_override_counts_the_tasks_that_started_without_a_number():
     assert len(taken(taker=claimer)) == 1
 
 
+def test_a_worker_relies_on_a_scan_of_the_running_tasks_only_for_a_while(monkeypatch):
+    def must_scan_at(now):
+        monkeypatch.setattr(holders, "monotonic", lambda: now)
+        return last_scan.parameters([])["must_scan"]
+
+    last_scan = holders.LastScan()
+    assert must_scan_at(1000)
+    last_scan.record([], started_at=1000)
+    assert not must_scan_at(1000 + holders.SCAN_SECONDS - 1)
+    assert must_scan_at(1000 + holders.SCAN_SECONDS)
+
+
+@pytest.mark.parametrize(("number", "is_listed"), [(100, True), (101, False)])
+def test_the_row_of_a_key_lists_up_to_100_holders(number, is_listed):
+    limits.set("pdf", number)
+    enqueue_many([render.bind()] * number)
+    claims = taken(number)
+    listed = bytes(LimitKey.objects.get().holders or b"")
+    assert [claim.id.bytes in listed for claim in claims] == [is_listed] * number
+
+
 def test_a_limit_with_more_holders_than_a_row_lists_is_exact():
     claimer, number = a_claimer(), holders.MAX_HOLDERS + 5
     limits.set("pdf", number)
