@@ -13,6 +13,7 @@ from tests.chaos import report
 from tests.chaos.app.plants import FOUND_BY
 from tests.chaos.profiles import PROFILES
 from tests.chaos.run import run
+from tests.chaos.stage import LONG_MINUTES
 from tests.support.polling import WaitExpired
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(400)]
@@ -35,8 +36,10 @@ def test_nothing_is_lost_and_nothing_happens_twice(profile):
     check(run(PROFILES[profile], seed=SEED, minutes=0.5))
 
 
-def test_all_features_work_together():
-    check(run(PROFILES["M"], seed=SEED, minutes=0.2))
+@pytest.mark.parametrize("minutes", [0.2, pytest.param(LONG_MINUTES, marks=pytest.mark.slow)])
+def test_all_features_work_together(minutes):
+    """Only the longer run has a second shard, and workers on standby."""
+    check(run(PROFILES["M"], seed=SEED, minutes=minutes))
 
 
 @pytest.mark.parametrize("bug", [pytest.param(bug, marks=[] if bug == IN_CI else pytest.mark.slow) for bug in FOUND_BY])

@@ -4,7 +4,6 @@ import importlib
 import socket
 import subprocess
 import sys
-from time import monotonic
 
 import pytest
 from django.db import connection, connections, transaction
@@ -194,30 +193,33 @@ def test_rows_that_are_not_counted_are_missing_and_not_0(look):
 
 @pytest.fixture
 def a_silent_database(db, settings):
-    """Adds a backend on the database alias `silent`, whose server accepts connections but never responds."""
+    """Adds a backend on the database alias `silent`, whose server accepts connections but never responds.
+
+    Yields a list with an entry for each attempt to connect.
+    """
     with socket.create_server(("127.0.0.1", 0)) as server:
         where = {"HOST": "127.0.0.1", "PORT": str(server.getsockname()[1]), "OPTIONS": {"connect_timeout": 3}}
         where |= {"ENGINE": "django.db.backends.postgresql"}
         connections.databases["silent"] = {**connections.databases["default"], **where}
         backend = settings.TASKS["default"]
         settings.TASKS = {"far": {**backend, "OPTIONS": {"DATABASE": "silent"}}, "default": backend}
-        silent = connections["silent"]
+        silent, attempts = connections["silent"], []
 
         def connect():  # bypasses Django's block on aliases that the test did not declare
+            attempts.append("connect")
             with silent.wrap_database_errors:
                 silent.connect()
 
         silent.ensure_connection = connect
-        yield
+        yield attempts
         del connections["silent"]
         del connections.databases["silent"]
 
 
 def test_an_unresponsive_database_costs_one_timeout_and_the_others_are_reported(a_silent_database):
     a_task()
-    since = monotonic()
     found = told(QueueFamilies(health.get_valid_backends))
-    assert monotonic() - since < 5, "four parts of 3 s each are 12"
+    assert a_silent_database == ["connect"]
     assert found["dhara_tasks", "default", "ready"] == 1
     failed = {key[1:]: value for key, value in found.items() if key[0] == "dhara_look_failed"}
     assert {part for (alias, part), value in failed.items() if value and alias == "silent"} == {

@@ -225,9 +225,8 @@ def test_a_worker_skips_an_unresponsive_host_in_time(crew, database, proxy, sile
     # Two hosts, both of 127.0.0.1: the first port is silent, the second leads to the server.
     ports = f"{silent[1]},{proxy.port}"
     url = f"postgresql://{user}@/{name}?host=127.0.0.1,127.0.0.1&port={ports}&connect_timeout=30"
-    began = monotonic()
-    worker = crew.start(DATABASE_URL=url, DHARA_NOTIFY="false", DHARA_LEASE_SECONDS=10)
-    assert monotonic() - began < 15
+    worker = crew.run("dhara_worker", DATABASE_URL=url, DHARA_NOTIFY="false", DHARA_LEASE_SECONDS=10)
+    until(lambda: crew.id_of(worker), 15, what="the worker to give up on the first host")
     task = database.add("add", 1, 2)
     until(lambda: database.states(task) == ["COMPLETED"])
     assert worker.stop() == 0

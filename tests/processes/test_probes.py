@@ -17,10 +17,10 @@ from tests.support.polling import for_as_long_as, until
 pytestmark = pytest.mark.fast
 
 
-def ask(crew, *flags, **env):
+def ask(crew, *flags, seconds=30, **env):
     """Run `dhara_health`; returns its exit code and its only line."""
     command = crew.run("dhara_health", *flags, **env)
-    code = command.ends(30)
+    code = command.ends(seconds)
     [line] = command.log.splitlines()
     return code, line
 
@@ -168,10 +168,8 @@ def test_an_unreachable_database_is_reported_in_time(crew, database, proxy):
     assert (code, line.startswith("failed: database 'default' is not responding: ")) == (1, True)
     proxy.refuses = False
     proxy.freeze()
-    began = time.monotonic()
-    code, line = ask(crew, "--timeout", "1", **proxy.env)
+    code, line = ask(crew, "--timeout", "1", seconds=15, **proxy.env)
     assert (code, line.startswith("failed: database 'default' is not responding: ")) == (1, True)
-    assert time.monotonic() - began < 15
 
 
 @pytest.mark.parametrize(

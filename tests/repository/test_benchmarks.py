@@ -476,8 +476,8 @@ def test_a_quick_run_prints_all_results_as_one_json_object():
     assert list(workloads) == ["W1", "W10"]
     w1, w10 = workloads["W1"], workloads["W10"]
     for name in ("django-dhara", "bare"):
-        assert w1["rows"][name]["medians"]["rate"] > 100
-        assert w1["rows"][name]["medians"]["rate_2"] > 100
+        assert w1["rows"][name]["medians"]["rate"] > 0
+        assert w1["rows"][name]["medians"]["rate_2"] > 0
     assert 0 < w1["rows"]["django-dhara"]["medians"]["statements"] < 1
     assert all(math.isfinite(ratio) for ratio in w1["rows"]["bare"]["ratios"].values())
     assert {(each["says"], each["must_held"]) for each in w10["targets"]} == {

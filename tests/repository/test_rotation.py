@@ -32,3 +32,8 @@ def test_a_test_counts_as_skipped_only_if_no_other_step_has_run_it():
     assert passed == {"a.py::later"}
     assert skipped == {"a.py::never": "why", "b.py": "why"}
     assert missing == {"a.py::wrong", "a.py::forgotten"}
+
+
+def test_a_later_pass_excuses_an_expired_wait_but_not_a_failure():
+    outcomes = [(f"a.py::{first}", outcome, "") for first in ("expired", "failed") for outcome in (first, "passed")]
+    assert compare([], outcomes) == ({"a.py::expired"}, {}, {"a.py::failed"})

@@ -14,7 +14,7 @@ _PATH = os.environ.get("TEST_OUTCOMES")
 
 
 def pytest_runtest_logreport(report):
-    if report.when == "call" or report.skipped:
+    if report.when == "call" or not report.passed:
         _record(report)
 
 
@@ -26,16 +26,22 @@ def pytest_collectreport(report):
 def _record(report):
     if _PATH and "PYTEST_XDIST_WORKER" not in os.environ:
         reason = getattr(report, "wasxfail", None) or (report.longrepr[2] if report.skipped else "")
+        outcome = "expired" if hasattr(report, "expired_wait") else report.outcome
         with Path(_PATH).open("a") as file:
-            print(json.dumps([report.nodeid, report.outcome, reason]), file=file)
+            print(json.dumps([report.nodeid, outcome, reason]), file=file)
 
 
 def compare(suite, outcomes):
-    """Return the tests that have passed, the reasons for those that were only ever skipped, and all others."""
-    passed = {test for test, outcome, _ in outcomes if outcome == "passed"}
-    ran = passed | {test.partition("::")[0] for test in passed}  # a whole file can be skipped
+    """Return the tests that have passed, the reasons for those that were only ever skipped, and all others.
+
+    A failure stays on record, so that resuming does not become a second try.
+    """
+    failed = {test for test, outcome, _ in outcomes if outcome == "failed"}
+    passed = {test for test, outcome, _ in outcomes if outcome == "passed"} - failed
+    ran = {test for test, outcome, _ in outcomes if outcome != "skipped"}
+    ran |= {test.partition("::")[0] for test in ran}  # a whole file can be skipped
     skipped = {test: reason for test, outcome, reason in outcomes if outcome == "skipped" and test not in ran}
-    return passed, skipped, set(suite) - passed - set(skipped)
+    return passed, skipped, (set(suite) | failed) - passed - set(skipped)
 
 
 def main():

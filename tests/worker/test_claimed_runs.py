@@ -115,7 +115,7 @@ def outstay(*args, **kwargs):
 def test_a_thread_that_has_lost_its_lease_is_stopped_after_its_timeout(runs, take):
     steps.update(started=Event(), go=Event(), query=None)
     take(1, function=outstay.module_path)
-    assert steps["started"].wait(60)
+    until(steps["started"].is_set, 60)
     runs.lose(*runs.runs)
     runs.check(inf)
     steps["go"].set()
