@@ -200,6 +200,13 @@ def _write_into_sockets(data):
 
 
 @task
+def list_inherited_sockets():
+    """Returns the sockets, apart from standard streams, that a program gets if it is started like `os.system()`."""
+    script = "from pathlib import Path; print(*[n for n in range(3, 1024) if Path(f'/dev/fd/{n}').is_socket()])"
+    return subprocess.check_output([sys.executable, "-c", script], close_fds=False, text=True).split()
+
+
+@task
 def with_helper(name, path):
     """Waits for a program that it has started."""
     mark(name)

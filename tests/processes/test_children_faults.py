@@ -178,6 +178,13 @@ def test_subprocesses_of_a_function_are_killed_with_it(crew, database, tmp_path)
     until(lambda: not lives(helper), 5)
 
 
+def test_subprocesses_of_a_function_do_not_inherit_the_connections_to_the_worker(crew, database):
+    crew.start("--processes", "1")
+    task = add(database, "list_inherited_sockets")
+    until(lambda: database.states(task) == ["COMPLETED"])
+    assert database.task(task)["result"] == []
+
+
 def test_an_atomic_task_stays_completed_if_its_child_dies_after_the_commit(crew, database):
     worker = crew.start("--processes", "1")
     task = add(database, "die_after_commit", "kept")

@@ -1320,6 +1320,18 @@ def test_cleanup_runs_only_if_no_other_run_follows(effects, error, options, expe
     assert effects == expected
 
 
+def test_a_postponed_cleanup_does_not_appear_in_the_traceback_of_the_failure(effects):
+    def use(context):
+        effects.step(context, "use", 1)
+
+    def release(context):
+        effects.step(context, "release")
+
+    [error] = finish(lambda c: in_finally(partial(use, c), partial(release, c))).errors
+    assert ", in use\n" in error.traceback
+    assert ", in release\n" not in error.traceback
+
+
 def test_a_dead_child_can_be_repaired_while_the_cleanup_of_its_caller_waits(effects):
     call = bind(lambda context: effects.do("ship", 1, Discard)())
     result = enqueue(lambda c: in_finally(lambda: c.run("ship", call), lambda: effects.step(c, "release")))

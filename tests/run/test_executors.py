@@ -1,0 +1,69 @@
+"""When executors start runs, which runs share a batch, and when the event loop counts as blocked."""
+
+import asyncio
+from contextlib import closing
+from unittest.mock import Mock
+
+import pytest
+
+from django_dhara.run import async_executor
+from django_dhara.run.async_executor import BLOCKED_SECONDS, AsyncExecutor
+from django_dhara.run.process_executor import EXPECTED_BATCH_SECONDS, MAX_BATCH_RUNS, ProcessExecutor
+from tests.support.runs import a_run
+
+
+@pytest.fixture
+def processes(monkeypatch):
+    """An executor for two children, which starts neither threads nor processes."""
+    monkeypatch.setattr(ProcessExecutor, "_start_thread", Mock())
+    return ProcessExecutor(2, Mock(), None, ring=Mock(), fail=pytest.fail)
+
+
+def batch_size_after(processes, durations):
+    for seconds in durations:
+        processes._record_duration(a_run(started=1.0, ended=1.0 + seconds))
+    runs = [a_run() for _ in range(2 * MAX_BATCH_RUNS)]
+    for run in runs:
+        processes.submit(run)
+    batch = processes._next_batch(Mock(tasks=0))
+    assert batch + processes.take_back() == runs
+    return len(batch)
+
+
+def test_each_new_run_wakes_a_child_until_all_are_awake(processes):
+    for wakeups in (1, 2, 2):
+        processes.submit(a_run())
+        assert processes._wakeups.qsize() == wakeups
+
+
+@pytest.mark.parametrize(("share", "size"), [(0, MAX_BATCH_RUNS), (0.24, 4), (0.26, 3), (1.01, 0)])
+def test_a_batch_has_as_many_runs_as_are_expected_to_fit_its_time(processes, share, size):
+    assert batch_size_after(processes, [share * EXPECTED_BATCH_SECONDS] * 3) == size
+
+
+def test_the_batch_size_gradually_follows_the_duration_of_a_function(processes):
+    short, long = EXPECTED_BATCH_SECONDS / 10.5, EXPECTED_BATCH_SECONDS / 2.5
+    assert batch_size_after(processes, []) == 0
+    assert batch_size_after(processes, [short]) == 10
+    assert 2 < batch_size_after(processes, [long]) < 10
+    assert batch_size_after(processes, [long] * 30) == 2
+    assert batch_size_after(processes, [short] * 30) == 10
+
+
+def test_only_a_function_that_does_not_await_is_reported_as_blocking_the_event_loop(monkeypatch):
+    executor, run, clock = AsyncExecutor(1, Mock(), pytest.fail), a_run(), Mock(return_value=0.0)
+    monkeypatch.setattr(async_executor, "monotonic", clock)
+
+    async def function():
+        executor._tasks[run] = asyncio.current_task()
+        executor._record_tick()
+        for _ in range(40):
+            clock.return_value += BLOCKED_SECONDS / 8
+            assert executor.blocked_by() is None
+            await asyncio.sleep(0)
+        clock.return_value += 2 * BLOCKED_SECONDS
+        return executor.blocked_by()
+
+    with closing(asyncio.new_event_loop()) as executor._loop:
+        executor._loop.time = clock
+        assert executor._loop.run_until_complete(function()) == (run, pytest.approx(2 * BLOCKED_SECONDS, rel=0.25))
