@@ -338,6 +338,20 @@ def test_a_task_that_excludes_others_stays_in_its_run_while_its_steps_fit(monkey
     assert (outcome(result), len(used)) == (None, runs)
 
 
+@pytest.mark.parametrize(("seconds", "leases"), [(0.1, [1, 1]), (0.42, [1, 1]), (0.44, [1, 2])])
+def test_a_task_that_excludes_others_keeps_time_for_its_longest_step_and_a_third_more(monkeypatch, seconds, leases):
+    def take(lease):
+        used[lease] += seconds
+        return lease
+
+    used = Counter()
+    monkeypatch.setattr(Run, "seconds", property(lambda run: used[run.claim.lease]))
+    function = scripted.using(unique=Unique(replace=True), timeout=1)
+    result = enqueue(lambda context: [context.step(name, partial(take, context.lease)) for name in "ab"], function)
+    work()
+    assert outcome(result) == leases
+
+
 @task(takes_context=True, limits=Limit(1, fifo=True), timeout=50)
 def in_line(context):
     context.step("first", lambda: setattr(context._run, "started", context._run.started - 10))
