@@ -600,3 +600,13 @@ def test_an_exception_in_each_names_its_row():
 def test_a_key_in_place_of_an_id_points_to_the_argument_for_keys():
     with pytest.raises(TaskResultDoesNotExist, match="key="):
         send("order-1", "paid")
+
+
+def test_a_message_may_take_the_last_place_among_the_steps():
+    result = enqueue(fail)
+    fill = """INSERT INTO dhara_step (task_id, kind, name, state, started_at)
+              SELECT %(id)s, 'STEP', generate_series(1, 9999), 'DONE', now()"""
+    here(fill, {"id": runs.id_of(result)})
+    assert [send(result, "last"), send(result, "last")] == ["sent", "duplicate"]
+    with pytest.raises(PayloadTooLarge):
+        send(result, "one more")

@@ -3,7 +3,7 @@
 from contextlib import closing
 from dataclasses import replace
 from math import inf
-from threading import Event
+from threading import Event, current_thread
 from time import monotonic
 from uuid import uuid4
 
@@ -14,6 +14,9 @@ from django_dhara.compat import task_backends
 from django_dhara.errors import TaskTimeout
 from django_dhara.run import overdue, suspects
 from django_dhara.run.process_executor import ProcessExecutor
+from django_dhara.run.signal_thread import SignalThread
+from django_dhara.states import HandedBack
+from django_dhara.worker import claimed_runs
 from django_dhara.worker.claimed_runs import MAX_ENDINGS, ClaimedRuns
 from django_dhara.worker.lease_backup_process import Renewer
 from django_dhara.worker.reports import Reports
@@ -121,3 +124,76 @@ def test_a_thread_that_has_lost_its_lease_is_stopped_after_its_timeout(runs, tak
     steps["go"].set()
     until(lambda: steps["query"])
     assert steps["query"] == "was stopped"
+
+
+@pytest.fixture
+def occupy_thread(runs, take):
+    """Return a function that starts a task like `outstay`, which runs until the test ends."""
+
+    def start(function):
+        take(1, function=function.module_path)
+        until(steps["started"].is_set, 60)
+
+    steps.update(started=Event(), go=Event())
+    yield start
+    steps["go"].set()
+    until(lambda: runs.gather() or not runs.abandoned)
+
+
+@pytest.mark.parametrize("runs", [{"concurrency": 1}], indirect=True)
+def test_a_task_that_waits_too_long_for_a_thread_is_handed_back(runs, take, occupy_thread):
+    occupy_thread(outstay)
+    take(1)
+    _, waiting = runs.runs
+    runs.check(waiting.taken + 0.24)
+    assert not runs.endings
+    runs.check(waiting.taken + 0.26)
+    assert {run: ending.outcome for run, ending in runs.endings.items()} == {waiting: HandedBack()}
+
+
+@task(backoff=lambda error, result: steps.update(backoff_thread=current_thread().name) or 60)
+def outstay_with_backoff(*args, **kwargs):
+    outstay.func()
+
+
+def test_after_a_timeout_a_custom_backoff_runs_on_the_thread_for_user_code(runs, occupy_thread):
+    """That thread cleans up the database connections that the backoff may use."""
+    occupy_thread(outstay_with_backoff)
+    runs.check(inf)
+    gather_all(runs)
+    assert steps.pop("backoff_thread") == "dhara-signals"
+
+
+@pytest.mark.parametrize("runs", [{"concurrency": 2, "max_prefetch": 0}], indirect=True)
+def test_ended_runs_wake_the_loop_only_if_no_write_is_scheduled_or_few_runs_are_left(runs, take, monkeypatch):
+    def is_urgent_after(run):
+        run.outcome = HandedBack()
+        runs._on_ended(run)
+        return runs.is_urgent
+
+    monkeypatch.setattr(runs._plain, "submit", lambda run: None)
+    take(6)
+    first, *others = runs.runs
+    without_write = [runs.is_urgent, is_urgent_after(first)]
+    runs.collect_ended_runs()
+    assert [*map(is_urgent_after, others)] == [False, False, True, True, True]
+    assert without_write == [False, True]
+
+
+def test_a_worker_claims_nothing_while_too_many_outcomes_are_unwritten(runs, take, monkeypatch):
+    monkeypatch.setattr(claimed_runs, "MAX_ENDINGS", 2)
+    take(2)
+    gather_all(runs)
+    assert runs.demand(None).limit == 0
+    runs.forget(runs.runs[0])
+    assert runs.demand(None).limit > 0
+
+
+def test_a_worker_claims_nothing_until_slow_receivers_catch_up(runs, monkeypatch):
+    monkeypatch.setattr(SignalThread, "FULL", 2)
+    go = Event()
+    runs.run_on_signal_thread(*[go.wait] * 4)
+    limit = runs.demand(None).limit
+    go.set()
+    assert limit == 0
+    until(lambda: runs.demand(None).limit)

@@ -149,3 +149,22 @@ def test_notification_with_an_invalid_id_triggers_a_regular_claim(worker):
     task = a_task()
     notify.send("default", "default", ["default"], only_task="no id")
     assert worker.claims() == ([str(task.id)], False)
+
+
+def test_a_worker_that_got_fewer_tasks_than_it_wanted_pauses_only_briefly(worker):
+    worker.runs.demand.return_value = Demand(3, 0, [], PLAIN)
+    first, _ = enqueue_many([add.using(priority=1).bind(1), add.bind(2)])
+    assert worker.claims() == ([first.id], False)
+    unannounced = a_task()
+    assert worker.claims() == ([], False)
+    worker.now += 0.005
+    assert worker.claims() == ([str(unannounced.id)], False)
+
+
+@pytest.mark.parametrize(("idle_seconds", "is_by_id"), [(0, True), (2, False)])
+def test_a_worker_counts_a_lease_from_the_time_of_its_claim(worker, idle_seconds, is_by_id):
+    worker.now += idle_seconds
+    only = add.enqueue(1)
+    assert worker.claims() == ([only.id], is_by_id)
+    _, lease_ends = worker.runs.take.call_args.args
+    assert lease_ends == worker.now + task_backends["default"].settings.lease_seconds

@@ -1,13 +1,16 @@
 """How a worker runs suspects: tasks that were running when another worker died."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from django.core.management import call_command
 
+from django_dhara.lifecycle.suspicion import CLEARED, REPEATED
 from django_dhara.models import Task
 from django_dhara.run.suspects import SuspectProcess
 from django_dhara.states import State
+from django_dhara.worker.held_suspects import HeldSuspects
 from tests.app.models import Effect
 from tests.support.rows import a_task
 
@@ -29,3 +32,20 @@ def test_worker_gives_up_on_a_child_that_never_becomes_ready():
     process = SuspectProcess(print, ring=print, fail=pytest.fail, max_tasks=0)
     process.ground = SimpleNamespace(is_ready=False, take_back=lambda: ["the suspect"], close=lambda: None)
     assert [run for second in range(30) for run in process.check(second, is_busy=True)] == ["the suspect"]
+
+
+@pytest.mark.parametrize("order", [("end", "drop"), ("drop", "end")], ids=["settled", "lease lost"])
+def test_with_memory_for_one_child_a_suspect_counts_until_its_function_and_its_lease_have_ended(order, monkeypatch):
+    monkeypatch.setattr("django_dhara.worker.memory.available", lambda: 0)
+    suspects, run = HeldSuspects(1, lambda: Mock(children=[])), Mock(claim=Mock(suspicion=REPEATED))
+    suspects.add(run, needs_child=True)
+    for method in order:
+        assert suspects.demand(5, [], frozenset()).suspicion == CLEARED
+        getattr(suspects, method)(run)
+    assert suspects.demand(5, [], frozenset()).suspicion == REPEATED
+
+
+def test_a_worker_that_stops_closes_all_its_processes_for_suspects():
+    processes = [Mock(), Mock()]
+    HeldSuspects(2, processes.copy().pop).close()
+    assert [process.close.call_count for process in processes] == [1, 1]
