@@ -2,6 +2,7 @@
 
 import io
 from dataclasses import replace
+from time import time
 
 import pytest
 from django.apps import apps
@@ -10,6 +11,7 @@ from django.db import ProgrammingError, transaction
 
 from django_dhara.compat import task_backends
 from django_dhara.database.sql import on
+from django_dhara.lifecycle import ReaperCheckIn
 from django_dhara.states import State
 from django_dhara.worker.maintenance import Reaper
 from tests.support.rows import a_task, ago, ahead, fresh
@@ -45,6 +47,20 @@ def test_reaper_started_after_an_outage_rescues_nothing_for_one_lease(db):
     third = a_reaper()
     third.tick(on("default"))
     assert (fresh(task).state, third.is_waiting) == (State.PENDING, False)
+
+
+def test_after_a_shortage_expired_leases_are_renewed_for_one_lease_and_then_rescued_again(db, monkeypatch):
+    now, rescued = 100, []
+    monkeypatch.setattr("django_dhara.worker.maintenance.monotonic", lambda: now)
+    reaper = a_reaper(sweep_seconds=0.0)
+    monkeypatch.setattr(reaper, "_check_in", lambda execute: ReaperCheckIn(time() + 3600, 0.0, True))
+    reaper.on_shortage()
+    for _ in range(5):
+        task = a_task(State.RUNNING, lease_until=ago(60))
+        reaper.tick(on("default"))
+        rescued.append(fresh(task).state == State.PENDING)
+        now += 1
+    assert rescued == [False, False, False, False, True]
 
 
 def test_reaper_does_not_wait_if_no_lease_has_expired(db):

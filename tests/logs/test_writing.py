@@ -8,6 +8,7 @@ from math import inf
 from time import monotonic
 from uuid import uuid4
 
+import psycopg
 import pytest
 
 from django_dhara import conf, lifecycle
@@ -230,6 +231,24 @@ def test_an_outage_keeps_only_the_newest_logs_in_memory(worker, monkeypatch, cap
     worker.write()
     assert [bool(logged(run.claim)) for run in runs] == [False, False, True, True]
     assert "too many logs are waiting" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("error", "keeps_others"), [(psycopg.DataError, True), (UnicodeError, True), (psycopg.ProgrammingError, False)]
+)
+def test_a_refused_batch_is_split_only_if_its_data_was_the_cause(worker, error, keeps_others):
+    def refuse(statement, parameters):
+        if "unstorable" in str(parameters):
+            raise error
+        return here(statement, parameters)
+
+    runs = [worker.start() for _ in range(3)]
+    for run, line in zip(runs, ["first", "unstorable", "last"], strict=True):
+        within(run, logger.warning, line)
+        run.outcome = FAILED
+    worker.write(refuse)
+    assert [bool(logged(run.claim)) for run in runs] == [keeps_others, False, keeps_others]
+    assert worker.reports.logs.due_at == inf
 
 
 def test_without_the_table_logs_are_dropped_with_a_warning(worker, caplog):

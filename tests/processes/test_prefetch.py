@@ -75,8 +75,8 @@ def test_nothing_is_prefetched_until_run_times_are_known():
     assert pace.room(0) == 4
 
 
-def after_many(seconds):
-    pace = Prefetch(20, 1000)
+def after_many(seconds, **options):
+    pace = Prefetch(20, 1000, **options)
     for _ in range(1000):
         pace.ended(seconds)
     return pace
@@ -85,6 +85,11 @@ def after_many(seconds):
 @pytest.mark.parametrize(("seconds", "ahead"), [(0.00001, 1000), (0.0005, 400), (0.004, 500), (0.1, 10), (2, 0)])
 def test_the_prefetch_size_depends_on_the_run_time(seconds, ahead):
     assert after_many(seconds).prefetch == pytest.approx(ahead, abs=1)
+
+
+def test_child_processes_prefetch_more_than_threads_only_if_functions_are_short():
+    assert after_many(0.024, in_children=True).prefetch > after_many(0.024).prefetch
+    assert after_many(0.026, in_children=True).prefetch == after_many(0.026).prefetch
 
 
 def test_a_few_slow_runs_do_not_shrink_a_large_prefetch():

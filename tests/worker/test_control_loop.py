@@ -1,0 +1,49 @@
+"""How the control loop handles an outage and a shutdown."""
+
+from contextlib import closing
+from math import inf
+from unittest.mock import Mock
+
+import pytest
+from psycopg import errors
+
+from django_dhara.compat import task_backends
+from django_dhara.database.session import Disconnected
+from django_dhara.lifecycle import QueueSelection
+from django_dhara.worker import Worker, loop
+
+
+@pytest.fixture
+def worker():
+    """A worker that is not running, and never connects."""
+    backend = task_backends["default"]
+    worker = Worker(backend, backend.settings, QueueSelection("default"))
+    worker._connector = Mock()
+    with closing(worker._waker), closing(worker._claimed):
+        yield worker
+
+
+@pytest.mark.parametrize(
+    ("cause", "is_shortage"),
+    [(errors.DiskFull, True), (errors.TooManyConnections, True), (errors.AdminShutdown, False), (OSError, False)],
+)
+def test_services_are_told_about_a_shortage_but_not_about_other_outages(worker, cause, is_shortage):
+    error, worker.services = Disconnected(), [Mock(), Mock()]
+    error.__cause__ = cause()
+    worker._on_disconnected(error)
+    assert [service.on_shortage.called for service in worker.services] == [is_shortage] * 2
+
+
+@pytest.mark.parametrize("has_finished", [False, True])
+def test_a_stopping_worker_sleeps_only_while_the_settle_thread_is_writing(worker, monkeypatch, has_finished):
+    def process_finished_job():
+        if worker._settler.process_finished_job.call_count == 2:  # the first call comes just too early
+            worker._claimed.endings, worker._settler.has_finished_job = [], False
+
+    monkeypatch.setattr(loop, "monotonic", lambda: 0.0)
+    worker._session, worker._leases, worker.registration, worker._waker._select = Mock(), Mock(), Mock(), Mock()
+    worker._claimed = Mock(endings=["an outcome"])
+    worker._settler = Mock(has_finished_job=has_finished, due_at=Mock(return_value=inf))
+    worker._settler.process_finished_job.side_effect = process_finished_job
+    worker._write_remaining()
+    assert worker._waker._select.call_count == (0 if has_finished else 1)
