@@ -183,6 +183,17 @@ def test_a_worker_leaves_time_for_wait_except_when_it_exits():
     assert (Task.objects.count(), loaded(fresh).erased) == (2, True)
 
 
+def test_a_worker_erases_once_in_each_sweep_interval(monkeypatch):
+    now = 100.0
+    monkeypatch.setattr("django_dhara.worker.retention.monotonic", lambda: now)
+    eraser = Eraser("default", settings_with(sweep_seconds=7))
+    for now in (107, 114, 121):
+        assert eraser.due_at == now
+        finished = a_finished(options={"erase": True})
+        eraser.tick(here)
+        assert loaded(finished).erased
+
+
 def test_a_replaced_call_is_remembered_for_as_long_as_it_is_kept():
     use.using(keep=timedelta(days=400), unique=Unique(replace=True)).enqueue(1)
     run_all()

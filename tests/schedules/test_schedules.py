@@ -18,6 +18,8 @@ from django_dhara.tasks.backends import backend_of
 from django_dhara.testing import run_all
 from django_dhara.worker.scheduler import Scheduler
 from tests.app.tasks import add, by_django
+from tests.support.rows import ago
+from tests.support.schedules import a_schedule, without_tables
 
 HOUR = timedelta(hours=1)
 
@@ -407,3 +409,32 @@ def test_detects_that_the_schedule_tables_are_missing(db):
     with connection.cursor() as cursor:
         cursor.execute("DROP TABLE dhara_slot")
     assert not tick.has_table(sql.on("default"))
+
+
+@pytest.fixture
+def scheduler(db, monkeypatch):
+    """A worker's scheduler, whose clock stands at 100."""
+    monkeypatch.setattr("django_dhara.worker.scheduler.monotonic", lambda: 100.0)
+    monkeypatch.setattr(registry, "with_schedules", lambda backend: [])
+    return Scheduler(backend_of(add), backend_of(add).settings, lambda *calls: None)
+
+
+def test_a_worker_looks_for_missing_schedule_tables_again_after_a_minute(scheduler):
+    a_schedule(next_slot=ago(1), due_at=ago(1))
+    with without_tables():
+        scheduler.tick(sql.on("default"))
+    assert (scheduler.due_at, scheduler.is_waiting) == (160, False)
+    scheduler.tick(sql.on("default"))
+    assert Task.objects.count() == 1
+
+
+@pytest.mark.parametrize("count", [1, 300])
+def test_a_worker_pauses_and_may_exit_if_all_due_schedules_are_locked(sessions, scheduler, count):
+    a_schedule(next_slot=ago(1), due_at=ago(1))
+    columns, [other] = Schedule.objects.values().get(), sessions(1)
+    del columns["id"]
+    Schedule.objects.bulk_create(Schedule(**columns | {"name": str(number)}) for number in range(1, count))
+    other.begin()
+    other.execute("SELECT 1 FROM dhara_schedule FOR UPDATE", {})
+    scheduler.tick(sql.on("default"))
+    assert (scheduler.due_at, scheduler.is_waiting, Task.objects.count()) == (100.5, False, 0)

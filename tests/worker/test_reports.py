@@ -1,5 +1,6 @@
-"""A run's last progress is stored before its outcome."""
+"""A run's last progress is stored before its outcome, and a locked row only delays a report."""
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from math import inf
 from unittest.mock import Mock
@@ -7,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from django_dhara.compat import task_backends
+from django_dhara.errors import LeaseLost
 from django_dhara.worker.claimed_runs import ClaimedRuns
 from django_dhara.worker.reports import Reports
 from django_dhara.worker.settling import Settler
@@ -54,3 +56,23 @@ def test_progress_that_the_database_rejects_does_not_hold_back_the_outcome(ended
     reports.progress(run, "not JSON")
     settle_until_completed(settler, sessions(1)[0].execute, task)
     assert (task.progress, bool(reports)) == (None, False)
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_checkpoint_waits_for_a_locked_row_unless_the_lease_is_lost(ended, execute, sessions, is_lost):
+    (task, run, reports, _), [other] = ended, sessions(1)
+    other.begin()
+    other.execute("SELECT 1 FROM dhara_task FOR UPDATE", {})
+    with ThreadPoolExecutor() as threads:
+        saving = threads.submit(reports.checkpoint, run, "7")
+        try:
+            until(lambda: reports.is_urgent)
+            run.lost = is_lost
+            reports.write(execute)
+            assert reports.is_urgent != is_lost
+            other.end()
+            reports.write(execute)
+        finally:
+            reports.refuse(run)
+    task.refresh_from_db()
+    assert (isinstance(saving.exception(), LeaseLost), task.checkpoint) == (is_lost, None if is_lost else 7)

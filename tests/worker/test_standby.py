@@ -13,7 +13,7 @@ from django_dhara.lifecycle import QueueSelection
 from django_dhara.worker import claim_scope, claim_timing, listening, standby
 from django_dhara.worker.prefetch import Demand
 from tests.support.polling import until
-from tests.support.rows import a_task, ago, ahead
+from tests.support.rows import WORKER, a_task, ago, ahead
 from tests.support.worker_rows import worker_row
 
 
@@ -179,3 +179,15 @@ def test_a_notification_is_not_lost_if_the_group_cannot_be_counted(worker, monke
     with pytest.raises(Busy):
         worker.notify(every=0.1)
     assert worker.pause <= 0
+
+
+@pytest.mark.parametrize(("chance", "seconds"), [(0, 15), (0.5, 30), (1, 45)])
+def test_standby_without_a_task_lasts_30_seconds_on_average(monkeypatch, chance, seconds):
+    monkeypatch.setattr(standby, "monotonic", clock := Mock(return_value=100))
+    monkeypatch.setattr(standby.random, "uniform", lambda low, high: low + chance * (high - low))
+    state = standby.Standby(WORKER, poll_seconds=1)
+    state.begin()
+    clock.return_value = 100 + seconds - 0.1
+    assert not state.should_end(is_busy=False)
+    clock.return_value = 100 + seconds
+    assert state.should_end(is_busy=False)

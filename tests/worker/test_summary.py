@@ -1,0 +1,38 @@
+"""A worker's summary counts each settled run once."""
+
+from contextlib import closing
+from math import inf
+from unittest.mock import Mock
+
+import pytest
+
+from django_dhara.compat import task_backends
+from django_dhara.worker.claimed_runs import ClaimedRuns
+from django_dhara.worker.reports import Reports
+from django_dhara.worker.settling import Settler
+from django_dhara.worker.summary import Summary
+from django_dhara.worker.waker import Waker
+from tests.support.polling import until
+from tests.support.rows import WORKER, a_task
+from tests.support.verbs import claim
+
+
+def test_a_summary_counts_the_runs_since_the_previous_one_and_is_not_logged_without_any(execute, caplog):
+    caplog.set_level("INFO", "django_dhara")
+    backend, reports = task_backends["default"], Reports(Mock())
+    with (
+        closing(Waker()) as waker,
+        closing(ClaimedRuns(WORKER, backend, backend.settings, reports, alarm=waker, fail=pytest.fail)) as runs,
+    ):
+        settler = Settler(WORKER, runs, reports, Mock(), Mock(), backend.settings)
+        summary = Summary(type(backend), "w", Mock(), settler.count, Mock())
+        for numbers in ([1, "not a number", 2], [], [3]):
+            for number in numbers:
+                runs.take(claim(execute, a_task(payload={"args": [1, number], "kwargs": {}}), WORKER), inf)
+                until(lambda: runs.gather() or runs.endings)
+                until(lambda: settler.settle(execute, at_once=True) or not runs.endings)
+            summary.log_summary()
+    assert [message for message in caplog.messages if message.startswith("Worker w settled")] == [
+        "Worker w settled 3 run(s), 1 failed",
+        "Worker w settled 1 run(s), 0 failed",
+    ]
