@@ -195,7 +195,7 @@ def test_rows_that_are_not_counted_are_missing_and_not_0(look):
 def a_silent_database(db, settings):
     """Adds a backend on the database alias `silent`, whose server accepts connections but never responds.
 
-    Yields a list with an entry for each attempt to connect.
+    Yields a list with an entry for each of Django's attempts to connect.
     """
     with socket.create_server(("127.0.0.1", 0)) as server:
         where = {"HOST": "127.0.0.1", "PORT": str(server.getsockname()[1]), "OPTIONS": {"connect_timeout": 3}}
@@ -219,7 +219,7 @@ def a_silent_database(db, settings):
 def test_an_unresponsive_database_costs_one_timeout_and_the_others_are_reported(a_silent_database):
     a_task()
     found = told(QueueFamilies(health.get_valid_backends))
-    assert a_silent_database == ["connect"]
+    assert a_silent_database == [], "after the probe has timed out, no part may try again"
     assert found["dhara_tasks", "default", "ready"] == 1
     failed = {key[1:]: value for key, value in found.items() if key[0] == "dhara_look_failed"}
     assert {part for (alias, part), value in failed.items() if value and alias == "silent"} == {

@@ -23,6 +23,8 @@ SAMPLE, RESULTS, SURVEYED = FOLDER / "sample.json", FOLDER / "results.jsonl", FO
 PYTEST = (sys.executable, "-m", "pytest", "-q", "-m", "not slow and not chaos and not browser and not peers")
 #: The tests that check the text of the source, rather than what it does.
 NOT_BEHAVIOR = ("tests/repository/", "tests/static_types/")
+#: The exit code of pytest if it has left out all the given tests, such as slow ones.
+NO_TESTS = 5
 SURVIVED, OUTDATED, UNCLEAR = "survived", "outdated", "unclear"
 
 
@@ -150,7 +152,7 @@ def _run_tests(copy, tests):
     command = [*PYTEST, "-x", "-n", "0", "-p", "no:randomly", "-rfE", "--tb=line", *tests]
     run = subprocess.run(command, cwd=copy, env=os.environ | {"IS_SECOND_TRY": ""}, capture_output=True, check=False)
     output = (run.stdout + run.stderr).decode(errors="replace")
-    if re.search("^ERROR: (file or directory )?not found", output, re.MULTILINE):
+    if run.returncode == NO_TESTS or re.search("^ERROR: (file or directory )?not found", output, re.MULTILINE):
         return -1, output
     return run.returncode, output
 
