@@ -21,4 +21,5 @@ def test_a_sweep_checks_each_waiting_task_once(monkeypatch, count):
     while cursor:
         cursor = sweep.sweep_slice(here, cursor, advance := Advance())
         checked += advance.waiters
+        assert len(checked) <= count
     assert sorted(checked) == sorted(waiting)

@@ -62,7 +62,8 @@ def test_each_slot_runs_once_with_killed_workers_and_skewed_clocks(crew):
         number = random.randrange(len(workers))
         workers[number].kill()
         workers[number] = crew.run("dhara_worker", FAKETIME=clocks[number], **FAKED)
-    assert all_slots_ran_once() > 10 * (effort.times(45) - 10)
+    until(lambda: Slot.objects.count() >= 10 * effort.times(45))
+    assert all_slots_ran_once() >= 10 * effort.times(45)
 
 
 @pytest.mark.promise

@@ -193,7 +193,8 @@ def test_a_worker_claims_nothing_until_slow_receivers_catch_up(runs, monkeypatch
     monkeypatch.setattr(SignalThread, "FULL", 2)
     go = Event()
     runs.run_on_signal_thread(*[go.wait] * 4)
-    limit = runs.demand(None).limit
-    go.set()
-    assert limit == 0
+    try:
+        assert runs.demand(None).limit == 0
+    finally:
+        go.set()
     until(lambda: runs.demand(None).limit)

@@ -13,7 +13,7 @@ from django_dhara.worker.settling import Settler
 from django_dhara.worker.summary import Summary
 from django_dhara.worker.waker import Waker
 from tests.support.polling import until
-from tests.support.rows import WORKER, a_task
+from tests.support.rows import WORKER, a_task, ago
 from tests.support.verbs import claim
 
 
@@ -28,7 +28,8 @@ def test_a_summary_counts_the_runs_since_the_previous_one_and_is_not_logged_with
         summary = Summary(type(backend), "w", Mock(), settler.count, Mock())
         for numbers in ([1, "not a number", 2], [], [3]):
             for number in numbers:
-                runs.take(claim(execute, a_task(payload={"args": [1, number], "kwargs": {}}), WORKER), inf)
+                task = a_task(payload={"args": [1, number], "kwargs": {}}, run_at=ago(3600))  # ahead of the retry
+                runs.take(claim(execute, task, WORKER), inf)
                 until(lambda: runs.gather() or runs.endings)
                 until(lambda: settler.settle(execute, at_once=True) or not runs.endings)
             summary.log_summary()

@@ -45,6 +45,14 @@ def test_with_memory_for_one_child_a_suspect_counts_until_its_function_and_its_l
     assert suspects.demand(5, [], frozenset()).suspicion == REPEATED
 
 
+@pytest.mark.parametrize(("free_bytes", "takes_another"), [(0, False), (10**15, True)])
+def test_a_second_suspect_is_claimed_only_if_its_child_fits_in_memory(monkeypatch, free_bytes, takes_another):
+    monkeypatch.setattr("django_dhara.worker.memory.available", lambda: free_bytes)
+    suspects = HeldSuspects(2, lambda: Mock(children=[]))
+    suspects.add(Mock(claim=Mock(suspicion=REPEATED)), needs_child=True)
+    assert ("suspect" in suspects.demand(5, [], frozenset()).kinds) == takes_another
+
+
 def test_a_worker_that_stops_closes_all_its_processes_for_suspects():
     processes = [Mock(), Mock()]
     HeldSuspects(2, processes.copy().pop).close()

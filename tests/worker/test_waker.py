@@ -2,7 +2,6 @@
 
 import os
 from contextlib import closing
-from select import select
 from selectors import DefaultSelector
 from unittest.mock import call, patch
 
@@ -18,7 +17,10 @@ def waker():
 
 
 def unread_bytes(waker):
-    return len(os.read(waker.reader, 100)) if select([waker.reader], [], [], 0)[0] else 0
+    try:
+        return len(os.read(waker.reader, 100))
+    except BlockingIOError:
+        return 0
 
 
 @pytest.mark.parametrize(("has_work", "sleeps"), [(False, [call(5)]), (True, [])])
