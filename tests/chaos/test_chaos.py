@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.chaos, pytest.mark.timeout(400)]
 SEED = int(os.environ.get("CHAOS_SEED") or random.SystemRandom().randrange(10**6))
 SHORT = ("A", "B", "C")
 IN_CI = "running tasks have no slot"
+MIXED = [bug for bug, (profile, _) in FOUND_BY.items() if profile == "M"]
 
 
 def check(result):
@@ -42,10 +43,20 @@ def test_all_features_work_together(minutes):
     check(run(PROFILES["M"], seed=SEED, minutes=minutes))
 
 
-@pytest.mark.parametrize("bug", [pytest.param(bug, marks=[] if bug == IN_CI else pytest.mark.slow) for bug in FOUND_BY])
-def test_a_planted_bug_is_found(bug):
-    """The mixed profile goes on until it has found its bug."""
+def check_is_found(bug, minutes):
     profile, rules = FOUND_BY[bug]
-    result = run(PROFILES[profile], seed=SEED, minutes=0.05 if profile == "M" else 1.0, plant=bug)
+    result = run(PROFILES[profile], seed=SEED, minutes=minutes, plant=bug)
     found = {violation.rule for violation in result.verdict.violations}
     assert found & rules, report.text(result)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", [bug for bug in FOUND_BY if bug not in MIXED])
+def test_a_planted_bug_is_found(bug):
+    check_is_found(bug, minutes=1.0)
+
+
+@pytest.mark.parametrize("bug", [pytest.param(bug, marks=[] if bug == IN_CI else pytest.mark.slow) for bug in MIXED])
+def test_the_mixed_profile_finds_a_planted_bug(bug):
+    """It goes on until it has found its bug."""
+    check_is_found(bug, minutes=0.05)
