@@ -289,3 +289,16 @@ def test_cost_of_ending_a_member_does_not_grow_with_its_set(transactional_db):
     run(f"INSERT INTO dhara_link (owner_id, upstream_id, kind) SELECT '{WORKER}', id, 'PART' FROM dhara_task")
     run("ANALYZE dhara_link, dhara_task")
     assert explain(lambda execute: links.mark(execute, ids(State.PENDING, 100)), "generic").pages < 100 * 40
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="a known fault; see Limitations in docs/guarantees.md")
+@pytest.mark.parametrize("name", ["settle", "renew", "report"])
+def test_a_statement_reads_few_rows_of_a_table_that_was_analyzed_right_after_it_was_emptied(without_statistics, name):
+    """The planner has seen pages without rows, so it expects one row however many pages are added."""
+    fill(500)
+    run("DELETE FROM dhara_task")
+    run("ANALYZE dhara_task")
+    fill(2000)
+    fill(RUNNING, State.RUNNING)
+    tasks, call = STATEMENTS[name]
+    assert explain(call, "generic").rows <= ROWS_PER_TASK * tasks + ROWS

@@ -89,6 +89,8 @@ def run(statement):
 def without_statistics(commits):
     """Delete the planner's statistics for the task table, and keep autovacuum from collecting new ones."""
     run("ALTER TABLE dhara_task SET (autovacuum_enabled = false)")
+    if not run("SELECT 1 FROM dhara_task LIMIT 1"):
+        run("TRUNCATE dhara_task CASCADE")  # an earlier test may have left its row count in pg_class
     run("DELETE FROM pg_statistic WHERE starelid = 'dhara_task'::regclass")
     yield
     run("ALTER TABLE dhara_task RESET (autovacuum_enabled)")
