@@ -7,6 +7,7 @@ Only this package, `limits/claim.py` (held -> running) and `flows/release.py` (t
     claim_one.py   pending -> running, for a single task by id
     reclaim.py     repeats a claim that a server crash has undone
     running.py     writes a run's start, lease renewals and progress
+    own_runs.py    locks the rows of a worker's runs
     settle.py      writes a run's outcome
     checkpoint.py  writes a checkpoint in the task function's own transaction
     rescue.py      the reaper's statements: rescue lost runs, and prune old tasks
@@ -34,12 +35,17 @@ These rules make concurrent statements safe:
   then writes it. Where a decision needs an earlier read, as with limits, the statement checks that it is still true.
 - Every write by a run includes its lease number as a fencing token. Each claim increases that number, so the writes of
   a run that has lost its lease match no row.
-- A statement that changes many rows first locks them in id order, in a CTE named `held`. It skips rows that another
-  transaction has locked, so it neither waits nor deadlocks. The caller retries those rows later.
+- A statement that changes many rows first locks them, in a CTE named `held`. It skips rows that another
+  transaction has locked, so it neither waits nor deadlocks. The caller retries those rows later. A statement that
+  may wait instead locks its rows in id order.
 - Each change is one statement, and its returned rows prove that it was committed. An `atomic()` block can end without
   an exception even though nothing was committed.
 - The time is `statement_timestamp()`: the clock of the database, constant within a statement, and usable in the
   condition of an index scan.
+
+Many joins are written `task.id = ANY (ARRAY[held.id])`. With a plain `=`, the planner also considers reading the whole
+primary key, and chooses that if it expects the table to be empty. For the same reason, `OFFSET 0` keeps it from turning
+a subquery into a join.
 
 Each function takes `execute`, which runs a statement on the worker's own session or on Django's connection (`sql.on`).
 """

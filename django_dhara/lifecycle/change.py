@@ -63,7 +63,7 @@ changed AS (
     SET state = CASE held.state WHEN 'RUNNING' THEN task.state ELSE 'CANCELED' END,
         finished_at = CASE WHEN held.state <> 'RUNNING' THEN statement_timestamp() END,
         cancel_requested_at = coalesce(task.cancel_requested_at, statement_timestamp())
-    FROM held WHERE task.id = held.id
+    FROM held WHERE task.id = ANY (ARRAY[held.id])
     RETURNING task.id, task.lease, task.backend, task.queue, held.state, held.worker_id, held.is_new
 ),
 command AS (
@@ -90,7 +90,7 @@ UPDATE dhara_task AS task
 SET state = {{waiting_state}}, run_at = statement_timestamp(), finished_at = NULL, cancel_requested_at = NULL,
     worker_id = NULL, lease_until = NULL, failures = 0, lost = 0, interrupted = 0, snoozed = 0, progress = NULL,
     error_fingerprint = nullif(replace(error_fingerprint, '{RESOLVED}', ''), ''){{reset}}
-FROM held WHERE task.id = held.id AND task.state IN ('DEAD', 'CANCELED')
+FROM held WHERE task.id = ANY (ARRAY[held.id]) AND task.state IN ('DEAD', 'CANCELED')
 RETURNING task.id, 'revived', task.backend, task.queue
 """
 
@@ -104,7 +104,7 @@ WITH held AS MATERIALIZED (
     ORDER BY id FOR NO KEY UPDATE {skip_locked}
 )
 UPDATE dhara_task AS task SET run_at = statement_timestamp()
-FROM held WHERE task.id = held.id AND task.state IN ('PENDING', 'HELD')
+FROM held WHERE task.id = ANY (ARRAY[held.id]) AND task.state IN ('PENDING', 'HELD')
 RETURNING task.id, 'hastened', task.backend, task.queue
 """
 
@@ -126,7 +126,7 @@ skipped AS (
 UPDATE dhara_task AS task
 SET run_at = least(run_at, statement_timestamp()),
     metadata = CASE task.state WHEN 'RUNNING' THEN {_WITH_FLAG} ELSE task.metadata END
-FROM skipped WHERE task.id = skipped.task_id
+FROM skipped WHERE task.id = ANY (ARRAY[skipped.task_id])
 RETURNING task.id, 'skipped', task.backend, task.queue
 """
 
@@ -138,7 +138,7 @@ WITH held AS MATERIALIZED (
     ORDER BY id FOR NO KEY UPDATE {{skip_locked}}
 )
 UPDATE dhara_task AS task SET {change}
-FROM held WHERE task.id = held.id AND task.state IN ('PENDING', 'HELD')
+FROM held WHERE task.id = ANY (ARRAY[held.id]) AND task.state IN ('PENDING', 'HELD')
 RETURNING task.id, '{action}', task.backend, CASE WHEN task.run_at <= statement_timestamp() THEN task.queue END
 """
 

@@ -44,7 +44,7 @@ _COLUMNS = ", ".join(f"{_PER_ENDED_TASK.get(name, 'follower.' + name)} AS {name}
 _FOLLOWERS = f"""
     SELECT coalesce(nullif(follower.backend, ''), task.backend) AS backend, task.id AS parent,
            {_COLUMNS}
-    FROM ({{ended}}) AS ended JOIN dhara_task AS task ON task.id = ended.id
+    FROM ({{ended}}) AS ended JOIN dhara_task AS task ON task.id = ANY (ARRAY[ended.id])
     JOIN unnest(%(followed)s::text[], %(at)s::text[], %(follower_backend)s::text[], {unnest_arguments_sql("follower_")})
          AS follower(followed, state, backend, {", ".join(NewTask._fields)})
     ON follower.followed = task.function AND follower.state = ended.state

@@ -11,6 +11,7 @@ from uuid import UUID
 
 from django_dhara.database.sql import Execute, array
 from django_dhara.lifecycle.claim import start_run_sql
+from django_dhara.lifecycle.own_runs import lock_runs_sql
 
 #: Restores lost claims, with two exceptions. A unique task is not restored, because a new call may have been
 #: deduplicated against it in the meantime, and that caller expects the task to start only after the caller's commit. A
@@ -20,13 +21,9 @@ from django_dhara.lifecycle.claim import start_run_sql
 #: If the task has been claimed again with this lease number and is already back in the queue, its row does not show
 #: which worker ran it. The statement assumes that it was another worker.
 _RECLAIM = f"""/* dhara:reclaim */
-WITH own_run AS MATERIALIZED (
-    SELECT *, 'PENDING' AS state FROM unnest(%(id)s::uuid[], %(number)s::bigint[]) AS own_run(id, lease)
-),
-undone AS MATERIALIZED (
-    SELECT task.id FROM dhara_task AS task JOIN own_run ON task.id = own_run.id AND task.lease = own_run.lease - 1
-    WHERE task.state = own_run.state FOR NO KEY UPDATE OF task SKIP LOCKED
-),
+WITH own_run AS MATERIALIZED (SELECT * FROM unnest(%(id)s::uuid[], %(number)s::bigint[]) AS own_run(id, lease)),
+unclaimed AS MATERIALIZED (SELECT id, lease - 1 AS lease, 'PENDING' AS state FROM own_run),
+undone AS MATERIALIZED (SELECT id FROM {lock_runs_sql("unclaimed")}),
 chosen AS MATERIALIZED (
     SELECT id FROM dhara_task AS task
     WHERE id = ANY (ARRAY(SELECT id FROM undone)) AND run_at <= statement_timestamp()
@@ -35,7 +32,8 @@ chosen AS MATERIALIZED (
 ),
 skipped AS (UPDATE dhara_task SET lease = lease + 2 WHERE id = ANY (ARRAY(TABLE undone EXCEPT TABLE chosen))),
 claimed AS ({start_run_sql(with_contents=False)})
-SELECT own_run.id, own_run.lease FROM own_run JOIN dhara_task AS task USING (id)
+SELECT own_run.id, own_run.lease FROM own_run
+CROSS JOIN LATERAL (SELECT * FROM dhara_task WHERE id = own_run.id OFFSET 0) AS task
 WHERE own_run.id NOT IN (SELECT id FROM chosen) AND task.worker_id IS DISTINCT FROM %(worker)s
 """
 

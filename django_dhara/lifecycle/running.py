@@ -10,18 +10,16 @@ from typing import NamedTuple
 from uuid import UUID
 
 from django_dhara.database.sql import Execute
+from django_dhara.lifecycle.own_runs import lock_runs_sql
 
-_START = """/* dhara:start */
+_START = f"""/* dhara:start */
 WITH own_run AS MATERIALIZED (
     SELECT *, 'RUNNING' AS state FROM unnest(%(id)s::uuid[], %(lease)s::bigint[]) AS own_run(id, lease)
 ),
-held AS MATERIALIZED (
-    SELECT own_run.* FROM dhara_task AS task JOIN own_run ON task.id = own_run.id AND task.lease = own_run.lease
-    WHERE task.state = own_run.state ORDER BY task.id FOR NO KEY UPDATE OF task SKIP LOCKED
-)
+held AS MATERIALIZED (SELECT own_run.* FROM {lock_runs_sql("own_run")})
 UPDATE dhara_task AS task
 SET attempted_at = statement_timestamp(), started_at = coalesce(task.started_at, statement_timestamp())
-FROM held WHERE task.id = held.id AND task.lease = held.lease AND task.state = held.state
+FROM held WHERE task.id = ANY (ARRAY[held.id]) AND task.lease = held.lease AND task.state = held.state
 RETURNING task.id, task.lease
 """
 
@@ -59,19 +57,18 @@ _RENEW = f"""/* dhara:renew */
 WITH own_run AS MATERIALIZED (
     SELECT *, 'RUNNING' AS state FROM unnest(%(id)s::uuid[], %(lease)s::bigint[]) AS own_run(id, lease)
 ),
-held AS MATERIALIZED (
-    SELECT own_run.* FROM dhara_task AS task JOIN own_run ON task.id = own_run.id AND task.lease = own_run.lease
-    WHERE task.state = own_run.state ORDER BY task.id FOR NO KEY UPDATE OF task SKIP LOCKED
-),
+held AS MATERIALIZED (SELECT own_run.* FROM {lock_runs_sql("own_run")}),
 renewed AS (
     UPDATE dhara_task AS task SET lease_until = statement_timestamp() + make_interval(secs => %(seconds)s)
-    FROM held WHERE task.id = held.id AND task.lease = held.lease AND task.state = held.state
+    FROM held WHERE task.id = ANY (ARRAY[held.id]) AND task.lease = held.lease AND task.state = held.state
     RETURNING task.id, task.lease
 ),
 beat AS ({_HEARTBEAT})
 SELECT own_run.id, own_run.lease, (own_run.id, own_run.lease) IN (SELECT id, lease FROM renewed),
        coalesce(task.state IN ('RUNNING', 'COMPLETED'), false)
-FROM own_run LEFT JOIN dhara_task AS task ON task.id = own_run.id AND task.lease = own_run.lease
+FROM own_run LEFT JOIN LATERAL (
+    SELECT state FROM dhara_task AS task WHERE task.id = own_run.id AND task.lease = own_run.lease OFFSET 0
+) AS task ON true
 UNION ALL
 SELECT NULL, NULL, EXISTS (SELECT FROM dhara_worker WHERE id = %(worker)s), NULL
 """
@@ -115,19 +112,16 @@ class Report(NamedTuple):
     checkpoint: str | None
 
 
-_REPORT = """/* dhara:report */
+_REPORT = f"""/* dhara:report */
 WITH report AS MATERIALIZED (
     SELECT *, 'RUNNING' AS state
     FROM unnest(%(id)s::uuid[], %(lease)s::bigint[], %(progress)s::text[]::jsonb[], %(checkpoint)s::text[]::jsonb[])
          AS report(id, lease, progress, checkpoint)
 ),
-held AS MATERIALIZED (
-    SELECT report.* FROM dhara_task AS task JOIN report ON task.id = report.id AND task.lease = report.lease
-    WHERE task.state = report.state ORDER BY task.id FOR NO KEY UPDATE OF task SKIP LOCKED
-)
+held AS MATERIALIZED (SELECT report.* FROM {lock_runs_sql("report")})
 UPDATE dhara_task AS task
 SET progress = coalesce(held.progress, task.progress), checkpoint = coalesce(held.checkpoint, task.checkpoint)
-FROM held WHERE task.id = held.id AND task.lease = held.lease AND task.state = held.state
+FROM held WHERE task.id = ANY (ARRAY[held.id]) AND task.lease = held.lease AND task.state = held.state
 RETURNING task.id, task.lease
 """
 

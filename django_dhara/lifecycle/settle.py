@@ -18,6 +18,7 @@ from django_dhara.encoding import rare_options
 from django_dhara.errors import LeaseLost
 from django_dhara.lifecycle.followers import FOLLOWERS_PLACEHOLDER, with_followers
 from django_dhara.lifecycle.held import WAITING_STATE
+from django_dhara.lifecycle.own_runs import lock_runs_sql
 from django_dhara.lifecycle.resolve import IS_COPY, resolve_originals
 from django_dhara.lifecycle.suspicion import metadata_after_run_sql
 from django_dhara.lifecycle.wake import IS_FLAGGED, WITHOUT_FLAG
@@ -95,9 +96,9 @@ _METADATA = f"""CASE WHEN held.is_woken THEN {WITHOUT_FLAG}
     THEN {rare_options.with_option_sql("task.metadata", rare_options.RESULT_TYPE, "held.fingerprint::jsonb")}
     ELSE task.metadata END"""
 
-#: 'RUNNING' is passed as a column of `ending` to hide the constant from the planner. Otherwise the planner would use
-#: the index of running tasks and, if it expected few of them, would scan that index once for each row of `ending`.
-#:
+_IS_OWN = "AND task.worker_id = %(worker)s"
+_DECIDING_COLUMNS = "id, metadata, cancel_requested_at, failures, interrupted, max_attempts"
+
 #: `next` is the new state. The statement decides it while the row is locked, since the task may have been canceled
 #: after the claim. A canceled task is COMPLETED if its run succeeded, and otherwise CANCELED. A task that was
 #: interrupted or returned unstarted keeps its `run_at`, which preserves its position in the queue.
@@ -120,9 +121,7 @@ held AS MATERIALIZED (
                     THEN 'DEAD'
                 WHEN ending.verb = 'interrupt' AND task.interrupted + 1 >= %(max_interrupted)s THEN 'DEAD'
                 ELSE 'PENDING' END AS next
-    FROM dhara_task AS task JOIN ending ON task.id = ending.id AND task.lease = ending.lease
-    WHERE task.state = ending.state AND task.worker_id = %(worker)s
-    ORDER BY task.id FOR NO KEY UPDATE OF task SKIP LOCKED
+    FROM {lock_runs_sql("ending", columns=_DECIDING_COLUMNS, condition=_IS_OWN)}
 ),
 settled AS (
     UPDATE dhara_task AS task
@@ -146,7 +145,7 @@ settled AS (
                             WHEN task.started_at <> task.attempted_at THEN task.attempted_at END,
         started_at = CASE WHEN task.started_at IS DISTINCT FROM task.attempted_at THEN task.started_at
                           ELSE held.ended_at - make_interval(secs => held.seconds) END
-    FROM held WHERE task.id = held.id AND task.lease = held.lease AND task.state = held.state
+    FROM held WHERE task.id = ANY (ARRAY[held.id]) AND task.lease = held.lease AND task.state = held.state
     RETURNING task.id, task.lease, task.state, task.attempted_at, held.ended_at, {IS_COPY} AS is_copy,
               task.failures + task.lost + (NOT held.failed)::int AS number,
               held.nr, held.failed, held.verb, held.class, held.message, held.traceback, %(worker)s::uuid AS worker_id
@@ -171,17 +170,14 @@ WITH ending AS MATERIALIZED (
     FROM unnest(%(id)s::uuid[], %(lease)s::bigint[], %(duration)s::bigint[], %(ago)s::bigint[], %(result)s::text[])
          WITH ORDINALITY AS ending(id, lease, duration, ago, result, nr)
 ),
-held AS MATERIALIZED (
-    SELECT ending.* FROM dhara_task AS task JOIN ending ON task.id = ending.id AND task.lease = ending.lease
-    WHERE task.state = ending.state AND task.worker_id = %(worker)s FOR NO KEY UPDATE OF task SKIP LOCKED
-),
+held AS MATERIALIZED (SELECT ending.* FROM {lock_runs_sql("ending", condition=_IS_OWN)}),
 settled AS (
     UPDATE dhara_task AS task
     SET state = 'COMPLETED', lease_until = NULL, finished_at = held.ended_at, attempted_at = held.began_at,
         result = CASE held.result WHEN 'null' THEN 'null' ELSE held.result::jsonb END,
         started_at = CASE WHEN task.started_at IS DISTINCT FROM task.attempted_at THEN task.started_at
                           ELSE held.began_at END
-    FROM held WHERE task.id = held.id AND task.lease = held.lease AND task.state = held.state
+    FROM held WHERE task.id = ANY (ARRAY[held.id]) AND task.lease = held.lease AND task.state = held.state
     RETURNING task.id, task.state, held.nr, {IS_COPY} AS is_copy
 )
 {FOLLOWERS_PLACEHOLDER}
@@ -353,13 +349,13 @@ def _lock_and_settle(execute: Execute, worker: UUID, ending: Ending) -> bool:
 
 #: Finds runs that this worker has already settled, although it never received the database's response. Only the worker
 #: or a rescue can end a run, and a rescue inserts a LOST attempt with the run's lease number. So if the task is not
-#: running, still has that lease number, and has no LOST attempt for it, this worker must have settled the run.
+#: running, still has that lease number, and has no LOST attempt for it, this worker must have settled the run. The
+#: caller compares the lease numbers.
 _READ_BACK = """/* dhara:read_back */
 SELECT task.id, task.lease, task.state
-FROM dhara_task AS task JOIN unnest(%(id)s::uuid[], %(lease)s::bigint[]) AS own_run(id, lease)
-  ON task.id = own_run.id AND task.lease = own_run.lease
-WHERE NOT EXISTS (SELECT FROM dhara_attempt AS attempt
-                  WHERE attempt.task_id = task.id AND attempt.lease = task.lease AND attempt.ended = 'LOST')
+FROM dhara_task AS task WHERE id = ANY (%(id)s::uuid[])
+  AND NOT EXISTS (SELECT FROM dhara_attempt AS attempt
+                  WHERE attempt.task_id = task.id AND attempt.lease = task.lease AND attempt.ended = 'LOST' OFFSET 0)
   AND coalesce(task.worker_id = %(worker)s, true)
 """
 
@@ -373,11 +369,7 @@ def _resolve_unsettled(
     lease.
     """
     unsettled_endings = [ending for ending, result in zip(endings, results, strict=True) if result is None]
-    parameters = {
-        "id": [e.id for e in unsettled_endings],
-        "lease": [e.lease for e in unsettled_endings],
-        "worker": worker,
-    }
+    parameters = {"id": [ending.id for ending in unsettled_endings], "worker": worker}
     stored_results = {
         (id_, lease): SettleResult(None if state == State.RUNNING else State(state))
         for id_, lease, state in execute(_READ_BACK, parameters)

@@ -27,7 +27,7 @@ WITH held AS MATERIALIZED (
 UPDATE dhara_task AS task
 SET metadata = held.metadata || jsonb_build_object(
     '{OPTIONS_KEY}', coalesce(held.metadata -> '{OPTIONS_KEY}', '{{}}') || '{{"{RUN_NOW}": true}}')
-FROM held WHERE task.id = held.id AND jsonb_typeof(held.metadata) = 'object'
+FROM held WHERE task.id = ANY (ARRAY[held.id]) AND jsonb_typeof(held.metadata) = 'object'
                 AND (held.state = 'RUNNING' OR held.run_at <= clock_timestamp())
 """
 

@@ -49,8 +49,7 @@ def test_concurrent_operations_match_a_serial_order(table, first, how):
 
 # ------------------------------------------------------------------------------------------------------- planted bugs
 
-_LOCK = "FOR NO KEY UPDATE OF task SKIP LOCKED"
-_SHORT_LOCK = "FOR NO KEY UPDATE SKIP LOCKED"
+_LOCK = "FOR NO KEY UPDATE SKIP LOCKED"
 _WAITS = [(" SKIP LOCKED", "")]
 _SETTLES_ANY_STATE = [
     *[(f"WHERE task.state = {row}.state", "WHERE true") for row in ("ending", "own_run")],
@@ -70,9 +69,9 @@ BUGS = {
     "a rescue waits for a renewal": ("overdue", "renew", "rescue", "commit", _WAITS),
     "a rescue takes a finished task": (
         *("overdue", "complete", "rescue", "snapshot"),
-        [(_SHORT_LOCK, ""), (f"AND task.state = 'RUNNING' {_EXPIRY}", "")],
+        [(_LOCK, ""), (f"AND task.state = 'RUNNING' {_EXPIRY}", "")],
     ),
-    "a rescue takes a renewed lease": ("overdue", "renew", "rescue", "snapshot", [(_SHORT_LOCK, ""), (_EXPIRY, "")]),
+    "a rescue takes a renewed lease": ("overdue", "renew", "rescue", "snapshot", [(_LOCK, ""), (_EXPIRY, "")]),
     "a rescue forgets a cancel": (
         *("overdue", "cancel", "rescue", "snapshot"),
         [("WHEN cancel_requested_at IS NOT NULL THEN 'CANCELED'", "WHEN false THEN 'CANCELED'")],

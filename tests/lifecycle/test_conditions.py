@@ -68,11 +68,10 @@ REMOVALS = (
 )
 #: Matches the text before what is left in place.
 EXEMPT = re.compile(
-    r"""( WHERE\ task\.id\ =\ held\.id\ AND\ [^\n]*  # repeats a condition of rows that the statement has locked
+    r"""( WHERE\ task\.id\ =\ (ANY\ \S+|held\.id)\ AND\ [^\n]*  # repeats a condition of the locked rows
         | FROM\ (dhara_command\s+|dhara_worker\ )WHERE\ [^\n]*  # concerns neither a task nor a step
         | CASE\ WHEN\ line\ IS\ NULL\ AND\   # chooses the state of a follower's new task
         | verb\ =\ 'interrupt'\ AND\   # chooses what to write into the history
-        | \n\ \ ON\ task\.id\ =\ own_run\.id\ AND\   # `_READ_BACK`, whose rows Python looks up by their lease
         )\Z""",
     re.VERBOSE,
 )

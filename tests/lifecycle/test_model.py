@@ -26,6 +26,7 @@ from django_dhara import cancel, enqueue_many, lifecycle, pause, resume, revive,
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.errors import IdempotencyConflict
 from django_dhara.lifecycle import Ending, QueueSelection, Report
+from django_dhara.lifecycle.own_runs import lock_runs_sql
 from django_dhara.lifecycle.wake import IS_FLAGGED
 from django_dhara.models import Task as Row
 from django_dhara.operate import tasks as operations
@@ -444,6 +445,7 @@ BUGS = {
 def test_each_bug_can_be_planted():
     """Most of them are planted only in slow tests, which would notice late that the SQL has changed."""
     source = "".join(path.read_text() for path in Path(lifecycle.__file__).parent.glob("*.py"))
+    source += lock_runs_sql("ending")
     texts = {old for changes in BUGS.values() for old, _ in changes} - {_IS_DUE, "LIMIT %(suspects)s"}  # from the ORM
     assert {text for text in texts if text not in source} == set()
 

@@ -8,6 +8,7 @@ no running tasks.
 import json
 import re
 from functools import partial
+from unittest import mock
 from uuid import uuid4
 
 import pytest
@@ -22,9 +23,13 @@ from django_dhara.lifecycle import Ending, QueueSelection, copies
 from django_dhara.lifecycle.claim import FULL_SCAN
 from django_dhara.lifecycle.claim_one import ClaimSettings, claim_one
 from django_dhara.lifecycle.held import ClaimNotes
+from django_dhara.lifecycle.reclaim import reclaim
+from django_dhara.lifecycle.running import record_starts
 from django_dhara.models import Queue, Task
 from django_dhara.operate import fleet
-from django_dhara.states import Completed, State
+from django_dhara.states import Completed, HandedBack, State
+from django_dhara.tasks import registry
+from tests.app.tasks import add
 from tests.support.plans import (
     RUNNING,
     Plan,
@@ -98,9 +103,26 @@ def claim(execute, limit, wanted, view=FULL_SCAN):
     )
 
 
-def settle(execute):
-    endings = [Ending(id_, 1, Completed("null"), 0.1) for id_ in ids(State.RUNNING, 500)]
+def settle(outcome, execute):
+    endings = [Ending(id_, 1, outcome, 0.1) for id_ in ids(State.RUNNING, 500)]
     lifecycle.settle(execute, WORKER, endings, max_interrupted=MAX_INTERRUPTED)
+
+
+def settle_with_followers(execute):
+    with mock.patch.object(registry, "followers", {(add.module_path, State.COMPLETED): {"follower": add}}):
+        settle(Completed("null"), execute)
+
+
+def read_back(execute):
+    settle(Completed("null"), lambda text, parameters: [] if "dhara:settle" in text else execute(text, parameters))
+
+
+def start(execute):
+    record_starts(execute, [(id_, 1) for id_ in ids(State.RUNNING, 500)])
+
+
+def restore_claims(execute):
+    reclaim(execute, WORKER, [(id_, 2) for id_ in ids(State.PENDING, 500)], lease_seconds=60.0, max_lost=MAX_LOST)
 
 
 def renew(execute):
@@ -161,7 +183,12 @@ STATEMENTS = {
         1,
         partial(claim_one, task=uuid4(), wanted=QueueSelection("default"), terms=ClaimSettings(WORKER, 60.0, 0, 5)),
     ),
-    "settle": (500, settle),
+    "restore claims": (1000, restore_claims),  # which it locks twice
+    "start": (500, start),
+    "settle": (500, partial(settle, Completed("null"))),
+    "hand back": (500, partial(settle, HandedBack())),
+    "settle with followers": (1000, settle_with_followers),
+    "read back": (500, read_back),
     "renew": (500, renew),
     "report": (500, report),
     "meet": (RUNNING, meet),
@@ -187,7 +214,7 @@ class Explained(Exception):
     """Raised in place of returning the statement's rows, once its plan is recorded."""
 
 
-def explain(call, mode):
+def explain(call, mode, may_scan="on"):
     """The plan of the statement that `call` sends; what it changes is rolled back."""
     plans = []
 
@@ -202,7 +229,7 @@ def explain(call, mode):
         values = ", ".join(sql.Literal(parameters[name]).as_string(None) for name in names)
         run(f"SET plan_cache_mode = force_{mode}_plan; SET jit = off")
         run(f"PREPARE explained AS {statement.replace('%%', '%')}")
-        run("BEGIN")
+        run(f"BEGIN; SET LOCAL enable_seqscan = {may_scan}")
         try:
             [[plan]] = run(f"EXPLAIN (ANALYZE, BUFFERS, TIMING OFF, FORMAT JSON) EXECUTE explained ({values})")
         finally:
@@ -291,14 +318,24 @@ def test_cost_of_ending_a_member_does_not_grow_with_its_set(transactional_db):
     assert explain(lambda execute: links.mark(execute, ids(State.PENDING, 100)), "generic").pages < 100 * 40
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="a known fault; see Limitations in docs/guarantees.md")
-@pytest.mark.parametrize("name", ["settle", "renew", "report"])
-def test_a_statement_reads_few_rows_of_a_table_that_was_analyzed_right_after_it_was_emptied(without_statistics, name):
-    """The planner has seen pages without rows, so it expects one row however many pages are added."""
-    fill(500)
+@pytest.mark.parametrize("rows_left", [0, 5])
+def test_no_statement_compares_every_task_with_every_row_after_an_emptied_table_was_analyzed(
+    without_statistics, rows_left
+):
+    """The planner has seen pages without rows, so it expects hardly any rows however many pages are added."""
+    fill(5000)
     run("DELETE FROM dhara_task")
+    fill(rows_left)
     run("ANALYZE dhara_task")
-    fill(2000)
+    fill(10_000)
+    fill(1000, State.DEAD)
     fill(RUNNING, State.RUNNING)
-    tasks, call = STATEMENTS[name]
-    assert explain(call, "generic").rows <= ROWS_PER_TASK * tasks + ROWS
+    found = []
+    for mode, may_scan in ("generic", "off"), ("custom", "on"):  # a worker's own session, and any other
+        for name, (tasks, call) in STATEMENTS.items():
+            rows = explain(call, mode, may_scan).rows
+            # Statements that search for tasks may still pass over the table; see Limitations in docs/guarantees.md.
+            passes = 2 if name.startswith(("claim", "sweep")) else may_scan == "on"
+            if rows > ROWS_PER_TASK * tasks + ROWS + passes * 12_000:
+                found.append(f"{name}, {mode} plan: {rows:.0f} rows")
+    assert not found, "\n".join(["", *found])
