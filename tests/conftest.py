@@ -70,6 +70,8 @@ LONG_FILES = (
     "tests/upgrades/test_interrupted.py",
     "tests/worker/test_suspects.py",
 )
+#: Measuring coverage makes a process start more slowly. These tests start many, which run little that others do not.
+UNMEASURED_PROCESSES = ("tests/contrib/", "tests/localdb/", "tests/moving/", "tests/repository/", "tests/upgrades/")
 #: When it runs the whole suite, `pytest` runs this many cases of each parametrized test. CI runs the others.
 QUICK_CASES = 5
 
@@ -164,6 +166,13 @@ def _no_worker_watches_queries():
         vars(connections).pop("create_connection", None)
         for each in connections.all(initialized_only=True):
             each.execute_wrappers.clear()
+
+
+@pytest.fixture(autouse=True)
+def _some_processes_are_not_measured(request, monkeypatch):
+    if request.node.nodeid.startswith(UNMEASURED_PROCESSES):
+        monkeypatch.delenv("COVERAGE_PROCESS_START", raising=False)
+        monkeypatch.delenv("COVERAGE_PROCESS_CONFIG", raising=False)
 
 
 @pytest.fixture

@@ -172,12 +172,8 @@ class Stage:
 
     def _drain(self, seconds):
         """Wait until all tasks have ended or the time is up. The checker reports any that remain."""
-        ends, changed, last = monotonic() + seconds, monotonic(), None
-        while (left := self.server.value(_LEFT)) and monotonic() < ends:
-            if left != last:
-                changed, last = monotonic(), left
-            elif self.plan.plant and monotonic() > changed + STALLED:
-                return
+        ends = monotonic() + (STALLED if self.plan.plant else seconds)  # with a planted bug, some may never end
+        while self.server.value(_LEFT) and monotonic() < ends:
             sleep(0.2)
 
     # ---------------------------------------------------------------------------------------------------- the evidence

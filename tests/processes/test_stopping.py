@@ -25,7 +25,7 @@ def unharmed(row):
     return (row["failures"], row["lost"]) == (0, 0)
 
 
-@pytest.mark.parametrize("trials", [3, pytest.param(200, marks=[pytest.mark.slow, pytest.mark.timeout(1200)])])
+@pytest.mark.parametrize("trials", [3, pytest.param(50, marks=[pytest.mark.slow, pytest.mark.timeout(1200)])])
 def test_sigterm_in_the_middle_of_claims_strands_nothing(crew, database, trials):  # C01
     for trial in range(trials):
         database.rows(

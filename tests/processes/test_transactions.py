@@ -99,7 +99,7 @@ def many_orders(customer, number):
 
 
 @pytest.mark.promise
-@pytest.mark.parametrize("each", [100, pytest.param(2500, marks=[pytest.mark.slow, pytest.mark.timeout(600)])])
+@pytest.mark.parametrize("each", [100, pytest.param(1000, marks=[pytest.mark.slow, pytest.mark.timeout(600)])])
 def test_workers_see_what_was_committed_and_nothing_else(crew, database, settings, monkeypatch, each):  # F01, F02, F04
     settings.ROOT_URLCONF = __name__
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)

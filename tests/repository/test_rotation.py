@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.support import coverage_floors
 from tests.support.outcomes import compare
 from tests.support.rotation import other_parts
 
@@ -37,3 +38,13 @@ def test_a_test_counts_as_skipped_only_if_no_other_step_has_run_it():
 def test_a_later_pass_excuses_an_expired_wait_but_not_a_failure():
     outcomes = [(f"a.py::{first}", outcome, "") for first in ("expired", "failed") for outcome in (first, "passed")]
     assert compare([], outcomes) == ({"a.py::expired"}, {}, {"a.py::failed"})
+
+
+def test_a_folder_with_too_few_covered_branches_or_no_files_is_below_its_floor():
+    def a_file(branches):
+        return {
+            "summary": {"num_statements": 80, "covered_lines": 80, "num_branches": 20, "covered_branches": branches}
+        }
+
+    files = {f"django_dhara/{name}/a.py": a_file(15 - (name == "run")) for name in coverage_floors.CORE[:-1]}
+    assert coverage_floors.check({"files": files}) == ["django_dhara/run/", "django_dhara/access/"]

@@ -1,4 +1,4 @@
-"""A pytest plugin with which `PART=2/6` leaves out all but the second sixth of the slow tests."""
+"""A pytest plugin with which `PART=2/6` leaves out all but the second sixth of the tests that take long."""
 
 import os
 import re
@@ -7,11 +7,13 @@ from zlib import crc32
 
 import pytest
 
+MARKERS = ("slow", "browser", "peers")
+
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
     if text := os.environ.get("PART"):
-        left_out = other_parts([item.nodeid for item in items if item.get_closest_marker("slow")], text)
+        left_out = other_parts([item.nodeid for item in items if any(map(item.get_closest_marker, MARKERS))], text)
         config.hook.pytest_deselected(items=[item for item in items if item.nodeid in left_out])
         items[:] = [item for item in items if item.nodeid not in left_out]
 
