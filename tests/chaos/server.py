@@ -163,9 +163,9 @@ class ChaosServer:
         self.ask(f"CREATE DATABASE {name} TEMPLATE {DATABASE} OWNER {ROLE}")
         self.databases.append(name)
 
-    def ask_each(self, statement):
+    def ask_each(self, statement, *values):
         """Run one statement in each database, and return all rows."""
-        return [row for name in self.databases for row in self.ask(statement, dbname=name)]
+        return [row for name in self.databases for row in self.ask(statement, *values, dbname=name)]
 
     def ask(self, statement, *values, **options):
         """Run one statement in a new session and return its rows."""

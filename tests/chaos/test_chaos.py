@@ -6,12 +6,14 @@ repeat a run.
 
 import os
 import random
+from collections import Counter
+from dataclasses import replace
 
 import pytest
 
 from tests.chaos import report
 from tests.chaos.app.plants import FOUND_BY
-from tests.chaos.profiles import PROFILES
+from tests.chaos.profiles import PROFILES, Lane
 from tests.chaos.run import run
 from tests.chaos.stage import LONG_MINUTES
 from tests.support.polling import WaitExpired
@@ -22,6 +24,8 @@ SEED = int(os.environ.get("CHAOS_SEED") or random.SystemRandom().randrange(10**6
 SHORT = ("A", "B", "C")
 IN_CI = "running tasks have no slot"
 MIXED = [bug for bug, (profile, _) in FOUND_BY.items() if profile == "M"]
+#: Bugs that only one fault reveals. Among the profile's other faults, it would be too rare for a short run.
+ONLY_FAULT = {"settle by state": "freeze"}
 
 
 def check(result):
@@ -44,10 +48,14 @@ def test_all_features_work_together(minutes):
 
 
 def check_is_found(bug, minutes):
-    profile, rules = FOUND_BY[bug]
-    result = run(PROFILES[profile], seed=SEED, minutes=minutes, plant=bug)
-    found = {violation.rule for violation in result.verdict.violations}
-    assert found & rules, report.text(result)
+    name, rules = FOUND_BY[bug]
+    profile = PROFILES[name]
+    if bug in ONLY_FAULT:
+        profile = replace(profile, lanes=(Lane({ONLY_FAULT[bug]: 1}, 1.0),))
+    result = run(profile, seed=SEED, minutes=minutes, plant=bug)
+    found = Counter(violation.rule for violation in result.verdict.violations)
+    print(f"{bug}: {dict(found)}")
+    assert found.keys() & rules, report.text(result)
 
 
 @pytest.mark.slow

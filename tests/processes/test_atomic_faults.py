@@ -103,12 +103,16 @@ def test_effects_commit_once_when_frozen_workers_lose_their_leases(crew, databas
     add(database, 24, 1.5)
     zombie, _ = (crew.start(*WAYS[way], **ENV) for _ in range(2))
     holds = "SELECT count(*) FROM dhara_task WHERE state = 'RUNNING' AND worker_id = %s"
+    expire = """UPDATE dhara_task SET lease_until = now() - interval '1 min' WHERE id IN (
+        SELECT id FROM dhara_task WHERE state = 'RUNNING' AND worker_id = %s FOR NO KEY UPDATE SKIP LOCKED)"""
     for left in (20, 10):
         goes_on(database, left)
         until(lambda: database.value(holds, crew.id_of(zombie)) >= 2)
         lost = ended(database, "LOST")
         zombie.signal(signal.SIGSTOP)
-        until(lambda lost=lost: ended(database, "LOST") > lost, 30)  # the lease expires while its children keep running
+        # Its children keep running, and might complete all its tasks before the leases expired by themselves.
+        database.rows(expire, crew.id_of(zombie))
+        until(lambda lost=lost: ended(database, "LOST") > lost, 30)
         zombie.signal(signal.SIGCONT)
     goes_on(database, 0)
     agrees(database, completed=24)

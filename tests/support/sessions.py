@@ -138,15 +138,19 @@ class Operator:
         self._caller.close()
 
 
+#: Autovacuum does not count. It locks a table for a moment to shrink it.
+_IS_BLOCKED = """SELECT pg_stat_clear_snapshot(), EXISTS (
+    SELECT FROM unnest(pg_blocking_pids(%s)) AS blocker, pg_stat_get_activity(blocker)
+    WHERE backend_type = 'client backend')"""
+
+
 def wait(future, session, watcher, seconds=20):
     """Wait until the call has finished (True) or is blocked by a lock (False)."""
     deadline = monotonic() + seconds
     while monotonic() < deadline:
         if future.done():
             return True
-        [[blocked]] = watcher.connection.execute(
-            "SELECT cardinality(pg_blocking_pids(%s)) > 0", [session.pid]
-        ).fetchall()
+        [[_, blocked]] = watcher.connection.execute(_IS_BLOCKED, [session.pid]).fetchall()
         if blocked:
             return False
         sleep(0.001)

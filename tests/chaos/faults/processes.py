@@ -56,18 +56,40 @@ def kill_busy_worker(arena, draw):
 
 @fault("freeze")
 def freeze(arena, draw):
-    """Stop a worker with SIGSTOP for one to three leases. It then resumes, unaware that it may have lost its tasks."""
+    """Stop a worker with SIGSTOP for one to three leases. It then resumes, unaware that it may have lost its tasks.
+
+    Most often it resumes as soon as another worker has one of them, which is when a late write would do harm.
+    """
     slot = _busy_slot(arena, draw)
     process, pids = slot.process, [slot.pid, *slot.children]
     with arena.during("freeze", pids=pids):
         for pid in pids:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGSTOP)
-        arena.pause(draw.uniform(1.3, 3.0) * arena.plan.lease)
+        if draw.random() < 0.7:
+            _wait_for_takeover(arena, pids[0], 3.0 * arena.plan.lease)
+        else:
+            arena.pause(draw.uniform(1.3, 3.0) * arena.plan.lease)
         for pid in pids:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGCONT)
     until(lambda: not process.lives or process._stat()[0] != "T")
+
+
+_IS_TAKEN_OVER = """
+SELECT 1 FROM dhara_task AS task JOIN dhara_attempt AS lost ON lost.task_id = task.id AND lost.ended = 'LOST'
+WHERE task.state = 'RUNNING' AND task.attempted_at < now() - interval '0.1 s'
+  AND lost.worker_id IN (SELECT id FROM dhara_worker WHERE pid = %s)
+"""
+
+
+def _wait_for_takeover(arena, pid, seconds):
+    ends = monotonic() + seconds
+    arena.pause(arena.plan.lease)
+    while monotonic() < ends and not arena.ends.wait(0.1):
+        with suppress(psycopg.OperationalError):  # the server is down
+            if arena.server.ask_each(_IS_TAKEN_OVER, pid):
+                return
 
 
 #: A worker is registered before its first claim.
