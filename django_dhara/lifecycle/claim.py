@@ -65,6 +65,8 @@ class Claim:
     #: Whether the task has expired, and whether its function is paused. In either case, the task must not start.
     is_expired: bool = False
     is_paused: bool = False
+    #: Whether the task has an expiry and has never started. The worker must then record its start too.
+    can_expire: bool = False
 
     @property
     def attempt(self) -> int:
@@ -165,7 +167,7 @@ def claim(
         with_contents: False omits the columns that `read_contents` reads. If the server cannot convert such a value to
             text, the whole statement fails.
         max_lost: the number of lost runs that makes a task DEAD. Pass None unless the worker calls `record_starts`
-            for claims that have `tells_start` set.
+            for claims that have `tells_start` or `can_expire` set.
         notes: passes information about held tasks in and out, and is updated in place. None if the schema does not
             support held tasks, in which case expiry and paused functions are ignored.
         durable: if False, the commit does not wait for the flush to disk; see `reclaim.py`.
@@ -252,7 +254,8 @@ FLUSH = "CASE WHEN NOT %(durable)s THEN set_config('synchronous_commit', 'off', 
 
 #: SQL condition: the run must record its start. Recording costs an extra write, so it is only required when losing the
 #: run would make the task DEAD.
-_MUST_RECORD_START = f"(%(max_lost)s::int IS NOT NULL AND {is_last_loss('task')})"
+_IS_LAST_LOSS = f"(%(max_lost)s::int IS NOT NULL AND {is_last_loss('task')})"
+CAN_EXPIRE = "(%(max_lost)s::int IS NOT NULL AND task.expires_at IS NOT NULL AND task.started_at IS NULL)"
 
 #: A safety margin, in seconds. A saved scan position (`ClaimView`) is at least this far behind the time of the scan.
 #: This lets the next claim find tasks that had been enqueued, but not yet committed, when the scan ran.
@@ -339,7 +342,7 @@ _START_RUN = """
               {metadata}, {checkpoint}, task.cancel_requested_at IS NOT NULL, task.enqueued_at, {times},
               date_part('epoch', statement_timestamp() - greatest(task.run_at, task.enqueued_at)),
               {history},
-              task.attempted_at IS NULL, {line}, {is_expired}, {is_paused}
+              {is_last_loss}, {line}, {is_expired}, {is_paused}, {can_expire}
 """
 #: SQL for the `Claim` fields `run_at`, `started_at` and `attempted_at`.
 _TIMES = "task.run_at, coalesce(task.started_at, statement_timestamp()), statement_timestamp()"
@@ -379,6 +382,7 @@ _DUE = f"/* dhara:due */ {_CHOSEN} SELECT id, function, queue FROM dhara_task JO
 #: Expired and paused tasks are claimed like any others. If they were left in the queue, every later claim would have to
 #: scan past them. Instead of starting such a task, the worker cancels it (if expired) or puts it on hold (if paused).
 MUST_NOT_START = {
+    "can_expire": CAN_EXPIRE,
     "is_expired": """(task.expires_at <= statement_timestamp()
                       AND coalesce(task.started_at = statement_timestamp(), true)) IS TRUE""",
     "is_paused": f"""task.function = ANY (ARRAY(
@@ -387,15 +391,22 @@ MUST_NOT_START = {
 _HAS_LINKS = "(SELECT true FROM dhara_link ORDER BY upstream_id DESC LIMIT 1)"
 
 
-def start_run_sql(*, with_contents: bool, times: str = _TIMES, **columns: str) -> str:
+def start_run_sql(*, with_contents: bool, times: str = _TIMES, can_expire: str = "false", **columns: str) -> str:
     """Return an UPDATE that assigns the tasks in the CTE `chosen` to a worker and returns the fields of `Claim`.
 
     Args:
+        can_expire: `CAN_EXPIRE`, if the tables have its columns.
         columns: SQL expressions that override `line`, `is_expired`, `is_paused` or any of the `CONTENTS` columns.
     """
     contents = CONTENTS if with_contents else dict.fromkeys(CONTENTS, "NULL::text")
     columns = {**contents, "line": "NULL::text", "is_expired": "false", "is_paused": "false", **columns}
-    return _START_RUN.format(must_record_start=_MUST_RECORD_START, times=times, **columns)
+    return _START_RUN.format(
+        must_record_start=f"({_IS_LAST_LOSS} OR {can_expire})",
+        is_last_loss=f"task.attempted_at IS NULL AND {_IS_LAST_LOSS}",
+        can_expire=can_expire,
+        times=times,
+        **columns,
+    )
 
 
 @cache

@@ -12,15 +12,23 @@ from uuid import UUID
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle.own_runs import lock_runs_sql
 
+#: In a task's first run, `started_at` equals `attempted_at`. That also holds if this statement is repeated because its
+#: response was lost.
+_IS_FIRST_RUN = "task.started_at IS NOT DISTINCT FROM task.attempted_at"
+_IS_EXPIRED = f"(task.expires_at <= statement_timestamp() AND {_IS_FIRST_RUN}) IS TRUE"
 _START = f"""/* dhara:start */
 WITH own_run AS MATERIALIZED (
     SELECT *, 'RUNNING' AS state FROM unnest(%(id)s::uuid[], %(lease)s::bigint[]) AS own_run(id, lease)
 ),
-held AS MATERIALIZED (SELECT own_run.* FROM {lock_runs_sql("own_run")})
+held AS MATERIALIZED (
+    SELECT own_run.*, CASE WHEN NOT is_expired THEN statement_timestamp() END AS at
+    FROM {lock_runs_sql("own_run", columns="id, {is_expired} AS is_expired")}
+)
 UPDATE dhara_task AS task
-SET attempted_at = statement_timestamp(), started_at = coalesce(task.started_at, statement_timestamp())
+SET attempted_at = held.at,
+    started_at = CASE WHEN {_IS_FIRST_RUN} THEN held.at ELSE coalesce(task.started_at, held.at) END
 FROM held WHERE task.id = ANY (ARRAY[held.id]) AND task.lease = held.lease AND task.state = held.state
-RETURNING task.id, task.lease
+RETURNING task.id, task.lease, held.at IS NOT NULL
 """
 
 
@@ -30,8 +38,20 @@ def record_starts(execute: Execute, leases: Sequence[tuple[UUID, int]]) -> set[t
     This is only needed for claims that have `tells_start` set. If such a run is lost before its start is recorded, it
     does not count as an attempt.
     """
+    return set(decide_starts(execute, leases, can_expire=False))
+
+
+def decide_starts(
+    execute: Execute, leases: Sequence[tuple[UUID, int]], *, can_expire: bool
+) -> dict[tuple[UUID, int], bool]:
+    """Like `record_starts`, but refuse the tasks that have expired since their claim, if `can_expire` is true.
+
+    Returns:
+        Whether each run may start. A run is left out if it has lost its lease, or if its row is locked.
+    """
     parameters = {"id": [id_ for id_, _ in leases], "lease": [lease for _, lease in leases]}
-    return {(id_, lease) for id_, lease in execute(_START, parameters)}
+    rows = execute(_START.format(is_expired=_IS_EXPIRED if can_expire else "false"), parameters)
+    return {(id_, lease): may_start for id_, lease, may_start in rows}
 
 
 class Renewal(NamedTuple):

@@ -16,7 +16,7 @@ from dataclasses import fields
 from typing import Any, NamedTuple
 
 from django_dhara.database.sql import Execute, FrequentStatement, array
-from django_dhara.lifecycle.claim import Claim, start_run_sql
+from django_dhara.lifecycle.claim import CAN_EXPIRE, Claim, start_run_sql
 from django_dhara.lifecycle.claim_one import ClaimSettings
 from django_dhara.lifecycle.suspicion import CLEARED, at_most_one_repeated_sql, suspicion_level_sql
 from django_dhara.limits.capacity import KEPT_UNTIL, KEY_ROW, OVERRIDES, TOKENS, Capacities
@@ -121,7 +121,7 @@ stamped AS (
         kept_until = {KEPT_UNTIL}{_STORE_HOLDERS}
     FROM used WHERE known.ctid = used.place
 ),
-claimed AS ({start_run_sql(with_contents=False, line="task.line", payload=_SMALL_PAYLOAD)}),
+claimed AS ({start_run_sql(with_contents=False, line="task.line", payload=_SMALL_PAYLOAD, can_expire=CAN_EXPIRE)}),
 remaining AS (
     SELECT share.line, least(run_at, {LATEST_START}) AS next_at, id AS next_id
     FROM share CROSS JOIN LATERAL (

@@ -16,7 +16,7 @@ import socket
 
 #: The version of the messages between a worker and its children. A child announces it, in case the installed code has
 #: changed since the worker started.
-PROTOCOL = 4
+PROTOCOL = 5
 
 
 class Gate:

@@ -298,12 +298,13 @@ def _prepare_for_batch(run: Run, now: float) -> bool:
     """Find the run's function, which has been imported before, and return whether the run may be part of a batch.
 
     The worker learns about the start and end of such runs a little late. That rules out tasks that must run at most
-    once, and very short timeouts.
+    once or can expire, and very short timeouts.
     """
     claim = run.claim
     return (
         should_start(run, now)
-        and not (claim.tells_start or claim.lost or claim.is_expired or claim.is_paused or run.stopping)
+        and not (claim.tells_start or claim.can_expire or claim.lost)
+        and not (claim.is_expired or claim.is_paused or run.stopping)
         and len(claim.payload or "") <= MAX_BATCH_PAYLOAD
         and (execution.find(run) or execution.decode(run)) is None
         and not run.is_async

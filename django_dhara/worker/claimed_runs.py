@@ -405,11 +405,9 @@ class ClaimedRuns:
             run.at_risk = True
 
     def resume(self) -> None:
-        """Start the runs that were suspended during an outage. The leases must have been renewed first."""
+        """Requeue the runs that were suspended during an outage, since they may have been canceled or paused by now."""
         runs, self._suspended = self._suspended, []
-        for run in runs:
-            run.taken = monotonic()
-            self._submit(run)
+        self._requeue(runs)
 
     def drain(self) -> None:
         """Requeue the tasks that have not started, and notify running functions that the worker is stopping."""

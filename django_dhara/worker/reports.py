@@ -10,6 +10,7 @@ from uuid import UUID
 from django_dhara import lifecycle
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import Report
+from django_dhara.lifecycle.running import decide_starts
 from django_dhara.logs.lines import Line
 from django_dhara.run import soft_timeout
 from django_dhara.run.checkpoints import lease_lost_error
@@ -117,7 +118,12 @@ class Reports:
     def _write_starts(self, execute: Execute) -> None:
         if starts := list(self._starts):
             leases = [report.run.key for report in starts if not report.run.lost]
-            self._unblock_waiters(execute, self._starts, starts, lifecycle.record_starts(execute, leases))
+            decisions = decide_starts(execute, leases, can_expire=any(each.run.claim.can_expire for each in starts))
+            for report in starts:
+                if decisions.get(report.run.key) is False:  # the run is handed back, and its task is then canceled
+                    self.refuse(report.run)
+            waiting = [report for report in starts if not report.done.is_set()]
+            self._unblock_waiters(execute, self._starts, waiting, set(decisions))
 
     def _unblock_waiters(
         self,

@@ -232,6 +232,11 @@ def an_expiry_is_dropped(s, wrong):
     s.add("a", expires=1, columns={"expires_at": None if wrong else 1.0})
 
 
+@breaks(expiry.prefetched_tasks_expire)
+def a_task_starts_that_has_expired_since_its_claim(s, wrong):
+    s.add("a", columns={"expires_at": 50.0}).start("a", expires_at=0.5 if wrong else 50.0)
+
+
 @breaks(expiry.expired_tasks_do_not_start)
 def an_expired_task_starts(s, wrong):
     s.add("a", columns={"expires_at": 0.0 if wrong else 5.0}).run("a")

@@ -41,7 +41,7 @@ def _short_step(draw, uid):
     [chosen] = draw.choices([brief, changes_session, changes_session_atomically], [5, 4, 1])
     given = {"seconds": 0.1 if draw.random() < 0.01 else 0} | ({"does": "succeeds"} if draw.random() < 0.9 else {})
     using = {"queue_name": BURSTS}
-    if draw.random() < 0.5:
+    if draw.random() < 0.1:
         given["expires"], using["expires"] = AFTER_ITS_CLAIM, timedelta(seconds=AFTER_ITS_CLAIM)
     return drawn(draw, uid, chosen, using, **given)
 

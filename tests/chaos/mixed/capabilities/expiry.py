@@ -1,8 +1,4 @@
-"""Expiry: a claim starts no task that has expired. `steps.drawn` gives some steps an expiry.
-
-A task may also expire after its claim, while it is prefetched. Workers do not check that, so late starts are
-only counted.
-"""
+"""Expiry: no task starts that has expired, even after its claim. `steps.drawn` gives some steps an expiry."""
 
 from itertools import pairwise
 
@@ -15,7 +11,7 @@ AFTER_ITS_CLAIM = 86_400
 SCHEMA = f"""
 CREATE FUNCTION chaos_expire() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
-    NEW.expires_at = statement_timestamp() + interval '1 ms';
+    NEW.expires_at = statement_timestamp() + interval '1 microsecond';
     RETURN NEW;
 END $$;
 CREATE TRIGGER chaos_expire BEFORE UPDATE ON dhara_task FOR EACH ROW
@@ -44,7 +40,7 @@ def expired_tasks_do_not_start(e):
 
 @rule("expiry")
 def a_task_that_was_handed_back_still_expires(e):
-    """The rule above trusts `started_at`, which a claim sets even if the task is only prefetched."""
+    """The rule above trusts `started_at`, which a claim might wrongly set for a task that is only prefetched."""
     for claim in _late_claims_after_hand_backs(e):
         if (claim.id, claim.lease) in e.start_of:
             yield f"task {claim.id} was handed back, and claimed and started after its expiry", e.lives[claim.id]
@@ -77,22 +73,23 @@ def expired(e):
     return sum(end.reason == EXPIRED for life in e.lives.values() for end in life.ends)
 
 
-def _expired_in_batches(e):
-    """The first claims of the tasks that had expired by the time that a child received them in a batch."""
-    offsets = {hello["p"]: hello["wall"] - hello["t"] for hello in e.of("hello")}
-    received = {tuple(run): batch["t"] + offsets[batch["p"]] for batch in e.of("batch") for run in batch["runs"]}
-    firsts = (claim for life in e.lives.values() for claim in life.claims[:1] if claim.expires_at)
-    return [claim for claim in firsts if claim.stated < claim.expires_at < received.get((claim.id, claim.lease), 0)]
+def _expired_right_after_their_claims(e):
+    """The tasks whose expiry the trigger has moved, and that were not revived."""
+    firsts = ((life, claim) for life in e.lives.values() for claim in life.claims[:1] if claim.expires_at)
+    moved = (life for life, claim in firsts if claim.expires_at < (claim.before.expires_at or 0))
+    return [life for life in moved if all(claim.expires_at for claim in life.claims)]
+
+
+@rule("expiry")
+def prefetched_tasks_expire(e):
+    for life in _expired_right_after_their_claims(e):
+        if life.id in e.starts_of:
+            yield f"task {life.id} expired after its claim, and started", life
 
 
 @occurrence("expired while prefetched", 2)
 def expired_while_prefetched(e):
-    return len(_expired_in_batches(e))
-
-
-@occurrence("started although expired while prefetched", 0)
-def started_late(e):
-    return sum(claim.id in e.starts_of for claim in _expired_in_batches(e))
+    return len(_expired_right_after_their_claims(e))
 
 
 @occurrence("expired after a hand-back", 0)

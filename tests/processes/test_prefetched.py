@@ -1,0 +1,104 @@
+"""What each promise means for a task that a worker has claimed, but not started."""
+
+import pytest
+
+from django_dhara import lifecycle
+from django_dhara.database import sql
+from django_dhara.lifecycle.running import decide_starts
+from django_dhara.models import Queue, Task
+from tests.support.polling import until
+from tests.support.rows import MAX_INTERRUPTED, WORKER, a_task, ago, ahead, an_ending, fresh
+
+THREADS, LATER = ("--concurrency", "1"), "2100-01-01Z"
+END_SESSION = """SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+WHERE datname = current_database() AND application_name LIKE 'dhara%%'"""
+
+
+@pytest.fixture
+def prefetch(crew, database, tmp_path):
+    """Starts a worker whose only thread is busy until `finish()`, and has it claim a task with these columns."""
+
+    def prefetch(**columns):
+        worker = crew.start(*THREADS)
+        first = database.add("seem_fast", False)
+        until(lambda: database.states(first) == ["COMPLETED"])
+        database.add("hold", "busy", str(tmp_path / "go"))
+        until(lambda: database.effects("busy"))
+        task = database.add("count", "prefetched", **columns)
+        until(lambda: database.states(task) == ["RUNNING"])
+        return worker, task
+
+    return prefetch
+
+
+@pytest.fixture
+def finish(database, tmp_path):
+    """Frees the thread, and returns the final state of the task and how often it has run."""
+
+    def finish(task):
+        (tmp_path / "go").touch()
+        until(lambda: database.task(task)["finished_at"], 30)
+        return database.task(task)["state"], database.effects("prefetched")
+
+    return finish
+
+
+def expire(task):
+    Task.objects.filter(id=task).update(expires_at=ago(1))
+
+
+def test_a_task_that_expires_while_it_is_prefetched_does_not_start(prefetch, finish):
+    _, task = prefetch(expires_at=LATER)
+    expire(task)
+    assert finish(task) == ("CANCELED", 0)
+
+
+@pytest.mark.promise
+def test_a_prefetched_task_expires_although_its_worker_was_killed(prefetch, finish, crew):
+    worker, task = prefetch(expires_at=LATER)
+    worker.kill()
+    expire(task)
+    crew.start()
+    assert finish(task) == ("CANCELED", 0)
+
+
+def test_the_death_of_its_worker_does_not_use_up_the_only_attempt(prefetch, finish, crew):
+    worker, task = prefetch(expires_at=LATER, max_attempts=1)
+    worker.kill()
+    crew.start()
+    assert finish(task) == ("COMPLETED", 1)
+
+
+def test_a_task_that_was_canceled_during_an_outage_does_not_start(prefetch, finish, database):
+    worker, task = prefetch()
+    Task.objects.filter(id=task).update(cancel_requested_at=ago(0))  # without the command that tells the worker
+    database.rows(END_SESSION)
+    worker.says("has reconnected")
+    assert finish(task) == ("CANCELED", 0)
+
+
+def test_after_an_outage_a_task_is_back_in_its_place_and_obeys_a_pause(prefetch, database):
+    _, task = prefetch()
+    before = database.task(task)
+    Queue.objects.update_or_create(backend="default", name="default", defaults={"paused_at": ago(0)})
+    database.rows(END_SESSION)
+    until(lambda: database.states(task) == ["PENDING"])
+    after = database.task(task)
+    assert all(after[name] == before[name] for name in ("run_at", "priority", "failures", "lost", "interrupted"))
+    assert (after["started_at"], database.effects("prefetched")) == (None, 0)
+
+
+def test_a_start_whose_response_was_lost_is_refused_once_the_task_has_expired(db):
+    execute, task = sql.on("default"), a_task("RUNNING", expires_at=ahead(60), started_at=None, attempted_at=None)
+    key = task.id, task.lease
+    for _ in range(2):
+        assert decide_starts(execute, [key], can_expire=True) == {key: True}
+    expire(task.id)
+    assert decide_starts(execute, [key], can_expire=True) == {key: False}
+    lifecycle.settle(execute, WORKER, [an_ending(task, "hand back", seconds=None)], max_interrupted=MAX_INTERRUPTED)
+    assert (fresh(task).state, fresh(task).started_at) == ("PENDING", None)
+
+
+def test_a_retry_may_start_after_the_expiry(db):
+    task = a_task("RUNNING", expires_at=ago(1), started_at=ago(60), attempted_at=None)
+    assert decide_starts(sql.on("default"), [(task.id, task.lease)], can_expire=True) == {(task.id, task.lease): True}
