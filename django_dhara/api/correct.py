@@ -5,12 +5,10 @@ from __future__ import annotations
 from typing import Any
 from uuid import UUID
 
-from django.contrib.admin.sites import all_sites
 from django.db import Error
 from django.http import HttpRequest
 from django.utils import translation
 
-from django_dhara import models
 from django_dhara.access.stored_call import InvalidEdit
 from django_dhara.api import decision, enqueue, schemas, scope
 from django_dhara.api.access import CORRECT, VIEW_TASKS, Caller, get_caller
@@ -19,7 +17,6 @@ from django_dhara.api.service import endpoint
 from django_dhara.api.tasks import find_task_database, log_changes, task_not_found
 from django_dhara.api.warnings import later_step_warnings, retry_warnings
 from django_dhara.compat import TaskResultDoesNotExist
-from django_dhara.conf import project
 from django_dhara.errors import UnknownFunction
 from django_dhara.lifecycle import Tally
 from django_dhara.operate.correct import LockedTask, correct, lock_task
@@ -66,12 +63,7 @@ def _lock(alias: str, task_id: UUID, item: schemas.CorrectedArguments) -> Locked
 
 def _check_function(request: HttpRequest, task: Any, caller: Caller) -> None:
     """Apply the admin's guards, since a correction can send a redacted value elsewhere, which a new task cannot."""
-    pages = [
-        site.get_model_admin(models.Task) for site in all_sites if caller.is_user and site.is_registered(models.Task)
-    ]
-    may_run = all(page.may_run(request, task) for page in pages if hasattr(page, "may_run"))
-    if not (may_run and project.is_admin_function(task.module_path)):
-        raise Problem("forbidden", f"ADMIN_FUNCTIONS or may_run() does not allow running {task.module_path} by hand.")
+    decision.require_function(request, caller, task)
     if getattr(task, "unique", None):
         enqueue.check_keys(task, caller, "arguments")
 

@@ -14,7 +14,10 @@ from contextlib import suppress
 from typing import Any, NamedTuple, assert_never
 from uuid import UUID
 
+from django.http import HttpRequest
+
 from django_dhara import models
+from django_dhara.access.starts import may_start
 from django_dhara.api.access import Caller
 from django_dhara.api.problems import Problem
 from django_dhara.database.sql import chunks
@@ -48,6 +51,12 @@ def require(caller: Caller, subject: Subject, error: Problem) -> None:
     """Raise `error` unless the caller has access to `subject`."""
     if not allows(caller, subject):
         raise error
+
+
+def require_function(request: HttpRequest, caller: Caller, task: Any) -> None:
+    """Raise `Problem` unless the admin's guards let the caller choose the arguments of this function."""
+    if not may_start(request if caller.is_user else None, task):
+        raise Problem("forbidden", f"ADMIN_FUNCTIONS or may_run() does not allow running {task.module_path} by hand.")
 
 
 def require_tasks(caller: Caller, database: str, ids: Iterable[UUID], error: Problem) -> None:

@@ -14,6 +14,7 @@ from django_dhara.api.access import VIEW_TASKS, Caller
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import NewTask
 from django_dhara.backend import DharaBackend
+from django_dhara.commands.definition import check_input
 from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backends
 from django_dhara.database.sql import chunks
 from django_dhara.encoding import payload
@@ -58,6 +59,10 @@ def build_call(item: NewTask, caller: Caller, previous: payload.Encoded | None =
     call = Call(task, args, kwargs)
     if item.typed:
         call = convert_call(call, item.payload, previous)
+    try:
+        check_input(call)
+    except ArgumentsError as error:
+        raise payload_problem(error, item.payload) from None
     if item.after is not None or item.when or computes_keys(task):
         check_call(call, item.payload)
     return call

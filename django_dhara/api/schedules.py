@@ -24,6 +24,7 @@ from django_dhara.access import reasons
 from django_dhara.access.columns import displayed_text
 from django_dhara.api import decision, enqueue, filters, schedule_input, schedule_schemas, scope, serializers
 from django_dhara.api.access import (
+    ENQUEUE,
     PAUSE_SCHEDULE,
     REMOVE_SCHEDULE,
     RUN_SCHEDULE,
@@ -142,7 +143,10 @@ def set_schedule(
     """
     caller = get_caller(request)
     _check_name(name)
-    backend = scope.backend(enqueue.on_backend(enqueue.get_registered_task(item.type), query.backend).backend)
+    task = enqueue.get_registered_task(item.type)
+    if not caller.has_access(ENQUEUE):  # with that, the caller could enqueue any function anyway
+        decision.require_function(request, caller, task)
+    backend = scope.backend(enqueue.on_backend(task, query.backend).backend)
     with scope.time_limited_transaction(backend.settings.database):
         current = _lock_current_call(name, item, backend, caller)
         definition = schedule_input.build(name, item, caller, current, backend.alias)

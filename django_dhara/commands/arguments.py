@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 import argparse
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from difflib import get_close_matches
@@ -42,21 +42,26 @@ class Declaration:
         if not (self.takes_arguments and _has_results([*args, *options.values()])):
             self.check(args, options)
 
-    def check(self, args: Sequence[Any], options: Mapping[str, Any], *, is_complete: bool = True) -> dict[str, Any]:
+    def check(
+        self, args: Sequence[Any], options: Mapping[str, Any], *, is_complete: bool = True, is_input: bool = False
+    ) -> dict[str, Any]:
         """Check the arguments of a call, and return the options that make the command run without a terminal.
 
         Args:
             is_complete: if False, required arguments may be missing.
+            is_input: if True, the call may not add words to an argument that `command()` has begun.
 
         Raises:
             ArgumentsError: the command does not exist, or does not accept the arguments.
         """
         try:
-            return self._check(args, options, is_complete=is_complete)
+            return self._check(args, options, is_complete=is_complete, is_input=is_input)
         except (CommandError, TypeError, ValueError) as error:
             raise ArgumentsError(f"manage.py {self}: {str(error).removeprefix('Error: ')}") from None
 
-    def _check(self, args: Sequence[Any], options: Mapping[str, Any], *, is_complete: bool) -> dict[str, Any]:
+    def _check(
+        self, args: Sequence[Any], options: Mapping[str, Any], *, is_complete: bool, is_input: bool
+    ) -> dict[str, Any]:
         command = self._load()
         parser = command.create_parser("", self.name) if isinstance(command, BaseCommand) else None
         if (args or options) and not self.takes_arguments:
@@ -65,10 +70,11 @@ class Declaration:
             if args or options:
                 raise CommandError("this command does not use argparse, so pass all its arguments to command().")
             return {}
-        fixed_counts = _DryRun(self._load(), is_complete=False).count_arguments(self.args, {})
-        total_counts = _DryRun(self._load(), is_complete=is_complete).count_arguments([*self.args, *args], options)
+        fixed, total = _DryRun(self._load(), is_complete=False), _DryRun(self._load(), is_complete=is_complete)
+        fixed_counts = fixed.count_arguments(self.args, {})
+        total_counts = total.count_arguments([*self.args, *args], options)
         for name in +fixed_counts:
-            if total_counts[name] > fixed_counts[name]:
+            if total_counts[name] > fixed_counts[name] or (is_input and total.words[name] != fixed.words[name]):
                 raise CommandError(f"{name!r} is already set in command(), and a call cannot change it.")
         names = {*command.stealth_options, *(action.dest for action in _actions(parser))}
         return {name: value for name, value in {"interactive": False, "no_color": True}.items() if name in names}
@@ -97,6 +103,8 @@ class _DryRun:
     def __init__(self, command: Any, *, is_complete: bool) -> None:
         self._command = command
         self._counts: Counter[str] = Counter()
+        #: The words that each destination has received.
+        self.words: dict[str, list[str]] = defaultdict(list)
         self._parser = command.create_parser("", "")
         for parser in _parsers(self._parser):
             self._prepare(parser, is_complete=is_complete)
@@ -143,6 +151,8 @@ class _DryRun:
                 action_or_group.required = False
 
     def _get_values(self, get_values: Any, action: argparse.Action, words: list[str]) -> Any:
+        # A subcommand receives all further words too, and passes them on to its own parser.
+        self.words[action.dest] += words[:1] if action.nargs == argparse.PARSER else words
         if not action.option_strings:
             self._counts[action.dest] += bool(words)
             return get_values(action, words)

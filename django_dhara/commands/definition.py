@@ -13,7 +13,7 @@ from django_dhara.commands.arguments import Declaration
 from django_dhara.commands.streams import Output, redirect
 from django_dhara.compat import InvalidTask, TaskResult, get_annotations
 from django_dhara.signals import current_run
-from django_dhara.tasks import Task, task
+from django_dhara.tasks import Call, Task, task
 from django_dhara.tasks.arguments import value_checks
 from django_dhara.tasks.static_types import TaskOptions
 
@@ -56,6 +56,12 @@ def command(
     declared_task: Task[..., str] = task(**options)(function)
     declared[declared_task.module_path] = declaration
     return declared_task
+
+
+def check_input(call: Call) -> None:
+    """Raise `ArgumentsError` if a call from a form or a request extends a fixed argument of a command."""
+    if (declaration := declared.get(call.task.module_path)) and declaration.args and call.args:
+        declaration.check(call.args, call.kwargs, is_input=True)
 
 
 def _check_declaration(command_name: object, options: Iterable[str]) -> None:

@@ -19,6 +19,7 @@ from django.utils.translation import gettext as _
 
 from django_dhara.access import corrections
 from django_dhara.access.stored_call import OMITTED, InvalidEdit, StoredCall, arrange
+from django_dhara.commands.definition import check_input
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import sql
 from django_dhara.database.schema import supports_held_tasks
@@ -94,6 +95,8 @@ def correct(
     new = StoredCall(old.task, row.function, new_row.encoded.text, keeps_results=True)
     if is_input:
         old.check_hidden_values(new, old.arguments.keys() - changes.keys())
+        if changes:
+            check_input(Call(old.task, tuple(new_row.encoded.args), new_row.encoded.kwargs))
     # A redacted argument always counts as changed. Otherwise, the history would confirm a guess of its value.
     changed = [
         name

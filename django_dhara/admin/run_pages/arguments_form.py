@@ -33,6 +33,7 @@ from django_dhara.access.stored_call import (
 )
 from django_dhara.admin.run_pages import inputs
 from django_dhara.admin.run_pages.functions import describe
+from django_dhara.commands.definition import check_input
 from django_dhara.encoding.annotations import Annotation, UnresolvedAnnotation, annotations_of
 from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.jsonb import compact
@@ -248,6 +249,7 @@ class ArgumentsForm(forms.Form):
             return None
         try:
             [call] = route_input([self._choose_form(task)])
+            check_input(call)
             row = build_row(backend_of(call.task), call)
             if self.stored:
                 new = StoredCall(self.task, self.task.module_path, row.encoded.text)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from django.contrib import messages
@@ -13,6 +14,7 @@ from django.db.models.functions import Now
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.translation import gettext as _
 
+from django_dhara.access import starts
 from django_dhara.admin import audit, databases
 from django_dhara.admin.forms import list_errors
 from django_dhara.admin.migrated import needs_tables
@@ -73,7 +75,8 @@ class EditingAdmin(DetailAdmin):
         return self._edit(request, row, _("Edit"))
 
     def _edit(self, request: HttpRequest, row: Any, title: str) -> HttpResponse:
-        form = ScheduleForm(request.POST if request.method == "POST" else None, row=row)
+        may_start = partial(starts.may_start, request, site=self.admin_site)
+        form = ScheduleForm(request.POST if request.method == "POST" else None, row=row, may_start=may_start)
         if form.is_bound and form.is_valid() and "preview" not in request.POST:
             try:
                 schedule = save(request.user, form)

@@ -6,9 +6,9 @@ Validation is delegated to `cron()`, `every()`, `bind()` and `schedules.set()`, 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 from typing import Any
 from zoneinfo import available_timezones
 
@@ -19,12 +19,14 @@ from django.utils.functional import cached_property
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
+from django_dhara.access import starts
 from django_dhara.access.stored_call import StoredCall
 from django_dhara.admin.run_pages.arguments_form import ArgumentsForm
 from django_dhara.admin.run_pages.functions import find_backend
 from django_dhara.admin.run_pages.options_form import TaskOptionsForm
 from django_dhara.admin.schedule_pages import schedule_data
 from django_dhara.backend import DharaBackend
+from django_dhara.commands.definition import check_input
 from django_dhara.compat import InvalidTask
 from django_dhara.conf.shards import all_shards
 from django_dhara.encoding import payload
@@ -184,8 +186,10 @@ class ScheduleForm(TaskOptionsForm):
     class Media:
         js = (Script("dhara/schedule.js", defer=True),)
 
-    def __init__(self, data: Any = None, *, row: Any = None) -> None:
-        self.row = row
+    def __init__(
+        self, data: Any = None, *, row: Any = None, may_start: Callable[[Any], bool] = partial(starts.may_start, None)
+    ) -> None:
+        self.row, self._may_start = row, may_start
         #: If the input is valid, `clean()` sets `when` (the recurrence) and `definition` (the complete schedule).
         self.when: Recurrence | None = None
         self.definition: Definition | None = None
@@ -199,6 +203,7 @@ class ScheduleForm(TaskOptionsForm):
         """Return the functions to choose from. An existing schedule keeps its backend, and may keep its function."""
         current = self.row and schedule_data.resolve_task(self.row.function)
         offered = schedule_data.schedulable_functions(self.row.backend if self.row else "")
+        offered = [name for name in offered if self._may_start(schedule_data.resolve_task(name))]
         return sorted({*offered, current.module_path} if current else offered)
 
     @cached_property
@@ -271,11 +276,21 @@ class ScheduleForm(TaskOptionsForm):
         if self.task is None:
             return
         call = self._build_call(self._build_task() or self.task)
+        if (
+            call
+            and not self._may_start(schedule_data.resolve_task(self.task.module_path))
+            and self._changes_arguments()
+        ):
+            self.add_error("function", _("You may not run this function, so you cannot change its arguments."))
         if call and self.when and not self.errors:
             with self._report_errors_on(None):
                 max_bytes = self.backend.settings.max_payload_bytes
                 name = self.cleaned_data["name"]
                 self.definition = build_definition(name, "ADMIN", self.when, call, max_bytes=max_bytes)
+
+    def _changes_arguments(self) -> bool:
+        arguments: Any = self.arguments
+        return not arguments.is_bound or arguments.stored is None or bool(arguments.has_changed())
 
     def _check_name(self) -> None:
         if name := self.cleaned_data.get("name"):
@@ -307,6 +322,7 @@ class ScheduleForm(TaskOptionsForm):
             args, kwargs = restore_call_if_possible(task, encoded.args, encoded.kwargs, encoded.types)
         with self._report_errors_on("args" if args or not kwargs else "kwargs"):
             bind_arguments(task, tuple(args), kwargs)
+            check_input(Call(task, tuple(args), kwargs))
         return Call(task, tuple(args), kwargs)
 
     def _build_recurrence(self) -> None:

@@ -1,0 +1,44 @@
+"""Decides who may start a function with arguments of their own choice, through a form or the HTTP API.
+
+Retries, copies, replays, "Run now" and model actions take no arguments from the user. They only need their permission.
+"""
+
+from __future__ import annotations
+
+from copy import copy
+from typing import Any
+
+from django.http import HttpRequest
+
+from django_dhara.conf import project
+from django_dhara.models import Task as Row
+
+
+def may_start(request: HttpRequest | None, task: Any, site: Any = None) -> bool:
+    """Return whether `ADMIN_FUNCTIONS` and `TaskAdmin.may_run()` allow a function.
+
+    The caller checks the permission of its own page or endpoint.
+
+    Args:
+        request: the request of a user, or None for a token.
+        site: the admin site of the page. If it has no task pages, or is None, all sites must agree.
+    """
+    if not project.is_admin_function(task.module_path):
+        return False
+    if request is None:
+        return True
+    permitted = copy(request)
+    vars(permitted)["dhara_is_permitted"] = True
+    return all(page.may_run(permitted, task) for page in _task_pages(site) if hasattr(page, "may_run"))
+
+
+def is_permitted(request: HttpRequest) -> bool:
+    """Whether `may_start()` is asking. A user who may add schedules, for example, does not need `enqueue_task`."""
+    return hasattr(request, "dhara_is_permitted")
+
+
+def _task_pages(site: Any) -> list[Any]:
+    from django.contrib.admin.sites import all_sites
+
+    sites = [site] if site is not None and site.is_registered(Row) else all_sites
+    return [each.get_model_admin(Row) for each in sites if each.is_registered(Row)]
