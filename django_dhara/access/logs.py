@@ -1,4 +1,4 @@
-"""Reads the logs of a task's runs for display in the admin and the API.
+"""Reads the logs of a task's runs, and the output of commands, for display in the admin and the API.
 
 A log can contain any argument of the task, in a form that `REDACT` would not recognize. So if redaction is enabled,
 logs are shown only through the function in `DHARA["REDACT_LOGS"]`.
@@ -6,6 +6,7 @@ logs are shown only through the function in `DHARA["REDACT_LOGS"]`.
 
 from __future__ import annotations
 
+import json
 from datetime import UTC, datetime
 from typing import Any, Literal, NamedTuple
 from uuid import UUID
@@ -14,6 +15,7 @@ from django.utils.module_loading import import_string
 
 from django_dhara import humanize
 from django_dhara.access import redaction
+from django_dhara.commands.definition import OUTPUT_HEADING, is_command
 from django_dhara.conf import project
 from django_dhara.database import sql
 from django_dhara.encoding.jsonb import storable
@@ -23,6 +25,7 @@ from django_dhara.telemetry import log_lines
 
 #: Why the lines of a log are hidden: `REDACT` is set without `REDACT_LOGS`, or `REDACT_LOGS` has failed.
 HiddenReason = Literal["no_redactor", "redactor_failed"]
+HIDDEN_OUTPUT = "(The output is hidden, because you cannot see the log of this task.)"
 
 
 class DisplayedLine(NamedTuple):
@@ -56,20 +59,44 @@ def display_lines(function: str, log: RunLog, *, after: int = 0) -> DisplayedLin
         function: the dotted path of the task's function.
         after: skip the lines up to this number.
     """
+    rows = [row for row in log.lines if row[0] > after]
+    messages = _redact_or_hide(function, [row[4] for row in rows])
+    if isinstance(messages, str):
+        return DisplayedLines([], messages)
+    return DisplayedLines([_to_line(row, message) for row, message in zip(rows, messages, strict=True)])
+
+
+def display_result(function: str, text: str, *, may_see_logs: bool) -> str:
+    """Prepare the JSON text of a result for display. The output of a command has the guards of a log."""
+    if not (text.startswith('"') and is_command(function)):
+        return text
+    return json.dumps(_display_output(function, json.loads(text), may_see_logs), ensure_ascii=False)
+
+
+def display_traceback(function: str, text: str, *, may_see_logs: bool) -> str:
+    """Prepare a traceback for display. It may end with the output of a command."""
+    if not (heading := OUTPUT_HEADING.search(text)):
+        return text
+    return text[: heading.end()] + _display_output(function, text[heading.end() :], may_see_logs)
+
+
+def _display_output(function: str, text: str, may_see_logs: bool) -> str:
+    lines = _redact_or_hide(function, text.split("\n")) if may_see_logs else None
+    return "\n".join(lines) if isinstance(lines, list) else HIDDEN_OUTPUT
+
+
+def _redact_or_hide(function: str, messages: list[str]) -> list[str] | HiddenReason:
     path = project.read_with_fallbacks().redact_logs
     if not path and any(problem.option == "REDACT_LOGS" for problem in project.find_problems()):
-        return DisplayedLines([], "redactor_failed")
-    if not path and redaction.is_redacting():
-        return DisplayedLines([], "no_redactor")
-    rows = [row for row in log.lines if row[0] > after]
-    messages = [row[4] for row in rows]
+        return "redactor_failed"
+    if not path:
+        return "no_redactor" if redaction.is_redacting() else messages
     try:
-        messages = _redact(path, function, messages) if path else messages
+        return _redact(path, function, messages)
     except Exception as error:  # noqa: BLE001 - the project's function can raise any exception
         # The exception's message is left out, because it may quote the text that should have been redacted.
         log_lines.LOG_HIDDEN.log_throttled(function, function=function, error_class=type(error).__name__)
-        return DisplayedLines([], "redactor_failed")
-    return DisplayedLines([_to_line(row, message) for row, message in zip(rows, messages, strict=True)])
+        return "redactor_failed"
 
 
 def _redact(path: str, function: str, messages: list[str]) -> list[str]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable
+from traceback import extract_tb
 from typing import Any, NamedTuple
 
 from django.utils.module_loading import import_string
@@ -49,8 +50,11 @@ def redact_arguments(function: str, text: str) -> DisplayedArguments:
         return DisplayedArguments(text)
     try:
         return DisplayedArguments(json.dumps(_apply_redaction(function, text), ensure_ascii=False), is_redacted=True)
-    except Exception:  # noqa: BLE001 - the project's `REDACT` function can raise any exception
-        log_lines.ARGUMENTS_HIDDEN.log_throttled(function, function=function, exc_info=True)
+    except Exception as error:  # noqa: BLE001 - the project's `REDACT` function can raise any exception
+        # The exception's message and its frames' variables are left out, because they may hold a hidden value.
+        frame = extract_tb(error.__traceback__)[-1]
+        reason = f"{type(error).__name__} at {frame.filename}:{frame.lineno}: {frame.line}"
+        log_lines.ARGUMENTS_HIDDEN.log_throttled(function, function=function, reason=reason)
         return DisplayedArguments("", is_redacted=True, is_hidden=True)
 
 

@@ -99,6 +99,9 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         }
         return self.render_page(request, "admin/dhara/no_tables.html", context)
 
+    def may_see_logs(self, request: HttpRequest) -> bool:
+        return request.user.has_perm("dhara.view_log") and self.has_view_permission(request)
+
     def has_add_permission(self, request: HttpRequest) -> bool:
         return False
 

@@ -9,7 +9,7 @@ from uuid import UUID
 
 from django_dhara import enqueue_many
 from django_dhara.access.stored_call import StoredCall
-from django_dhara.api import decision, scope, serializers
+from django_dhara.api import decision, guesses, scope, serializers
 from django_dhara.api.access import VIEW_TASKS, Caller
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import NewTask
@@ -175,6 +175,7 @@ def enqueue(item: NewTask, caller: Caller) -> TaskResult:
     try:
         with scope.time_limited_transaction(backend_of(call.task).settings.database):
             _check_after(item, _visible_upstreams([item], call, caller))
+            guesses.refuse_exhausted_keys([call], "idempotency_key")
             [result] = enqueue_many([call])
             check_duplicate(result, caller, "idempotency_key" if item.idempotency_key else "type")
             return result
@@ -218,6 +219,7 @@ def _write_all(items: Sequence[NewTask], calls: Sequence[Call], caller: Caller) 
         upstreams = _visible_upstreams(items, calls[0], caller)
         for position, item in enumerate(items):
             _call_at_position(position, _check_after, item, upstreams)
+        guesses.refuse_exhausted_keys(calls, "tasks")
         results = enqueue_many(calls)
         for position, (item, result) in enumerate(zip(items, results, strict=True)):
             _call_at_position(
@@ -328,6 +330,8 @@ def _idempotency_error(error: IdempotencyConflict, call: Call, caller: Caller) -
     alias = backend_of(call.task).settings.database
     with scope.time_limited_transaction(alias):
         row = serializers.fetch_task_row(alias, error.task_id)
+        if row is not None and decision.allows(caller, row):
+            guesses.count_conflict(alias, row.id)
     if row is not None and not decision.allows(caller, row):
         return key_conflict_error("idempotency_key")
     payloads: dict[str, Any] = {}

@@ -14,10 +14,10 @@ from django.db.models.functions import Cast
 from django.utils import translation
 
 from django_dhara import humanize, models
-from django_dhara.access import corrections, reasons, redaction
+from django_dhara.access import corrections, logs, reasons, redaction
 from django_dhara.access.columns import displayed_text
 from django_dhara.api import decision, schemas
-from django_dhara.api.access import Caller
+from django_dhara.api.access import VIEW_LOGS, Caller
 from django_dhara.database import sql
 from django_dhara.encoding import rare_options
 from django_dhara.encoding.calls import plain_text
@@ -113,7 +113,9 @@ def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schema
         payload={"args": [], "kwargs": {}}
         if task_retention.erased
         else redacted_payload(row.function, row.payload_text),
-        result=parse_json_column(row.result_text),
+        result=parse_json_column(
+            row.result_text and logs.display_result(row.function, row.result_text, may_see_logs=_may_see_logs(caller))
+        ),
         progress=parse_json_column(row.progress_text),
         metadata=metadata,
         timeout=row.timeout,
@@ -126,6 +128,10 @@ def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schema
         limits=dict(reasons.limit_keys(row)),
         waits_for=_waits_for(row, alias, caller),
     )
+
+
+def _may_see_logs(caller: Caller | None) -> bool:
+    return caller is None or caller.has_access(VIEW_LOGS)
 
 
 def serialize_enqueued(
@@ -217,7 +223,9 @@ def _serialize_runs(row: models.Task, alias: str, caller: Caller | None) -> list
             ended=run.ended,
             error=run.error_class,
             message=hide_other_queues(run.message, alias, caller),
-            traceback=hide_other_queues(run.traceback, alias, caller),
+            traceback=hide_other_queues(
+                logs.display_traceback(row.function, run.traceback, may_see_logs=_may_see_logs(caller)), alias, caller
+            ),
             worker_id=run.worker_id,
             started_at=run.started_at,
             ended_at=run.ended_at,

@@ -49,7 +49,7 @@ DEFAULT_POOL_SIZE = 4
 _PROBLEM_IDS = {"shape": "dhara.E004", "unknown": "dhara.E003", "value": "dhara.E004", "conflict": "dhara.E005"}
 _OPTIONS_DOCS_HINT = "The options, their units and their limits are listed in docs/reference/settings.md."
 #: Settings in `DHARA` that hold the path of a function.
-_IMPORT_PATH_SETTINGS = ("redact", "redact_logs")
+_IMPORT_PATH_SETTINGS = ("redact", "redact_logs", "scrub")
 
 
 def install() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Iterable
 from difflib import get_close_matches
@@ -12,8 +13,9 @@ from django.core.management import CommandError, call_command
 from django_dhara.commands.arguments import Declaration
 from django_dhara.commands.streams import Output, redirect
 from django_dhara.compat import InvalidTask, TaskResult, get_annotations
+from django_dhara.logs.scrubbing import scrub
 from django_dhara.signals import current_run
-from django_dhara.tasks import Call, Task, task
+from django_dhara.tasks import Call, Task, registry, task
 from django_dhara.tasks.arguments import value_checks
 from django_dhara.tasks.static_types import TaskOptions
 
@@ -22,6 +24,8 @@ from django_dhara.tasks.static_types import TaskOptions
 MAX_OUTPUT_BYTES = 64_000
 #: When a command fails, the last part of its output is attached to the error, up to this many characters.
 MAX_ERROR_OUTPUT = 2000
+#: Matches the line with which that output begins in a traceback.
+OUTPUT_HEADING = re.compile(r"The output of \S+ ended with:\n")
 
 #: The declared commands, keyed by task name.
 declared: dict[str, Declaration] = {}
@@ -56,6 +60,12 @@ def command(
     declared_task: Task[..., str] = task(**options)(function)
     declared[declared_task.module_path] = declaration
     return declared_task
+
+
+def is_command(function: str) -> bool:
+    """Whether a task with this function runs a command, so that its result is the command's output."""
+    task = registry.find(function)
+    return task.module_path in declared if task else function.startswith("django_dhara.commands.")
 
 
 def check_input(call: Call) -> None:
@@ -110,12 +120,17 @@ def _run(declaration: Declaration, args: tuple[Any, ...], options: dict[str, Any
     except BaseException as error:
         # Attach the output to the exception as a note. Putting it in the message would stop the admin from grouping
         # identical errors.
-        if text := output.text().rstrip():
+        if text := _scrubbed(output).rstrip():
             error.add_note(f"The output of {declaration.name} ended with:\n{text[-MAX_ERROR_OUTPUT:]}")
         raise
     finally:
         output.flush()
-    return output.text()
+    return _scrubbed(output)
+
+
+def _scrubbed(output: Output) -> str:
+    run = current_run.get()
+    return "\n".join(scrub(run.claim.function, line) for line in output.text().split("\n")) if run else output.text()
 
 
 def _max_output_bytes() -> int:

@@ -73,6 +73,9 @@ class ProjectSettings:
     #: Dotted path of `redact_logs(function: str, message: str) -> str`. The admin and the API call it for each line of
     #: a run's [log](../logs.md#privacy). If this is empty and `REDACT` is set, logs are hidden.
     redact_logs: str = ""
+    #: Dotted path of `scrub(function: str, text: str) -> str`. Workers call it before they store a log line, the output
+    #: of a command, or the message or traceback of an error. See [Privacy](../logs.md#privacy).
+    scrub: str = ""
 
     #: The functions that the admin offers to [run by hand](../admin.md#run-a-task-by-hand) and to schedule, such as
     #: `["shop.tasks.ship", "reports.*"]`. `*` matches any text. If the list is empty, the admin offers none.

@@ -52,7 +52,7 @@ def clean_text(text: str, *, max_bytes: int) -> str:
     return text if len(data) <= max_bytes else _truncate_middle(data, max_bytes)
 
 
-def describe_exception(exc: BaseException, *, max_bytes: int) -> Error:
+def describe_exception(exc: BaseException, *, max_bytes: int, scrub: Callable[[str], str] = str) -> Error:
     """Describe an exception for the task's history.
 
     This function never raises. If `str()` or an attribute of the exception raises, even KeyboardInterrupt, a
@@ -65,13 +65,14 @@ def describe_exception(exc: BaseException, *, max_bytes: int) -> Error:
     Args:
         exc: the exception.
         max_bytes: the maximum size of the traceback, in bytes. The message gets at most a quarter of it.
+        scrub: is applied to the message and the traceback.
     """
     class_path = _class_path(exc)
     report = _safe_text(lambda: _report(exc, _Budget(EXCEPTIONS_SHOWN, max_bytes // 4)), "the traceback")
     return Error(
         class_path=class_path,
-        message=clean_text(message_of(exc), max_bytes=max_bytes // 4),
-        traceback=clean_text(report, max_bytes=max_bytes),
+        message=clean_text(scrub(message_of(exc)), max_bytes=max_bytes // 4),
+        traceback=clean_text(scrub(report), max_bytes=max_bytes),
         fingerprint=_fingerprint(exc, class_path),
     )
 

@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Mapping
 from contextvars import ContextVar
 from functools import lru_cache, wraps
 from time import time_ns
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from django_dhara.encoding.tracebacks import clean_text
 from django_dhara.logs.lines import Line
+from django_dhara.logs.scrubbing import is_scrubbing, scrub
 from django_dhara.signals import current_run
 from django_dhara.tasks import registry
 
@@ -61,6 +63,9 @@ def _wrap_call_handlers() -> None:
         finally:
             _is_handling.reset(token)
 
+    # Handlers such as loguru's take the first frame outside of the file of `logging` for the origin of a record.
+    wrapper: Any = call_handlers_and_capture
+    wrapper.__code__ = wrapper.__code__.replace(co_filename=logging.__file__)
     logging.Logger.callHandlers = call_handlers_and_capture  # type: ignore[method-assign]
 
 
@@ -71,6 +76,7 @@ def _is_captured(run: Run) -> bool:
         and run.options.keep_logs != "never"
         and run.claim.function not in registry.internal
         and not _is_handling.get()
+        and not is_scrubbing.get()
         and _process == os.getpid()
     )
 
@@ -89,7 +95,7 @@ def _format(record: logging.LogRecord) -> str:
     """Return the record's message with its traceback and stack. The record is not changed."""
     parts = []
     try:
-        parts.append(record.getMessage())
+        parts.append(_event_of(record.msg) if isinstance(record.msg, Mapping) else record.getMessage())
         if record.exc_info and record.exc_info[0] is not None:
             parts.append(record.exc_text or _formatter.formatException(record.exc_info))
         if record.stack_info:
@@ -100,8 +106,13 @@ def _format(record: logging.LogRecord) -> str:
     return "\n".join(parts)
 
 
+def _event_of(fields: Mapping[object, object]) -> str:
+    """Return the message of a structured record. Its other fields are meant for a formatter, which may hide some."""
+    return str(fields.get("event", fields.get("message", f"(A record with the fields {', '.join(map(str, fields))}.)")))
+
+
 def _add(run: Run, level: object, logger: object, message: str) -> None:
-    text = clean_text(message, max_bytes=run.options.max_log_bytes // 4)
+    text = clean_text(scrub(run.claim.function, message), max_bytes=run.options.max_log_bytes // 4)
     run.reporter.log(run, Line(time_ns() // 1_000_000 / 1000, _clean_name(str(level)), _clean_name(str(logger)), text))
 
 

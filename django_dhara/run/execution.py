@@ -44,6 +44,7 @@ from django_dhara.flows import inputs
 from django_dhara.lifecycle import Ending
 from django_dhara.lifecycle.resolve import COPY_OF
 from django_dhara.limits import keys
+from django_dhara.logs.scrubbing import scrub
 from django_dhara.results import has_typed_value
 from django_dhara.run import backoff, checkpoints, soft_timeout, unstarted
 from django_dhara.run.context import Context, build_run_result
@@ -443,6 +444,8 @@ def interrupt(run: Run) -> Outcome:
 
 
 def describe(run: Run, error: BaseException) -> Error:
-    described = payload.describe_exception(error, max_bytes=run.options.max_traceback_bytes)
+    described = payload.describe_exception(
+        error, max_bytes=run.options.max_traceback_bytes, scrub=partial(scrub, run.claim.function)
+    )
     name = run.steps and run.steps.unstored
     return replace(described, message=path.with_unstored(described.message, name)) if name else described

@@ -484,7 +484,7 @@ LOG_HIDDEN = Event(
 ARGUMENTS_HIDDEN = Event(
     "arguments.hidden",
     ERROR,
-    'The arguments of %(function)s are hidden: the DHARA["REDACT"] hook failed',
+    'The arguments of %(function)s are hidden: the DHARA["REDACT"] hook failed with %(reason)s',
     _redaction,
 )
 ARGUMENTS_NOT_READ = Event(

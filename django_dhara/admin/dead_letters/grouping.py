@@ -21,6 +21,7 @@ from django.db.models import BooleanField, F, Q
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Left, Length, Now, Right
 
+from django_dhara.access import logs
 from django_dhara.admin import databases
 from django_dhara.admin.task_page import task_data, tracebacks
 from django_dhara.admin.text import first_line
@@ -279,7 +280,7 @@ class Sample:
     payload: task_data.Document | None = None
 
 
-def load_sample(alias: str, tasks: TaskQuerySet) -> Sample | None:
+def load_sample(alias: str, tasks: TaskQuerySet, *, may_see_logs: bool = False) -> Sample | None:
     """Return the most recently finished of these tasks, with its last error and its arguments."""
     newest_id = tasks.order_by("-finished_at").values_list("pk", flat=True).first()
     task = task_data.with_documents(Task.objects.using(alias)).filter(pk=newest_id).first() if newest_id else None
@@ -295,6 +296,8 @@ def load_sample(alias: str, tasks: TaskQuerySet) -> Sample | None:
         .order_by("-id")
         .first()
     )
+    if attempt:
+        attempt.trace = logs.display_traceback(task.function, attempt.trace, may_see_logs=may_see_logs)
     sections = tracebacks.split_traceback(attempt.trace, task.function) if attempt else []
     payload = next((document for document in task_data.build_documents(task) if document.name == "payload"), None)
     return Sample(task, attempt, sections, payload)

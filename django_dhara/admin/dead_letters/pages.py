@@ -154,7 +154,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
         with databases.time_limit(alias, grouping.TIMEOUT_SECONDS):
             page = grouping.get_task_page(tasks, key[3], _parse_cursor(request.GET))
             count = grouping.capped_count(tasks)
-            sample = grouping.load_sample(alias, tasks)
+            sample = grouping.load_sample(alias, tasks, may_see_logs=self.may_see_logs(request))
         page_tasks = page[: grouping.TASKS_PER_PAGE]
         calls = load_calls(alias, (task.pk for task in page_tasks))
         parameters = {**_group_params(request.GET), **_database_param(request)}

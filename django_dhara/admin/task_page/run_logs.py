@@ -45,9 +45,6 @@ class RunLogAdmin(TaskPageAdmin):
         view = self.admin_site.admin_view(self.log_view)
         return [path("<uuid:task_id>/log/", view, name="dhara_task_log"), *super().get_urls()]
 
-    def may_see_logs(self, request: HttpRequest) -> bool:
-        return request.user.has_perm("dhara.view_log") and self.has_view_permission(request)
-
     def log_context(self, request: HttpRequest, task: Any) -> dict[str, Any]:
         if not self.may_see_logs(request):
             return {}

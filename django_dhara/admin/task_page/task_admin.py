@@ -65,7 +65,9 @@ class TaskAdmin(
         if full_task is None:
             raise Http404
         full_task.database = task.database
-        data = task_data.load_page_data(task.database, full_task, self.admin_site.name)
+        data = task_data.load_page_data(
+            task.database, full_task, self.admin_site.name, may_see_logs=self.may_see_logs(request)
+        )
         data.forbidden = task_data.forbidden_models(request.user)
         handlers = failure_handlers(task.database, [task.pk] if full_task.state in REVIVABLE else [])
         may_send = data.step_count and full_task.state != State.COMPLETED and self.may_send(request)

@@ -18,7 +18,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from django_dhara.access import corrections, reasons, redaction, steps
+from django_dhara.access import corrections, logs, reasons, redaction, steps
 from django_dhara.access.columns import displayed_text
 from django_dhara.admin import audit, databases, links
 from django_dhara.admin.calls import ShownCall, load_calls, name_arguments
@@ -155,9 +155,14 @@ def first_task(queryset: TaskQuerySet) -> Any:
     return next(iter(reasons.fetch_tasks(queryset, *LARGE_COLUMNS)), None)
 
 
-def load_page_data(alias: str, task: Any, site: str) -> TaskData:
+def load_page_data(alias: str, task: Any, site: str, *, may_see_logs: bool = False) -> TaskData:
     """Load the data for a task's detail page. `task` must have the annotations from `with_documents()`."""
     attempts, children = list(_load_attempts(alias, task.id)), _load_children(alias, task)
+    for attempt in attempts:
+        attempt.trace = logs.display_traceback(task.function, attempt.trace, may_see_logs=may_see_logs)
+    if task.result_text and task.result_size <= MAX_TREE_LENGTH:
+        task.result_text = logs.display_result(task.function, task.result_text, may_see_logs=may_see_logs)
+        task.result_size = len(task.result_text)
     related_ids = [*(child[0] for child in children), *filter(None, [task.parent_id])]
     return TaskData(
         task=task,
@@ -257,11 +262,13 @@ def _build_arguments(function: str, text: str, size: int) -> Document:
     return document._replace(is_redacted=shown.is_redacted)
 
 
-def load_document_text(alias: str, task: Any, name: str) -> str | None:
+def load_document_text(alias: str, task: Any, name: str, *, may_see_logs: bool = False) -> str | None:
     """Return the full text of a JSON column, redacted if necessary, or None if it is NULL or must not be shown."""
     row = Task.objects.using(alias).filter(pk=task.pk).values_list(displayed_text(name), "function").first()
     if row is None or row[0] is None:
         return None
+    if name == "result":
+        return logs.display_result(row[1], row[0], may_see_logs=may_see_logs)
     if name != "payload":
         return str(row[0])
     arguments = redaction.redact_arguments(row[1], row[0])

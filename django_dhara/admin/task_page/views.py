@@ -62,7 +62,7 @@ class TaskPageAdmin(ReadOnlyAdmin):
         task = self._get_viewable_task(request, task_id)
         if document not in task_data.DOCUMENTS:
             raise Http404
-        text = task_data.load_document_text(task.database, task, document)
+        text = task_data.load_document_text(task.database, task, document, may_see_logs=self.may_see_logs(request))
         if text is None:
             raise Http404
         response = HttpResponse(text, content_type="text/plain; charset=utf-8")

@@ -1,0 +1,142 @@
+"""A task's text passes the same guards wherever it is stored or shown."""
+
+import inspect
+import logging
+
+import loguru
+import pytest
+import structlog
+from django.urls import reverse
+
+from django_dhara.access import logs, redaction
+from django_dhara.api.guesses import MAX_CONFLICTS
+from django_dhara.logs import capture
+from django_dhara.models import Task
+from django_dhara.run import execution
+from django_dhara.signals import current_run
+from django_dhara.testing import run_all
+from tests.app.listed_commands import rehearse
+from tests.support.admin import a_client, group_of, page_of
+from tests.support.api import Api, a_secret, rows
+from tests.support.runs import a_run
+
+#: The command prints its words in capitals, so this text is in its output but not in its arguments.
+SECRET = "hunter2".upper()
+MASK, HIDE_ALL = f"{__name__}.mask", f"{__name__}.hide_all"
+
+
+def mask(function, text):
+    return text.replace(SECRET, "[masked]")
+
+
+def hide_all(function, payload):
+    return {"args": [], "kwargs": {}}
+
+
+def fail(function, value):
+    raise ValueError(value)
+
+
+def forget_to_return(function, text):
+    logging.getLogger("shop").error("This is not captured.")
+
+
+@pytest.fixture
+def stored():
+    """Returns the messages that the current run would store."""
+    capture.install()
+    token = current_run.set(run := a_run())
+    yield lambda: [call.args[1].message for call in run.reporter.log.mock_calls]
+    current_run.reset(token)
+
+
+def run_commands():
+    rehearse.enqueue(SECRET.lower(), loud=True)
+    rehearse.using(max_attempts=1).enqueue(SECRET.lower(), loud=True, then="exit", code=3)
+    run_all()
+    return Task.objects.get(state="COMPLETED"), Task.objects.get(state="DEAD")
+
+
+@pytest.mark.parametrize(
+    ("may_see_logs", "setting", "expected"),
+    [
+        (True, {}, SECRET),
+        (False, {}, logs.HIDDEN_OUTPUT),
+        (True, {"REDACT": HIDE_ALL}, logs.HIDDEN_OUTPUT),
+        (True, {"REDACT_LOGS": MASK}, "[masked]"),
+        (True, {"REDACT_LOGS": f"{__name__}.fail"}, logs.HIDDEN_OUTPUT),
+    ],
+)
+def test_the_output_of_a_command_has_the_guards_of_a_log(db, settings, may_see_logs, setting, expected):
+    completed, dead = run_commands()
+    settings.DHARA = setting
+    client, api = a_client("view_task", *["view_log"] * may_see_logs), Api(a_secret("read", *["logs"] * may_see_logs))
+    download = reverse("admin:dhara_task_document", args=[completed.id, "result"])
+    pages = [client.get(address) for address in (page_of(completed), page_of(dead), group_of(dead), download)]
+    for page in [*pages, api.get(f"/tasks/{completed.id}"), api.get(f"/tasks/{dead.id}")]:
+        assert expected in page.text, page.request["PATH_INFO"]
+        assert (SECRET in page.text) == (expected == SECRET), page.request["PATH_INFO"]
+
+
+def test_scrubbed_output_is_in_no_table(db, settings):
+    settings.DHARA = {"SCRUB": MASK}
+    completed, _ = run_commands()
+    assert completed.result == "[masked]\n"
+    assert SECRET not in str(rows())
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [("mask", "[masked]"), ("fail", "ValueError"), ("forget_to_return", "TypeError"), ("missing", "ImportError")],
+)
+def test_lines_and_errors_are_scrubbed_or_left_out(stored, settings, name, expected):
+    settings.DHARA = {"SCRUB": f"{__name__}.{name}"}
+    logging.getLogger("shop").error("The password is %s", SECRET)
+    error = execution.describe(current_run.get(), KeyError(SECRET))
+    [line] = stored()
+    assert all(expected in text and SECRET not in text for text in (line, error.message, error.traceback))
+
+
+def test_only_the_event_of_a_structured_record_is_stored(stored):
+    logger = logging.getLogger("shop")
+    structlog.wrap_logger(logger, [structlog.stdlib.ProcessorFormatter.wrap_for_formatter]).error("login", pin=SECRET)
+    logger.error({"message": "logout", "pin": SECRET})
+    logger.error({"pin": SECRET})
+    assert stored() == ["login", "logout", "(A record with the fields pin.)"]
+
+
+def test_a_handler_for_loguru_finds_the_origin_of_a_record(stored):
+    class ToLoguru(logging.Handler):
+        def emit(self, record):
+            files = [frame.filename for frame in inspect.stack(0)]
+            depth = next(n for n, file in enumerate(files) if n and file != logging.__file__)
+            loguru.logger.opt(depth=depth).log(record.levelname, record.getMessage())
+
+    received, logger = [], logging.Logger("shop")  # noqa: LOG001
+    logger.addHandler(ToLoguru())
+    sink = loguru.logger.add(received.append, filter=__name__, format="{message}")
+    logger.error("shipped")
+    loguru.logger.remove(sink)
+    assert (received, stored()) == (["shipped\n"], ["shipped"])
+
+
+def test_the_failure_of_redact_is_logged_without_the_value(settings, caplog):
+    settings.DHARA = {"REDACT": f"{__name__}.fail"}
+    assert redaction.redact_arguments("tests.app.tasks.add", f'{{"args": ["{SECRET}"], "kwargs": {{}}}}').is_hidden
+    assert "ValueError at" in caplog.text
+    assert SECRET not in caplog.text
+
+
+@pytest.mark.parametrize("is_bulk", [False, True])
+@pytest.mark.parametrize("setting", [{}, {"REDACT": HIDE_ALL}])
+def test_a_key_confirms_only_a_few_guesses_of_a_redacted_argument(db, settings, setting, is_bulk):
+    settings.DHARA, api = setting, Api(a_secret())
+
+    def guess(pin):
+        task = {"type": "tests.app.tasks.add", "payload": {"a": pin}, "idempotency_key": "k"}
+        return api.post("/tasks/bulk", {"tasks": [task]}) if is_bulk else api.post("/tasks", task)
+
+    for pin in range(MAX_CONFLICTS):
+        assert guess(1234).status_code < 300
+        assert guess(pin).status_code == 409
+    assert (guess(1234).json() == guess(99).json()) == bool(setting)
