@@ -14,13 +14,14 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context
-from functools import lru_cache
+from functools import cache, lru_cache, partial, wraps
 from typing import Any
 
 from django.core.cache import caches
 from django.db import connections, reset_queries
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
+from django.db.backends.utils import CursorWrapper
 from psycopg import Connection as PsycopgConnection
 from psycopg import Error as PsycopgError
 from psycopg.pq import TransactionStatus
@@ -39,9 +40,11 @@ _ALTERS_SESSION = re.compile(
     r"(?:set\s+(?!local\b)|reset\b|discard\b|listen\b|prepare\b|load\b|do\b|call\b|declare\b"
     r"|create\s+(?:or\s+replace\s+)?(?:(?:local|global)\s+)?temp)"
     r"|(?<!\binsert\s)(?<!\bmerge\s)\binto\s+(?:(?:local|global)\s+)?temp(?:orary)?\s|\bpg_temp\s*\."
-    r"|\b(?:set_config|setseed|pg_(?:try_)?advisory_lock(?:_shared)?)\s*\(",
+    r"|\b(?:set_config|setseed|pg_(?:try_)?advisory_lock(?:_shared)?)\"?\s*\(",
     re.IGNORECASE | re.DOTALL,
 )
+#: django-tenants sends this before its queries. A reset undoes it completely, so the session can become a spare.
+_SETS_ONLY_PATH = re.compile(r"\s*set\s+search_path\b[^;]*;?\s*", re.IGNORECASE)
 #: The search takes a tenth as long as a simple query, and the ORM sends the same texts again and again.
 _cached_search, _MAX_CACHED_LENGTH = lru_cache(maxsize=500)(_ALTERS_SESSION.search), 8000
 
@@ -50,6 +53,8 @@ class _ThreadState(threading.local):
     """Tracks whether this thread has ever opened a connection. If it has not, the reset between runs is skipped."""
 
     connected = False
+    #: True while a connection is released after a run, or by `close_old_connections()`.
+    is_routine = False
 
 
 _thread_state = _ThreadState()
@@ -69,7 +74,21 @@ def watch_connections() -> None:
         connections.create_connection = lambda alias: _try_primary_first(create(alias))  # type: ignore[method-assign]
         for connection in connections.all(initialized_only=True):
             _try_primary_first(connection)
+    _watch_procedures()
     _watching = True
+
+
+@cache
+def _watch_procedures() -> None:
+    """`callproc()` bypasses Django's execute wrappers. Like CALL, it can run anything."""
+    callproc = CursorWrapper.callproc
+
+    @wraps(callproc)
+    def mark_and_call(self: Any, *args: Any, **kwargs: Any) -> Any:
+        self.db.dhara_altered = True
+        return callproc(self, *args, **kwargs)
+
+    CursorWrapper.callproc = mark_and_call  # type: ignore[method-assign]
 
 
 def _try_primary_first(connection: BaseDatabaseWrapper) -> BaseDatabaseWrapper:
@@ -84,7 +103,7 @@ def _sort_hosts(connection: BaseDatabaseWrapper, get_parameters: Callable[[], di
 
 def _watch_connection(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
     _thread_state.connected = True
-    connection.dhara_altered = False  # type: ignore[attr-defined]
+    connection.dhara_altered = connection.dhara_has_path = False  # type: ignore[attr-defined]
     connection.dhara_fresh = _client_side_state(connection)  # type: ignore[attr-defined]
     if _inspect_query not in connection.execute_wrappers:
         # Insert at the front: the connection may be opening inside an `execute_wrapper()` block, which pops the last
@@ -93,6 +112,26 @@ def _watch_connection(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
     if (raw := _session(connection)) is not None:
         failover.watch(connection.alias, raw)
     commits.intercept(connection, "commit", overdue.guard_commit)
+    if connection.settings_dict["OPTIONS"].get("pool"):
+        commits.intercept(connection, "close", _close_pooled)
+        commits.intercept(connection, "close_if_unusable_or_obsolete", _close_routinely)
+
+
+def _close_pooled(connection: Any, close: Callable[[], None]) -> None:
+    """End the session if a function calls `close()`. Django would return it to the pool with all its settings."""
+    may_return = _thread_state.is_routine and not connection.dhara_has_path and not _is_altered(connection)
+    if not may_return and (raw := _session(connection)) is not None:
+        connection.validate_thread_sharing()
+        raw.close()
+    close()
+
+
+def _close_routinely(connection: Any, close: Callable[[], None]) -> None:
+    _thread_state.is_routine = True
+    try:
+        close()
+    finally:
+        _thread_state.is_routine = False
 
 
 def _inspect_query(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
@@ -104,7 +143,7 @@ def _inspect_query(execute: Callable[..., Any], sql: Any, params: Any, many: boo
         overdue.raise_if_superseded()
         soft_timeout.raise_if_due()
     if _cached_search(text) if len(text) <= _MAX_CACHED_LENGTH else _ALTERS_SESSION.search(text):
-        context["connection"].dhara_altered = True
+        setattr(context["connection"], "dhara_has_path" if _SETS_ONLY_PATH.fullmatch(text) else "dhara_altered", True)
     return execute(sql, params, many, context)
 
 
@@ -153,9 +192,9 @@ def after_run(function: str, *, reuse: bool = False) -> None:
         return
     for connection in connections.all(initialized_only=True):
         with _discard_on_error(connection):
-            _close_if_changed(connection, function)
+            _close_if_changed(connection, function, reuse=reuse)
             if reuse and connection.connection is not None and connection.settings_dict["CONN_MAX_AGE"] == 0:
-                spare_connections.keep(connection)
+                _close_routinely(connection, partial(spare_connections.keep, connection))
             connection.close_if_unusable_or_obsolete()
 
 
@@ -163,14 +202,14 @@ def release_all(function: str, *, reuse: bool) -> None:
     """Like `after_run`, but also release persistent connections, because this thread may stay idle for a long time."""
     for connection in connections.all(initialized_only=True):
         with _discard_on_error(connection):
-            _close_if_changed(connection, function)
+            _close_if_changed(connection, function, reuse=reuse)
             if reuse and connection.connection is not None:
-                spare_connections.keep(connection)
+                _close_routinely(connection, partial(spare_connections.keep, connection))
             _force_close(connection)
     reset_queries()
 
 
-def _close_if_changed(connection: BaseDatabaseWrapper, function: str) -> None:
+def _close_if_changed(connection: BaseDatabaseWrapper, function: str, *, reuse: bool) -> None:
     leftover_state = _describe_leftover_state(connection)
     if leftover_state:
         log_lines.CONNECTION_LEFT.log_throttled(
@@ -180,6 +219,10 @@ def _close_if_changed(connection: BaseDatabaseWrapper, function: str) -> None:
             database=connection.alias,
         )
     if leftover_state or _is_altered(connection):
+        _force_close(connection)
+    elif getattr(connection, "dhara_has_path", False) and _session(connection) is not None:
+        if reuse:
+            spare_connections.keep_or_end(connection)
         _force_close(connection)
 
 
@@ -214,16 +257,21 @@ def _describe_leftover_state(connection: BaseDatabaseWrapper) -> str:
     return "" if connection.get_autocommit() == connection.settings_dict["AUTOCOMMIT"] else "autocommit turned off"
 
 
-def _is_altered(connection: BaseDatabaseWrapper) -> bool:
+def _is_altered(connection: Any) -> bool:
+    """Whether the session has changed in any way other than by a `SET search_path` that went through Django."""
     if _session(connection) is None or not hasattr(connection, "dhara_fresh"):
         return False
-    return bool(connection.dhara_altered or _client_side_state(connection) != connection.dhara_fresh)  # type: ignore[attr-defined]
+    compared = slice(-1 if connection.dhara_has_path else None)
+    return bool(
+        connection.dhara_altered or _client_side_state(connection)[compared] != connection.dhara_fresh[compared]
+    )
 
 
 #: Session settings that the server reports to the client whenever they change (search_path since PostgreSQL 18).
 _REPORTED_SETTINGS = (
-    b"search_path", b"TimeZone", b"DateStyle", b"IntervalStyle", b"client_encoding", b"application_name",
+    b"TimeZone", b"DateStyle", b"IntervalStyle", b"client_encoding", b"application_name",
     b"default_transaction_read_only", b"standard_conforming_strings", b"session_authorization", b"is_superuser",
+    b"search_path",  # must be the last; see `_is_altered()`
 )  # fmt: skip
 
 

@@ -96,6 +96,13 @@ def keep(connection: Any) -> None:
             _add(session)
 
 
+def keep_or_end(connection: Any) -> None:
+    """Like `keep`, for a session that has changed. A backend with a pool must not get it back."""
+    if not _connects_directly(connection):
+        connection.connection.close()
+    keep(connection)
+
+
 def close_all() -> None:
     """Close all spares."""
     _close_idle(float("inf"))
@@ -148,6 +155,10 @@ def _take_or_connect(connection: Any, connect: Callable[[dict[str, Any]], Any], 
     if connection.alias in _unsuitable_aliases:
         return connect(parameters)
     session = _take(connection.alias, parameters)
+    if session is not None and session.parameters != parameters:
+        _finish_reset(session, RESET_SECONDS)
+        session.raw.close()
+        session = None
     if session is not None and _finish_reset(session, RESET_SECONDS):
         # Drop the adapters that were registered on the connection. psycopg has no public method for that.
         session.raw._adapters = AdaptersMap(parameters.get("context", psycopg).adapters)  # noqa: SLF001
@@ -207,13 +218,20 @@ def _read_reset_response(session: _Session, seconds: float) -> bool:
 
 
 def _take(alias: str, parameters: dict[str, Any]) -> _Session | None:
-    """Remove and return the newest matching spare, so that surplus spares become idle and are closed."""
+    """Remove and return the newest matching spare, so that surplus spares become idle and are closed.
+
+    If none matches, return the database's oldest spare, which the caller closes. Otherwise spares would pile up where
+    each tenant has its own parameters.
+    """
     with _lock:
         for session in reversed(_spares):
             if session.alias == alias and session.parameters == parameters:
                 _spares.remove(session)
                 return session
-    return None
+        oldest = next((session for session in _spares if session.alias == alias), None)
+        if oldest is not None:
+            _spares.remove(oldest)
+        return oldest
 
 
 def _add(session: _Session) -> None:

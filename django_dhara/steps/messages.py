@@ -15,7 +15,7 @@ from django_dhara.encoding.annotations import ANY_CLASS
 from django_dhara.errors import PayloadTooLarge, StepError
 from django_dhara.states import REVIVABLE
 from django_dhara.steps import values
-from django_dhara.steps.records import MAX_STEPS, check_name
+from django_dhara.steps.records import MAX_BYTES, MAX_STEPS, check_name
 from django_dhara.tasks import shards
 from django_dhara.tasks.backends import wake
 from django_dhara.tasks.calls import resolve_key, to_task_id
@@ -92,6 +92,7 @@ def _find_by_id(task: Any, alias: str) -> tuple[Any, UUID]:
     return task_backends[shards.locate(task_id, alias)], task_id
 
 
+_SIZE = " + ".join(f"coalesce(octet_length({column}), 0)" for column in ("value", "types", "tasks"))
 #: The task's row is not locked, because the sender's transaction may be long, and would delay the renewal of a lease.
 #: An existing message is not locked either, so that a duplicate cannot delay the task.
 _SEND = f"""/* dhara:send */
@@ -101,13 +102,16 @@ known AS MATERIALIZED (
     SELECT state FROM dhara_step WHERE task_id = %(task)s AND kind = 'MESSAGE' AND name = %(name)s::text
 ),
 is_full AS MATERIALIZED (
-    SELECT FROM dhara_step WHERE task_id = %(task)s AND NOT EXISTS (SELECT FROM known) OFFSET {MAX_STEPS - 1} LIMIT 1
+    SELECT FROM dhara_step WHERE task_id = %(task)s
+    HAVING (count(*) >= {MAX_STEPS} AND NOT EXISTS (SELECT FROM known))
+        OR (coalesce(sum({_SIZE}), 0) + %(size)s > {MAX_BYTES} AND 'OPEN' = ALL (TABLE known))
 ),
 answered AS (
     UPDATE dhara_step
     SET state = 'SENT', value = %(value)s::text, types = %(types)s::text, ended_at = statement_timestamp(),
         wakes = true
     FROM receiver WHERE task_id = %(task)s AND kind = 'MESSAGE' AND name = %(name)s::text AND state || '' = 'OPEN'
+        AND NOT EXISTS (SELECT FROM is_full)
     RETURNING 1
 ),
 early AS (
@@ -124,13 +128,19 @@ FROM task"""
 
 def store_message(database: str, task: UUID, name: str, value: str, types: str | None) -> SendResult:
     """Store an encoded message in the open transaction, if there is one, and wake the task after the commit."""
-    parameters = {"task": task, "name": name, "value": value, "types": types}
+    parameters = {
+        "task": task,
+        "name": name,
+        "value": value,
+        "types": types,
+        "size": len(f"{value}{types or ''}".encode()),
+    }
     while rows := sql.on(database)(_SEND, parameters):
         [[task_state, known_state, is_answered, is_early, is_full]] = rows
         if task_state == "COMPLETED":
             return "finished"
         if is_full:
-            raise PayloadTooLarge(f"Task {task} already has {MAX_STEPS:,} steps and messages, which is the maximum.")
+            raise no_room_error(task)
         if is_answered:
             transaction.on_commit(lambda: _wake(database, task), using=database, robust=True)
         if is_answered or is_early:
@@ -139,6 +149,13 @@ def store_message(database: str, task: UUID, name: str, value: str, types: str |
             return "late" if known_state == "TIMED_OUT" else "duplicate"
         # Another transaction has just created or changed the row. The next statement sees that change.
     raise TaskResultDoesNotExist(str(task))
+
+
+def no_room_error(task: UUID) -> PayloadTooLarge:
+    return PayloadTooLarge(
+        f"Task {task} has no room for this message. A task can have {MAX_STEPS:,} steps and messages, with "
+        f"{MAX_BYTES // 10**6} MB of values in total. Store large values in a table or a file, and send their keys."
+    )
 
 
 def _wake(database: str, task: UUID) -> None:

@@ -13,11 +13,12 @@ from django.db import OperationalError, connections, transaction
 from django.utils import timezone
 
 from django_dhara.database.link_sql import COMPLETED, DEAD
-from django_dhara.errors import LeaseLost, PayloadTooLarge, StepError
+from django_dhara.errors import LeaseLost, StepError
 from django_dhara.states import FINAL, State, StepKind, StepState
 from django_dhara.steps.calls import result_or_failure
 from django_dhara.steps.explain import WAIT_KINDS
-from django_dhara.steps.records import MAX_STEPS, CalledTask, Record
+from django_dhara.steps.messages import no_room_error
+from django_dhara.steps.records import MAX_BYTES, MAX_STEPS, CalledTask, Record
 from django_dhara.testing import graph
 
 if TYPE_CHECKING:
@@ -187,12 +188,12 @@ def store_message(entry: Entry, name: str, value: str, types: str | None) -> Sen
     known = entry.steps.get((StepKind.MESSAGE, name))
     if entry.state is State.COMPLETED:
         return "finished"
+    record = Record(StepKind.MESSAGE, name, StepState.SENT, value, types)
+    is_too_large = record.size + sum(step.record.size for step in entry.steps.values()) > MAX_BYTES
+    if (known is None and len(entry.steps) >= MAX_STEPS) or (is_too_large and (known is None or known.record.is_open)):
+        raise no_room_error(entry.id)
     if known is None:
-        if len(entry.steps) >= MAX_STEPS:
-            raise PayloadTooLarge(
-                f"Task {entry.id} already has {MAX_STEPS:,} steps and messages, which is the maximum."
-            )
-        entry.steps.put(StoredStep(Record(StepKind.MESSAGE, name, StepState.SENT, value, types)))
+        entry.steps.put(StoredStep(record))
     elif known.record.state is StepState.OPEN:
         entry.steps.put(replace(known.changed(StepState.SENT, value, types), wakes=True))
     else:

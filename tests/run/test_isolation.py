@@ -1,0 +1,75 @@
+"""The session settings of one run do not reach the next, however connections are kept."""
+
+import pytest
+from django.db import close_old_connections
+
+from django_dhara.run import isolation, spare_connections
+
+STATE = "SELECT pg_backend_pid(), coalesce(current_setting('app.tenant', true), '') || current_setting('search_path')"
+CHANGES = {
+    "SET": lambda cursor: cursor.execute("SET app.tenant = 'acme'"),
+    "callproc": lambda cursor: cursor.callproc("set_config", ["app.tenant", "acme", False]),
+    "quoted": lambda cursor: cursor.execute("""SELECT "set_config"('app.tenant', 'acme', false)"""),
+    "path": lambda cursor: cursor.execute("SET search_path = 'acme', 'public'"),
+    "path and more": lambda cursor: cursor.execute("SET search_path = public; SET app.tenant = 'acme'"),
+}
+
+
+@pytest.fixture(params=["pool", "persistent", "spares"])
+def connection(request, database, monkeypatch):
+    monkeypatch.setattr(spare_connections, "IDLE_SECONDS", 60.0)
+    monkeypatch.setattr(spare_connections, "_closer", object())
+    isolation.watch_connections()
+    made = database("tenants")
+    made.close()
+    made.settings_dict["CONN_MAX_AGE"] = 60 if request.param == "persistent" else 0
+    made.settings_dict["OPTIONS"] |= {"pool": {"min_size": 1, "max_size": 1}} if request.param == "pool" else {}
+    yield made
+    made.close()
+    made.close_pool()
+    spare_connections.close_all()
+
+
+def run(connection, change=lambda cursor: None, end=lambda: None, *, reuse=True):
+    """Return the process id and the settings that a run starts with."""
+    isolation.before_run()
+    if connection.connection is None:
+        connection.connect()
+    with connection.cursor() as cursor:
+        state = cursor.execute(STATE).fetchone()
+        change(cursor)
+    end()
+    isolation.after_run("shop.ship", reuse=reuse)
+    return state
+
+
+@pytest.mark.parametrize("reuse", [True, False])
+def test_a_setting_does_not_reach_the_next_run(connection, reuse):
+    for name, change in CHANGES.items():
+        for end in lambda: None, connection.close, close_old_connections:
+            run(connection, change, end, reuse=reuse)
+            assert "acme" not in run(connection, reuse=reuse)[1], (name, end)
+
+
+def test_closing_undoes_a_change_that_the_worker_cannot_see(connection):
+    run(connection, lambda cursor: connection.connection.execute("SET app.tenant = 'acme'"), connection.close)
+    assert "acme" not in run(connection)[1]
+
+
+def test_an_unchanged_session_is_used_again(connection):
+    run(connection)
+    assert run(connection) == run(connection)
+
+
+@pytest.mark.parametrize("connection", ["persistent", "spares"], indirect=True)
+def test_a_session_is_used_again_after_a_change_of_its_search_path(connection):
+    _, second, third = (run(connection, CHANGES["path"]) for _ in range(3))
+    assert second == third
+
+
+@pytest.mark.parametrize("connection", ["spares"], indirect=True)
+def test_spares_do_not_pile_up_if_each_tenant_has_its_own_parameters(connection):
+    for tenant in range(5):
+        connection.settings_dict["OPTIONS"]["options"] = f"-c app.tenant={tenant}"
+        assert run(connection)[1].startswith(str(tenant))
+    assert sum(spare.alias == "tenants" for spare in spare_connections._spares) == 1
