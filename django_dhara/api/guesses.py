@@ -23,7 +23,8 @@ _COUNT = f"""/* dhara:count_conflict */
 UPDATE dhara_task SET metadata = {with_option_sql("metadata", "conflicts", f"{_CONFLICTS} + 1")} WHERE id = %(id)s"""
 _EXHAUSTED = f"""/* dhara:exhausted_keys */
 SELECT key FROM unnest(%(function)s::text[], %(key)s::text[]) AS given(function, key)
-WHERE (SELECT {_CONFLICTS} FROM dhara_task WHERE function = given.function AND idempotency_key = key) >= {MAX_CONFLICTS}"""
+WHERE (SELECT {_CONFLICTS} FROM dhara_task WHERE function = given.function AND idempotency_key = key)
+      >= {MAX_CONFLICTS}"""
 
 
 def count_conflict(database: str, task: object) -> None:

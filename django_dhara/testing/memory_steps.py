@@ -190,7 +190,9 @@ def store_message(entry: Entry, name: str, value: str, types: str | None) -> Sen
         return "finished"
     record = Record(StepKind.MESSAGE, name, StepState.SENT, value, types)
     is_too_large = record.size + sum(step.record.size for step in entry.steps.values()) > MAX_BYTES
-    if (known is None and len(entry.steps) >= MAX_STEPS) or (is_too_large and (known is None or known.record.is_open)):
+    if (known is None and len(entry.steps) >= MAX_STEPS) or (
+        is_too_large and (known is None or known.record.state is StepState.OPEN)
+    ):
         raise no_room_error(entry.id)
     if known is None:
         entry.steps.put(StoredStep(record))

@@ -40,7 +40,7 @@ def submit(permissions, address, **changes):
     context = client.get(address).context or {}
     forms = [context[name] for name in context.keys() if hasattr(context[name], "base_fields")]  # noqa: SIM118
     data = {field.html_name: field.value() for form in forms for field in form if field.value() is not None}
-    data |= {name: context[name] for name in ("token", "finished_at") if name in context}
+    data |= context.get("hidden") or {}
     client.post(address, data | changes)
 
 

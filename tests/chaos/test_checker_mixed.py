@@ -84,9 +84,11 @@ class Story:
         self.e.events.append({"t": self.t, "e": name, "p": 1, **fields})
         return self
 
-    def start(self, uid):
+    def start(self, uid, **columns):
         lease = self.rows[uid].lease + 1
-        return self.change(uid, "RUNNING", lease=lease, started_at=self.t).event("start", id=uid, lease=lease)
+        return self.change(uid, "RUNNING", lease=lease, started_at=self.t, **columns).event(
+            "start", id=uid, lease=lease
+        )
 
     def end(self, uid, state="COMPLETED", error=None):
         raised = {"error": error, "message": "", "is_outage": False} if error else {}

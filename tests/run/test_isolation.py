@@ -24,6 +24,7 @@ def connection(request, database, monkeypatch):
     made.close()
     made.settings_dict["CONN_MAX_AGE"] = 60 if request.param == "persistent" else 0
     made.settings_dict["OPTIONS"] |= {"pool": {"min_size": 1, "max_size": 1}} if request.param == "pool" else {}
+    made.connect()
     yield made
     made.close()
     made.close_pool()
@@ -38,6 +39,7 @@ def run(connection, change=lambda cursor: None, end=lambda: None, *, reuse=True)
     with connection.cursor() as cursor:
         state = cursor.execute(STATE).fetchone()
         change(cursor)
+    del cursor  # a session with a cursor does not become a spare
     end()
     isolation.after_run("shop.ship", reuse=reuse)
     return state

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cache, partial
+from functools import cache
 from typing import Any
 from zoneinfo import available_timezones
 
@@ -187,7 +187,11 @@ class ScheduleForm(TaskOptionsForm):
         js = (Script("dhara/schedule.js", defer=True),)
 
     def __init__(
-        self, data: Any = None, *, row: Any = None, may_start: Callable[[Any], bool] = partial(starts.may_start, None)
+        self,
+        data: Any = None,
+        *,
+        row: Any = None,
+        may_start: Callable[[Any], bool] = lambda task: starts.may_start(None, task),
     ) -> None:
         self.row, self._may_start = row, may_start
         #: If the input is valid, `clean()` sets `when` (the recurrence) and `definition` (the complete schedule).
@@ -290,7 +294,14 @@ class ScheduleForm(TaskOptionsForm):
 
     def _changes_arguments(self) -> bool:
         arguments: Any = self.arguments
-        return not arguments.is_bound or arguments.stored is None or bool(arguments.has_changed())
+        return (
+            not arguments.is_bound
+            or arguments.stored is None
+            or any(
+                name not in arguments.kept and (name in arguments.stored.arguments or name in arguments.changed_data)
+                for name in arguments.fields
+            )
+        )
 
     def _check_name(self) -> None:
         if name := self.cleaned_data.get("name"):
