@@ -186,6 +186,10 @@ class QueueBackend(BaseTaskBackend):
         """Return the state of a task and of the tasks that it waits for; see `read_tally`."""
         raise NotImplementedError
 
+    def is_past_expiry(self, task: UUID) -> bool:
+        """Return whether a task's expiry has passed, even if the task has started in time."""
+        raise NotImplementedError
+
     def waits_for(self, task: UUID) -> str | None:
         """Return a description of what a task is waiting for; see `TaskResult.waits_for`."""
         raise NotImplementedError
@@ -293,6 +297,11 @@ class DharaBackend(QueueBackend):
 
     def tally(self, task: str, transaction: str | None) -> Tally:
         return read_tally(self.settings.database, _as_uuid(task), transaction)
+
+    def is_past_expiry(self, task: UUID) -> bool:
+        from django_dhara.lifecycle.expire import is_past_expiry
+
+        return is_past_expiry(sql.on(self.settings.database), task)
 
     def waits_for(self, task: UUID) -> str | None:
         from django_dhara.flows.explain import waits_for

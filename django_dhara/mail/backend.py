@@ -17,6 +17,7 @@ from django import db
 from django.conf import settings
 from django.core.mail import EmailMessage
 from django.core.mail import message as django_message
+from django.core.mail.backends import console, locmem
 from django.core.mail.backends.base import BaseEmailBackend
 from django.core.mail.backends.smtp import EmailBackend as SMTPBackend
 
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
 
 #: The size limit for the copies of the recipient list and the subject that are shown in the admin.
 MAX_SHOWN_BYTES = 1000
+#: The backends that are known to build the MIME message.
+_MIME_BACKENDS = (SMTPBackend, console.EmailBackend, locmem.EmailBackend)
 
 
 class EmailBackend(BaseEmailBackend):
@@ -84,9 +87,10 @@ class EmailBackend(BaseEmailBackend):
         from django_dhara.tasks import Call
 
         task, check_address = self.configure(task), _address_validator(self.mailer)
+        needs_mime = issubclass(options.wrapped_class(self.mailer), _MIME_BACKENDS)
         calls = []
         for message in messages:
-            text = content.dump(message)
+            text = content.dump(message, needs_mime=needs_mime)
             for address in (message.from_email, *message.recipients()):
                 _reject_newlines(address)
                 check_address(address)

@@ -11,7 +11,7 @@ import re
 import zlib
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator, Mapping
-from datetime import date, datetime
+from datetime import date, datetime, tzinfo
 from decimal import Decimal
 from email import message_from_bytes, policy
 from email.message import Message, MIMEPart
@@ -21,13 +21,17 @@ from uuid import UUID
 
 from django.core import mail
 from django.core.mail import EmailMessage, EmailMultiAlternatives
+from django.utils import timezone
 from django.utils.functional import Promise
 
 from django_dhara.errors import PayloadTooLarge, PayloadTypeError
+from django_dhara.mail import parts
 
 #: The maximum size of a stored message. This allows for about 35 MB of attachments, which is more than most servers
 #: accept.
 MAX_BYTES = 50_000_000
+#: The same limit before compression. Building a message takes about ten times its size in memory.
+MAX_CONTENT_BYTES = MAX_BYTES * 3 // 4
 
 _FIELDS = ("subject", "body", "from_email", "to", "cc", "bcc", "reply_to", "extra_headers", "attachments")
 #: The message attributes that django-anymail reads. If one of these cannot be stored, an error is raised. Other
@@ -46,34 +50,65 @@ _MIME_BUILDER_METHODS = frozenset(
 )
 
 
-def dump(message: EmailMessage) -> str:
+def dump(message: EmailMessage, *, needs_mime: bool = True) -> str:
     """Return a message as compressed ASCII text.
+
+    Args:
+        needs_mime: False if the delivering backend may read only the attributes, and accept more than Django does.
 
     Raises:
         ValueError: Django rejects the message, for example because a header contains a newline.
         PayloadError: the message is too large, or an attribute cannot be stored.
     """
-    mime = message.message()
-    rendered = mime.as_bytes()  # some errors only appear in this step
     fields = {name: getattr(message, name) for name in _FIELDS} | {"alternatives": getattr(message, "alternatives", [])}
     names = {
         *vars(message),
         *(name for cls in type(message).__mro__ if cls not in _DJANGO_CLASSES for name in vars(cls)),
     }
+    _check_size(_size(message), MAX_CONTENT_BYTES)
+    headers, rendered = _build_mime(message, is_required=needs_mime or bool(names & _MIME_BUILDER_METHODS))
+    zone = timezone.get_current_timezone()
     data = {
         "attributes": {name: _encode(value, str) for name, value in fields.items()}
         | dict(_extra_attributes(message, names - fields.keys())),
-        "headers": {name: str(mime[name]) for name in _GENERATED_HEADERS if name in mime},
+        "headers": headers,
+        "zone": getattr(zone, "key", None) or datetime.now(zone).strftime("%z"),
         "rendered": _encode(rendered, str) if names & _MIME_BUILDER_METHODS else None,
         "envelope": _encode(message.recipients(), str) if "recipients" in names else None,
     }
     text = b64encode(zlib.compress(json.dumps(data).encode(), 1)).decode()
-    if len(text) > MAX_BYTES:
+    _check_size(len(text), MAX_BYTES)
+    return text
+
+
+def _build_mime(message: EmailMessage, *, is_required: bool) -> tuple[dict[str, str], bytes]:
+    """Have Django check a message. Return its generated headers, and the message as it is sent."""
+    try:
+        mime = message.message()
+        return {name: str(mime[name]) for name in _GENERATED_HEADERS if name in mime}, mime.as_bytes()
+    except (AttributeError, TypeError, KeyError):  # for example, the body is None, or a header is a number
+        if is_required:
+            raise
+        return {}, b""
+
+
+def _size(value: Any) -> int:
+    """Estimate the size of the content without copying it."""
+    if isinstance(value, EmailMessage):
+        return _size([value.body, value.attachments, getattr(value, "alternatives", ())])
+    if isinstance(value, Message):
+        return int(_size(parts.raw_payload(value)) * (0.74 if value["Content-Transfer-Encoding"] == "base64" else 1))
+    if isinstance(value, list | tuple):
+        return sum(map(_size, value))
+    return len(value) if isinstance(value, str | bytes | bytearray | memoryview) else 0
+
+
+def _check_size(size: int, limit: int) -> None:
+    if size > limit:
         raise PayloadTooLarge(
-            f"The email message is {len(text):,} bytes long, but at most {MAX_BYTES:,} can be queued. "
+            f"The email message is {size:,} bytes long, but at most {limit:,} can be queued. "
             "Send a link instead of a large attachment."
         )
-    return text
 
 
 def _extra_attributes(message: EmailMessage, names: set[str]) -> Iterator[tuple[str, Any]]:
@@ -111,9 +146,10 @@ def _encode(value: Any, convert_other: Callable[[object], str]) -> Any:
     return _encode_as_text(value.message() if isinstance(value, EmailMessage) else value) or convert_other(value)
 
 
-def _encode_as_text(value: Any) -> list[str] | None:
+def _encode_as_text(value: Any) -> list[Any] | None:
     if isinstance(value, Message):
-        return ["part" if isinstance(value, MIMEPart) else "legacy part", b64encode(value.as_bytes()).decode()]
+        kind, text = "part" if isinstance(value, MIMEPart) else "legacy part", b64encode(value.as_bytes()).decode()
+        return [kind, text, parts.find_changes(value, _DECODERS[kind](text))]
     if isinstance(value, bytes | bytearray | memoryview):
         return ["bytes", b64encode(bytes(value)).decode()]
     return next(([cls.__name__, str(value)] for cls in (datetime, date, Decimal, UUID) if isinstance(value, cls)), None)
@@ -141,7 +177,10 @@ _DECODERS: dict[str, Callable[[Any], Any]] = {
 
 
 def _decode(value: Any) -> Any:
-    return _DECODERS[value[0]](value[1]) if isinstance(value, list) else value
+    if not isinstance(value, list):
+        return value
+    kind, encoded, *changes = value
+    return parts.undo_changes(_DECODERS[kind](encoded), *changes) if changes else _DECODERS[kind](encoded)
 
 
 def _to_attachment(filename: Any, content: Any, mimetype: Any = None) -> Any:
@@ -163,6 +202,11 @@ class QueuedMessage(EmailMultiAlternatives):
         self._generated_headers: dict[str, str] = data["headers"]
         self._rendered: bytes | None = _decode(data["rendered"])
         self._envelope: list[str] | None = _decode(data["envelope"])
+        self._zone: str | None = data.get("zone")
+
+    def get_time_zone(self) -> tzinfo | str | None:
+        """Return the sender's current time zone, in which django-anymail reads a naive `send_at`."""
+        return datetime.strptime(self._zone, "%z").tzinfo if self._zone and self._zone[0] in "+-" else self._zone
 
     def get_message_id(self) -> str:
         return self._generated_headers.get("Message-ID", "")

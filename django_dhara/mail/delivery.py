@@ -6,11 +6,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from hashlib import blake2b
-from smtplib import SMTP, SMTPRecipientsRefused, SMTPResponseException
+from smtplib import SMTP, SMTPRecipientsRefused, SMTPResponseException, SMTPServerDisconnected
 from typing import TYPE_CHECKING, Any
 
 from django.core.mail import EmailMessage
 from django.core.mail.backends.smtp import EmailBackend as SMTPBackend
+from django.utils import timezone
 
 from django_dhara.access.redaction import is_redacting
 from django_dhara.errors import Cancel, DharaError, Discard
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
 #: The timeout for SMTP backends that do not configure one. Django's default is to wait forever, which would block a
 #: thread.
 SMTP_TIMEOUT_SECONDS = 60
+#: A message is given up after this many retries that have handed it over and got no answer. Each may have delivered it.
+MAX_UNANSWERED = 2
+_UNANSWERED = "unanswered "
 #: The HTTP status codes below 500 that indicate a temporary failure.
 _TEMPORARY_STATUSES = (408, 409, 423, 425, 429)
 
@@ -50,11 +54,15 @@ def deliver(context: Context, mailer: str | None, text: str) -> None:
     message = QueuedMessage(text)
     mailer = mailer or options.default_mailer()  # the project may have switched to MAILERS since the enqueue
     backend, envelope = options.wrapped_backend(mailer), _Envelope(context, message.get_message_id())
-    with _connected(backend), _classified_errors():
+    envelope.refuse_further_copies()
+    with _connected(backend), _classified_errors(), timezone.override(message.get_time_zone()):
         smtp = getattr(backend, "connection", None)
         if isinstance(smtp, SMTP):
             vars(smtp)["sendmail"] = partial(envelope.send, smtp.sendmail)
-        sent = backend.send_messages([message])
+            vars(smtp)["data"] = partial(envelope.hand_over, smtp.data)
+            sent = backend.send_messages([message])
+        else:
+            sent = envelope.hand_over(backend.send_messages, [message])
     if envelope.deferred:
         raise MessageDeferred(_describe_refusals(envelope.deferred))
     if sent == 0:
@@ -89,13 +97,43 @@ class _Envelope:
 
     An SMTP server accepts or refuses each recipient separately, but Django ignores refusals unless every recipient is
     refused. The task's checkpoint lists the recipients who do not need another attempt. Checkpoints are not redacted,
-    so the list contains hashes instead of email addresses.
+    so the list contains hashes instead of email addresses. It also lists the retries that got no answer.
     """
 
     def __init__(self, context: Context, message_id: str) -> None:
         self._context, self._salt = context, message_id
-        self._finished: set[str] = set(context.checkpoint or ())
+        entries: set[str] = set(context.checkpoint or ())
+        self._finished = {entry for entry in entries if not entry.startswith(_UNANSWERED)}
+        # Only failed runs count. Lost runs do not add to `failures`, and reviving a task resets it.
+        self._unanswered = entries & {f"{_UNANSWERED}{number}" for number in range(context.failures)}
+        if entries != self._finished | self._unanswered:
+            self._save()
         self.deferred: dict[str, tuple[int, bytes]] = {}
+
+    def refuse_further_copies(self) -> None:
+        if len(self._unanswered) >= MAX_UNANSWERED:
+            raise MessageRefused(
+                "The message was sent several times without an answer, so it may have been delivered each time. "
+                "Check that before you retry it, and raise the timeout if the server is slow."
+            )
+
+    def hand_over(self, send: Callable[[Any], Any], message: Any) -> Any:
+        """Call `send`. A retry is noted beforehand, because a run that has timed out can no longer store anything."""
+        if not self._context.failures:
+            return send(message)
+        self._save(f"{_UNANSWERED}{self._context.failures}")
+        try:
+            answer = send(message)
+        except SMTPServerDisconnected:
+            raise
+        except Exception:
+            self._save()
+            raise
+        self._save()
+        return answer
+
+    def _save(self, *more: str) -> None:
+        self._context.save_checkpoint(sorted({*self._finished, *self._unanswered, *more}))
 
     def send(
         self, sendmail: Callable[..., Refusals], sender: str, recipients: Sequence[str], *args: Any, **kwargs: Any
@@ -109,11 +147,16 @@ class _Envelope:
             if not self._finished or not _are_permanent(error.recipients):
                 raise
             refusals = error.recipients  # the other recipients got the message in an earlier attempt
-        permanent_refusals = {address: reply for address, reply in refusals.items() if _is_permanent(reply[0])}
+        has_accepted = any(address not in refusals for address in pending)
+        permanent_refusals = {
+            address: reply
+            for address, reply in refusals.items()
+            if _is_permanent(reply[0]) and not (has_accepted and _may_be_one_too_many(*reply))
+        }
         self.deferred |= {address: reply for address, reply in refusals.items() if address not in permanent_refusals}
         self._finished |= {self._hash(address) for address in pending if address not in self.deferred}
         if self.deferred:
-            self._context.save_checkpoint(sorted(self._finished))
+            self._save()
         if permanent_refusals:
             log_lines.MAIL_PARTLY_REFUSED.log(
                 task_id=self._context.task_result.id, reason=_describe_refusals(permanent_refusals)
@@ -152,6 +195,11 @@ def _refusal(is_permanent: bool, text: str) -> DharaError:
 
 def _is_permanent(code: int) -> bool:
     return 500 <= code <= 599
+
+
+def _may_be_one_too_many(code: int, text: bytes) -> bool:
+    """Whether a reply can mean "too many recipients", which is temporary; see RFC 5321, section 4.5.3.1.10."""
+    return code == 552 or text.startswith(b"5.5.3")
 
 
 def _are_permanent(refusals: Refusals) -> bool:

@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from django_dhara.compat import task_backends
 from django_dhara.encoding import private
-from django_dhara.errors import Discard
+from django_dhara.errors import Cancel, Discard
 from django_dhara.mail import delivery, options
 from django_dhara.retry import exponential
 from django_dhara.run.announcements import clear_locals
@@ -52,12 +53,20 @@ registry.internal.update([send_email.module_path, send_error_report.module_path]
 
 def _deliver(context: Context, mailer: str | None) -> None:
     try:
+        _cancel_if_expired()
         delivery.deliver(context, mailer, _stored_message())
     except BaseException as error:
         # Do not store the message in a local variable here. Error trackers and Django's error reports show the local
         # variables in a traceback, and this frame's variables cannot be cleared while it is still running.
         clear_locals(error)
         raise
+
+
+def _cancel_if_expired() -> None:
+    """Other tasks expire only before their first run, but a message should not be late because of a retry either."""
+    run = current_run.get()
+    if run and run.claim.lease > 1 and task_backends[run.alias].is_past_expiry(run.claim.id):
+        raise Cancel("It expired before it could be delivered.")
 
 
 def _stored_message() -> str:

@@ -225,6 +225,10 @@ class MemoryBackend(QueueBackend):
     def tally(self, task: str, transaction: str | None) -> Tally:
         return graph.tally(_combined_memory().find(task))
 
+    def is_past_expiry(self, task: UUID) -> bool:
+        expires_at = self.memory.find(task).expires_at
+        return expires_at is not None and expires_at <= timezone.now()
+
     def waits_for(self, task: UUID) -> str | None:
         entry = self.memory.find(task)
         if (wait := entry.wait) and entry.run_at > timezone.now():

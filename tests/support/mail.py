@@ -1,5 +1,6 @@
 """A real SMTP server on the loopback interface."""
 
+import asyncio
 import socket
 from email import message_from_bytes, policy
 
@@ -19,6 +20,8 @@ class Server:
         with socket.create_server(("127.0.0.1", 0)) as probe:
             self.port = probe.getsockname()[1]
         self.replies, self.received, self.refused = {}, [], []
+        #: How long the server takes to answer after it has received a message.
+        self.seconds = 0
         self.controller = Controller(self, "127.0.0.1", self.port, server_hostname="mail.example.com")
 
     async def handle_RCPT(self, server, session, envelope, address, options):  # noqa: N802
@@ -28,7 +31,9 @@ class Server:
 
     async def handle_DATA(self, server, session, envelope):  # noqa: N802
         (self.refused if "DATA" in self.replies else self.received).append(envelope)
-        return self.replies.pop("DATA", "250 OK")
+        reply = self.replies.pop("DATA", "250 OK")
+        await asyncio.sleep(self.seconds)
+        return reply
 
     @property
     def recipients(self):
