@@ -8,6 +8,7 @@ from types import TracebackType
 from typing import Any
 
 from django.apps import AppConfig
+from django.conf import settings
 from django.utils.translation import gettext_lazy as _
 
 
@@ -20,6 +21,7 @@ class DharaConfig(AppConfig):
     def __init__(self, app_name: str, app_module: Any) -> None:
         super().__init__(app_name, app_module)
         _exit_on_sigterm()
+        _opt_out_of_cachalot()
         _wait_for_fix_on_load_error()
 
     def ready(self) -> None:
@@ -36,6 +38,13 @@ class DharaConfig(AppConfig):
             from django_dhara.metrics import shared
 
             shared.install()
+
+
+def _opt_out_of_cachalot() -> None:
+    """django-cachalot does not see what workers write, so it would return outdated tasks forever."""
+    if any(app.partition(".")[0] == "cachalot" for app in settings.INSTALLED_APPS):
+        name = "CACHALOT_UNCACHABLE_APPS"
+        setattr(settings, name, (*getattr(settings, name, ()), DharaConfig.label))
 
 
 def _exit_on_sigterm() -> None:

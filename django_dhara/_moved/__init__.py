@@ -26,6 +26,10 @@ MOVED = MOVED_FROM_36ADD36 | MOVED_FROM_DC27481 | MOVED_FROM_85BFF0D5
 _PREFIX = "django_dhara."
 #: The oldest path of each module: a later entry replaces an earlier one.
 _OLDEST = {new: old for paths in (MOVED_FROM_DC27481, REPLACED, MOVED_FROM_36ADD36) for old, new in paths.items()}
+#: The packages that have moved, and their modules, by new path. `from old_package import module` never asks for the
+#: module's old path, so these have their old names under the new one.
+_MOVED_PACKAGES = {old.rpartition(".")[0] for old in MOVED} & MOVED.keys()
+_WITH_PACKAGE = {new: old for old, new in MOVED.items() if {old, old.rpartition(".")[0]} & _MOVED_PACKAGES}
 
 
 def released_name(module: str, function: str = "") -> str:
@@ -44,7 +48,7 @@ class Finder(MetaPathFinder, Loader):
         short = name.removeprefix(_PREFIX) if name.startswith(_PREFIX) else None
         if short in MOVED:
             return ModuleSpec(name, self)
-        if short not in RENAMED and short not in REPLACED:
+        if short not in RENAMED and short not in REPLACED and short not in _WITH_PACKAGE:
             return None
         spec = PathFinder.find_spec(name, path, target)
         if spec and spec.loader:
@@ -89,6 +93,10 @@ def _old_name(module: str, name: str) -> Any:
     short = module.removeprefix(_PREFIX)
     if name in RENAMED.get(short, ()):
         return _renamed(short, name)
+    if name in RENAMED.get(old := _WITH_PACKAGE.get(short, ""), ()):
+        return _renamed(old, name)
+    if f"{old}.{name}" in MOVED and not _is_submodule(module, name):
+        return import_module(f"{_PREFIX}{old}.{name}")
     # `from package import submodule` asks here first. It must not import, or be given, anything else.
     if short in REPLACED and not name.startswith("__") and not _is_submodule(module, name):
         names = vars(import_module(_PREFIX + REPLACED[short]))

@@ -25,7 +25,16 @@ _ORDER = ("Overview", "Task", "DeadLetter", "Queue", "Worker", "Schedule", "Even
 _registry = Apps()
 
 
+class _NoRows(models.Manager[Any]):
+    """Lets code that queries every registered model work without a table."""
+
+    def get_queryset(self) -> models.QuerySet[Any]:
+        return super().get_queryset().none()
+
+
 class Overview(models.Model):  # noqa: DJ008 - this model has no instances
+    objects = _NoRows()
+
     class Meta:
         apps = _registry
         app_label = "dhara"
@@ -34,6 +43,8 @@ class Overview(models.Model):  # noqa: DJ008 - this model has no instances
 
 
 class DeadLetter(models.Model):  # noqa: DJ008 - this model has no instances
+    objects = _NoRows()
+
     class Meta:
         apps = _registry
         app_label = "dhara"
@@ -81,13 +92,15 @@ def register_entries(site: admin.AdminSite) -> None:
 def _keep_in_order(site: admin.AdminSite) -> None:
     """Make a site list the pages in their usual order. An app has no hook for this, so wrap the site's method."""
     get_app_list = site.get_app_list
+    is_from_class = getattr(get_app_list, "__func__", None) is site.__class__.get_app_list
 
     @wraps(get_app_list)
     def wrapper(*args: Any, **kwargs: Any) -> list[Any]:
-        apps = get_app_list(*args, **kwargs)
+        # A project may replace the method on the class later.
+        apps = site.__class__.get_app_list(site, *args, **kwargs) if is_from_class else get_app_list(*args, **kwargs)
         for app in apps:
             # Django sorts by name. Any other order is the choice of the project's own site.
-            if app["app_label"] == "dhara" and app["models"] == sorted(app["models"], key=itemgetter("name")):
+            if app.get("app_label") == "dhara" and app["models"] == sorted(app["models"], key=itemgetter("name")):
                 app["models"] = in_order(app["models"])
         return apps
 
@@ -97,4 +110,4 @@ def _keep_in_order(site: admin.AdminSite) -> None:
 def in_order(entries: Iterable[Any]) -> list[Any]:
     """Sort the entries of an app list in a fixed, language-independent order."""
     positions = {name: index for index, name in enumerate(_ORDER)}
-    return sorted(entries, key=lambda entry: positions.get(entry["object_name"], len(positions)))
+    return sorted(entries, key=lambda entry: positions.get(entry.get("object_name"), len(positions)))

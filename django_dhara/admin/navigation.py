@@ -24,9 +24,9 @@ class Tab(NamedTuple):
 def build_tabs(request: HttpRequest, context: Any) -> list[Tab]:
     """Return a tab for each section that the user may see. `context` is that of the page's template."""
     sections = {
-        app["app_url"] if entry["object_name"] == "Overview" else entry["admin_url"]: entry
+        app["app_url"] if entry.get("object_name") == "Overview" else entry["admin_url"]: entry
         for app in context["available_apps"]
-        if app["app_label"] == "dhara"
+        if app.get("app_label") == "dhara"
         for entry in entries.in_order(app["models"])
         if entry["admin_url"]
     }
@@ -34,7 +34,7 @@ def build_tabs(request: HttpRequest, context: Any) -> list[Tab]:
     query = database_query(context.get("database") or databases.selected_alias(request))
     return [
         # Tokens are always in the same database.
-        Tab(entry["name"], url if entry["object_name"] == "Token" else url + query, url == current)
+        Tab(entry["name"], url if entry.get("object_name") == "Token" else url + query, url == current)
         for url, entry in sections.items()
     ]
 

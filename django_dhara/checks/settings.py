@@ -124,6 +124,8 @@ def _queue_name_error(name: object) -> str:
 
 
 def _option_hint(problem: conf.Problem) -> str:
+    if problem.kind == "unknown" and problem.option.lower() in project.KEYS:
+        return "It applies to the whole project. Move it to the setting DHARA."
     if problem.kind == "unknown":
         matches = get_close_matches(problem.option.upper(), [name.upper() for name in conf.OPTIONS], 1)
         return f"Did you mean {matches[0]!r}?" if matches else _OPTIONS_DOCS_HINT
@@ -145,7 +147,8 @@ def _check_database(backend: DharaBackend, database: str) -> Iterator[CheckMessa
             f"DATABASES[{database!r}]['ENGINE'] is {engine!r}; the queue of TASKS[{backend.alias!r}] needs PostgreSQL.",
             hint=f"Set DATABASES[{database!r}]['ENGINE'] to 'django.db.backends.postgresql', with the NAME, USER and "
             "HOST of a PostgreSQL database. To keep the queue in a separate database instead, add that to DATABASES "
-            f"and set {setting_path} to its alias.",
+            f"and set {setting_path} to its alias. For tests without PostgreSQL, set BACKEND to "
+            "'django_dhara.testing.InlineBackend' or 'django_dhara.testing.ManualBackend'.",
             id="dhara.E008",
         )
     else:
@@ -228,6 +231,8 @@ def _check_dhara_setting() -> Iterator[CheckMessage]:
     for problem in project.find_problems():
         matches = get_close_matches(problem.option.upper(), [key.upper() for key in project.KEYS], 1)
         hint = f"Did you mean {matches[0]!r}?" if problem.kind == "unknown" and matches else _OPTIONS_DOCS_HINT
+        if problem.kind == "unknown" and problem.option.lower() in conf.OPTIONS:
+            hint = "It is an option of a backend. Move it to TASKS['default']['OPTIONS']."
         yield Error(f"{problem.where} {problem.message}", hint=hint, id="dhara.E012")
     project_settings = project.read_with_fallbacks()
     for name in _IMPORT_PATH_SETTINGS:
@@ -262,8 +267,11 @@ def _check_environment() -> Iterator[CheckMessage]:
     known_names = [f"DHARA_{name.upper()}" for name in conf.OPTIONS]
     for name in sorted(os.environ):
         matches = get_close_matches(name, known_names, 1, cutoff=0.9) if name.startswith("DHARA_") else []
-        if matches and matches[0] != name:
-            message = f"environment variable {name} is ignored."
+        message, key = f"environment variable {name} is ignored.", name.removeprefix("DHARA_")
+        if key != name and key.lower() in project.KEYS:
+            if conf.get_env(name) and key not in (getattr(settings, "DHARA", None) or ()):  # the settings may read it
+                yield Warning(message, hint=f"Set DHARA[{key!r}] in your settings.", id="dhara.W003")
+        elif matches and matches[0] != name:
             yield Warning(message, hint=f"Did you mean {matches[0]}?", id="dhara.W003")
 
 

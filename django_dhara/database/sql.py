@@ -11,6 +11,8 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from pkgutil import iter_modules
+from traceback import walk_stack
 from typing import Any, TypeVar, cast
 from uuid import UUID
 
@@ -18,6 +20,7 @@ from django.db import DatabaseError, OperationalError, connections, models, tran
 from django.db.models.expressions import Expression
 from psycopg import sql
 
+from django_dhara import migrations
 from django_dhara.database import direct, prepared
 
 #: Runs one statement with named parameters and returns its rows.
@@ -157,11 +160,19 @@ def _get_setup_hint(alias: str, sqlstate: str | None) -> str | None:
         return (
             f"The task queue requires PostgreSQL, but DATABASES[{alias!r}] uses {connections[alias].display_name}. "
             "Change its ENGINE, set OPTIONS['DATABASE'] in TASKS to a PostgreSQL alias, or use "
-            "django_dhara.testing.InlineBackend in tests."
+            "django_dhara.testing.InlineBackend in tests. Functions that change rows, such as cancel() and "
+            "schedules.set(), need PostgreSQL with any backend."
         )
     if sqlstate in NOT_MIGRATED:
-        return f"DATABASES[{alias!r}] is missing django_dhara's tables. Run `manage.py migrate --database {alias}`."
+        return f"DATABASES[{alias!r}] is missing django_dhara's tables. {_how_to_migrate(alias)}"
     return None
+
+
+def _how_to_migrate(alias: str) -> str:
+    if any(frame.f_globals.get("__name__") == "django.db.migrations.migration" for frame, _ in walk_stack(None)):
+        latest = max(module.name for module in iter_modules(migrations.__path__) if module.name[0].isdigit())
+        return f'Add ("dhara", "{latest}") to the dependencies of your migration.'
+    return f"Run `manage.py migrate --database {alias}`."
 
 
 #: SQL condition for the rows of `pg_stat_activity` whose details are hidden from a role without pg_read_all_stats.

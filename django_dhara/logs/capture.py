@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from django_dhara.run.state import Run
 
 #: The loggers that report on the queue itself, each followed by a dot. Their records are not captured.
-_QUEUE_LOGGERS = ("django_dhara.", "django.tasks.", "django_tasks.")
+QUEUE_LOGGERS = ("django_dhara.", "django.tasks.", "django_tasks.")
 #: The maximum size of the name of a logger or a level.
 _MAX_NAME_BYTES = 100
 #: Output without a line break is split into lines of about this many bytes.
@@ -88,7 +88,7 @@ def _is_about_queue(record: logging.LogRecord) -> bool:
     """
     if record.name == "django.db.backends":
         return "dhara_" in str(getattr(record, "sql", ""))
-    return f"{record.name}.".startswith(_QUEUE_LOGGERS)
+    return f"{record.name}.".startswith(QUEUE_LOGGERS)
 
 
 def _format(record: logging.LogRecord) -> str:

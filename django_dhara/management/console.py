@@ -11,6 +11,7 @@ from typing import Any
 from django.conf import settings
 
 from django_dhara.formatters import FORMATTERS, JSONFormatter, LineFormatter
+from django_dhara.logs.capture import QUEUE_LOGGERS
 from django_dhara.telemetry import log_lines, log_receivers
 
 #: The environment variable for `--log-format`. Child processes read it, too.
@@ -47,11 +48,20 @@ def setup_logging(format_: str | None = None) -> None:
     format_ = format_ or os.environ.get(LOG_FORMAT_ENV_VAR)
     if format_ in FORMATTERS:
         os.environ[LOG_FORMAT_ENV_VAR] = format_
+    _enable_loggers()
     if not logging.getLogger("django_dhara").hasHandlers():
         _log_to_terminal()
     if format_ in FORMATTERS:
         for handler in _terminal_handlers():
             handler.setFormatter(JSONFormatter() if is_json() else _TerminalFormatter())
+
+
+def _enable_loggers() -> None:
+    """Undo `disable_existing_loggers` for the queue's loggers, which exist early if the settings import Dhara."""
+    if settings.configured and settings.LOGGING and settings.LOGGING.get("disable_existing_loggers", True):
+        for name in list(logging.root.manager.loggerDict):
+            if f"{name}.".startswith(QUEUE_LOGGERS):
+                logging.getLogger(name).disabled = False
 
 
 def _log_to_terminal() -> None:

@@ -38,7 +38,8 @@ def _parse_dict(value: dict[str, Any]) -> Reported:
         done, total = value.get(done_key), value.get(total_key)
         if _is_number(done) and _is_number(total) and total > 0:
             return Reported(float(min(max(done / total, 0.0), 1.0)) * 100, done, total, message)
-    return Reported(_to_percent(value.get("percent")), message=message)
+    percent = value.get("percent")
+    return Reported(float(percent) if _is_number(percent) and 0 <= percent <= 100 else None, message=message)
 
 
 def _to_percent(value: object) -> float | None:

@@ -19,12 +19,15 @@ import sys
 import threading
 from asyncio import CancelledError
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
+from importlib import import_module
 from multiprocessing.connection import Connection
 from queue import Empty, SimpleQueue
 from time import monotonic, sleep
 from typing import Any, NoReturn
 from uuid import UUID
+
+from django.conf import settings
 
 from django_dhara import __version__, signals
 from django_dhara.compat import task_backends
@@ -68,6 +71,16 @@ def _process_state() -> tuple[str, str]:
         return locale.setlocale(locale.LC_ALL), os.getcwd()  # noqa: PTH109 - faster than Path.cwd()
     except OSError:  # the directory was deleted
         return locale.setlocale(locale.LC_ALL), ""
+
+
+@cache
+def _import_urls() -> bool:
+    """Import the views, as the system checks have done in the worker. They may declare a task with its own name."""
+    try:
+        import_module(settings.ROOT_URLCONF)
+    except Exception:
+        return False
+    return True
 
 
 def main(socket: int, gate: int | None = None) -> None:
@@ -206,6 +219,9 @@ class Child:
 
     def _run(self, run: Run) -> tuple[Any, ...]:
         run.outcome = execution.run_task(run, self._call) if monotonic() <= run.lease_ends else HandedBack()
+        if run.unknown and _import_urls() and registry.known(run.claim.function):
+            run.unknown, run.exception = False, None
+            return self._run(run)
         self._reset_signal_handlers()
         unknown_function_message = str(run.exception) if run.unknown else None
         exception, run.exception = run.exception, None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 _PROC, _CGROUP = Path("/proc"), Path("/sys/fs/cgroup")
@@ -31,23 +31,29 @@ def resident_of(process: int | str) -> int | None:
 
 def available() -> int | None:
     """Return the bytes of memory available on the machine and within any cgroup limit, or None if unknown."""
-    group = _CGROUP / (_search_file(_PROC / "self/cgroup", r"0::/(.*)") or "")
     kilobytes = _search_file(_PROC / "meminfo", r"MemAvailable: +(\d+) kB")
     candidates = [
-        int(kilobytes) * 1024 if kilobytes else None,
-        _get_cgroup_free_bytes(group, "memory.max", "anon"),
-        _get_cgroup_free_bytes(_CGROUP / "memory", "memory.limit_in_bytes", "total_rss"),  # cgroup v1
+        *([int(kilobytes) * 1024] if kilobytes else []),
+        *_cgroup_free_bytes(_CGROUP, "0:", "memory.max", ("anon", "shmem")),
+        # cgroup v1
+        *_cgroup_free_bytes(
+            _CGROUP / "memory", r"\d+:[^:]*\bmemory\b[^:]*", "memory.limit_in_bytes", ("total_rss", "total_shmem")
+        ),
     ]
-    return min((size for size in candidates if size is not None), default=None)
+    return min(candidates, default=None)
 
 
-def _get_cgroup_free_bytes(group: Path, limit_file: str, field: str) -> int | None:
-    """Return the bytes left under a cgroup's memory limit.
+def _cgroup_free_bytes(root: Path, hierarchy: str, limit_file: str, fields: Iterable[str]) -> Iterator[int]:
+    """Yield the bytes left under the memory limit of this process's cgroup, and of each one above it.
 
-    Cached files do not count as used memory, because the kernel evicts them before it kills a process.
+    Cached files do not count as used memory, because the kernel evicts them before it kills a process. It cannot evict
+    the files of a tmpfs, which are in `shmem`.
     """
-    limit, usage = _search_file(group / limit_file, r"(\d+)"), _search_file(group / "memory.stat", rf"{field} (\d+)")
-    return int(limit) - int(usage) if limit and usage else None
+    own_group = Path(_search_file(_PROC / "self/cgroup", rf"{hierarchy}:/(.*)") or "")
+    for group in own_group, *own_group.parents:
+        if limit := _search_file(root / group / limit_file, r"(\d+)"):
+            used = (_search_file(root / group / "memory.stat", rf"{field} (\d+)") for field in fields)
+            yield int(limit) - sum(int(size or 0) for size in used)
 
 
 def _search_file(file: Path, pattern: str) -> str | None:

@@ -118,7 +118,8 @@ def test_the_schedule_of_a_forbidden_function_can_get_other_times_but_not_other_
     add_schedule("--indent=2")
     forbid()
     address = f"{SCHEDULES}{Schedule.objects.get().pk}/edit/"
-    for cron, word in ("0 4 * * *", "--indent=2"), ("0 5 * * *", "--indent=4"):
+    unchanged = a_client(*SCHEDULING).get(address).context["form"].arguments["args"].value()
+    for cron, word in ("0 4 * * *", unchanged), ("0 5 * * *", "--indent=4"):
         submit(SCHEDULING, address, **TIMES | {"cron": cron, "arguments_of": "export", ARGS: word})
         assert [*Schedule.objects.values_list("cron", "payload__args")] == [("0 4 * * *", ["--indent=2"])]
 

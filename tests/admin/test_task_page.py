@@ -267,6 +267,7 @@ def test_times_are_shown_in_the_current_time_zone(client, settings):
         (40, (40.0, "")),
         ({"done": 4, "of": 10}, (40.0, "4 of 10")),
         ({"current": 1, "total": 4, "message": "pages"}, (25.0, "1 of 4, pages")),
+        ({"percent": 1}, (1.0, "")),
         ({"percent": 7, "step": "one"}, (7.0, "one")),
         ({"message": "so far"}, (None, "so far")),
         ("reading", (None, "reading")),

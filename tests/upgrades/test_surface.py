@@ -139,3 +139,21 @@ def test_the_fingerprint_of_an_error_does_not_change_when_its_function_moves():
         if now != first_paths.get(import_module(path).__name__, path):
             changed[f"{path}.{thing.__qualname__}"] = now
     assert changed == {}
+
+
+FROM_IMPORTS = """
+import django
+django.setup()
+from django_dhara._moved import MOVED, RENAMED
+for old in MOVED:
+    package, _, name = old.rpartition(".")
+    if package in MOVED:
+        exec(f"from django_dhara.{package} import {name} as module")
+        assert module.__name__ == f"django_dhara.{MOVED[old]}", old
+        assert all(hasattr(module, each) for each in RENAMED.get(old, ())), old
+"""
+
+
+def test_a_module_that_is_imported_from_its_old_package_has_its_old_names():
+    """In this process, a dotted import may already have added them."""
+    subprocess.run([sys.executable, "-c", FROM_IMPORTS], check=True)

@@ -30,7 +30,7 @@ class Command(flags.Command):
             type=_parse_scopes,
             default=("read",),
             metavar="NAMES",
-            help="Comma-separated: read, enqueue, operate. Default: read.",
+            help=f"Comma-separated: {', '.join(tokens.SCOPES)}. Default: read.",
         )
         create_parser.add_argument(
             "--queues",

@@ -1,0 +1,56 @@
+"""Workers and results in projects with settings and libraries that are common, but not the default."""
+
+import pytest
+
+from tests.support.polling import until
+from tests.support.processes import PROJECT
+
+VIEWS = """
+from django_dhara import task
+urlpatterns = []
+@task
+def plain(): ...
+@task(name="named")
+def named(): ...
+"""
+CACHED_RESULT = """
+from tests.app.tasks import add
+result = add.enqueue(1, 2)
+result.refresh()
+print("state:", result.state, flush=True)
+print("value:", result.wait(60))
+"""
+
+
+@pytest.fixture
+def project(tmp_path):
+    """Returns the environment for a project with these further settings."""
+
+    def project(settings):
+        (tmp_path / "own_settings.py").write_text(f"from tests.settings import *\n{settings}")
+        return {"DJANGO_SETTINGS_MODULE": "own_settings", "PYTHONPATH": f"{tmp_path}:{PROJECT}"}
+
+    return project
+
+
+@pytest.mark.parametrize("function", ["own_views.plain", "named"])
+def test_a_child_process_finds_a_task_in_a_module_of_views(crew, database, project, tmp_path, function):
+    (tmp_path / "own_views.py").write_text(VIEWS)
+    task = database.add("", function=function)
+    crew.start("--processes", "1", **project("ROOT_URLCONF = 'own_views'"))
+    until(lambda: database.states(task) == ["COMPLETED"], 30)
+    assert database.task(task)["lease"] == 1
+
+
+def test_a_worker_logs_although_existing_loggers_are_disabled(crew, database, project):
+    database.add("fail", max_attempts=1)
+    settings = "import django_dhara.telemetry.log_lines\nLOGGING['disable_existing_loggers'] = True"
+    crew.start(**project(settings)).says("django_dhara.worker", "the reason")
+
+
+def test_cachalot_does_not_cache_tasks(crew, project):
+    caller = crew.run("shell", "-c", CACHED_RESULT, **project("INSTALLED_APPS = ['cachalot', *INSTALLED_APPS]"))
+    caller.says("state: PENDING", seconds=30)
+    crew.start()
+    assert caller.ends(60) == 0
+    assert "value: 3" in caller.log
