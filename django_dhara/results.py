@@ -21,6 +21,7 @@ from django_dhara.database.blocking import blocking, explain
 from django_dhara.database.schema import optional_column
 from django_dhara.durations import to_seconds
 from django_dhara.encoding import calls, payload, rare_options
+from django_dhara.encoding.tracebacks import OUTPUT_HEADING
 from django_dhara.errors import IsolationError, ResultErased, ResultMissing, TaskFailed, UnknownFunction
 from django_dhara.humanize import strip_isolates
 from django_dhara.states import ERASED, State
@@ -257,7 +258,7 @@ def describe_failure(result: TaskResult) -> str:
 
 def _error_line(error: TaskError) -> str:
     """Return the line of the traceback that names the exception. Notes or more of its message may follow that line."""
-    lines, path = error.traceback.strip().splitlines(), error.exception_class_path
+    lines, path = OUTPUT_HEADING.split(error.traceback)[0].strip().splitlines(), error.exception_class_path
     prefix = f"{path.removeprefix('builtins.')}:"
     return next((line for line in reversed(lines) if line.startswith(prefix)), lines[-1] if lines else path)
 

@@ -15,10 +15,11 @@ from django.utils.module_loading import import_string
 
 from django_dhara import humanize
 from django_dhara.access import redaction
-from django_dhara.commands.definition import OUTPUT_HEADING, is_command
+from django_dhara.commands.definition import is_command
 from django_dhara.conf import project
 from django_dhara.database import sql
 from django_dhara.encoding.jsonb import storable
+from django_dhara.encoding.tracebacks import OUTPUT_HEADING
 from django_dhara.lifecycle.cleanup import LOGS
 from django_dhara.models import RunLog
 from django_dhara.telemetry import log_lines

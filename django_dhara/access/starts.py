@@ -14,26 +14,26 @@ from django_dhara.conf import project
 from django_dhara.models import Task as Row
 
 
-def may_start(request: HttpRequest | None, task: Any, site: Any = None) -> bool:
+def may_start(request: HttpRequest | None, task: Any, site: Any = None, *, is_schedule: bool = False) -> bool:
     """Return whether `ADMIN_FUNCTIONS` and `TaskAdmin.may_run()` allow a function.
-
-    The caller checks the permission of its own page or endpoint.
 
     Args:
         request: the request of a user, or None for a token.
         site: the admin site of the page. If it has no task pages, or is None, all sites must agree.
+        is_schedule: the caller has checked the permission for schedules, so the user needs none for tasks.
     """
     if not project.is_admin_function(task.module_path):
         return False
     if request is None:
         return True
-    permitted = copy(request)
-    vars(permitted)["dhara_is_permitted"] = True
-    return all(page.may_run(permitted, task) for page in _task_pages(site) if hasattr(page, "may_run"))
+    if is_schedule:
+        request = copy(request)
+        vars(request)["dhara_is_permitted"] = True
+    return all(page.may_run(request, task) for page in _task_pages(site) if hasattr(page, "may_run"))
 
 
 def is_permitted(request: HttpRequest) -> bool:
-    """Whether `may_start()` is asking. A user who may add schedules, for example, does not need `enqueue_task`."""
+    """Whether `may_start()` is asking about a schedule, so that only a project's own rules in `may_run()` apply."""
     return hasattr(request, "dhara_is_permitted")
 
 

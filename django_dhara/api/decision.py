@@ -53,9 +53,9 @@ def require(caller: Caller, subject: Subject, error: Problem) -> None:
         raise error
 
 
-def require_function(request: HttpRequest, caller: Caller, task: Any) -> None:
+def require_function(request: HttpRequest, caller: Caller, task: Any, *, is_schedule: bool = False) -> None:
     """Raise `Problem` unless the admin's guards let the caller choose the arguments of this function."""
-    if not may_start(request if caller.is_user else None, task):
+    if not may_start(request if caller.is_user else None, task, is_schedule=is_schedule):
         raise Problem("forbidden", f"ADMIN_FUNCTIONS or may_run() does not allow running {task.module_path} by hand.")
 
 

@@ -11,6 +11,7 @@ from django_dhara import enqueue_many
 from django_dhara.access.stored_call import StoredCall
 from django_dhara.api import decision, guesses, scope, serializers
 from django_dhara.api.access import VIEW_TASKS, Caller
+from django_dhara.api.guesses import key_conflict_error
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import NewTask
 from django_dhara.backend import DharaBackend
@@ -60,7 +61,7 @@ def build_call(item: NewTask, caller: Caller, previous: payload.Encoded | None =
     if item.typed:
         call = convert_call(call, item.payload, previous)
     try:
-        check_input(call)
+        check_input(call, previous.args if previous else ())
     except ArgumentsError as error:
         raise payload_problem(error, item.payload) from None
     if item.after is not None or item.when or computes_keys(task):
@@ -175,7 +176,7 @@ def enqueue(item: NewTask, caller: Caller) -> TaskResult:
     try:
         with scope.time_limited_transaction(backend_of(call.task).settings.database):
             _check_after(item, _visible_upstreams([item], call, caller))
-            guesses.refuse_exhausted_keys([call], "idempotency_key")
+            guesses.refuse_guesses([call], caller, "idempotency_key")
             [result] = enqueue_many([call])
             check_duplicate(result, caller, "idempotency_key" if item.idempotency_key else "type")
             return result
@@ -219,7 +220,7 @@ def _write_all(items: Sequence[NewTask], calls: Sequence[Call], caller: Caller) 
         upstreams = _visible_upstreams(items, calls[0], caller)
         for position, item in enumerate(items):
             _call_at_position(position, _check_after, item, upstreams)
-        guesses.refuse_exhausted_keys(calls, "tasks")
+        guesses.refuse_guesses(calls, caller, "tasks[{}].idempotency_key")
         results = enqueue_many(calls)
         for position, (item, result) in enumerate(zip(items, results, strict=True)):
             _call_at_position(
@@ -233,12 +234,6 @@ def check_duplicate(result: TaskResult, caller: Caller, field: str) -> None:
     if result.duplicate:
         database = scope.backend(result.backend).settings.database
         decision.require_tasks(caller, database, [UUID(result.id)], key_conflict_error(field))
-
-
-def key_conflict_error(field: str) -> Problem:
-    """Return the error for a call whose key belongs to a task that the caller may not access."""
-    detail = "The task with this key is in a queue that this token cannot access, or has just been deleted."
-    return Problem("idempotency-conflict", detail, field=field)
 
 
 def _call_at_position(position: int, function: Any, *arguments: Any) -> Any:

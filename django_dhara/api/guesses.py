@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from django_dhara.access import redaction
+from django_dhara.api import decision
+from django_dhara.api.access import Caller
 from django_dhara.api.problems import Problem
 from django_dhara.database import sql
 from django_dhara.encoding.payload import OPTIONS_KEY
@@ -21,10 +23,12 @@ MAX_CONFLICTS = 10
 _CONFLICTS = f"coalesce((metadata #>> ARRAY['{OPTIONS_KEY}', 'conflicts'])::int, 0)"
 _COUNT = f"""/* dhara:count_conflict */
 UPDATE dhara_task SET metadata = {with_option_sql("metadata", "conflicts", f"{_CONFLICTS} + 1")} WHERE id = %(id)s"""
-_EXHAUSTED = f"""/* dhara:exhausted_keys */
-SELECT key FROM unnest(%(function)s::text[], %(key)s::text[]) AS given(function, key)
-WHERE (SELECT {_CONFLICTS} FROM dhara_task WHERE function = given.function AND idempotency_key = key)
-      >= {MAX_CONFLICTS}"""
+_OWNERS = f"""/* dhara:key_owners */
+SELECT position, queue, conflicts
+FROM unnest(%(position)s::int[], %(function)s::text[], %(key)s::text[]) AS given(position, function, key), LATERAL (
+    SELECT queue, {_CONFLICTS} AS conflicts FROM dhara_task
+    WHERE function = given.function AND idempotency_key = given.key OFFSET 0) AS task
+ORDER BY position"""
 
 
 def count_conflict(database: str, task: object) -> None:
@@ -32,16 +36,30 @@ def count_conflict(database: str, task: object) -> None:
         sql.on(database)(_COUNT, {"id": task})
 
 
-def refuse_exhausted_keys(calls: Sequence[Call], field: str) -> None:
-    """Raise `Problem` if the key of a call has had too many conflicts. All calls must have the same backend."""
+def refuse_guesses(calls: Sequence[Call], caller: Caller, field: str) -> None:
+    """Before any arguments are compared, refuse a key that has had too many conflicts, or whose task is in another queue.
+
+    Args:
+        calls: calls with the same backend.
+        field: the field of the key, with `{}` for the position of its call.
+    """
     keys = [
-        (name, key)
-        for call in calls
+        (position, name, key)
+        for position, call in enumerate(calls)
         if (key := getattr(call.task, "idempotency_key", None))
         for name in registry.names_of(call.task)
     ]
-    if keys and redaction.is_redacting():
-        parameters = {"function": [name for name, _ in keys], "key": [key for _, key in keys]}
-        for (key,) in sql.on(backend_of(calls[0].task).settings.database)(_EXHAUSTED, parameters):
-            detail = f"idempotency_key {key!r} is in use, and was sent with other arguments too often."
-            raise Problem("idempotency-conflict", detail, field=field)
+    if not (keys and (caller.queues or redaction.is_redacting())):
+        return
+    parameters = dict(zip(("position", "function", "key"), map(list, zip(*keys, strict=True)), strict=True))
+    for position, queue, conflicts in sql.on(backend_of(calls[0].task).settings.database)(_OWNERS, parameters):
+        decision.require(caller, queue, key_conflict_error(field.format(position)))
+        if conflicts >= MAX_CONFLICTS and redaction.is_redacting():
+            detail = "A task with this key exists, and the key was sent with other arguments too often."
+            raise Problem("idempotency-conflict", detail, field=field.format(position))
+
+
+def key_conflict_error(field: str) -> Problem:
+    """Return the error for a call whose key belongs to a task that the caller may not access."""
+    detail = "The task with this key is in a queue that this token cannot access, or has just been deleted."
+    return Problem("idempotency-conflict", detail, field=field)

@@ -34,6 +34,7 @@ from django_dhara.api.access import (
     Caller,
     get_caller,
 )
+from django_dhara.api.guesses import key_conflict_error
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import BackendQuery
 from django_dhara.api.service import endpoint
@@ -85,7 +86,7 @@ def run_schedule(request: HttpRequest, name: str, query: Query[BackendQuery]) ->
         task = registry.known(row.function)  # `run_now` has already imported the function
         if isinstance(task, Task) and task.unique:
             enqueue.check_keys(task, caller, "name")
-        decision.require_tasks(caller, backend.settings.database, [task_id], enqueue.key_conflict_error("name"))
+        decision.require_tasks(caller, backend.settings.database, [task_id], key_conflict_error("name"))
     _log_change(caller, "run", name, backend)
     return schedule_schemas.ScheduleRun(name=name, backend=backend.alias, task_id=task_id)
 
@@ -145,7 +146,7 @@ def set_schedule(
     _check_name(name)
     task = enqueue.get_registered_task(item.type)
     if not caller.has_access(ENQUEUE):  # with that, the caller could enqueue any function anyway
-        decision.require_function(request, caller, task)
+        decision.require_function(request, caller, task, is_schedule=True)
     backend = scope.backend(enqueue.on_backend(task, query.backend).backend)
     with scope.time_limited_transaction(backend.settings.database):
         current = _lock_current_call(name, item, backend, caller)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import sys
 from collections.abc import Callable, Iterable
 from difflib import get_close_matches
@@ -24,8 +23,6 @@ from django_dhara.tasks.static_types import TaskOptions
 MAX_OUTPUT_BYTES = 64_000
 #: When a command fails, the last part of its output is attached to the error, up to this many characters.
 MAX_ERROR_OUTPUT = 2000
-#: Matches the line with which that output begins in a traceback.
-OUTPUT_HEADING = re.compile(r"The output of \S+ ended with:\n")
 
 #: The declared commands, keyed by task name.
 declared: dict[str, Declaration] = {}
@@ -68,9 +65,13 @@ def is_command(function: str) -> bool:
     return task.module_path in declared if task else function.startswith("django_dhara.commands.")
 
 
-def check_input(call: Call) -> None:
-    """Raise `ArgumentsError` if a call from a form or a request extends a fixed argument of a command."""
-    if (declaration := declared.get(call.task.module_path)) and declaration.args and call.args:
+def check_input(call: Call, stored_args: Iterable[Any] = ()) -> None:
+    """Raise `ArgumentsError` if a call from a form or a request extends a fixed argument of a command.
+
+    The call may keep the `stored_args` of the call that it replaces, since code may have passed those.
+    """
+    declaration = declared.get(call.task.module_path)
+    if declaration and declaration.args and call.args and [*call.args] != [*stored_args]:
         declaration.check(call.args, call.kwargs, is_input=True)
 
 

@@ -1,6 +1,7 @@
 """Describes exceptions as text that PostgreSQL can store, even if the exception class misbehaves."""
 
 import os
+import re
 from collections.abc import Callable
 from functools import lru_cache, partial
 from hashlib import blake2b
@@ -14,6 +15,8 @@ from django_dhara._moved import released_name
 from django_dhara.encoding.jsonb import storable
 from django_dhara.states import Error
 
+#: Matches the line of a traceback after which the output of a management command follows.
+OUTPUT_HEADING = re.compile(r"The output of \S+ ended with:\n")
 #: Limits for `describe_exception`: the number of exceptions to show (including causes and group members), and the
 #: number of notes and frames to show for each exception.
 EXCEPTIONS_SHOWN = 20

@@ -129,7 +129,8 @@ class _Envelope:
         except Exception:
             self._save()
             raise
-        self._save()
+        if isinstance(answer, tuple) and answer[0] != 250:  # the SMTP server has refused the message
+            self._save()
         return answer
 
     def _save(self, *more: str) -> None:

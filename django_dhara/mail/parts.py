@@ -6,6 +6,7 @@ read the part's headers and payload as they are.
 
 from __future__ import annotations
 
+from email import policy
 from email.header import Header
 from email.headerregistry import BaseHeader
 from email.message import Message
@@ -41,7 +42,7 @@ def undo_changes(parsed: Message, changes: list[Any]) -> Message:
         for name in {*part}:
             del part[name]
         for name, value, is_structured in headers:
-            part.set_raw(*part.policy.header_store_parse(name, value) if is_structured else (name, value))
+            part.set_raw(name, policy.default.header_factory(name, value) if is_structured else value)
         if payload is not None:
             part.set_payload(payload)
     return parsed

@@ -95,8 +95,7 @@ def correct(
     new = StoredCall(old.task, row.function, new_row.encoded.text, keeps_results=True)
     if is_input:
         old.check_hidden_values(new, old.arguments.keys() - changes.keys())
-        if changes:
-            check_input(Call(old.task, tuple(new_row.encoded.args), new_row.encoded.kwargs))
+        check_input(Call(old.task, tuple(new_row.encoded.args), new_row.encoded.kwargs), old.encoded.args)
     # A redacted argument always counts as changed. Otherwise, the history would confirm a guess of its value.
     changed = [
         name

@@ -6,7 +6,7 @@ import asyncio
 import contextvars
 import threading
 from collections.abc import Coroutine, MutableMapping
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from time import monotonic
@@ -194,7 +194,8 @@ class AsyncExecutor(Executor):
         self._start_waiting_runs()
 
 
-_arecord_start = sync_to_async(record_start, thread_sensitive=False)
+#: It has its own threads, because functions can keep those of the event loop busy.
+_arecord_start = sync_to_async(record_start, thread_sensitive=False, executor=ThreadPoolExecutor(8, "dhara-start"))
 
 
 async def _start_coroutine(thread: BorrowedThread, run: Run) -> Outcome:

@@ -24,6 +24,7 @@ from importlib import import_module
 from multiprocessing.connection import Connection
 from queue import Empty, SimpleQueue
 from time import monotonic, sleep
+from traceback import print_exc
 from typing import Any, NoReturn
 from uuid import UUID
 
@@ -76,9 +77,12 @@ def _process_state() -> tuple[str, str]:
 @cache
 def _import_urls() -> bool:
     """Import the views, as the system checks have done in the worker. They may declare a task with its own name."""
+    if not hasattr(settings, "ROOT_URLCONF"):
+        return False
     try:
         import_module(settings.ROOT_URLCONF)
-    except Exception:
+    except Exception:  # importing the project's modules can raise any exception
+        print_exc()
         return False
     return True
 

@@ -332,6 +332,7 @@ class Worker:
                 service.on_shortage()
         self._listening.close()  # a closed socket is always readable and would keep waking the loop
         self._claimed.suspend()
+        self._reports.refuse_starts()
         self._connector.lost(error)
 
     def _requeue_unconfirmed_claims(self) -> None:

@@ -57,8 +57,13 @@ class Reports:
         report = _PendingReport(run)
         self._starts.append(report)
         self._wake()
-        report.done.wait()
-        return report.accepted
+        # The wait counts toward the run's timeout. A run that gives up is handed back, which costs no attempt.
+        return report.done.wait(run.timeout / 2 if run.claim.can_expire else None) and report.accepted
+
+    def refuse_starts(self) -> None:
+        """Have the runs that wait to start handed back, because the database is unavailable."""
+        while self._starts:
+            self._starts.popleft().resolve(False)
 
     def progress(self, run: Run, text: str) -> None:
         self._progress[run] = text

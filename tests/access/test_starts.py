@@ -128,3 +128,15 @@ def test_input_cannot_take_the_place_of_a_fixed_argument():
     merge = command("squashmigrations", "app", "0002", name="merge")  # a third word would make 0002 the start
     with pytest.raises(ArgumentsError, match="'migration_name' is already set"):
         definition.check_input(merge.bind("0009"))
+
+
+def test_input_may_keep_the_words_that_code_has_added():
+    task = a_task("DEAD", function="export", payload={"args": ["app.Effect"], "kwargs": {}})
+    api(BY_HAND, "POST", f"/tasks/{task.id}/correct", arguments={"options": {"indent": 2}})
+    assert has_started()
+
+
+def test_a_user_who_is_shut_out_of_the_task_pages_cannot_correct_through_the_api(monkeypatch):
+    monkeypatch.setattr(TaskAdmin, "has_view_permission", lambda *args: False)
+    WAYS["correct_task"]("--indent=2")
+    assert not has_started()

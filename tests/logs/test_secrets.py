@@ -12,6 +12,7 @@ from django_dhara.access import logs, redaction
 from django_dhara.api.guesses import MAX_CONFLICTS
 from django_dhara.logs import capture
 from django_dhara.models import Task
+from django_dhara.results import describe_failure
 from django_dhara.run import execution
 from django_dhara.signals import current_run
 from django_dhara.testing import run_all
@@ -140,3 +141,19 @@ def test_a_key_confirms_only_a_few_guesses_of_a_redacted_argument(db, settings, 
         assert guess(1234).status_code < 300
         assert guess(pin).status_code == 409
     assert (guess(1234).json() == guess(99).json()) == bool(setting)
+
+
+def test_a_bulk_request_does_not_confirm_a_guess_about_a_task_in_another_queue(db):
+    def call(key, value, queue="own"):
+        return {"type": "tests.app.tasks.add", "payload": {"a": value}, "idempotency_key": key, "queue": queue}
+
+    Api(a_secret()).post("/tasks/bulk", {"tasks": [call("theirs", 1234, "other"), call("mine", 1)]})
+    api = Api(a_secret(queues=["own"]))
+    right, wrong = (api.post("/tasks/bulk", {"tasks": [call("theirs", pin), call("mine", 2)]}) for pin in (1234, 99))
+    assert (right.status_code, right.json()) == (409, wrong.json())
+
+
+def test_the_failure_of_a_command_is_quoted_without_its_output(db):
+    line = f"django.core.management.base.CommandError: {SECRET}"
+    rehearse.using(max_attempts=1).enqueue(line, then="exit", code=3)
+    assert describe_failure(*run_all()).endswith("exited with code 3.")

@@ -6,10 +6,15 @@ from django_dhara import lifecycle
 from django_dhara.database import sql
 from django_dhara.lifecycle.running import decide_starts
 from django_dhara.models import Queue, Task
-from tests.support.polling import until
+from tests.support.polling import for_as_long_as, until
 from tests.support.rows import MAX_INTERRUPTED, WORKER, a_task, ago, ahead, an_ending, fresh
 
 THREADS, LATER = ("--concurrency", "1"), "2100-01-01Z"
+EXPIRES_AT_ITS_CLAIM = """
+CREATE FUNCTION expire() RETURNS trigger LANGUAGE plpgsql
+    AS $$ BEGIN NEW.expires_at = statement_timestamp() + interval '1 microsecond'; RETURN NEW; END $$;
+CREATE TRIGGER expire BEFORE UPDATE ON dhara_task FOR EACH ROW WHEN (OLD.lease = 0 AND OLD.priority = 1)
+    EXECUTE FUNCTION expire()"""
 END_SESSION = """SELECT pg_terminate_backend(pid) FROM pg_stat_activity
 WHERE datname = current_database() AND application_name LIKE 'dhara%%'"""
 
@@ -18,8 +23,8 @@ WHERE datname = current_database() AND application_name LIKE 'dhara%%'"""
 def prefetch(crew, database, tmp_path):
     """Starts a worker whose only thread is busy until `finish()`, and has it claim a task with these columns."""
 
-    def prefetch(**columns):
-        worker = crew.start(*THREADS)
+    def prefetch(lease=2, **columns):
+        worker = crew.start(*THREADS, DHARA_LEASE_SECONDS=lease)
         first = database.add("seem_fast", False)
         until(lambda: database.states(first) == ["COMPLETED"])
         database.add("hold", "busy", str(tmp_path / "go"))
@@ -102,3 +107,25 @@ def test_a_start_whose_response_was_lost_is_refused_once_the_task_has_expired(db
 def test_a_retry_may_start_after_the_expiry(db):
     task = a_task("RUNNING", expires_at=ago(1), started_at=ago(60), attempted_at=None)
     assert decide_starts(sql.on("default"), [(task.id, task.lease)], can_expire=True) == {(task.id, task.lease): True}
+
+
+def test_a_start_that_cannot_be_recorded_costs_no_attempt(prefetch, finish, database, tmp_path, other_session):
+    _, task = prefetch(30, expires_at=LATER, timeout=1)
+    with other_session.cursor() as cursor:
+        cursor.execute("BEGIN; SELECT FROM dhara_task WHERE id = %s FOR UPDATE", [task])
+        (tmp_path / "go").touch()
+        for_as_long_as(2.0, lambda: not database.effects("prefetched"))
+        cursor.execute("UPDATE dhara_task SET timeout = 60 WHERE id = %s; COMMIT", [task])
+    assert (finish(task), database.task(task)["failures"]) == (("COMPLETED", 1), 0)
+
+
+@pytest.mark.parametrize("flags", [THREADS, ("--processes", "1")], ids=["threads", "processes"])
+def test_the_start_is_checked_however_a_function_runs(crew, database, flags):
+    database.rows(EXPIRES_AT_ITS_CLAIM)
+    try:
+        tasks = [database.add(name, "a", 0, expires_at=LATER, priority=n) for name in ("doze", "anap") for n in (0, 1)]
+        crew.start(*flags)
+        until(lambda: all(database.task(task)["finished_at"] for task in tasks), 30)
+    finally:
+        database.rows("DROP FUNCTION expire CASCADE")
+    assert database.states(*tasks) == ["COMPLETED", "CANCELED"] * 2

@@ -67,13 +67,10 @@ class RunAdmin(ReadOnlyAdmin):
             return True
         return request.user.has_perm("dhara.enqueue_task") and self.has_view_permission(request)
 
-    def _may_start(self, request: HttpRequest, task: Any) -> bool:
-        return self.may_run(request, task) and may_start(request, task, self.admin_site)
-
     def edit_url(self, request: HttpRequest, row: Any) -> str:
         """Return the URL of "Edit and run again" for a finished task, or "" if that is not available to the user."""
         task = find_offered_task(row.function) if row.state in FINAL and self.may_run(request) else None
-        return self.object_url(row.pk, "edit") if task and self._may_start(request, task) else ""
+        return self.object_url(row.pk, "edit") if task and may_start(request, task, self.admin_site) else ""
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         return super().changelist_view(request, {"may_run": self.may_run(request), **(extra_context or {})})
@@ -85,7 +82,7 @@ class RunAdmin(ReadOnlyAdmin):
         if "function" not in request.GET:
             return self._render_functions(request)
         task = find_offered_task(request.GET["function"])
-        if task is None or not self._may_start(request, task):
+        if task is None or not may_start(request, task, self.admin_site):
             return self.redirect_with_warning(request, _not_offered_message(request.GET["function"]), request.path)
         context = {"title": _("Run %s") % ShownCall(task.module_path).name, "back": request.path}
         return self._handle_run_form(
@@ -94,7 +91,7 @@ class RunAdmin(ReadOnlyAdmin):
 
     def _render_functions(self, request: HttpRequest) -> HttpResponse:
         query = request.GET.get("q", "")
-        rows = [_function_row(task) for task in offered_tasks().values() if self._may_start(request, task)]
+        rows = [_function_row(task) for task in offered_tasks().values() if may_start(request, task, self.admin_site)]
         context = {
             "title": _("Run a task"),
             "trail": self.breadcrumbs(),
@@ -118,7 +115,11 @@ class RunAdmin(ReadOnlyAdmin):
         if row is None:
             return self.redirect_with_warning(request, missing_task_message(task_id))
         row.database, page, task = found.database, self.object_url(task_id), find_offered_task(row.function)
-        if task is None or not self._may_start(request, task) or database_for_backend(row.backend) != row.database:
+        if (
+            task is None
+            or not may_start(request, task, self.admin_site)
+            or database_for_backend(row.backend) != row.database
+        ):
             return self.redirect_with_warning(request, _not_offered_message(row.function), page)
         warnings = repeat_warnings(row.database, [row.pk] * (row.state in REVIVABLE))
         context = {

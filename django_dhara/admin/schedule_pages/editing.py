@@ -75,7 +75,7 @@ class EditingAdmin(DetailAdmin):
         return self._edit(request, row, _("Edit"))
 
     def _edit(self, request: HttpRequest, row: Any, title: str) -> HttpResponse:
-        may_start = partial(starts.may_start, request, site=self.admin_site)
+        may_start = partial(starts.may_start, request, site=self.admin_site, is_schedule=True)
         form = ScheduleForm(request.POST if request.method == "POST" else None, row=row, may_start=may_start)
         if form.is_bound and form.is_valid() and "preview" not in request.POST:
             try:

@@ -159,7 +159,8 @@ def load_page_data(alias: str, task: Any, site: str, *, may_see_logs: bool = Fal
     """Load the data for a task's detail page. `task` must have the annotations from `with_documents()`."""
     attempts, children = list(_load_attempts(alias, task.id)), _load_children(alias, task)
     for attempt in attempts:
-        attempt.trace = logs.display_traceback(task.function, attempt.trace, may_see_logs=may_see_logs)
+        shown = logs.display_traceback(task.function, attempt.trace, may_see_logs=may_see_logs)
+        attempt.trace, attempt.trace_size = shown, attempt.trace_size - len(attempt.trace) + len(shown)
     if task.result_text and task.result_size <= MAX_TREE_LENGTH:
         task.result_text = logs.display_result(task.function, task.result_text, may_see_logs=may_see_logs)
         task.result_size = len(task.result_text)
