@@ -37,7 +37,7 @@ def count_conflict(database: str, task: object) -> None:
 
 
 def refuse_guesses(calls: Sequence[Call], caller: Caller, field: str) -> None:
-    """Before any arguments are compared, refuse a key that has had too many conflicts, or whose task is in another queue.
+    """Before arguments are compared, refuse a key that has had too many conflicts, or whose task is in another queue.
 
     Args:
         calls: calls with the same backend.

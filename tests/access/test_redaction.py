@@ -57,9 +57,9 @@ def test_a_hook_that_raises_or_does_not_exist_hides_the_arguments_and_is_logged(
     with caplog.at_level(logging.ERROR):
         assert redaction.redact_arguments("shop.pay", PAYLOAD) == ("", True, True)
     [record] = caplog.records
-    assert record.getMessage() == 'The arguments of shop.pay are hidden: the DHARA["REDACT"] hook failed'
+    assert record.getMessage().startswith('The arguments of shop.pay are hidden: the DHARA["REDACT"] hook failed with')
     assert (record.dhara_event, record.dhara_function) == ("arguments.hidden", "shop.pay")
-    assert record.exc_info
+    assert not record.exc_info, "the exception may quote a hidden value"
 
 
 @pytest.mark.parametrize(

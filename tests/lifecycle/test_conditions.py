@@ -169,7 +169,7 @@ def wake(execute, task):
 
 def send(execute, task):
     """Return whether the message has answered a wait, and whether it was stored for a later one."""
-    return execute(messages._SEND, {"task": task.id, "name": OPEN.name, "value": "1", "types": None})[0][2:4]
+    return execute(messages._SEND, {"task": task.id, "name": OPEN.name, "value": "1", "types": None, "size": 1})[0][2:4]
 
 
 claiming = partial(Operation, state=State.PENDING, lock="UPDATE", prepare=add_neighbors)

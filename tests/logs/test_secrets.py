@@ -110,7 +110,10 @@ def test_a_handler_for_loguru_finds_the_origin_of_a_record(stored):
     class ToLoguru(logging.Handler):
         def emit(self, record):
             files = [frame.filename for frame in inspect.stack(0)]
-            depth = next(n for n, file in enumerate(files) if n and file != logging.__file__)
+            # Sentry adds a frame too, if another test has started it.
+            depth = next(
+                n for n, file in enumerate(files) if n and file != logging.__file__ and "sentry_sdk" not in file
+            )
             loguru.logger.opt(depth=depth).log(record.levelname, record.getMessage())
 
     received, logger = [], logging.Logger("shop")  # noqa: LOG001

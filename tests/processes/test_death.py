@@ -107,7 +107,7 @@ def test_leases_are_kept_while_the_interpreter_is_busy(crew, database):  # A08
     until(looks, 40)
     assert min(seconds for seconds in left if seconds is not None) > 0
     assert reaped(worker.log) == 0
-    assert database.value("SELECT max(lease) FROM dhara_task") == 1
+    assert database.value("SELECT sum(lost + interrupted + failures) FROM dhara_task") == 0
 
 
 @pytest.mark.slow
@@ -118,7 +118,7 @@ def test_leases_are_kept_while_a_function_blocks_the_event_loop(crew, database):
     blocker = database.add("ablock", "blocker", 6.0)
     crew.start("--queues", "idle")  # only reaps
     until(lambda: database.states(blocker, *others) == ["COMPLETED"] * 10, 30)
-    assert database.value("SELECT max(lease) FROM dhara_task") == 1
+    assert database.value("SELECT sum(lost + interrupted + failures) FROM dhara_task") == 0
     worker.says("tests.app.tasks.ablock", "has blocked the event loop")
 
 
@@ -181,7 +181,7 @@ def test_renewals_do_not_need_the_functions_connections(crew, database):  # A15
     busy = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%%pg_sleep%%' AND state = 'active' AND pid <> %s"
     until(lambda: database.value(busy, database.connection.info.backend_pid) == 3)
     until(lambda: database.states(*tasks) == ["COMPLETED"] * 3)
-    assert database.value("SELECT max(lease) FROM dhara_task") == 1
+    assert database.value("SELECT sum(lost + interrupted + failures) FROM dhara_task") == 0
 
 
 @pytest.mark.slow

@@ -29,6 +29,7 @@ import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
+from email.message import Message
 from fnmatch import fnmatchcase
 from functools import partial, wraps
 from io import StringIO
@@ -48,7 +49,7 @@ from django.core import checks, mail
 from django.core.cache import caches
 from django.core.exceptions import SynchronousOnlyOperation
 from django.core.management import BaseCommand, CommandError, call_command
-from django.db import DataError, connection, connections, transaction
+from django.db import DataError, close_old_connections, connection, connections, transaction
 from django.db.models import Count, Window
 from django.db.models.functions import RowNumber
 from django.dispatch import Signal
@@ -519,6 +520,51 @@ def test_the_private_methods_that_build_a_message_are_known():
     assert private <= _MIME_BUILDER_METHODS
 
 
+@relies_on("Python", "data=", "mail/delivery.py")
+def test_sendmail_hands_the_message_over_through_data():
+    """A retry notes that it may have delivered the message."""
+    smtp = smtplib.SMTP(local_hostname="test")
+    vars(smtp).update({name: mock.Mock(return_value=(250, b"")) for name in ("ehlo", "mail", "rcpt", "data")})
+    smtp.sendmail("from@example.com", ["to@example.com"], b"text")
+    smtp.data.assert_called_once_with(b"text")
+
+
+@relies_on("Python", "_payload", "mail/parts.py")
+def test_a_mime_part_keeps_its_payload_as_text():
+    """A payload that is not encoded must keep its bytes in the queue."""
+    part = Message()
+    part.set_payload(b"\xff\r\n")
+    assert part._payload == "\udcff\r\n"
+
+
+@relies_on("Python", "disabled=", "management/console.py")
+def test_a_disabled_logger_can_be_enabled_again():
+    """`disable_existing_loggers` would silence the worker."""
+    logger = logging.Logger("private")  # noqa: LOG001
+    for is_disabled in True, False:
+        logger.disabled = is_disabled
+        assert logger.isEnabledFor(logging.ERROR) != is_disabled
+
+
+@relies_on(
+    "Django",
+    "callproc= close_if_unusable_or_obsolete= django.db.backends.utils.CursorWrapper validate_thread_sharing",
+    "run/isolation.py",
+)
+def test_procedures_and_routine_closing_can_be_observed(own):
+    """A session that a function has changed must not pass to the next one."""
+    own.validate_thread_sharing()
+    with mock.patch("django.db.backends.utils.CursorWrapper.callproc", autospec=True) as callproc:
+        own.cursor().callproc("now")
+    assert callproc.call_args.args[0].db is own
+    with (
+        mock.patch.object(own, "close_if_unusable_or_obsolete") as close,
+        mock.patch.object(connections, "all", return_value=[own]),
+    ):
+        close_old_connections()
+    close.assert_called_once_with()
+
+
 @relies_on("Django or Python", "sendmail=", "mail/delivery.py")
 @pytest.mark.filterwarnings("ignore::PendingDeprecationWarning", "ignore::DeprecationWarning")
 def test_the_smtp_backend_sends_through_sendmail():
@@ -538,7 +584,7 @@ def test_the_smtp_backend_sends_through_sendmail():
 @relies_on(
     "Django",
     "django.contrib.admin.sites.all_sites _registry get_app_list=",
-    "admin/entries.py admin/model_actions/action.py api/correct.py",
+    "admin/entries.py admin/model_actions/action.py access/starts.py",
 )
 def test_admin_sites_can_be_listed_and_reordered(rf, admin_user):
     """Checks and permissions cover every site, and an app has no hook for the order of its pages."""

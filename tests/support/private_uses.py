@@ -28,11 +28,12 @@ OWN_NAMES = """
     _native _native_options _options_without _read_capacities _records _run _scan_from _source _steps_to_run _task
     _test _tests _text _wait_seconds
     __getattr__= __signature__= _app= _source= cancel_coroutine= celery_keywords= on_add= on_connect= row_task= run=
-    shared_task= throttle=
+    dhara_is_permitted= shared_task= throttle=
 """
 #: Files whose calls of `setattr()` only store data, or change the package's own classes.
 OWN_SETATTR = """
-    admin/readonly.py contrib/celery/schedules.py encoding/exceptions.py encoding/ordered.py telemetry/log_receivers.py
+    admin/readonly.py apps.py contrib/celery/schedules.py encoding/exceptions.py encoding/ordered.py
+    telemetry/log_receivers.py
 """
 #: The attributes of Django's connection that its documentation describes, or shows in examples.
 DOCUMENTED_ON_CONNECTION = """
@@ -50,7 +51,7 @@ DOCUMENTED_IMPORTS = r"""
     django\.contrib\.(admin\.exceptions|admin\.models|contenttypes\.models|postgres\.expressions|postgres\.fields)\.\w+
     django\.core\.(checks|exceptions|mail|signing)
     django\.core\.(cache|checks|exceptions|paginator|serializers\.json|signals|signing)\.\w+
-    django\.core\.mail\.(Email\w+|backends\.(base|smtp)\.\w+)
+    django\.core\.mail\.(Email\w+|backends\.((base|smtp)\.\w+|console|locmem))
     django\.core\.management(\.base)?\.(BaseCommand|CommandError|call_command)
     django\.db(\.backends\.signals|\.models|\.transaction)?\.\w+
     django\.db\.backends\.base\.schema\.BaseDatabaseSchemaEditor

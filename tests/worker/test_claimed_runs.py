@@ -98,7 +98,7 @@ def test_a_suspect_process_that_is_not_ready_during_an_outage_does_not_stop_the_
         runs.resume()
     runs.check(too_late)
     gather_all(runs)
-    assert [ending.outcome.verb for ending in runs.endings.values()] == ["complete"]
+    assert [ending.outcome.verb for ending in runs.endings.values()] == ["hand back"]
 
 
 steps = {}
