@@ -40,13 +40,16 @@ STARTERS = {"crew", "server_crew", "own_cluster", "pair", "garden", "both", "lab
 #: Files that do not fit into the five minutes of `pytest`. They run in CI, and when you name them or their folder.
 LONG_FILES = (
     "tests/admin/test_admin.py",
+    "tests/admin/test_correct.py",
     "tests/admin/test_dead_letters.py",
     "tests/admin/test_events.py",
     "tests/admin/test_fleet.py",
     "tests/admin/test_limits.py",
     "tests/admin/test_overview.py",
+    "tests/admin/test_run_by_hand.py",
     "tests/admin/test_schedules.py",
     "tests/admin/test_shards.py",
+    "tests/admin/test_steps.py",
     "tests/admin/test_task_list.py",
     "tests/admin/test_task_page.py",
     "tests/api/test_access.py",
@@ -69,6 +72,16 @@ LONG_FILES = (
     "tests/stats/test_stats.py",
     "tests/upgrades/test_interrupted.py",
     "tests/worker/test_suspects.py",
+)
+#: The thorough tests of these files take long, and their code is seldom affected by a change elsewhere.
+ROTATING_FILES = (
+    "tests/doctor/test_server.py",
+    "tests/localdb/",
+    "tests/management/test_commands_fuzz.py",
+    "tests/processes/test_shards.py",
+    "tests/repository/test_benchmarks.py",
+    "tests/upgrades/test_interrupted.py",
+    "tests/upgrades/test_lock.py",
 )
 #: Measuring coverage makes a process start more slowly. These tests start many, which run little that others do not.
 UNMEASURED_PROCESSES = ("tests/contrib/", "tests/localdb/", "tests/moving/", "tests/repository/", "tests/upgrades/")
@@ -117,6 +130,13 @@ def pytest_collection_modifyitems(config, items):
             item.add_marker("extra_case")
             if is_whole_suite:
                 item.add_marker("thorough")
+    _mark_rotating(items)
+
+
+def _mark_rotating(items):
+    for item in items:
+        if item.nodeid.startswith(ROTATING_FILES) and item.get_closest_marker("thorough"):
+            item.add_marker("rotating")
 
 
 def pytest_collection_finish():

@@ -122,10 +122,11 @@ def test_four_concurrent_operations_match_some_serial_order(sessions, end):
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("end", ENDS)
-def test_four_concurrent_operations_match_some_serial_order_in_all_2520_interleavings(sessions, end):
+@pytest.mark.parametrize("third", range(3))
+def test_four_concurrent_operations_match_some_serial_order_in_all_2520_interleavings(sessions, end, third):
     verbs = ("claim", end, "rescue", "cancel")
     players = Players(verbs, sessions(5))
-    for order in all_orders(verbs):
+    for order in sorted(all_orders(verbs))[third::3]:
         check(players, order)
 
 

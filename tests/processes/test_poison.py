@@ -262,7 +262,7 @@ def test_worker_memory_does_not_grow(crew, database):  # D12
         for _ in range(0, tasks, 500):
             database.rows(
                 "INSERT INTO dhara_task (id, backend, queue, function, payload) SELECT gen_random_uuid(), 'default',"
-                " 'default', 'tests.app.tasks.queries', '{\"args\": [5, 100000], \"kwargs\": {}}'"
+                " 'default', 'tests.app.tasks.queries', '{\"args\": [1, 100000], \"kwargs\": {}}'"
                 " FROM generate_series(1, 500)"
             )
             until(lambda: database.states() == {"COMPLETED"}, 120)

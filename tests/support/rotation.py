@@ -7,7 +7,7 @@ from zlib import crc32
 
 import pytest
 
-MARKERS = ("slow", "browser", "peers")
+MARKERS = ("slow", "browser", "peers", "rotating")
 
 
 @pytest.hookimpl(trylast=True)
