@@ -14,6 +14,7 @@ from django_dhara import models
 from django_dhara.access import reasons
 from django_dhara.api import decision, enqueue, filters, schemas, scope, serializers
 from django_dhara.api.access import CANCEL, ENQUEUE, RETRY, VIEW_TASKS, Caller, get_caller
+from django_dhara.api.guesses import key_conflict_error
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
 from django_dhara.api.warnings import retry_warnings
@@ -105,7 +106,7 @@ def _serialize_result(result: TaskResult, caller: Caller, stored_row: models.Tas
     with scope.time_limited_transaction(alias):
         row = serializers.fetch_task_row(alias, result.id)
         if row is None or not decision.allows(caller, row):  # the task was deleted or moved after the commit
-            raise enqueue.key_conflict_error("idempotency_key")
+            raise key_conflict_error("idempotency_key")
         existing_task = serializers.serialize_task(row, alias, caller)
     if hidden_fields and (existing_task.corrections or getattr(registry.known(row.function), "unique", None)):
         hidden_fields = hidden_fields | _HIDDEN_IF_UNIQUE

@@ -6,7 +6,7 @@ Their visible arguments are only a summary. The message itself is stored in the 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from django_dhara.compat import task_backends
 from django_dhara.encoding import private
@@ -17,6 +17,9 @@ from django_dhara.run.announcements import clear_locals
 from django_dhara.run.context import Context
 from django_dhara.signals import current_run
 from django_dhara.tasks import Task, registry, task
+
+if TYPE_CHECKING:
+    from django_dhara.backend import QueueBackend
 
 #: With these options, the attempts are spread over about two days, and are never more than an hour apart.
 _DEFAULTS: dict[str, Any] = {"max_attempts": 100, "backoff": exponential(base=30, cap=3600)}
@@ -65,7 +68,7 @@ def _deliver(context: Context, mailer: str | None) -> None:
 def _cancel_if_expired() -> None:
     """Other tasks expire only before their first run, but a message should not be late because of a retry either."""
     run = current_run.get()
-    if run and run.claim.lease > 1 and task_backends[run.alias].is_past_expiry(run.claim.id):
+    if run and run.claim.lease > 1 and cast("QueueBackend", task_backends[run.alias]).is_past_expiry(run.claim.id):
         raise Cancel("It expired before it could be delivered.")
 
 
