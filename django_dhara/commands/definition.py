@@ -68,7 +68,8 @@ def is_command(function: str) -> bool:
 def check_input(call: Call, stored_args: Iterable[Any] = ()) -> None:
     """Raise `ArgumentsError` if a call from a form or a request extends a fixed argument of a command.
 
-    The call may keep the `stored_args` of the call that it replaces, since code may have passed those.
+    The call may keep the `stored_args` of the call that it replaces, since code may have passed those. Do not give
+    them if the user has typed new ones, or the answer would confirm a guess of a redacted word.
     """
     declaration = declared.get(call.task.module_path)
     if declaration and declaration.args and call.args and [*call.args] != [*stored_args]:

@@ -95,7 +95,8 @@ def correct(
     new = StoredCall(old.task, row.function, new_row.encoded.text, keeps_results=True)
     if is_input:
         old.check_hidden_values(new, old.arguments.keys() - changes.keys())
-        check_input(Call(old.task, tuple(new_row.encoded.args), new_row.encoded.kwargs), old.encoded.args)
+        kept_args = () if "args" in changes else old.encoded.args
+        check_input(Call(old.task, tuple(new_row.encoded.args), new_row.encoded.kwargs), kept_args)
     # A redacted argument always counts as changed. Otherwise, the history would confirm a guess of its value.
     changed = [
         name

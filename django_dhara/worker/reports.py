@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable
+from time import monotonic
 from uuid import UUID
 
 from django_dhara import lifecycle
@@ -18,6 +19,9 @@ from django_dhara.run.state import Run
 from django_dhara.telemetry import log_lines
 from django_dhara.worker.log_writer import LogWriter
 from django_dhara.worker.settling import UNSTORABLE_ERRORS
+
+#: A task that can expire waits at most this long for its start to be recorded. No statement may take longer.
+MAX_START_SECONDS = 10.0
 
 
 class _PendingReport:
@@ -58,7 +62,8 @@ class Reports:
         self._starts.append(report)
         self._wake()
         # The wait counts toward the run's timeout. A run that gives up is handed back, which costs no attempt.
-        return report.done.wait(run.timeout / 2 if run.claim.can_expire else None) and report.accepted
+        deadline = (run.picked or monotonic()) + min(run.timeout / 2, MAX_START_SECONDS)
+        return report.done.wait(deadline - monotonic() if run.claim.can_expire else None) and report.accepted
 
     def refuse_starts(self) -> None:
         """Have the runs that wait to start handed back, because the database is unavailable."""

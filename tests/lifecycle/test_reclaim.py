@@ -171,7 +171,7 @@ def test_an_old_outcome_does_not_settle_the_next_claim_of_the_same_worker(sessio
 
 def test_lost_run_cannot_write_reports_to_a_new_run_with_the_same_lease_number(session):
     task, reports = a_task(State.RUNNING, worker_id=OTHER_WORKER, attempted_at=None), Reports(lambda: None)
-    run, before = Mock(key=(task.id, task.lease), worker=WORKER, lost=True, timeout=600), row(task)
+    run, before = Mock(key=(task.id, task.lease), worker=WORKER, lost=True, timeout=600, picked=None), row(task)
     reports.progress(run, "1")
     with ThreadPoolExecutor() as threads:
         start, checkpoint = threads.submit(reports.start, run), threads.submit(reports.checkpoint, run, "1")

@@ -249,7 +249,7 @@ class ArgumentsForm(forms.Form):
             return None
         try:
             [call] = route_input([self._choose_form(task)])
-            check_input(call, self.stored.encoded.args if self.stored else ())
+            check_input(call, self.stored.encoded.args if self.stored and "args" in self.kept else ())
             row = build_row(backend_of(call.task), call)
             if self.stored:
                 new = StoredCall(self.task, self.task.module_path, row.encoded.text)
