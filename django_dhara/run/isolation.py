@@ -37,8 +37,8 @@ from django_dhara.telemetry.optimizations import expect, is_usable
 #: anything. `SET LOCAL` does not match. The SQL may contain several statements, each preceded by comments.
 _ALTERS_SESSION = re.compile(
     r"(?:^|;)(?:\s|--[^\n]*\n|/\*.*?\*/)*"
-    r"(?:set\s+(?!local\b)|reset\b|discard\b|listen\b|prepare\b|load\b|do\b|call\b|declare\b"
-    r"|create\s+(?:or\s+replace\s+)?(?:(?:local|global)\s+)?temp)"
+    r"(?:set\s+(?!local\s)|reset\b|discard\b|listen\b|prepare\b|load\b|do\b|call\b|declare\b"
+    r"|update\s+(?:pg_catalog\.)?pg_settings\b|create\s+(?:or\s+replace\s+)?(?:(?:local|global)\s+)?temp)"
     r"|(?<!\binsert\s)(?<!\bmerge\s)\binto\s+(?:(?:local|global)\s+)?temp(?:orary)?\s|\bpg_temp\s*\."
     r"|\b(?:set_config|setseed|pg_(?:try_)?advisory_lock(?:_shared)?)\"?\s*\(",
     re.IGNORECASE | re.DOTALL,
@@ -137,6 +137,8 @@ def _close_routinely(connection: Any, close: Callable[[], None]) -> None:
 def _inspect_query(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
     # `str()` does not return the SQL of a statement composed with psycopg.sql, such as one that quotes a schema name.
     text = sql if isinstance(sql, str) else sql.as_string(None) if isinstance(sql, Composable) else str(sql)
+    if isinstance(sql, bytes):
+        text = sql.decode(errors="replace")
     if text.startswith("/* dhara:step_"):  # a step that has done its work is stored even if the run's time is up
         return execute(sql, params, many, context)
     if "SAVEPOINT" not in text:  # skip the check for savepoint statements, because `atomic()` must be able to clean up

@@ -276,7 +276,9 @@ class ClaimedRuns:
         if run not in self._active:
             return
         if (seconds := run.seconds) is not None:
-            (self._async_prefetch if run in self._active_async else self._prefetch).record_duration(seconds)
+            # The run has also used its slot while its start was being recorded.
+            waited = run.started - run.picked if run.claim.can_expire and run.started and run.picked else 0.0
+            (self._async_prefetch if run in self._active_async else self._prefetch).record_duration(seconds + waited)
         self._close_run(run)
         if run.unknown:
             self._unknown.add(run.claim.function, self._exceptions[run].exception)

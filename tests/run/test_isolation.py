@@ -10,6 +10,8 @@ CHANGES = {
     "SET": lambda cursor: cursor.execute("SET app.tenant = 'acme'"),
     "callproc": lambda cursor: cursor.callproc("set_config", ["app.tenant", "acme", False]),
     "quoted": lambda cursor: cursor.execute("""SELECT "set_config"('app.tenant', 'acme', false)"""),
+    "bytes": lambda cursor: cursor.execute(b"SET app.tenant = 'acme'"),
+    "view": lambda cursor: cursor.execute("UPDATE pg_settings SET setting = 'acme' WHERE name = 'search_path'"),
     "path": lambda cursor: cursor.execute("SET search_path = 'acme', 'public'"),
     "path and more": lambda cursor: cursor.execute("SET search_path = public; SET app.tenant = 'acme'"),
 }
