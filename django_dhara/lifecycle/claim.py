@@ -57,7 +57,7 @@ class Claim:
     #: Earlier failed and lost runs, as JSON: [[error class, traceback, worker], ...], or None if there are none. Older
     #: tracebacks are left empty if the total size exceeds `TRACEBACK_BYTES`.
     history: str | None
-    #: Whether the worker must call `lifecycle.record_starts` before it calls the task function. This is required when
+    #: Whether the worker must call `running.decide_starts` before it calls the task function. This is required when
     #: one more lost run would make the task DEAD, because that last loss counts only if the function had started.
     tells_start: bool = False
     #: The limit keys under which the task was claimed, or None if it was PENDING rather than HELD.
@@ -166,7 +166,7 @@ def claim(
             of claimed tasks. `worker/claim_scope.py` decides when a full scan is due.
         with_contents: False omits the columns that `read_contents` reads. If the server cannot convert such a value to
             text, the whole statement fails.
-        max_lost: the number of lost runs that makes a task DEAD. Pass None unless the worker calls `record_starts`
+        max_lost: the number of lost runs that makes a task DEAD. Pass None unless the worker calls `decide_starts`
             for claims that have `tells_start` or `can_expire` set.
         notes: passes information about held tasks in and out, and is updated in place. None if the schema does not
             support held tasks, in which case expiry and paused functions are ignored.
