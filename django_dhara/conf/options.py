@@ -100,7 +100,7 @@ class Options:
     max_result_bytes: int = number_field(1_000_000, at_least=100, at_most=50_000_000)
     #: Maximum size of a stored traceback. A longer one is shortened in the middle.
     max_traceback_bytes: int = number_field(16_384, at_least=256, at_most=1_000_000)
-    #: Reject arguments that would change when converted to JSON and back, such as tuples, bytes, 1e16 and keys that are
+    #: Reject arguments that would change when converted to JSON and back, such as tuples, bytes and keys that are
     #: not strings.
     strict_json: bool = False
     #: Make a durable task DEAD, instead of logging a warning, if a replay

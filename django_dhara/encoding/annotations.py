@@ -7,13 +7,15 @@ annotations.
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from enum import Enum
 from functools import cached_property, lru_cache
 from inspect import Parameter, unwrap
-from typing import Any, TypeVar, get_args, get_origin, get_type_hints, is_typeddict
+from types import GenericAlias
+from typing import Any, Self, TypeVar, get_args, get_origin, get_type_hints, is_typeddict
 
 from django.apps import apps
 
@@ -32,6 +34,7 @@ class Annotation:
         source: the annotation as it is written, which may be a string.
         namespace: the globals of the module that contains it.
         type_arguments: for a field, the annotations that a type variable in it may stand for.
+        owner: for a field, the class that `Self` stands for.
     """
 
     def __init__(
@@ -40,8 +43,11 @@ class Annotation:
         source: object = Any,
         namespace: dict[str, Any] | None = None,
         type_arguments: tuple[object, ...] = (),
+        owner: type | None = None,
     ) -> None:
         self.label, self._source, self._namespace, self._type_arguments = label, source, namespace or {}, type_arguments
+        self.owner = owner
+        self._known: tuple[object, tuple[type, ...]] = (None, ())
 
     @cached_property
     def value(self) -> Any:
@@ -55,7 +61,30 @@ class Annotation:
         if any(isinstance(part, TypeVar) for part in parts):
             for argument in self._type_arguments:
                 parts += _iter_parts(argument, self._namespace, self.label, [])
+        parts = [self.owner if part is Self else part for part in parts]
         return tuple(dict.fromkeys(part for part in parts if isinstance(part, type)))
+
+    @property
+    def known_classes(self) -> tuple[type, ...]:
+        """Like `classes`, but without those that are not defined at run time. This never raises an error."""
+        progress = apps.models_ready, len(self._namespace)  # a module that is being imported still gains names
+        if self._known[0] != progress:
+            self._known = progress, self._find_known_classes()
+        return self._known[1]
+
+    def _find_known_classes(self) -> tuple[type, ...]:
+        try:
+            return self.classes
+        except UnresolvedAnnotation as error:
+            name = error.__cause__.name if isinstance(error.__cause__, NameError) else None
+        if name is None or name in self._namespace:
+            return ()
+        namespace = self._namespace | {name: _Undefined(name, (), {})}
+        return Annotation(self.label, self._source, namespace, self._type_arguments, self.owner).known_classes
+
+    def names(self, cls: type) -> bool:
+        """Return whether the annotation, as it is written, contains the name of this class."""
+        return cls.__name__ in re.findall(r"\w+", str(self._source))
 
     def evaluate(self, source: object) -> Any:
         """Evaluate another annotation, such as the value of a type alias, in this annotation's namespace."""
@@ -63,7 +92,19 @@ class Annotation:
 
     def of_field(self, cls: type, name: str) -> Annotation:
         """Return the annotation of a field of `cls`, which is one of this annotation's classes."""
-        return _field_annotation(cls, name, self.classes)
+        return _field_annotation(cls, name, self.known_classes)
+
+
+class _Undefined(type):
+    """Stands for a name that is imported only under `TYPE_CHECKING`, which may be a generic class or a module."""
+
+    def __getitem__(cls, arguments: Any) -> GenericAlias:
+        return GenericAlias(cls, arguments)
+
+    def __getattr__(cls, name: str) -> type:
+        if name.startswith(("_", "model_")):  # `typed.kind_of()` recognizes classes by such attributes
+            raise AttributeError(name)
+        return cls
 
 
 @lru_cache(maxsize=10_000)
@@ -75,7 +116,7 @@ def _field_annotation(cls: type, name: str, outer_classes: tuple[type, ...]) -> 
         source = field.annotation
     bases = [base for ancestor in cls.__mro__ for base in vars(ancestor).get("__orig_bases__", ())]
     arguments = (*outer_classes, *(argument for base in bases for argument in get_args(base)))
-    return Annotation(f"the field {cls.__qualname__}.{name}", source, _namespace_of(owner), arguments)
+    return Annotation(f"the field {cls.__qualname__}.{name}", source, _namespace_of(owner), arguments, cls)
 
 
 class _AnyClass(Annotation):

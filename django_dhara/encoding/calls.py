@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from django_dhara.encoding import payload, typed
-from django_dhara.encoding.annotations import ANY_CLASS, Annotation, UnresolvedAnnotation, annotations_of
+from django_dhara.encoding.annotations import ANY_CLASS, annotations_of
 from django_dhara.encoding.jsonb import Walk, compact, fitting, key_path
 from django_dhara.encoding.payload import Encoded, Types
 from django_dhara.encoding.restore import restore
@@ -37,9 +37,22 @@ def encode_call(
         task: the task being called. Only classes in its annotations are allowed. If None, every class is allowed.
     """
     try:
-        return payload.encode(args, kwargs, max_bytes=max_bytes, strict=strict)
+        encoded = payload.encode(args, kwargs, max_bytes=max_bytes, strict=strict)
     except PayloadError as error:
         first_error = error
+    else:
+        if encoded.is_altered and task and any(typed.keeps_types(annotations_of(task)[k]) for k in _join(args, kwargs)):
+            return _encode_typed(task, args, kwargs, max_bytes, strict) or encoded
+        return encoded
+    if typed_call := _encode_typed(task, args, kwargs, max_bytes, strict):
+        return typed_call
+    raise first_error
+
+
+def _encode_typed(
+    task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], max_bytes: int, strict: bool
+) -> Encoded | None:
+    """Encode a call with its type notes. Return None if all arguments follow the rules for JSON values."""
     walk, annotations = Walk(max_bytes, strict=strict), task and annotations_of(task)
 
     def convert(argument: int | str, value: Any) -> typed.Converted | None:
@@ -49,7 +62,7 @@ def encode_call(
     original = _join(args, kwargs)
     converted = {argument: pair for argument, value in original.items() if (pair := convert(argument, value))}
     if not converted:
-        raise first_error
+        return None
     plain = original | {argument: value for argument, (value, _) in converted.items()}
     encoded = payload.encode(*_split(plain, len(args)), max_bytes=max_bytes, strict=strict)
     notes = {argument: note for argument, (_, note) in converted.items() if note}
@@ -111,16 +124,20 @@ def restore_call_if_possible(
 def encode_return_value(task: Any, value: object, *, max_bytes: int) -> Completed:
     """Return the outcome of a function that returned `value`. Like `payload.storable_result()`, this never raises."""
     text, warning = payload.storable_result(value, max_bytes=max_bytes)
-    if not (task and warning and warning.startswith(STORED_AS_NULL)):
-        return Completed(text, warning)
+    as_json = Completed(text, warning)
+    if not task or value is None or type(value) in (str, int, bool):
+        return as_json
     try:
-        converted = typed.convert(value, annotations_of(task).result, "result", Walk(max_bytes))
-        if converted is None:
-            return Completed(text, warning)
+        annotation, is_dropped = annotations_of(task).result, (warning or "").startswith(STORED_AS_NULL)
+        converted = (is_dropped or typed.keeps_types(annotation)) and typed.convert(
+            value, annotation, "result", Walk(max_bytes)
+        )
+        if not converted:
+            return as_json
         plain, note = converted
         note_text = note and payload.encode_value(note, "result", max_bytes=max_bytes)
     except BaseException as error:  # noqa: BLE001 - reading the value may run user code
-        return Completed("null", payload.not_stored_warning(error))
+        return Completed("null", payload.not_stored_warning(error)) if text == "null" else as_json
     outcome = Completed(*payload.storable_result(plain, max_bytes=max_bytes))
     return outcome if outcome.reason else replace(outcome, type_note=note_text)
 
@@ -151,7 +168,4 @@ def stored_result_of(outcome: object) -> Any:
 
 def returns_typed_value(task: Any) -> bool:
     """Return whether the function's return annotation includes a non-JSON type."""
-    annotation: Annotation = annotations_of(task).result
-    with suppress(UnresolvedAnnotation):
-        return any(map(typed.needs_note, annotation.classes))
-    return False
+    return typed.keeps_types(annotations_of(task).result)

@@ -9,7 +9,7 @@ from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from dataclasses import MISSING, fields
 from types import UnionType
-from typing import Any, ForwardRef, Literal, LiteralString, NamedTuple, TypeVar, Union, get_args, get_origin
+from typing import Any, ForwardRef, Literal, LiteralString, NamedTuple, Self, TypeVar, Union, get_args, get_origin
 
 from django.apps import apps
 
@@ -27,6 +27,7 @@ MAX_STEPS, MAX_DEPTH = 200_000, 50
 MAX_COLLISIONS = 1000
 #: The maximum number of characters of a value to quote in an error message.
 MAX_QUOTED = 60
+_NOT_JSON = "cannot be given as JSON"
 
 
 def convert_value(value: Any, annotation: Annotation, root: str, *, is_stored: bool = True) -> Any:
@@ -107,6 +108,8 @@ class _Reader:
         """Resolve an alias, a NewType, a type variable or a forward reference to its underlying type."""
         if isinstance(hint, type):
             return hint
+        if hint is Self and location.annotation.owner:
+            return location.annotation.owner
         key = (hint, location.annotation)
         if key not in self._definitions:
             source = _definition_of(hint, location.annotation.label)
@@ -117,9 +120,8 @@ class _Reader:
 
     def _find_scalar(self, hint: Any) -> spellings.Scalar | None:
         if hint not in self._scalars:
-            # Bytes are stored as Base64 only if the argument also contains a typed value. Otherwise, they are stored as
-            # a plain string.
-            is_text = hint is bytes and not any(map(typed.needs_note, self._root.classes))
+            # Bytes are stored as Base64 only if the annotation also has a type that JSON lacks.
+            is_text = hint is bytes and not typed.keeps_types(self._root)
             self._scalars[hint] = _scalar_for(str if is_text else hint)
         return self._scalars[hint]
 
@@ -133,7 +135,7 @@ class _Reader:
             if kind:
                 method: Callable[[Any, Any, _Location], Any] = getattr(self, f"_read_{kind}")
                 return method
-        raise _Mismatch(location, f"{getattr(cls, '__qualname__', cls)} cannot be given as JSON")
+        raise _Mismatch(location, f"{getattr(cls, '__qualname__', cls)} {_NOT_JSON}")
 
     # ---------------------------------------------------------------------------------------------------------- unions
 
@@ -242,7 +244,12 @@ class _Reader:
         values = {}
         for name, item in value.items():
             field = self._root.of_field(cls, name)
-            values[name] = self.read(item, _substitute(field.value, hint), location.at(key_path(name), field))
+            try:
+                values[name] = self.read(item, _substitute(field.value, hint), location.at(key_path(name), field))
+            except _Mismatch as mismatch:
+                if not (typed.pydantic_fields(cls) and mismatch.reason.endswith(_NOT_JSON)):
+                    raise
+                values[name] = item  # pydantic converts its own types, such as URLs
         return values
 
     def _read_pydantic(self, value: Any, cls: Any, location: _Location) -> Any:

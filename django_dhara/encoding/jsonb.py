@@ -3,17 +3,13 @@
 PostgreSQL aborts the caller's transaction if it rejects a value, so such values are rejected here, before any SQL runs.
 Values that would change when stored are converted here, so that `enqueue` and `get_result` return the same values:
 
-- jsonb stores numbers as decimals. Python writes a float of 1e16 or more with an exponent, and jsonb returns it as
-  digits without a point, which Python reads as an int. 1e16 becomes 10000000000000000, and 1e23 becomes 10 ** 23 (which
-  is not `int(1e23)`). -0.0 becomes 0.0. All other floats keep their value and type.
+- jsonb stores numbers as decimals, so -0.0 becomes 0.0. All other floats keep their value and type; see `compact()`.
 - jsonb does not preserve the order of keys.
 - JSON has only lists and text keys. Tuples and other sequences become lists, and mappings become dicts. A key that is
   an int, a float, a bool or None becomes its JSON text. UTF-8 bytes become str, and subclasses of str, int and float
   become the plain type, as in Django's `normalize_json`.
 - jsonb cannot store NUL characters, lone surrogates, NaN and infinities. It can store integers of more than
   `MAX_DIGITS` digits, but Python does not read them back.
-
-The rules for floats were checked against PostgreSQL 15 and 18 with 300,000 random values.
 """
 
 import re
@@ -37,6 +33,7 @@ __all__ = [
     "Walk",
     "class_name",
     "compact",
+    "expand_floats",
     "fitting",
     "key_path",
     "normalise_leaf",
@@ -53,11 +50,27 @@ MAX_DEPTH = 200
 #: The maximum number of digits in an integer. By default Python refuses to parse longer ones (CVE-2020-10735).
 MAX_DIGITS = sys.int_info.default_max_str_digits
 
-#: Encodes a normalized value as JSON text.
-compact = JSONEncoder(ensure_ascii=False, check_circular=False, allow_nan=False, separators=(",", ":")).encode
+_encode = JSONEncoder(ensure_ascii=False, check_circular=False, allow_nan=False, separators=(",", ":")).encode
+_EXPONENT = re.compile(r"e\+\d+(?:[,\]}]|$)")
+_STRING_OR_LARGE_FLOAT = re.compile(r'"(?:[^"\\]++|\\.)*+"|(\d(?:\.\d++)?e\+\d+)')
 
 #: Characters that PostgreSQL cannot store in text: NUL, and lone surrogates, which cannot be encoded in UTF-8.
 UNSTORABLE_CHARACTERS = re.compile("[\0\ud800-\udfff]")
+
+
+def compact(value: Any) -> str:
+    """Encode a normalized value as JSON text.
+
+    Python writes a float of 1e16 or more with an exponent. jsonb would return that without a point, as an integer.
+    """
+    return expand_floats(_encode(value), ".0")
+
+
+def expand_floats(text: str, suffix: str) -> str:
+    """Replace each large float in compact JSON text with all of its digits, followed by `suffix`."""
+    if "+" not in text or not _EXPONENT.search(text):
+        return text
+    return _STRING_OR_LARGE_FLOAT.sub(lambda match: f"{Decimal(match[1]):f}{suffix}" if match[1] else match[0], text)
 
 
 def storable(text: str) -> str:
@@ -73,7 +86,7 @@ def scalar(value: object) -> str | None:
     if type(value) is int:
         return str(value) if value.bit_length() < 64 else None
     if type(value) is str:
-        return compact(value) if len(value) < 1000 and value.isascii() and "\0" not in value else None
+        return _encode(value) if len(value) < 1000 and value.isascii() and "\0" not in value else None
     return "null" if value is None else "true" if value is True else "false" if value is False else None
 
 
@@ -115,12 +128,13 @@ class Walk:
     most `max_bytes` steps.
     """
 
-    __slots__ = ("left", "max_bytes", "mend", "strict")
+    __slots__ = ("has_converted", "left", "max_bytes", "mend", "strict")
 
     def __init__(self, max_bytes: int, *, strict: bool = False, mend: bool = False) -> None:
         self.left = self.max_bytes = max_bytes
         self.strict = strict
         self.mend = mend
+        self.has_converted = False
 
     def charge(self, size: int) -> None:
         self.left -= size
@@ -133,6 +147,7 @@ class Walk:
         self.charge(size)
 
     def converts(self, what: str) -> None:
+        self.has_converted = True
         if self.strict:
             raise Refused(f"{what}; strict mode does not allow values that change when stored")
 
@@ -208,7 +223,7 @@ def _key(key: Any, walk: Walk, depth: int) -> str:
     plain = _any(key, Walk(sys.maxsize, strict=walk.strict, mend=walk.mend), depth)
     if type(plain) is not str:
         walk.converts(f"a key of type {class_name(cls)} would be stored as a str")
-        plain = compact(None if plain is None else key)
+        plain = _encode(None if plain is None else key)
     walk.charge(len(plain))
     return plain
 
@@ -263,17 +278,11 @@ def _special_float(value: float, walk: Walk) -> Any:
     if not isfinite(value):
         return walk.mended(None, f"{value} (float) is not valid in JSON; use None or a str instead")
     if value:
-        return _large_float(value, walk)
+        walk.charge(Decimal(value).adjusted())
+        return value
     if copysign(1.0, value) < 0:
         walk.converts("-0.0 would be read back as 0.0")
     return 0.0
-
-
-def _large_float(value: float, walk: Walk) -> int:
-    plain = int(Decimal(repr(value)))
-    walk.converts(f"{value} (float) would be read back as an int")
-    walk.charge(len(str(abs(plain))) - 1)
-    return plain
 
 
 def _bytes(value: bytes, walk: Walk, depth: int) -> Any:
@@ -355,6 +364,7 @@ _REMEDIES = {
     "builtins.coroutine": "await it first",
     "numpy.generic": "use value.item()",
     "numpy.ndarray": "use value.tolist()",
+    "django.core.files.base.File": "save the file to a storage, and pass its name",
     "django.db.models.base.Model": "use value.pk and fetch the object in the task",
     "django.db.models.query.QuerySet": "use list(...) to evaluate the queryset first",
     "django.db.models.query.RawQuerySet": "use list(...) to evaluate the queryset first",

@@ -4,13 +4,13 @@
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from hashlib import blake2b
 from json import JSONDecoder, JSONEncoder
 from typing import Any, NamedTuple, NoReturn
 from unicodedata import category
 
-from django_dhara.encoding.jsonb import MAX_DEPTH, Walk, compact, fitting, normalised, scalar
+from django_dhara.encoding.jsonb import MAX_DEPTH, Walk, compact, expand_floats, fitting, normalised, scalar
 from django_dhara.encoding.tracebacks import clean_text, describe_exception, message_of
 from django_dhara.errors import PayloadError, PayloadTypeError
 from django_dhara.states import STORED_AS_NULL
@@ -62,6 +62,8 @@ class Encoded:
     types: Types | None = None
     #: The arguments with their original types, if there are type notes and the call was encoded in this process.
     values: tuple[list[Any], dict[str, Any]] | None = None
+    #: Whether a value has lost its type, as a tuple or an integer key does.
+    is_altered: bool = field(default=False, compare=False)
 
     @property
     def received(self) -> tuple[list[Any], dict[str, Any]]:
@@ -90,7 +92,7 @@ def encode(args: Sequence[Any], kwargs: Mapping[str, Any], *, max_bytes: int, st
     plain_args = normalised(list(args), "args", walk)
     plain_kwargs = normalised(dict(kwargs), "kwargs", walk)
     text = compact({"args": plain_args, "kwargs": plain_kwargs})
-    return Encoded(plain_args, plain_kwargs, fitting(text, "the arguments", max_bytes))
+    return Encoded(plain_args, plain_kwargs, fitting(text, "the arguments", max_bytes), is_altered=walk.has_converted)
 
 
 def _encode_scalars(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
@@ -164,10 +166,10 @@ def canonical_hash(encoded: Encoded) -> bytes:
     """Hash the arguments to 16 bytes. Calls with equal arguments have equal hashes, whatever the order of keys.
 
     Arguments are equal if the function receives equal values of the same types. So 1, 1.0 and True differ, as they do
-    in JSON. (1, 2) and [1, 2] are equal after normalization, and so are 1e16 and 10 ** 16. The arguments that `decode`
-    reads from the stored row have the same hash.
+    in JSON. (1, 2) and [1, 2] are equal after normalization. So are 1e16 and 10 ** 16, which earlier releases stored
+    alike. The arguments that `decode` reads from the stored row have the same hash.
     """
-    text = _canonical({"args": encoded.args, "kwargs": encoded.kwargs})
+    text = expand_floats(_canonical({"args": encoded.args, "kwargs": encoded.kwargs}), "")
     return blake2b(text.encode(), digest_size=16).digest()
 
 

@@ -24,7 +24,7 @@ from django.utils.dateparse import parse_duration
 from django_dhara.compat import signature
 from django_dhara.encoding.annotations import Annotation
 from django_dhara.encoding.ordered import SortedSet, restore_set
-from django_dhara.encoding.typed import ONE_OF_SEVERAL, Note, field_adapter, kind_of
+from django_dhara.encoding.typed import ONE_OF_SEVERAL, Note, classes_of_kind, field_adapter
 from django_dhara.errors import InstanceMissing, PayloadError, SoftTimeout, TaskTimeout
 
 #: The maximum number of model instances to load in one query.
@@ -90,7 +90,7 @@ class _Restorer:
 
     def _restore_enum(self, plain: Any, annotation: Annotation, name: str, note: Note) -> Any:
         value = self.restore(plain, note, annotation)
-        if isinstance(value, (str, int)) and not _classes_of_kind("enum", annotation):
+        if isinstance(value, (str, int)) and not classes_of_kind("enum", annotation):
             # The annotation has no enum, so the function expects the plain value. `enqueue()` passes it the same way.
             return value
         return _find_class("enum", name, annotation)(value)
@@ -249,23 +249,19 @@ def _load(cls: type[Model], keys: list[Any], database: str) -> list[Model]:
     return [instances[key] for key in keys]
 
 
-def _classes_of_kind(kind: str, annotation: Annotation) -> list[Any]:
-    return [cls for cls in annotation.classes if kind_of(cls) == kind]
-
-
 def _find_class(kind: str, name: str, annotation: Annotation) -> Any:
-    allowed = _classes_of_kind(kind, annotation)
+    allowed = classes_of_kind(kind, annotation)
     matches = [cls for cls in allowed if cls.__qualname__ == name.removeprefix(ONE_OF_SEVERAL)]
     if not matches and not name.startswith(ONE_OF_SEVERAL):
         # The annotation had only one class of this kind when the value was stored, so assume that it was renamed.
-        matches = allowed
+        matches = [cls for cls in annotation.classes if cls in allowed]  # raises if it may be an undefined name
     if len(matches) != 1:
         raise _not_in_annotation(name)
     return matches[0]
 
 
 def _find_model(label: str, annotation: Annotation) -> type[Model]:
-    allowed: list[type[Model]] = _classes_of_kind("model", annotation)
+    allowed: list[type[Model]] = classes_of_kind("model", annotation)
     with suppress(LookupError):
         cls: type[Model] = apps.get_model(label.removeprefix(ONE_OF_SEVERAL))
         if not issubclass(cls, tuple(allowed)):

@@ -27,8 +27,8 @@ from __future__ import annotations
 
 import json
 from base64 import b64encode
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import MISSING, fields, is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -59,7 +59,7 @@ ONE_OF_SEVERAL = "|"
 
 
 def convert(value: object, annotation: Annotation, root: str, walk: Walk) -> Converted | None:
-    """Return a value as plain JSON with its type note, or None if the value contains only JSON types.
+    """Return a value as plain JSON with its type note, or None if it follows the rules for JSON values.
 
     The caller must still check the plain value against the rules in `jsonb.py`.
 
@@ -77,7 +77,7 @@ def convert(value: object, annotation: Annotation, root: str, walk: Walk) -> Con
         raise refused.under(root) from refused.__cause__
     except Exception as error:  # reading the attributes of an object can run user code
         raise PayloadError(f"{root}: could not be read: {type(error).__name__}") from error
-    return converted if converter.is_typed else None
+    return converted if converter.is_typed or (converted[1] and keeps_types(annotation)) else None
 
 
 def to_plain(value: Any) -> Any:
@@ -106,10 +106,31 @@ def kind_of(cls: type) -> str | None:
     return "pydantic" if hasattr(cls, "model_construct") and hasattr(cls, "model_fields") else None
 
 
+@lru_cache(maxsize=1000)
 def needs_note(cls: type) -> bool:
     """Return whether instances of this class are non-JSON values that can be restored with a type note."""
     is_builtin = issubclass(cls, (UUID, date, time, timedelta, Decimal, set, frozenset))
     return is_builtin or kind_of(cls) not in (None, "namedtuple")
+
+
+def keeps_types(annotation: Annotation, seen: tuple[type, ...] = ()) -> bool:
+    """Return whether the annotation has a non-JSON type. Then even a value without one keeps its tuples and keys.
+
+    Otherwise, the keys of a `dict[int, Decimal | None]` would become strings whenever all values are None.
+    """
+    classes: tuple[Any, ...] = annotation.known_classes
+    return any(map(needs_note, classes)) or any(
+        keeps_types(annotation.of_field(cls, name), (*seen, cls))
+        for cls in classes
+        if is_named_tuple(cls) and cls not in seen
+        for name in cls._fields
+    )
+
+
+def classes_of_kind(kind: str, annotation: Annotation) -> list[Any]:
+    """Return the annotation's classes of one kind. If there are none, an undefined name raises UnresolvedAnnotation."""
+    known = [cls for cls in annotation.known_classes if kind_of(cls) == kind]
+    return known or [cls for cls in annotation.classes if kind_of(cls) == kind]
 
 
 def ambiguous_classes(note: Note) -> list[str]:
@@ -134,7 +155,7 @@ class _Converter:
             self._walk.charge(len(value) if cls is str else 0)
             return value, None
         if cls is float:
-            # Large floats need a note, because jsonb would return them as integers.
+            # An earlier release that copies the value would turn a large float into an integer.
             return value, "float" if 1e16 <= abs(value) < inf else None
         if cls is bytes:
             self._walk.charge(len(value))
@@ -219,7 +240,7 @@ class _Converter:
         try:
             return self.convert(value, annotation.of_field(cls, name), depth + 1)
         except Refused as refused:
-            if refused.error is PayloadTypeError and kind_of(cls) == "pydantic" and name in cls.model_fields:
+            if refused.error is PayloadTypeError and name in pydantic_fields(cls):
                 # Fall back to pydantic's own serialization. If that fails too, raise the original error.
                 with suppress(Exception):
                     plain = field_adapter(cls, name).dump_python(value, mode="json", warnings=False)
@@ -229,7 +250,8 @@ class _Converter:
             raise
 
     def _convert_enum(self, value: Enum, annotation: Annotation, depth: int) -> Converted:
-        name = _find_class("enum", type(value), annotation)
+        is_mentioned = type(value) in annotation.known_classes or annotation.names(type(value))
+        name = _find_class("enum", type(value), annotation) if is_mentioned or annotation is ANY_CLASS else None
         # An enum member based on str or int, such as a Django choice, equals its value. If the enum is not in the
         # annotation, pass the plain value.
         if name is None and isinstance(value, (str, int)):
@@ -327,8 +349,14 @@ _SCALARS: tuple[tuple[type, str, Callable[[Any], str]], ...] = (
 
 
 def _classes_of_kind(kind: str, annotation: Annotation) -> list[type]:
+    with _refusing_undefined_names():
+        return classes_of_kind(kind, annotation)
+
+
+@contextmanager
+def _refusing_undefined_names() -> Iterator[None]:
     try:
-        return [cls for cls in annotation.classes if kind_of(cls) == kind]
+        yield
     except UnresolvedAnnotation as error:
         raise Refused(str(error), PayloadTypeError) from error
 
@@ -339,6 +367,8 @@ def _find_class(kind: str, cls: type, annotation: Annotation) -> str | None:
         return ONE_OF_SEVERAL + cls.__qualname__
     allowed = _classes_of_kind(kind, annotation)
     if cls not in allowed:
+        with _refusing_undefined_names():  # one of them may be this class
+            _ = annotation.classes
         return None
     if sum(other.__qualname__ == cls.__qualname__ for other in allowed) > 1:
         reason = f"the annotation of {annotation.label} has two classes called {cls.__qualname__}; rename one of them"
@@ -347,9 +377,9 @@ def _find_class(kind: str, cls: type, annotation: Annotation) -> str | None:
 
 
 def _not_annotated(cls: type, annotation: Annotation, alternative: str) -> Refused:
-    if expected := " or ".join(
-        class_name(other) for other in annotation.classes if kind_of(other) and other is not Model
-    ):
+    with _refusing_undefined_names():
+        others = [other for other in annotation.classes if kind_of(other) and other is not Model]
+    if expected := " or ".join(map(class_name, others)):
         remedy = f"pass the expected type, or add {cls.__qualname__} to the annotation"
         return Refused(f"expected {expected} for {annotation.label}, not {class_name(cls)}; {remedy}", PayloadTypeError)
     reason = f"{class_name(cls)} is not a JSON type; annotate {annotation.label} with it, or use {alternative} instead"
@@ -366,11 +396,17 @@ def _shortest(notes: dict[str, Note]) -> Any:
     return values[0] if _are_equal(values) else {key: note for key, note in notes.items() if note}
 
 
+def pydantic_fields(cls: Any) -> Mapping[str, Any]:
+    """Return the fields of a pydantic model or a pydantic dataclass. Any other class has none."""
+    return cls.model_fields if kind_of(cls) == "pydantic" else getattr(cls, "__pydantic_fields__", {})
+
+
 @lru_cache(maxsize=1000)
 def field_adapter(cls: Any, name: str) -> Any:
-    """Return pydantic's converter for one field of a pydantic model."""
+    """Return pydantic's converter for one field of a pydantic model or dataclass."""
     # pydantic is optional, but it must be installed if a pydantic model exists.
     from pydantic import TypeAdapter
 
-    cls.model_rebuild()  # resolves forward references, if this process has not used the model yet
-    return TypeAdapter(cls.model_fields[name].annotation)
+    if kind_of(cls) == "pydantic":
+        cls.model_rebuild()  # resolves forward references, if this process has not used the model yet
+    return TypeAdapter(pydantic_fields(cls)[name].annotation)

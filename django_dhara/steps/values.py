@@ -20,7 +20,7 @@ from django_dhara.encoding import payload, typed
 from django_dhara.encoding.annotations import Annotation, UnresolvedAnnotation
 from django_dhara.encoding.calls import TypedResult
 from django_dhara.encoding.json_reader import convert_value, required_keys
-from django_dhara.encoding.jsonb import Walk, compact
+from django_dhara.encoding.jsonb import Walk, compact, fitting, normalised
 from django_dhara.encoding.restore import restore
 from django_dhara.errors import PayloadError, ResultMissing, UnknownFunction
 from django_dhara.tasks import Call, registry
@@ -37,7 +37,7 @@ def encode(value: object, annotation: GetAnnotation, *, max_bytes: int) -> tuple
         PayloadError: the value cannot be stored.
     """
     try:
-        return payload.encode_value(value, "value", max_bytes=max_bytes), None
+        text = fitting(compact(normalised(value, "value", walk := Walk(max_bytes))), "value", max_bytes)
     except PayloadError:
         items = value if type(value) is list else [value]
         if any(isinstance(item, TaskResult) for item in items):  # type: ignore[misc]  # a plain class at run time
@@ -45,6 +45,10 @@ def encode(value: object, annotation: GetAnnotation, *, max_bytes: int) -> tuple
         converted = typed.convert(value, annotation(), "value", Walk(max_bytes))
         if converted is None:
             raise
+    else:
+        if not walk.has_converted or not typed.keeps_types(annotation()):
+            return text, None
+        converted = typed.convert(value, annotation(), "value", Walk(max_bytes)) or (value, None)
     plain, note = converted
     text = payload.encode_value(plain, "value", max_bytes=max_bytes)
     return text, payload.encode_value(note, "value", max_bytes=max_bytes) if note else None

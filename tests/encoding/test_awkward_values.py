@@ -18,7 +18,7 @@ dhara_inline, dhara_manual = plugin.dhara_inline, plugin.dhara_manual
 
 #: Values that survive a JSON round trip unchanged, and values that do not.
 SAME = ["text", 1, 2.5, True, None, [1, [2.0]], {"a": {"b": []}}, 2**70, "é\u2028😀"]
-CONVERTED = [(1, 2), {1: "a"}, 1e16, -0.0, b"abc", [{"a": (1,)}], {"x": [{None: 1}]}, type("Name", (str,), {})("a")]
+CONVERTED = [(1, 2), {1: "a"}, -0.0, b"abc", [{"a": (1,)}], {"x": [{None: 1}]}, type("Name", (str,), {})("a")]
 COLLIDING = {1: "a", "1": "b"}
 
 

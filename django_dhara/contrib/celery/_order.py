@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-#: Floats at or above this threshold are read back from a `jsonb` column as integers.
+#: Earlier releases stored floats at or above this threshold in a form that is read back as an integer.
 _LARGE_NUMBER = 1e16
 
 
