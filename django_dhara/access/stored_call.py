@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
 from functools import partial
@@ -189,12 +189,11 @@ def convert_argument(
     parameter: Parameter,
     annotation: Annotation,
     stored: StoredArgument | None,
-    check: Callable[[Any], Any] = lambda value: value,
     *,
     needs_all_fields: bool = False,
 ) -> Any:
-    """Convert a JSON value to the annotated type, or raise PayloadError. Each converted item passes through `check`."""
-    converted = _convert(parameter, annotation, stored, check, value)
+    """Convert a JSON value to the annotated type, or raise PayloadError."""
+    converted = _convert(parameter, annotation, stored, value)
     _check_kept_fields(value, converted, parameter, annotation, stored, parameter.name)
     if needs_all_fields:  # before `keep_details()`, which would make the answer depend on hidden values
         stored_text = compact(stored and stored.value)
@@ -212,7 +211,7 @@ def _check_kept_fields(
 ) -> None:
     if stored is None or not stored.note:
         return
-    convert = partial(_convert, parameter, annotation, None, lambda value: value)
+    convert = partial(_convert, parameter, annotation, None)
     if names := find_converted_twice(given, converted, stored.value, stored.shown, convert):
         raise PayloadError(
             f"{root}: the class would convert these fields a second time: {', '.join(names)}; enter the values that "
@@ -220,19 +219,17 @@ def _check_kept_fields(
         )
 
 
-def _convert(
-    parameter: Parameter, annotation: Annotation, stored: StoredArgument | None, check: Callable[[Any], Any], value: Any
-) -> Any:
+def _convert(parameter: Parameter, annotation: Annotation, stored: StoredArgument | None, value: Any) -> Any:
     name = parameter.name
     if parameter.kind is Parameter.VAR_POSITIONAL and isinstance(value, list):
-        return [check(convert_value(item, annotation, f"{name}[{index}]")) for index, item in enumerate(value)]
+        return [convert_value(item, annotation, f"{name}[{index}]") for index, item in enumerate(value)]
     if parameter.kind is Parameter.VAR_KEYWORD and isinstance(value, dict):
-        return {key: check(convert_value(item, annotation, f"{name}.{key}")) for key, item in value.items()}
+        return {key: convert_value(item, annotation, f"{name}.{key}") for key, item in value.items()}
     if parameter.kind in parameters.VARIADIC:
         return value  # `arrange()` refuses it
     if stored and stored.note and not stored.is_redacted:
-        return check(convert_edited(value, stored.value, stored.note, annotation, name))
-    return check(convert_value(value, annotation, name))
+        return convert_edited(value, stored.value, stored.note, annotation, name)
+    return convert_value(value, annotation, name)
 
 
 def arrange(task: Any, values: Mapping[str, Any], positional_count: int) -> tuple[tuple[Any, ...], dict[str, Any]]:

@@ -5,10 +5,8 @@ from __future__ import annotations
 from typing import Annotated, Any, Literal
 from uuid import UUID
 
-from django.utils.dateparse import parse_duration
 from pydantic import BaseModel, BeforeValidator, Field, WithJsonSchema
 
-from django_dhara import search
 from django_dhara.api.schemas import (
     MAX_PAGE_SIZE,
     PAGE_SIZE,
@@ -22,6 +20,7 @@ from django_dhara.api.schemas import (
     Timestamp,
     Type,
 )
+from django_dhara.encoding import user_text
 from django_dhara.models import MAX_PRIORITY, MIN_PRIORITY
 
 ScheduleStatus = Literal["ACTIVE", "LATE", "PAUSED", "ENDED"]
@@ -40,10 +39,12 @@ def _parse_duration(value: object) -> float:
 
 def _parse_duration_text(text: str) -> float | None:
     try:
-        return search.parse_duration_seconds(text.replace(" ", "").lower())
+        length = user_text.read_units(text.replace(" ", "").lower())
+        return (user_text.read_duration(text.strip()) if length is None else length).total_seconds()
+    except user_text.UnclearText:
+        raise
     except ValueError:
-        length = parse_duration(text.strip())
-        return None if length is None else length.total_seconds()
+        return None
 
 
 def _normalize_choice(value: object) -> object:

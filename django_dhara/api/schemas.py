@@ -21,6 +21,7 @@ from pydantic import (
 from django_dhara.api import body
 from django_dhara.api.problems import MAX_ERRORS
 from django_dhara.api.warnings import WithWarnings
+from django_dhara.encoding import user_text
 from django_dhara.encoding.payload import check_text
 from django_dhara.models import MAX_PRIORITY, MIN_PRIORITY
 from django_dhara.states import State
@@ -41,7 +42,7 @@ def _parse_datetime(value: object) -> datetime:
     if not isinstance(value, str):
         raise ValueError("must be a string such as 2030-01-31T08:00:00Z")
     try:
-        timestamp = datetime.fromisoformat(value)
+        timestamp = user_text.read_iso_datetime(value)
     except ValueError:
         raise ValueError("must be a time such as 2030-01-31T08:00:00Z") from None
     if timestamp.tzinfo is None:

@@ -9,6 +9,7 @@ restore.py       rebuilds those values
 from_json.py     converts JSON from a request or a form to the annotated types
 json_reader.py   converts one such value according to its annotation
 spellings.py     parses single values, such as dates and primary keys
+user_text.py     reads the numbers, times and lists that people type
 annotations.py   finds the classes that appear in a function's annotations
 rare_options.py  the task options that are stored in the metadata
 private.py       the part of a payload that is never shown

@@ -17,6 +17,7 @@ from django_dhara.compat import get_annotations
 from django_dhara.encoding import spellings, typed
 from django_dhara.encoding.annotations import Annotation, UnresolvedAnnotation, underlying_types
 from django_dhara.encoding.jsonb import Refused, Walk, key_path, normalised, storable
+from django_dhara.encoding.user_text import UnclearText
 from django_dhara.errors import PayloadError, PayloadTooLarge
 
 #: The limits for one argument: the maximum number of values to examine, and the maximum nesting depth of annotated
@@ -100,6 +101,8 @@ class _Reader:
         if scalar := self._find_scalar(hint):
             try:
                 return scalar.read(value, location.exact)
+            except UnclearText as error:
+                raise _Mismatch(location, str(error)) from None
             except Exception:  # noqa: BLE001 - each parser and each model field has its own exceptions
                 raise _Mismatch(location, expected=scalar.expected, value=value) from None
         return self._find_method(hint, location)(value, hint, location)

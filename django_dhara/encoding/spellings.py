@@ -19,12 +19,12 @@ from math import isfinite
 from operator import or_
 from typing import Any, NamedTuple, TypeVar
 from uuid import UUID
-from zoneinfo import ZoneInfo
 
 from django.db import router
 from django.db.models import Model
 from django.utils import dateparse
 
+from django_dhara.encoding import user_text
 from django_dhara.encoding.jsonb import MAX_DIGITS
 from django_dhara.encoding.restore import deferred_instance
 from django_dhara.encoding.typed import to_plain
@@ -32,7 +32,6 @@ from django_dhara.encoding.typed import to_plain
 #: The maximum length of the text for a date, a duration or a similar value. Longer text is rejected without being
 #: parsed.
 MAX_TEXT = 200
-_SECONDS = {"w": 604_800, "d": 86_400, "h": 3600, "m": 60, "s": 1}
 _BOOLEANS = {"true": True, "false": False, "1": True, "0": False}
 
 _T = TypeVar("_T")
@@ -83,7 +82,7 @@ def _read_int(value: Any, exact: bool) -> int:
     if type(value) is int:
         return value
     _require(not exact)
-    return int(value if type(value) is float and value.is_integer() else _text(value))
+    return int(Decimal(repr(value)) if type(value) is float and value.is_integer() else _text(value))
 
 
 def _read_float(value: Any, exact: bool) -> float:
@@ -113,28 +112,17 @@ def _read_date(value: Any, exact: bool) -> date:
 
 
 def _read_time(value: Any, exact: bool) -> time:
-    text = _text(value, exact, r"\d\d:\d\d")
-    _require(":" in text)  # without a colon, Python would parse "2026" as 20:26
-    return time.fromisoformat(f"0{text}" if text[1:2] == ":" else text)
+    return user_text.read_time(_text(value, exact, r"\d\d:\d\d"))
 
 
 def _read_datetime(value: Any, exact: bool) -> datetime:
-    """Read ISO 8601 text, which may end in the name of a time zone, as in RFC 9557: `…T09:00[Europe/Berlin]`."""
-    text, _, zone = _text(value, exact, r"\d{4}-\d\d-\d\d.\d\d:").removesuffix("]").partition("[")
-    parsed = _found(dateparse.parse_datetime(text))
-    if not zone:
-        return parsed
-    return parsed.astimezone(ZoneInfo(zone)) if parsed.tzinfo else parsed.replace(tzinfo=ZoneInfo(zone))
+    return user_text.read_iso_datetime(_text(value, exact, r"\d{4}-\d\d-\d\d.\d\d:"))
 
 
 def _read_timedelta(value: Any, exact: bool) -> timedelta:
     if type(value) in (int, float) and not exact:
         return timedelta(seconds=value)
-    text = _text(value, exact, "-?P")
-    if re.fullmatch(r"(\d+ ?[wdhms] ?)+", text):
-        return timedelta(seconds=sum(int(n) * _SECONDS[unit] for n, unit in re.findall(r"(\d+) ?([wdhms])", text)))
-    _require(re.search(r"\d", text))  # Django would parse an empty string as a zero duration
-    return _found(dateparse.parse_duration(text))
+    return user_text.read_duration(_text(value, exact, "-?P"))
 
 
 SCALARS: dict[type, Scalar] = {

@@ -15,11 +15,21 @@ from django.contrib.postgres.fields import ArrayField
 from django.db.models import BooleanField, Case, F, Func, Q, TextField, Value, When
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Coalesce, Now
-from django.db.models.lookups import Exact, GreaterThan, GreaterThanOrEqual, LessThan, LessThanOrEqual, Regex
+from django.db.models.lookups import (
+    Exact,
+    GreaterThan,
+    GreaterThanOrEqual,
+    IRegex,
+    LessThan,
+    LessThanOrEqual,
+    Regex,
+    StartsWith,
+)
 
 from django_dhara.access import redaction
 from django_dhara.database import sql
 from django_dhara.database.schema import supports_held_tasks
+from django_dhara.encoding.user_text import JSON_WORDS
 from django_dhara.lifecycle.waits import has_table
 from django_dhara.models import Worker
 from django_dhara.models.tasks import RESOLVED
@@ -56,9 +66,10 @@ _TIME_LOOKUPS = {
 }
 
 _JSON_NUMBER = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?")
+_UUID = re.compile(r"[0-9a-fA-F]{8}(-?[0-9a-fA-F]{4}){4}[0-9a-fA-F]{8}")
 _HAS_VALUE = (
-    "strict $ ? (exists(@.args.**{1 to 10} ? (@ == $text || @ == $number))"
-    " || exists(@.kwargs.**{1 to 10} ? (@ == $text || @ == $number)))"
+    "strict $ ? (exists(@.args.**{1 to 10} ? (@ == $text || @ == $other))"
+    " || exists(@.kwargs.**{1 to 10} ? (@ == $text || @ == $other)))"
 )
 
 _COMPARISONS = {">": GreaterThan, ">=": GreaterThanOrEqual, "<": LessThan, "<=": LessThanOrEqual, "": Exact}
@@ -90,7 +101,7 @@ def _value_condition(field: str, value: language.Value, alias: str, now: datetim
         by_name = Q(worker_id__in=find_worker_ids(value, alias))
         return by_name | _match_id_prefix("worker_id", value.text) if is_id(value.text) else by_name
     if field.startswith(PAYLOAD):
-        return _match_argument(field.removeprefix(PAYLOAD).split("."), value.text)
+        return _match_argument(field.removeprefix(PAYLOAD).split("."), value)
     return _CONDITIONS.get(field, partial(_match_column, field))(value)
 
 
@@ -107,23 +118,49 @@ def _match_wait(value: language.Value | None) -> Q:
 
 def _match_word(value: language.Value) -> Q:
     condition = _match_id_prefix("id", value.text) if looks_like_id(value) else Q(function__icontains=value.text)
-    return condition if redaction.is_redacting() else condition | _match_any_argument(value.text)
+    return (
+        condition if redaction.is_redacting() else condition | _match_any_argument(value) | _match_recipient(value.text)
+    )
 
 
-def _match_argument(path: list[str], text: str) -> Q:
+def _match_argument(path: list[str], value: language.Value) -> Q:
     """Return a filter for an argument. A name also matches an argument that was passed by position."""
-    condition = Q(Exact(_argument_as_text(path), Value(text)))
+    condition = _match_path(path, value)
     for position, functions in parameters.functions_by_position(path[0]).items():
-        condition |= Q(Exact(_argument_as_text([str(position), *path[1:]]), Value(text)), function__in=functions)
-    return condition
+        condition |= _match_path([str(position), *path[1:]], value) & Q(function__in=functions)
+    return condition | _match_recipient(value.text) if path == ["to"] else condition
 
 
-def _match_any_argument(text: str) -> Q:
+def _match_path(path: list[str], value: language.Value) -> Q:
+    if value.text.endswith("…") and value.text != "…":  # the list has shortened it
+        return Q(StartsWith(_argument_as_text(path), value.text[:-1]))
+    if not value.text:  # a missing argument has no text either
+        return Q(Exact(_argument_as_text(path, " #> "), '""'))
+    condition, other = Q(Exact(_argument_as_text(path), Value(value.text))), _other_form(value)
+    return condition | Q(Exact(_argument_as_text(path, " #> "), other)) if other else condition
+
+
+def _other_form(value: language.Value) -> str | None:
+    """Return the JSON of the value that the text stands for, if that is a UUID in another spelling, a bool or None."""
+    if _UUID.fullmatch(value.text) and (key := str(UUID(value.text))) != value.text:
+        return f'"{key}"'
+    return None if value.exact else JSON_WORDS.get(value.text.capitalize(), "null" if value.text == "null" else None)
+
+
+def _match_recipient(text: str) -> Q:
+    """Return a filter for the emails to an address. Their argument `to` lists all recipients, with their names."""
+    pattern = f"(^|[ <]){re.escape(text)}($|[,>])"
+    is_mail = Q(function__startswith="django_dhara.mail.tasks.")
+    return is_mail & Q(IRegex(_argument_as_text(["to"]), pattern)) if "@" in text else Q()
+
+
+def _match_any_argument(value: language.Value) -> Q:
     """Return a filter for the tasks that have this text or number anywhere among their arguments.
 
     Only `args` and `kwargs` are searched. The rest of a payload may be private, like the body of an email.
     """
-    values = f'{{"text": {json.dumps(text)}, "number": {text if _JSON_NUMBER.fullmatch(text) else json.dumps(text)}}}'
+    other = value.text if _JSON_NUMBER.fullmatch(value.text) else _other_form(value)
+    values = f'{{"text": {json.dumps(value.text)}, "other": {other or json.dumps(value.text)}}}'
     sql_text = "coalesce(jsonb_path_exists(payload, %s::jsonpath, %s::jsonb, true), false)"
     return Q(RawSQL(sql_text, (_HAS_VALUE, values), BooleanField()))  # noqa: S611 - the values are bound
 
@@ -208,15 +245,15 @@ def _match_id_prefix(column: str, text: str) -> Q:
     return Q((f"{column}__range", id_range(text)))
 
 
-def _argument_as_text(path: list[str]) -> Coalesce:
-    """Return an expression that extracts a task argument as text.
+def _argument_as_text(path: list[str], operator: str = " #>> ") -> Coalesce:
+    """Return an expression that extracts a task argument as text, or with the operator `#>` as JSON text.
 
     If the path starts with a number, it refers to a positional argument.
     """
     if path[0] not in ("args", "kwargs"):
         path = ["args" if path[0].isdecimal() else "kwargs", *path]
     keys = Value(path, output_field=ArrayField(TextField()))
-    text = Func(F("payload"), keys, arg_joiner=" #>> ", template="(%(expressions)s)", output_field=TextField())
+    text = Func(F("payload"), keys, arg_joiner=operator, template="(%(expressions)s)::text", output_field=TextField())
     return Coalesce(text, Value("", output_field=TextField()))
 
 

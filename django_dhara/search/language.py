@@ -20,6 +20,8 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from django_dhara.access import redaction
+from django_dhara.encoding.jsonb import UNSTORABLE_CHARACTERS
+from django_dhara.encoding.user_text import OPENING_QUOTES, QUOTED, UnclearText, unquote
 from django_dhara.search.state_words import KINDS, STATES, suggest_term
 from django_dhara.search.times import parse_moment
 from django_dhara.tasks import parameters
@@ -41,7 +43,7 @@ _NAME = re.compile(r"payload\.[^\s:\",]+|[A-Za-z_]+(?:\.[^\s:\",]*)?")
 #: The start of an argument as the admin shows it, such as `order_id=26`, or with a colon, like any other field.
 _ARGUMENT = re.compile(r"([^\W\d]\w*)((?:\.\w+)*)([=:])")
 #: Matches values that can be written without quotes.
-_PLAIN = re.compile(r"[^\s\",\\:*-][^\s\",\\:*]*")
+_PLAIN = re.compile(rf"(?!-)[^\s{OPENING_QUOTES},\\:*]+")
 
 
 class Value(NamedTuple):
@@ -187,6 +189,12 @@ def _check_text(value: Value) -> Value:
     return value
 
 
+def _check_argument(value: Value) -> Value:
+    if not value.exact and value.text.startswith(("[", "{")) and not {"]", "}"} & {*value.text}:
+        raise _InvalidTerm(_("Search for one value of a list or an object, as in ids.0=26. Put other text in quotes."))
+    return value
+
+
 def _check_choice(field: str, choices: tuple[str, ...]) -> Callable[[Value], Value]:
     def check(value: Value) -> Value:
         word = _check_text(value).text.lower()
@@ -216,6 +224,8 @@ def _check_number(value: Value) -> Value:
 def _check_time(value: Value) -> Value:
     try:
         parse_moment(value.text, datetime.now(UTC))
+    except UnclearText as error:
+        raise _InvalidTerm(str(error)) from None
     except ValueError:
         message = _(
             "“%s” is not a valid time. Examples: 2h (two hours ago), 3d, today, 14:00, 2026-11-30, 2026-11-30T14:00."
@@ -288,7 +298,7 @@ FIELDS: Mapping[str, Field] = {
         gettext_lazy("identifies errors with the same class and location; a prefix is enough"),
     ),
     _ANY_PAYLOAD: Field(
-        _check_text,
+        _check_argument,
         "payload.order_id:42",
         gettext_lazy("an argument, by name or position; dots lead to nested values; order_id=42 works, too"),
     ),
@@ -330,7 +340,7 @@ class _Word(NamedTuple):
 
 
 def _split_words(text: str) -> Iterator[_Word]:
-    for match in re.finditer(r'(?:"(?:[^"\\]|\\.)*"?|[^\s"])+', text, re.DOTALL):
+    for match in re.finditer(rf'(?:(?<![^\s:,=-])(?:{QUOTED})|"(?:[^"\\]|\\.)*"?|[^\s"])+', text, re.DOTALL):
         yield _Word(match.start(), match.group())
 
 
@@ -361,10 +371,12 @@ def _split_field(text: str) -> tuple[str, str, str]:
     if match and text[match.end() : match.end() + 1] == ":":
         name = match.group()
         return (name if name.startswith(PAYLOAD) else name.lower()), ":", text[match.end() + 1 :]
-    if ":" in text and not text.startswith('"'):
+    if ":" in text and text[0] not in OPENING_QUOTES:
         raise _InvalidTerm(
             _("The text before the colon is not a field name. To search for literal text, put it in quotes.")
         )
+    if re.match(r"[\w.]+\(\w+=", text):
+        raise _InvalidTerm(_("Leave out the parentheses, as in: ship order_id=26"))
     return "", "", text
 
 
@@ -397,7 +409,7 @@ def _get_field(name: str) -> Field:
 
 def _parse_values(text: str, max_values: int, *, is_list: bool) -> tuple[Value, ...]:
     """Parse the values of a term. In a bare word, commas are ordinary characters."""
-    pattern = r'"((?:[^"\\]|\\.)*)"|([^",]+)' if is_list else r'"((?:[^"\\]|\\.)*)"|([^"]+)'
+    pattern = rf'({QUOTED})|(?![{OPENING_QUOTES}])([^"{"," * is_list}]+)'
     values: list[Value] = []
     end = 0
     for match in re.finditer(pattern, text, re.DOTALL):
@@ -418,7 +430,16 @@ def _parse_values(text: str, max_values: int, *, is_list: bool) -> tuple[Value, 
 
 
 def _unescape(quoted: str) -> str:
-    return re.sub(r"\\(.)", r"\1", quoted, flags=re.DOTALL)
+    """Return the text inside the quotes. The admin shows invisible characters as escape sequences."""
+    if not quoted.startswith('"'):
+        return unquote(quoted)
+    escape = r"\\(?:[bfnrt]|x[0-9a-f]{2}|u[0-9a-f]{4}|(.))"
+    text = re.sub(
+        escape, lambda match: match[1] or match[0].encode().decode("unicode_escape"), quoted[1:-1], flags=re.DOTALL
+    )
+    if UNSTORABLE_CHARACTERS.search(text):
+        raise _InvalidTerm(_("A search cannot contain NUL characters."))
+    return text
 
 
 def _syntax_error(text: str, *, is_word: bool) -> _InvalidTerm:
@@ -426,6 +447,6 @@ def _syntax_error(text: str, *, is_word: bool) -> _InvalidTerm:
         return _InvalidTerm(_("Expected a word here.") if is_word else _("Expected a value after the colon."))
     if text.replace('\\"', "").count('"') % 2:
         return _InvalidTerm(_("A closing quote is missing."))
-    if '"' in text:
+    if any(quote in text for quote in OPENING_QUOTES):
         return _InvalidTerm(_('Quotes must enclose the whole value. Use \\" for a quote inside a value.'))
     return _InvalidTerm(_("A value is missing before or after a comma."))

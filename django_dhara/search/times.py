@@ -8,11 +8,10 @@ from datetime import UTC, datetime, time, timedelta
 from django.utils import timezone
 
 from django_dhara.database.times import to_utc
+from django_dhara.encoding import user_text
 from django_dhara.models import READABLE
 from django_dhara.tasks.options import MAX_DELAY
 
-_UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 7 * 86_400}
-_DURATION = re.compile(r"(?:\d{1,9}[smhdw])+")
 _TIME_OF_DAY = re.compile(r"\d{1,2}:\d{2}(:\d{2})?")
 
 
@@ -34,9 +33,9 @@ def parse_duration_seconds(text: str) -> float:
     Raises:
         ValueError: the text is not a duration.
     """
-    if not _DURATION.fullmatch(text.strip()):
+    if (duration := user_text.read_units(text.strip())) is None:
         raise ValueError("expected a duration such as 90s, 2h or 1d12h")
-    return float(sum(int(part[:-1]) * _UNITS[part[-1]] for part in re.findall(r"\d+\w", text)))
+    return duration.total_seconds()
 
 
 def parse_pause_end(text: str, now: datetime) -> datetime | timedelta:
@@ -45,7 +44,7 @@ def parse_pause_end(text: str, now: datetime) -> datetime | timedelta:
     Raises:
         ValueError: the text is not a duration or a time, or the end is not within the next 100 years.
     """
-    moment = None if _DURATION.fullmatch(text.strip()) else parse_moment(text, now)
+    moment = parse_moment(text, now) if user_text.read_units(text.strip()) is None else None
     seconds = (moment - to_utc(now)).total_seconds() if moment else parse_duration_seconds(text)
     if not 1 <= seconds <= MAX_DELAY.total_seconds():
         raise ValueError("the pause must end within the next 100 years")
@@ -65,18 +64,18 @@ def parse_iso_time(text: str) -> datetime:
 
 
 def _parse_moment(text: str, now: datetime) -> datetime:
-    if _DURATION.fullmatch(text):
-        return now - timedelta(seconds=parse_duration_seconds(text))
+    if (duration := user_text.read_units(text)) is not None:
+        return now - duration
     local_now = timezone.localtime(now)
     if text in ("today", "yesterday"):
         return _to_checked_utc(datetime.combine(local_now.date() - timedelta(days=text == "yesterday"), time()))
     if _TIME_OF_DAY.fullmatch(text):
-        return _to_checked_utc(datetime.combine(local_now.date(), time.fromisoformat(text.rjust(5, "0"))))
-    return _to_checked_utc(datetime.fromisoformat(text))
+        return _to_checked_utc(datetime.combine(local_now.date(), user_text.read_time(text)))
+    return _to_checked_utc(user_text.read_datetime(text))
 
 
 def _to_checked_utc(moment: datetime) -> datetime:
-    aware_time = timezone.make_aware(moment) if moment.tzinfo is None else moment
+    aware_time = user_text.make_aware(moment) if moment.tzinfo is None else moment
     if not 1970 <= aware_time.year <= 9000:
         raise ValueError("the year must be between 1970 and 9000")
     return aware_time.astimezone(UTC)  # PostgreSQL rejects UTC offsets of 16 hours or more

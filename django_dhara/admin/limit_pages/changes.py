@@ -18,6 +18,7 @@ from django_dhara.admin import audit, databases
 from django_dhara.admin.queue_pages import history, queue_data
 from django_dhara.admin.text import exact_time, visible
 from django_dhara.encoding.payload import check_text
+from django_dhara.encoding.user_text import UnclearText
 from django_dhara.humanize import format_number
 from django_dhara.limits import overrides
 from django_dhara.limits.keys import format_key_value
@@ -174,6 +175,8 @@ class PauseForm(ChangeForm):
         text = self.cleaned_data["until"]
         try:
             return times.parse_pause_end(text, timezone.now()) if text else None
+        except UnclearText as error:
+            raise forms.ValidationError(visible(error)) from None
         except ValueError:
             message = _("%s is not valid. Enter a duration, or a time within the next hundred years.")
             raise forms.ValidationError(message % visible(text)) from None

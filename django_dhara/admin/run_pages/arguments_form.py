@@ -4,18 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from datetime import datetime
 from inspect import Parameter
 from types import NoneType
 from typing import Any
 
 from django import forms
-from django.conf import settings
 from django.core.exceptions import ValidationError
-from django.db import router
 from django.db.models import Model
-from django.forms.utils import from_current_timezone
-from django.utils import timezone
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
@@ -32,12 +27,14 @@ from django_dhara.access.stored_call import (
     hidden_parameters,
 )
 from django_dhara.admin.run_pages import inputs
+from django_dhara.admin.run_pages.entered_values import complete
 from django_dhara.admin.run_pages.functions import describe
 from django_dhara.commands.definition import check_input
 from django_dhara.encoding.annotations import Annotation, UnresolvedAnnotation, annotations_of
 from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.jsonb import compact
 from django_dhara.encoding.restore import restore
+from django_dhara.encoding.user_text import UnclearText
 from django_dhara.enqueue.rows import build_row
 from django_dhara.errors import PayloadError
 from django_dhara.humanize import truncate_name
@@ -97,6 +94,7 @@ class ArgumentField(forms.CharField):
             )
             return "" if means_none else "None"
         is_plain = isinstance(self.input, inputs.TextInput) and self.input.cls is not str and not stored.note
+        is_plain = is_plain and type(stored.value) is not float
         return (
             compact(stored.value)
             if (is_plain and not self._takes_model) or (stored.value == "" and self.parameter.default != "")
@@ -131,8 +129,9 @@ class ArgumentField(forms.CharField):
     def _has_other_type(self, stored: StoredArgument) -> bool:
         """Return whether the text stands for another type than the stored value has, as 10115 does for a string."""
         is_simple = isinstance(self.input, inputs.TextInput | inputs.ChoiceInput) and self.annotation is self.declared
-        if is_simple and type(stored.value) in (str, int, float):
-            with suppress(PayloadError, ValidationError):
+        is_quoted = isinstance(self.input, inputs.TextInput) and self.initial.startswith('"')
+        if is_simple and not is_quoted and type(stored.value) in (str, int, float):
+            with suppress(PayloadError, UnclearText, ValidationError):
                 typed_in = self._convert(self.input.to_json(self.initial))
                 return type(typed_in) not in (type(stored.value), float, NoneType)
         return False
@@ -149,7 +148,7 @@ class ArgumentField(forms.CharField):
             return self._convert(self.input.to_json(text)) if text.strip() else self._empty_value()
         except InvalidEdit as error:
             raise ValidationError(error.detail) from None
-        except PayloadError as error:
+        except (PayloadError, UnclearText) as error:
             raise ValidationError(_as_sentence(str(error).removeprefix(f"{self.parameter.name}: "))) from None
 
     def _empty_value(self) -> Any:
@@ -164,19 +163,10 @@ class ArgumentField(forms.CharField):
             value, list if self.parameter.kind is Parameter.VAR_POSITIONAL else dict
         ):
             raise ValidationError(self.input.hint)
-        return convert_argument(value, self.parameter, self.annotation, self.stored, _check_value)
-
-
-def _check_value(value: Any) -> Any:
-    """Put a time that was entered without a time zone into the user's, and check that a model instance exists."""
-    if isinstance(value, datetime) and settings.USE_TZ and timezone.is_naive(value):
-        return from_current_timezone(value)
-    if isinstance(value, Model):
-        meta = value._meta  # noqa: SLF001 - a documented API
-        if not meta.base_manager.using(router.db_for_write(type(value))).filter(pk=value.pk).exists():
-            message = _("There is no %(model)s with the id %(id)s.")
-            raise ValidationError(message % {"model": meta.verbose_name, "id": value.pk})
-    return value
+        converted, previous = convert_argument(value, self.parameter, self.annotation, self.stored), None
+        with suppress(InvalidEdit):  # the stored value no longer fits
+            previous = self.stored and self.stored.restore(self.parameter, self.declared)
+        return complete(converted, previous)
 
 
 def _with_newlines(text: str) -> str:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
-import shlex
+import re
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, Flag
@@ -21,7 +22,9 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_dhara.compat import get_annotations
+from django_dhara.encoding import user_text
 from django_dhara.encoding.annotations import Annotation
+from django_dhara.encoding.spellings import MAX_TEXT
 from django_dhara.encoding.typed import to_plain
 
 #: Text that is longer than this is edited in a box with several lines.
@@ -40,6 +43,7 @@ _HINTS: dict[Any, Any] = {
 }
 #: The classes whose values are typed as they are, without the quotes of JSON.
 TEXT_CLASSES = frozenset(_HINTS)
+_NUMBERS = (int, float, Decimal)
 
 
 class Input:
@@ -59,8 +63,13 @@ class Input:
             return forms.Textarea({**attributes, "rows": min(text.count("\n") + 3, 15)})
         return forms.TextInput(attributes)
 
+    def means_none(self, text: str) -> bool:
+        return self.is_optional and text in ("None", "null")
+
     def describe(self, default: Any) -> str:
-        return str(default) or _("empty")
+        with suppress(TypeError, ValueError):  # a default can be any object
+            return "None" if default is None else self.to_text(to_plain(default))
+        return str(default)
 
     def to_text(self, value: Any) -> str:
         if isinstance(value, str) and value.strip() == value != "" and _is_plain_text(value):
@@ -69,8 +78,10 @@ class Input:
         return text if len(text) <= MAX_LINE_LENGTH else json.dumps(value, ensure_ascii=False, indent=2)
 
     def to_json(self, text: str) -> Any:
-        """Convert the text, which is not empty, or raise `ValidationError`."""
-        return text.strip() if _is_plain_text(text.strip()) else parse_json(text)
+        """Convert the text, which is not empty, or raise `ValidationError` or `UnclearText`."""
+        if re.fullmatch(r"[1-9]\d*[eE]\d+", text := text.strip()):  # this may be a hash or a code
+            raise user_text.either(text, f'"{text}"', text.lower().replace("e", "e+"))
+        return text if _is_plain_text(text) else parse_json(text)
 
 
 class TextInput(Input):
@@ -88,23 +99,70 @@ class TextInput(Input):
             return f"{_HINTS[datetime]} {zone}"
         return str(_HINTS[self.cls])
 
-    @property
-    def _words(self) -> dict[str, Any]:
-        """The texts that stand for something else in a string field. In quotes, they stand for themselves."""
-        words: dict[str, Any] = {'""': "", **(dict.fromkeys(("None", "null")) if self.is_optional else {})}
-        return words | {json.dumps(word): word for word in words} if self.cls is str else {}
+    def describe(self, default: Any) -> str:
+        return "None" if default is None else self.to_text(str(default)) if default != "" else _("empty")
 
     def to_text(self, value: Any) -> str:
-        if isinstance(value, str) and value in self._words:
-            return json.dumps(value)
-        return "" if value is None else value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+        is_bare = isinstance(value, str) and not (self.cls is str and self._needs_quotes(value))
+        text = "" if value is None else value if is_bare else json.dumps(value, ensure_ascii=False)
+        return user_text.write_number(text) if self.cls in (*_NUMBERS, timedelta) else text
 
     def to_json(self, text: str) -> Any:
-        if self.cls is str:
-            return text if "\n" in text else self._words.get(text.strip(), text.strip())
-        if self.is_optional and text.strip() in ("None", "null"):
+        if self.cls is str and "\n" in text:
+            return text
+        if self.means_none(text := text.strip()):
             return None
-        return parse_json(text) if text.lstrip().startswith("[") else text.strip()  # a composite key is a list
+        if self.cls is str:
+            return json.loads(text) if self._needs_quotes(text) else text
+        return parse_json(text) if text.startswith(("[", '"')) else _delocalize(text, self.cls)  # a key may be a list
+
+    def _needs_quotes(self, text: str) -> bool:
+        """Return whether a string would be read as something else. Around other strings, quotes are part of the text."""
+        if not text.strip() or self.means_none(text) or (text != text.strip() and "\n" not in text):
+            return True
+        with suppress(ValueError):
+            return text[0] == text[-1] == '"' and self._needs_quotes(json.loads(text))
+        return False
+
+
+def _delocalize(text: str, cls: type) -> str:
+    """Return the text as JSON would have it. Invalid text is returned unchanged, and is rejected later."""
+    if cls in (*_NUMBERS, timedelta):
+        return user_text.read_number(text, is_whole=cls is int)
+    if cls not in (date, datetime) or "[" in text or len(text) > MAX_TEXT:
+        return text
+    try:
+        moment = user_text.read_datetime(text)
+    except user_text.UnclearText:
+        raise
+    except ValueError:
+        return text
+    return (moment if ":" in text or moment.time() != time() else moment.date()).isoformat()
+
+
+class UnionInput(Input):
+    """A field for a union of simple types. Text is read as JSON only if the union has that type."""
+
+    def __init__(self, classes: Iterable[type]) -> None:
+        self.classes = {*classes}
+
+    def to_text(self, value: Any) -> str:
+        if isinstance(value, str) and not value[:1].isalpha():
+            return json.dumps(value, ensure_ascii=False)
+        text = super().to_text(value)
+        return text if str in self.classes else user_text.write_number(text)
+
+    def to_json(self, text: str) -> Any:
+        if (text := text.strip()).startswith('"') or self.means_none(text):
+            return parse_json(text)
+        if bool in self.classes and text.lower() in ("true", "false"):
+            return text.lower() == "true"
+        if str not in self.classes:
+            for kinds in (float, Decimal, timedelta, int), (datetime, date):
+                text = _delocalize(text, next((cls for cls in kinds if cls in self.classes), str))
+        is_integer = re.fullmatch(r"0|-?[1-9][0-9]*", text)
+        is_number = (is_integer and int in self.classes) or (float in self.classes and re.match(r"-?\d", text))
+        return super().to_json(text) if is_number else text
 
 
 class ChoiceInput(Input):
@@ -137,12 +195,16 @@ class ListInput(Input):
         return _("Values separated by commas, or a JSON list.")
 
     def to_json(self, text: str) -> Any:
-        if text.lstrip().startswith(("[", "{")) or text.strip() == "null":
+        if re.match(r"""\s*([\[{]|\(['"])""", text) or text.strip() == "null" or self.means_none(text.strip()):
             return parse_json(text)
-        return [self.item.to_json(item) for item in self.split(text) if item.strip()]
+        items = self.split(text)
+        return [str(item) if isinstance(item, user_text.Quoted) else self.item.to_json(item) for item in items]
 
     def split(self, text: str) -> list[str]:
-        return text.replace("\n", ",").split(",")
+        classes = getattr(self.item, "classes", {getattr(self.item, "cls", object)})
+        is_whole = classes.isdisjoint((float, Decimal, timedelta))
+        may_be_numbers = classes != {str} and (not is_whole or re.fullmatch(r"[-+\d\s.,;]+", text))
+        return user_text.split_numbers(text, is_whole=is_whole) if may_be_numbers else user_text.split_items(text)
 
 
 class WordsInput(ListInput):
@@ -153,10 +215,7 @@ class WordsInput(ListInput):
         return _("Further arguments, separated by spaces, or a JSON list.")
 
     def split(self, text: str) -> list[str]:
-        try:
-            return shlex.split(text)
-        except ValueError:
-            raise ValidationError(_("A closing quote is missing.")) from None
+        return user_text.split_words(text)
 
 
 class ObjectInput(Input):
@@ -188,7 +247,8 @@ def choose_input(parameter: Parameter, annotation: Annotation) -> Input:
 def _input_for(hint: Any) -> Input:
     members = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
     others = [member for member in members if member is not NoneType]
-    field = _input_for_member(others[0]) if len(others) == 1 else Input()
+    is_simple = all(member in (*TEXT_CLASSES, bool) for member in others)
+    field = _input_for_member(others[0]) if len(others) == 1 else UnionInput(others) if is_simple else Input()
     field.is_optional = len(others) < len(members)
     return field
 
@@ -220,23 +280,21 @@ def _input_for_container(cls: type, items: tuple[Any, ...]) -> Input:
 def _is_plain_text(text: str) -> bool:
     """Return whether the text is neither JSON nor an attempt at it."""
     try:
-        parse_json(text)
-    except ValidationError:
+        user_text.read_json(text)
+    except user_text.UnclearText:
+        return False
+    except (RecursionError, ValueError):
         return not text.startswith(("[", "{", '"'))
     return False
 
 
 def parse_json(text: str) -> Any:
     """Parse the JSON in a form field, or raise `ValidationError`."""
-    if (word := text.strip()) in ("True", "False", "None"):  # the admin shows calls as Python
-        return {"True": True, "False": False, "None": None}[word]
     try:
-        return json.loads(text, parse_constant=_reject_constant)
+        return user_text.read_json(text)
+    except user_text.UnclearText as error:
+        raise ValidationError(str(error)) from None
     except RecursionError:
         raise ValidationError(_("The JSON is nested too deeply.")) from None
     except ValueError as error:
         raise ValidationError(_("Not valid JSON: %s. Put text in double quotes.") % error) from None
-
-
-def _reject_constant(name: str) -> None:
-    raise ValueError(name)

@@ -23,6 +23,7 @@ from django_dhara.access import starts
 from django_dhara.access.stored_call import StoredCall
 from django_dhara.admin.run_pages.arguments_form import ArgumentsForm
 from django_dhara.admin.run_pages.functions import find_backend
+from django_dhara.admin.run_pages.inputs import parse_json
 from django_dhara.admin.run_pages.options_form import TaskOptionsForm
 from django_dhara.admin.schedule_pages import schedule_data
 from django_dhara.backend import DharaBackend
@@ -100,12 +101,7 @@ class JSONTextField(forms.CharField):
 
     def clean(self, value: Any) -> Any:
         text = super().clean(value)
-        try:
-            parsed_value = json.loads(text) if text else self.kind()
-        except RecursionError:
-            raise ValidationError(_("The JSON is nested too deeply.")) from None
-        except ValueError as error:
-            raise ValidationError(_("Not valid JSON: %s.") % error) from None
+        parsed_value = parse_json(text) if text else self.kind()
         if not isinstance(parsed_value, self.kind):
             raise ValidationError(
                 _('Enter a list, such as [7, "de"].')

@@ -11,6 +11,7 @@ from django.utils import timezone
 
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
+from django_dhara.encoding.user_text import UnclearText
 from django_dhara.errors import UnknownFunction
 from django_dhara.humanize import escape_invisible
 from django_dhara.limits import overrides
@@ -100,6 +101,8 @@ class Command(flags.Command):
 def _parse_end(raw: str) -> datetime | timedelta:
     try:
         return times.parse_pause_end(raw, timezone.now())
+    except UnclearText as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
     except ValueError:
         error_text = f"must be a duration such as 2h, or a time in the next hundred years, not {raw!r}"
         raise argparse.ArgumentTypeError(error_text) from None

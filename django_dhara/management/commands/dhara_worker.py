@@ -4,6 +4,7 @@ import atexit
 import dataclasses
 import gc
 import os
+import re
 import signal
 import socket
 import sys
@@ -229,7 +230,19 @@ def _select_queues(alias: str, known_queues: set[str], options: dict[str, Any]) 
             f"no queue {', '.join(map(repr, unknown_queues))} in QUEUES of TASKS[{alias!r}]. Available queues: "
             f"{', '.join(sorted(known_queues))}."
         )
+    for name in {*queues, *exclude} - known_queues:
+        _check_is_one_queue(alias, name)
     return QueueSelection(alias, tuple(queues), tuple(exclude))
+
+
+def _check_is_one_queue(alias: str, name: str) -> None:
+    """A name may contain spaces, semicolons and quotes. But if they surround the queue of a task, they are a mistake."""
+    parts = re.findall(r"""[^\s;"'\[\]]+""", name)
+    if parts != [name] and name not in (used := registry.queues(alias)) and not used.isdisjoint(parts):
+        raise CommandError(
+            f"no task is declared with the queue {name!r}. Did you mean {','.join(parts)}? If that is the name of one "
+            f"queue, list it in QUEUES of TASKS[{alias!r}]."
+        )
 
 
 def _end_process(code: int) -> NoReturn:
