@@ -1,8 +1,8 @@
 """Reads the text that people type into forms, flags and searches.
 
-Each `read_*` function raises ValueError for invalid text, and `UnclearText` if it would have to guess. Numbers and dates
-may be written as in JSON or in the active language. Django's form fields are not used, because they do guess: in German,
-they read 1.234 as a fraction, and in any language, they read 1:30 as 90 seconds.
+Each `read_*` function raises ValueError for invalid text, and `UnclearText` if it would have to guess. Numbers and
+dates may be written as in JSON or in the active language. Django's form fields are not used, because they do guess: in
+German, they read 1.234 as a fraction, and in any language, they read 1:30 as 90 seconds.
 """
 
 from __future__ import annotations
@@ -134,8 +134,10 @@ def read_datetime(text: str) -> datetime:
             for moment in (naive.replace(tzinfo=zone, fold=fold) for zone in zones for fold in (0, 1)):
                 if moment.tzname() == shown[2]:
                     return moment
-    if re.match(r"\d{4}[-\dW]", text):
-        return read_iso_datetime(text)
+    return read_iso_datetime(text) if re.match(r"\d{4}[-\dW]", text) else _read_local_format(text)
+
+
+def _read_local_format(text: str) -> datetime:
     for pattern in *get_format("DATETIME_INPUT_FORMATS"), *get_format("DATE_INPUT_FORMATS"):
         if "%y" not in pattern and (parsed := _try_format(text, pattern)):
             # American English is Django's default, so it says little about the order that the user expects.
@@ -167,7 +169,9 @@ QUOTED = r""""(?:[^"\\]|\\.)*+"|'[^']*+'|[“”„][^“”]*+[“”]|[‘‚]
 OPENING_QUOTES = "\"'“”„‘‚«"  # noqa: RUF001
 _ITEM = rf"\s*+(?:({QUOTED})[^\S\n]*+|(?![{OPENING_QUOTES}])([^SEPARATOR\n]*+))(?:[SEPARATOR\n]|\Z)"
 _BEFORE_QUOTES = r"(?:[\w.-]++=|-\w)?"
-_WORD = rf"""\s*+(?:({_BEFORE_QUOTES})({QUOTED})|(?!{_BEFORE_QUOTES}[{OPENING_QUOTES}])([^\s"“”]*+)(?<!\\(?=\s)))(?:\s|\Z)"""
+#: A backslash before a space is refused, because a shell would join the two words.
+_BARE_WORD = rf'(?!{_BEFORE_QUOTES}[{OPENING_QUOTES}])([^\s"“”]*+)(?<!\\(?=\s))'
+_WORD = rf"\s*+(?:({_BEFORE_QUOTES})({QUOTED})|{_BARE_WORD})(?:\s|\Z)"
 
 
 class Quoted(str):
@@ -188,7 +192,7 @@ def split_items(text: str, separator: str = ",") -> list[str]:
 
 
 def split_numbers(text: str, *, is_whole: bool) -> list[str]:
-    """Like `split_items()`, but refuse commas and spaces that could be a part of a number, unless there are semicolons."""
+    """Like `split_items()`, but refuse commas and spaces that could be inside a number. Semicolons are clear."""
     if ";" in text:
         return split_items(text, ";")
     inside = r"(?<![\d.])\d{1,3}(?:,|[^\S\n])\d{3}(?!\d)" + (

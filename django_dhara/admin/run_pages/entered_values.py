@@ -1,4 +1,4 @@
-"""Gives the times in an argument from a form a time zone, and checks its model instances, however deeply they are nested."""
+"""Gives the times in an argument from a form a time zone, and checks its model instances, at any depth."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from django_dhara.encoding.user_text import make_aware
 
 
 def complete(value: Any, previous: Any) -> Any:
-    """Return the value with aware times, unless it replaces a value whose times were naive. It may be changed in place."""
+    """Return the value with aware times, unless `previous` has naive ones. The value may be changed in place."""
     old_parts: list[Any] = []
     keys: dict[type[Model], list[Any]] = defaultdict(list)
 

@@ -117,7 +117,7 @@ class TextInput(Input):
         return parse_json(text) if text.startswith(("[", '"')) else _delocalize(text, self.cls)  # a key may be a list
 
     def _needs_quotes(self, text: str) -> bool:
-        """Return whether a string would be read as something else. Around other strings, quotes are part of the text."""
+        """Return whether a string would be read as something else. Quotes around other strings are kept."""
         if not text.strip() or self.means_none(text) or (text != text.strip() and "\n" not in text):
             return True
         with suppress(ValueError):

@@ -236,7 +236,7 @@ def _select_queues(alias: str, known_queues: set[str], options: dict[str, Any]) 
 
 
 def _check_is_one_queue(alias: str, name: str) -> None:
-    """A name may contain spaces, semicolons and quotes. But if they surround the queue of a task, they are a mistake."""
+    """A name may contain spaces, semicolons and quotes. Around the queue of a task, they are a mistake."""
     parts = re.findall(r"""[^\s;"'\[\]]+""", name)
     if parts != [name] and name not in (used := registry.queues(alias)) and not used.isdisjoint(parts):
         raise CommandError(
