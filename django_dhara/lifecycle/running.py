@@ -16,6 +16,10 @@ from django_dhara.lifecycle.own_runs import lock_runs_sql
 #: response was lost.
 _IS_FIRST_RUN = "task.started_at IS NOT DISTINCT FROM task.attempted_at"
 _IS_EXPIRED = f"(task.expires_at <= statement_timestamp() AND {_IS_FIRST_RUN}) IS TRUE"
+_NO_EXPIRY = "'infinity'::float8"
+_SECONDS_LEFT = f"""CASE WHEN held.at IS NULL THEN 0
+    WHEN task.expires_at IS NULL OR NOT {_IS_FIRST_RUN} THEN {_NO_EXPIRY}
+    ELSE (extract(epoch FROM task.expires_at) - extract(epoch FROM held.at))::float8 END"""
 _START = f"""/* dhara:start */
 WITH own_run AS MATERIALIZED (
     SELECT *, 'RUNNING' AS state FROM unnest(%(id)s::uuid[], %(lease)s::bigint[]) AS own_run(id, lease)
@@ -28,7 +32,7 @@ UPDATE dhara_task AS task
 SET attempted_at = held.at,
     started_at = CASE WHEN {_IS_FIRST_RUN} THEN held.at ELSE coalesce(task.started_at, held.at) END
 FROM held WHERE task.id = ANY (ARRAY[held.id]) AND task.lease = held.lease AND task.state = held.state
-RETURNING task.id, task.lease, held.at IS NOT NULL
+RETURNING task.id, task.lease, {{seconds_left}}
 """
 
 
@@ -43,15 +47,17 @@ def record_starts(execute: Execute, leases: Sequence[tuple[UUID, int]]) -> set[t
 
 def decide_starts(
     execute: Execute, leases: Sequence[tuple[UUID, int]], *, can_expire: bool
-) -> dict[tuple[UUID, int], bool]:
+) -> dict[tuple[UUID, int], float]:
     """Like `record_starts`, but refuse the tasks that have expired since their claim, if `can_expire` is true.
 
     Returns:
-        Whether each run may start. A run is left out if it has lost its lease, or if its row is locked.
+        The number of seconds within which each run may start, which is 0 if it is refused. A run is left out if it has
+        lost its lease, or if its row is locked.
     """
     parameters = {"id": [id_ for id_, _ in leases], "lease": [lease for _, lease in leases]}
-    rows = execute(_START.format(is_expired=_IS_EXPIRED if can_expire else "false"), parameters)
-    return {(id_, lease): may_start for id_, lease, may_start in rows}
+    is_expired, seconds_left = (_IS_EXPIRED, _SECONDS_LEFT) if can_expire else ("false", _NO_EXPIRY)
+    rows = execute(_START.format(is_expired=is_expired, seconds_left=seconds_left), parameters)
+    return {(id_, lease): seconds for id_, lease, seconds in rows}
 
 
 class Renewal(NamedTuple):

@@ -281,7 +281,7 @@ def try_mark_started(run: Run) -> bool:
     change, and no function starts after its task has returned to the queue.
     """
     run.started = now = monotonic()
-    if not should_start(run, now):
+    if not should_start(run, now) or now > run.expires:
         run.started = None
         return False
     run.on_begin(run)

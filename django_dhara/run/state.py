@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from uuid import UUID
@@ -66,6 +67,8 @@ class Run:
     lease_ends: float
     #: A callback that is called just before the task function.
     on_begin: Callable[[Run], None] = lambda run: None
+    #: When the task expires, by the same clock as `lease_ends`. It is known once the start has been recorded.
+    expires: float = field(default=inf, kw_only=True)
     #: Monotonic time at which this process received the claim.
     taken: float = 0.0
     #: Monotonic time at which a thread picked up the run, before importing the function.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable
+from math import inf
 from time import monotonic
 from uuid import UUID
 
@@ -128,9 +129,11 @@ class Reports:
     def _write_starts(self, execute: Execute) -> None:
         if starts := list(self._starts):
             leases = [report.run.key for report in starts if not report.run.lost]
+            sent = monotonic()
             decisions = decide_starts(execute, leases, can_expire=any(each.run.claim.can_expire for each in starts))
             for report in starts:
-                if decisions.get(report.run.key) is False:  # the run is handed back, and its task is then canceled
+                report.run.expires = sent + decisions.get(report.run.key, inf)
+                if decisions.get(report.run.key) == 0:  # the run is handed back, and its task is then canceled
                     self.refuse(report.run)
             waiting = [report for report in starts if not report.done.is_set()]
             self._unblock_waiters(execute, self._starts, waiting, set(decisions))

@@ -149,6 +149,19 @@ def seem_fast(hands_back=True):
 
 
 @task
+def block_loop_after_starts(seconds):
+    """From now on, block this worker's event loop between the record of a start and the call of the function."""
+    from django_dhara.run import async_executor
+
+    async def record_and_block(run, record=async_executor._arecord_start):
+        is_recorded = await record(run)
+        time.sleep(seconds)  # noqa: ASYNC251
+        return is_recorded
+
+    async_executor._arecord_start = record_and_block
+
+
+@task
 def wait_for_socket(name):
     """Block in a system call that never returns."""
     mark(name)

@@ -1,11 +1,16 @@
 """What each promise means for a task that a worker has claimed, but not started."""
 
+from math import inf
+from uuid import UUID
+
 import pytest
 
 from django_dhara import lifecycle
 from django_dhara.database import sql
 from django_dhara.lifecycle.running import decide_starts
 from django_dhara.models import Queue, Task
+from tests.app import limited
+from tests.app.models import Effect
 from tests.support.polling import for_as_long_as, until
 from tests.support.rows import MAX_INTERRUPTED, WORKER, a_task, ago, ahead, an_ending, fresh
 
@@ -23,13 +28,13 @@ WHERE datname = current_database() AND application_name LIKE 'dhara%%'"""
 def prefetch(crew, database, tmp_path):
     """Starts a worker whose only thread is busy until `finish()`, and has it claim a task with these columns."""
 
-    def prefetch(lease=2, **columns):
+    def prefetch(lease=2, call=None, **columns):
         worker = crew.start(*THREADS, DHARA_LEASE_SECONDS=lease)
         first = database.add("seem_fast", False)
         until(lambda: database.states(first) == ["COMPLETED"])
         database.add("hold", "busy", str(tmp_path / "go"))
         until(lambda: database.effects("busy"))
-        task = database.add("count", "prefetched", **columns)
+        task = UUID(call().id) if call else database.add("count", "prefetched", **columns)
         until(lambda: database.states(task) == ["RUNNING"])
         return worker, task
 
@@ -97,16 +102,16 @@ def test_a_start_whose_response_was_lost_is_refused_once_the_task_has_expired(db
     execute, task = sql.on("default"), a_task("RUNNING", expires_at=ahead(60), started_at=None, attempted_at=None)
     key = task.id, task.lease
     for _ in range(2):
-        assert decide_starts(execute, [key], can_expire=True) == {key: True}
+        assert 0 < decide_starts(execute, [key], can_expire=True)[key] <= 60
     expire(task.id)
-    assert decide_starts(execute, [key], can_expire=True) == {key: False}
+    assert decide_starts(execute, [key], can_expire=True) == {key: 0}
     lifecycle.settle(execute, WORKER, [an_ending(task, "hand back", seconds=None)], max_interrupted=MAX_INTERRUPTED)
     assert (fresh(task).state, fresh(task).started_at) == ("PENDING", None)
 
 
 def test_a_retry_may_start_after_the_expiry(db):
     task = a_task("RUNNING", expires_at=ago(1), started_at=ago(60), attempted_at=None)
-    assert decide_starts(sql.on("default"), [(task.id, task.lease)], can_expire=True) == {(task.id, task.lease): True}
+    assert decide_starts(sql.on("default"), [(task.id, task.lease)], can_expire=True) == {(task.id, task.lease): inf}
 
 
 def test_a_start_that_cannot_be_recorded_costs_no_attempt(prefetch, finish, database, tmp_path, other_session):
@@ -129,3 +134,37 @@ def test_the_start_is_checked_however_a_function_runs(crew, database, flags):
     finally:
         database.rows("DROP FUNCTION expire CASCADE")
     assert database.states(*tasks) == ["COMPLETED", "CANCELED"] * 2
+
+
+def test_an_async_task_does_not_start_if_it_expires_while_the_event_loop_is_blocked(crew, database):
+    crew.start()
+    first = database.add("block_loop_after_starts", 3.5)
+    until(lambda: database.states(first) == ["COMPLETED"])
+    task = database.add("anap", "late", 0, expires_at=database.value("SELECT now() + interval '3 s'"))
+    until(lambda: database.task(task)["attempted_at"])  # the database has allowed the start
+    until(lambda: database.task(task)["finished_at"], 30)
+    assert (database.states(task), database.effects("late")) == (["CANCELED"], 0)
+
+
+def marks():
+    return [*Effect.objects.exclude(task__startswith="busy").order_by("id").values_list("task", flat=True)]
+
+
+def test_a_task_keeps_its_slot_and_its_place_in_line_although_its_worker_is_killed(prefetch, finish, crew, database):
+    worker, _ = prefetch(call=lambda: limited.book.enqueue("a", 1))
+    second, other = (UUID(limited.refund.enqueue(account, 2).id) for account in "ab")
+    crew.start()
+    for_as_long_as(0.5, lambda: database.states(second) == ["HELD"])
+    worker.kill()
+    assert finish(second)[0] == finish(other)[0] == "COMPLETED"
+    assert [mark for mark in marks() if mark != "b 2"] == ["a 1", "a 2"]
+
+
+def test_a_more_urgent_task_overtakes_a_task_that_was_put_back(prefetch, finish, database):
+    _, task = prefetch()
+    Queue.objects.update_or_create(backend="default", name="default", defaults={"paused_at": ago(0)})
+    database.rows(END_SESSION)
+    until(lambda: database.states(task) == ["PENDING"])
+    database.add("count", "urgent", priority=5)
+    Queue.objects.update(paused_at=None)
+    assert (finish(task), marks()) == (("COMPLETED", 1), ["urgent", "prefetched"])
