@@ -74,13 +74,15 @@ def watch_connections() -> None:
         connections.create_connection = lambda alias: _try_primary_first(create(alias))  # type: ignore[method-assign]
         for connection in connections.all(initialized_only=True):
             _try_primary_first(connection)
-    _watch_procedures()
+    _watch_cursors()
     _watching = True
 
 
 @cache
-def _watch_procedures() -> None:
-    """`callproc()` bypasses Django's execute wrappers. Like CALL, it can run anything."""
+def _watch_cursors() -> None:
+    """See each statement after the project's execute wrappers, which may add a SET. `callproc()` can run anything."""
+    CursorWrapper._execute = _marking(CursorWrapper._execute)  # type: ignore[attr-defined]  # noqa: SLF001
+    CursorWrapper._executemany = _marking(CursorWrapper._executemany)  # type: ignore[attr-defined]  # noqa: SLF001
     callproc = CursorWrapper.callproc
 
     @wraps(callproc)
@@ -89,6 +91,24 @@ def _watch_procedures() -> None:
         return callproc(self, *args, **kwargs)
 
     CursorWrapper.callproc = mark_and_call  # type: ignore[method-assign]
+
+
+def _marking(execute: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(execute)
+    def mark_and_execute(self: Any, sql: Any, *args: Any, **kwargs: Any) -> Any:
+        text = _text_of(sql)
+        if _cached_search(text) if len(text) <= _MAX_CACHED_LENGTH else _ALTERS_SESSION.search(text):
+            setattr(self.db, "dhara_has_path" if _SETS_ONLY_PATH.fullmatch(text) else "dhara_altered", True)
+        return execute(self, sql, *args, **kwargs)
+
+    return mark_and_execute
+
+
+def _text_of(sql: Any) -> str:
+    if isinstance(sql, bytes):
+        return sql.decode(errors="replace")
+    # `str()` does not return the SQL of a statement composed with psycopg.sql, such as one that quotes a schema name.
+    return sql if isinstance(sql, str) else sql.as_string(None) if isinstance(sql, Composable) else str(sql)
 
 
 def _try_primary_first(connection: BaseDatabaseWrapper) -> BaseDatabaseWrapper:
@@ -135,17 +155,12 @@ def _close_routinely(connection: Any, close: Callable[[], None]) -> None:
 
 
 def _inspect_query(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
-    # `str()` does not return the SQL of a statement composed with psycopg.sql, such as one that quotes a schema name.
-    text = sql if isinstance(sql, str) else sql.as_string(None) if isinstance(sql, Composable) else str(sql)
-    if isinstance(sql, bytes):
-        text = sql.decode(errors="replace")
+    text = _text_of(sql)
     if text.startswith("/* dhara:step_"):  # a step that has done its work is stored even if the run's time is up
         return execute(sql, params, many, context)
     if "SAVEPOINT" not in text:  # skip the check for savepoint statements, because `atomic()` must be able to clean up
         overdue.raise_if_superseded()
         soft_timeout.raise_if_due()
-    if _cached_search(text) if len(text) <= _MAX_CACHED_LENGTH else _ALTERS_SESSION.search(text):
-        setattr(context["connection"], "dhara_has_path" if _SETS_ONLY_PATH.fullmatch(text) else "dhara_altered", True)
     return execute(sql, params, many, context)
 
 

@@ -1,5 +1,7 @@
 """The hook for django-tenants, with the real library and a real worker."""
 
+from ast import literal_eval
+
 import pytest
 
 from tests.moving.shop import needs
@@ -94,3 +96,18 @@ def test_each_task_runs_in_the_schema_of_its_caller(shop, flags):
     kinds = ("atomic", "child", "coroutine", "durable", "plain")
     assert lines[-4:-1] == [f"{schema} {[(schema, kind, 5) for kind in kinds]}" for schema in SCHEMAS]
     assert lines[-1].count("There is no tenant with the schema 'deleted'") == 2
+
+
+@pytest.mark.parametrize("max_age", [0, 60])
+def test_tasks_of_different_tenants_share_a_connection(shop, max_age):
+    tasks = TASKS.replace("[caller, kind]", "[caller, connection.connection.info.backend_pid]")
+    shop.release("new", SETTINGS.replace("AGE=60", f"AGE={max_age}"), tasks, models=MODELS)
+    shop.python(
+        "new", ENQUEUE.replace("tasks.plain, tasks.atomic, tasks.coroutine, tasks.durable", "[tasks.plain] * 4")
+    ).output()
+    worker = shop.start("new", "python", "manage.py", "dhara_worker", "--concurrency", "1")
+    lines = shop.python("new", REPORT).output().splitlines()[-4:-1]
+    worker.stop()
+    notes = {schema: literal_eval(rows) for schema, rows in (line.split(" ", 1) for line in lines)}
+    assert all({caller for caller, _, _ in notes[schema]} == {schema} for schema in SCHEMAS)
+    assert {pid for _, pid, _ in notes["acme"]} & {pid for _, pid, _ in notes["globex"]}

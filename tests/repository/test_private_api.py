@@ -565,6 +565,18 @@ def test_procedures_and_routine_closing_can_be_observed(own):
     close.assert_called_once_with()
 
 
+@relies_on("Django", "_execute _execute= _executemany _executemany=", "run/isolation.py")
+@pytest.mark.parametrize("method", ["execute", "executemany"])
+def test_a_statement_can_be_observed_after_all_execute_wrappers(own, method):
+    """A project's wrapper may add a statement that changes the session."""
+    with (
+        mock.patch(f"django.db.backends.utils.CursorWrapper._{method}", autospec=True) as inner,
+        own.execute_wrapper(lambda execute, sql, *args: execute("changed", *args)),
+    ):
+        getattr(own.cursor(), method)("SELECT 1", [])
+    assert inner.call_args.args[1] == "changed"
+
+
 @relies_on("Django or Python", "sendmail=", "mail/delivery.py")
 @pytest.mark.filterwarnings("ignore::PendingDeprecationWarning", "ignore::DeprecationWarning")
 def test_the_smtp_backend_sends_through_sendmail():

@@ -6,7 +6,16 @@ from django.db import close_old_connections
 from django_dhara.run import isolation, spare_connections
 
 STATE = "SELECT pg_backend_pid(), coalesce(current_setting('app.tenant', true), '') || current_setting('search_path')"
+
+
+def set_in_wrapper(cursor):
+    with cursor.db.execute_wrapper(lambda execute, sql, *args: execute(f"SET app.tenant = 'acme'; {sql}", *args)):
+        cursor.execute("SELECT 1")
+
+
 CHANGES = {
+    "wrapper": set_in_wrapper,
+    "many": lambda cursor: cursor.executemany("SELECT set_config('app.tenant', %s, false)", [["acme"]]),
     "SET": lambda cursor: cursor.execute("SET app.tenant = 'acme'"),
     "callproc": lambda cursor: cursor.callproc("set_config", ["app.tenant", "acme", False]),
     "quoted": lambda cursor: cursor.execute("""SELECT "set_config"('app.tenant', 'acme', false)"""),
