@@ -126,7 +126,7 @@ def _run(declaration: Declaration, args: tuple[Any, ...], options: dict[str, Any
             error.add_note(f"The output of {declaration.name} ended with:\n{text[-MAX_ERROR_OUTPUT:]}")
         raise
     finally:
-        output.flush()
+        output.finish()
     return _scrubbed(output)
 
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from threading import Lock
 from typing import Any, TextIO
 
+from django_dhara.logs import scrubbing
 from django_dhara.logs.capture import OutputCapture
 
 _redirected: ContextVar[dict[str, TextIO] | None] = ContextVar("dhara_command_streams", default=None)
@@ -46,14 +47,20 @@ class Output(io.RawIOBase):
     def flush(self) -> None:
         self._log.flush()
 
+    def finish(self) -> None:
+        self._log.finish()
+
     def fileno(self) -> int:
         """Return the file descriptor of the process's stdout, so that this stream can be passed to a subprocess."""
         return 1
 
     def text(self) -> str:
-        omitted = self._size - len(self._end)
+        end = self._end
+        if self._size > len(end) and scrubbing.is_configured():  # a secret cannot be recognized without its beginning
+            end = end.partition(b"\n")[2]
+        omitted = self._size - len(end)
         notice = f"[... {omitted} bytes left out ...]\n" if omitted > 0 else ""
-        return notice + self._end.decode(errors="replace").replace("\0", "\N{REPLACEMENT CHARACTER}")
+        return notice + end.decode(errors="replace").replace("\0", "\N{REPLACEMENT CHARACTER}")
 
 
 @contextmanager

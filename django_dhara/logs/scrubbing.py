@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextvars import ContextVar
 
 from django.conf import settings
@@ -11,12 +12,18 @@ from django.utils.module_loading import import_string
 is_scrubbing: ContextVar[bool] = ContextVar("dhara_is_scrubbing", default=False)
 
 
+def is_configured() -> bool:
+    project = getattr(settings, "DHARA", None)
+    return isinstance(project, Mapping) and bool(project.get("SCRUB"))
+
+
 def scrub(function: str, text: str) -> str:
     """Return the text to store. If the project's function fails, that is a notice, without any part of the text."""
+    if not text or not is_configured():
+        return text
     token = is_scrubbing.set(True)
     try:
-        path = getattr(settings, "DHARA", {}).get("SCRUB")
-        return str.__str__(import_string(path)(function, text)) if path and text else text
+        return str.__str__(import_string(getattr(settings, "DHARA", {})["SCRUB"])(function, text))
     except Exception as error:  # noqa: BLE001 - the project's function can raise any exception
         return f'(This text was not stored, because DHARA["SCRUB"] failed with {type(error).__name__}.)'
     finally:

@@ -10,6 +10,7 @@ from django.urls import reverse
 
 from django_dhara.access import logs, redaction
 from django_dhara.api.guesses import MAX_CONFLICTS
+from django_dhara.commands.streams import Output
 from django_dhara.logs import capture
 from django_dhara.models import Task
 from django_dhara.results import describe_failure
@@ -160,3 +161,15 @@ def test_the_failure_of_a_command_is_quoted_without_its_output(db):
     line = f"django.core.management.base.CommandError: {SECRET}"
     rehearse.using(max_attempts=1).enqueue(line, then="exit", code=3)
     assert describe_failure(*run_all()).endswith("exited with code 3.")
+
+
+@pytest.mark.parametrize("length", [0, 8000, 2_000_000])
+def test_a_line_of_output_is_not_split_before_it_is_scrubbed(stored, settings, length):
+    settings.DHARA = {"SCRUB": MASK}
+    output = Output(max_bytes=8)
+    for piece in "." * length + SECRET[:3], SECRET[3:], "\nend":
+        print(piece, end="", file=output.stream, flush=True)
+    output.finish()
+    first, last = stored()
+    assert (first.endswith("too long to scrub.)" if length > 8000 else "[masked]"), last) == (True, "end")
+    assert output.text().endswith("left out ...]\nend")
