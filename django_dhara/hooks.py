@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
+from contextvars import ContextVar
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -70,12 +71,22 @@ def load(path: str) -> Hook:
     return hook_class()
 
 
+#: While an event is replayed, the metadata that the hooks gave its publisher.
+replayed_metadata: ContextVar[dict[str, Any] | None] = ContextVar("dhara_replayed_metadata", default=None)
+
+
 def collect_metadata(task: DjangoTask, paths: tuple[str, ...]) -> Mapping[str, Any] | None:
     """Merge the metadata from these hooks with the task's own metadata, which takes precedence."""
+    return {**caller_metadata(task, paths), **(getattr(task, "metadata", None) or {})} or None
+
+
+def caller_metadata(task: DjangoTask, paths: tuple[str, ...]) -> dict[str, Any]:
+    if (replayed := replayed_metadata.get()) is not None:
+        return replayed
     merged: dict[str, Any] = {}
     for path in paths:
         hook_metadata: object = load(path).metadata(task)
         if not isinstance(hook_metadata, Mapping | None):
             raise TypeError(f"{path}.metadata() must return a dict, not {hook_metadata!r:.80}. Nothing was enqueued.")
         merged |= hook_metadata or {}
-    return {**merged, **(getattr(task, "metadata", None) or {})} or None
+    return merged

@@ -443,6 +443,9 @@ SCHEDULE_REPLACED = _worker_event(
     WARNING,
     "Schedule %(schedule)s is declared in code and replaces the one created through the API",
 )
+EVENT_WITHOUT_CONTEXT = _task_event(
+    "event.without_context", WARNING, "A hook failed, so a replay of this %(topic)s event will lack its metadata"
+)
 SCHEDULE_MISLEADING = _task_event(
     "schedule.misleading", WARNING, "Schedule %(schedule)s may not run when you expect. %(reason)s"
 )

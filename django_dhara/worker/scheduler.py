@@ -16,7 +16,7 @@ from django_dhara.encoding import payload
 from django_dhara.errors import DharaError
 from django_dhara.limits.keys import line_of
 from django_dhara.run import announcements
-from django_dhara.schedules import define, renames, tick
+from django_dhara.schedules import define, renames, tick, zone_change
 from django_dhara.schedules.tick import DueSchedule, StartedTask
 from django_dhara.tasks import Task, registry
 from django_dhara.telemetry import counters, log_lines
@@ -82,6 +82,7 @@ class Scheduler:
             define.write_declared(execute, self._backend.alias)
         except DharaError as error:
             log_lines.SCHEDULE_REFUSED.log(reason=error)
+        zone_change.move_slots(execute, self._backend.alias)
         self._has_declared = True
         return True
 

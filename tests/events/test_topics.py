@@ -8,6 +8,7 @@ from uuid import uuid4
 import pytest
 from django.db import connection, transaction
 from django.db.transaction import TransactionManagementError
+from django.utils import translation
 
 from django_dhara import cancel, on, publish, task
 from django_dhara.compat import InvalidTask
@@ -15,6 +16,7 @@ from django_dhara.database import sql
 from django_dhara.errors import ArgumentsError
 from django_dhara.events import topics
 from django_dhara.events.topics import Topic, replay
+from django_dhara.hooks import Locale
 from django_dhara.lifecycle import Ending, settle_in_transaction
 from django_dhara.models import Event, Task
 from django_dhara.states import Completed, State
@@ -22,6 +24,7 @@ from django_dhara.tasks import registry
 from django_dhara.testing import run_all
 from django_dhara.worker.maintenance import prune_events
 from tests.app.tasks import add, fail
+from tests.checks.test_waiting import set_options
 from tests.support.rows import WORKER, a_task, ago
 from tests.support.verbs import rescue, settle
 
@@ -340,3 +343,23 @@ def test_a_replay_skips_events_that_a_subscriber_received_under_an_earlier_name(
     publish(topic, order_id=2)
     assert topics.replay(topic, renamed_subscriber, since=timedelta(days=1)) == 1
     assert Task.objects.get().payload["kwargs"] == {"order_id": 2}
+
+
+def test_a_replay_has_the_context_of_each_publisher(transactional_db, settings):
+    set_options(settings, HOOKS=["django_dhara.hooks.Locale"])
+    for number, language in enumerate(["de", "fr", "de"]):
+        with translation.override(language):
+            publish(KEPT, order_id=number)
+    with translation.override("it"):
+        replay(KEPT, newcomer, since=3600)
+        newcomer.enqueue(order_id=3)
+    languages = Task.objects.values_list("payload__kwargs__order_id", "metadata__language")
+    assert dict(languages) == {0: "de", 1: "fr", 2: "de", 3: "it"}
+
+
+def test_a_hook_that_knows_only_real_tasks_does_not_prevent_an_event(db, settings, monkeypatch, caplog):
+    set_options(settings, HOOKS=["django_dhara.hooks.Locale"])
+    monkeypatch.setattr(Locale, "metadata", lambda hook, task: {}[task.name])
+    publish(KEPT, order_id=1)
+    assert Event.objects.get().payload == {"args": [], "kwargs": {"order_id": 1}}
+    assert "will lack its metadata" in caplog.text
