@@ -362,3 +362,8 @@ def test_capped_counts_are_marked_for_each_function(client, monkeypatch):
     for _ in range(2):
         a_task("DEAD", function="shop.charge", failures=5, error_class="builtins.KeyError")
     assert "2+ tasks died in the last hour and are still dead: shop.charge 2+." in shown(client.get(OVERVIEW))
+
+
+def test_the_share_of_failed_runs_agrees_with_the_counts_below_it(client):
+    a_minute(7, completed=46, failed=4, snoozed=7)
+    assert "Failed 8.0% 4 of 50 runs" in shown(client.get(OVERVIEW))

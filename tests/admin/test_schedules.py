@@ -205,6 +205,7 @@ def test_buttons_pause_resume_run_and_delete(client):
     schedule = a_schedule()
     assert messages(client.post(page_of(schedule, "pause"), follow=True)) == ["Schedule report is paused."]
     assert schedules.get("report").paused_at
+    assert "There are no upcoming runs." in shown(client.get(page_of(schedule)))
     told = messages(client.post(page_of(schedule, "resume"), follow=True))
     assert told == ["Schedule report was resumed. It will run at its next scheduled time."]
     assert messages(client.post(page_of(schedule, "run"), follow=True)) == ["Schedule report started a task."]

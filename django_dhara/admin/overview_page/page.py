@@ -234,7 +234,7 @@ def _history_cards(history: History, links: Links) -> Iterator[Card]:
     )
     failed_text = _("%(failed)s of %(runs)s runs") % {
         "failed": format_number(total.failed),
-        "runs": format_number(total.runs),
+        "runs": format_number(total.completed + total.failed),
     }
     failure_rate = localize_decimal(f"{total.failure_share:.1%}") if total.failed else "0 %"
     yield Card(

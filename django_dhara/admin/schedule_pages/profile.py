@@ -55,7 +55,7 @@ def page_context(row: Any, slots: Page[Slot], site: str | None) -> dict[str, Any
         "facts": [*detail_rows(row, site)],
         "arguments": arguments,
         "arguments_shown": indent_json(arguments.text, MAX_ARGUMENTS_LENGTH),
-        "runs": recurrence and ([] if row.lacks_row else schedule_text.preview(recurrence, row.now)),
+        "runs": recurrence and ([] if row.lacks_row or row.paused_at else schedule_text.preview(recurrence, row.now)),
         "slots": slots,
         "slot_rows": [_format_slot(row, outcome, site) for outcome in schedule_data.slot_outcomes(row, slots)],
         "entries": [*history.log_rows(Schedule, row.key, row.now)],
