@@ -71,22 +71,17 @@ def load(path: str) -> Hook:
     return hook_class()
 
 
-#: While an event is replayed, the metadata that the hooks gave its publisher.
-replayed_metadata: ContextVar[dict[str, Any] | None] = ContextVar("dhara_replayed_metadata", default=None)
+#: While an event is replayed, the metadata that each hook gave its publisher, by the hook's path.
+replayed_metadata: ContextVar[Mapping[str, Any]] = ContextVar("dhara_replayed_metadata")
 
 
 def collect_metadata(task: DjangoTask, paths: tuple[str, ...]) -> Mapping[str, Any] | None:
     """Merge the metadata from these hooks with the task's own metadata, which takes precedence."""
-    return {**caller_metadata(task, paths), **(getattr(task, "metadata", None) or {})} or None
-
-
-def caller_metadata(task: DjangoTask, paths: tuple[str, ...]) -> dict[str, Any]:
-    if (replayed := replayed_metadata.get()) is not None:
-        return replayed
     merged: dict[str, Any] = {}
+    replayed = replayed_metadata.get({})
     for path in paths:
-        hook_metadata: object = load(path).metadata(task)
+        hook_metadata: object = replayed[path] if path in replayed else load(path).metadata(task)
         if not isinstance(hook_metadata, Mapping | None):
             raise TypeError(f"{path}.metadata() must return a dict, not {hook_metadata!r:.80}. Nothing was enqueued.")
         merged |= hook_metadata or {}
-    return merged
+    return {**merged, **(getattr(task, "metadata", None) or {})} or None

@@ -14,8 +14,8 @@ from contextlib import suppress
 from enum import Enum
 from functools import cached_property, lru_cache
 from inspect import Parameter, unwrap
-from types import GenericAlias
-from typing import Any, Self, TypeVar, get_args, get_origin, get_type_hints, is_typeddict
+from types import GenericAlias, UnionType
+from typing import Any, Self, TypeVar, Union, get_args, get_origin, get_type_hints, is_typeddict
 
 from django.apps import apps
 
@@ -82,9 +82,21 @@ class Annotation:
         namespace = self._namespace | {name: _Undefined(name, (), {})}
         return Annotation(self.label, self._source, namespace, self._type_arguments, self.owner).known_classes
 
-    def names(self, cls: type) -> bool:
-        """Return whether the annotation, as it is written, contains the name of this class."""
-        return cls.__name__ in re.findall(r"\w+", str(self._source))
+    @property
+    def is_resolved(self) -> bool:
+        return bool(self.known_classes) and not any(isinstance(cls, _Undefined) for cls in self.known_classes)
+
+    @cached_property
+    def members(self) -> list[Annotation]:
+        """The members of a union, or else the annotation itself."""
+        hints = get_args(self.value) if get_origin(self.value) in (Union, UnionType) else (self.value,)
+        return [Annotation(self.label, hint, self._namespace, self._type_arguments, self.owner) for hint in hints]
+
+    def expects_plain(self, choice: object, name: str) -> bool:
+        """Return whether an unresolved annotation asks for the plain value of a choice, not for its class `name`."""
+        has_base = any(isinstance(choice, cls) and {cls, Any, object} & {*self.known_classes} for cls in (str, int))
+        names = [*re.findall(r"\w+", str(self._source)), *(cls.__name__ for cls in self.known_classes)]
+        return has_base and not self.is_resolved and name not in names
 
     def evaluate(self, source: object) -> Any:
         """Evaluate another annotation, such as the value of a type alias, in this annotation's namespace."""

@@ -139,7 +139,7 @@ def encode_return_value(task: Any, value: object, *, max_bytes: int) -> Complete
     except BaseException as error:  # noqa: BLE001 - reading the value may run user code
         return Completed("null", payload.not_stored_warning(error)) if text == "null" else as_json
     outcome = Completed(*payload.storable_result(plain, max_bytes=max_bytes))
-    return outcome if outcome.reason else replace(outcome, type_note=note_text)
+    return (outcome if is_dropped else as_json) if outcome.reason else replace(outcome, type_note=note_text)
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,4 +168,4 @@ def stored_result_of(outcome: object) -> Any:
 
 def returns_typed_value(task: Any) -> bool:
     """Return whether the function's return annotation includes a non-JSON type."""
-    return typed.keeps_types(annotations_of(task).result)
+    return typed.has_typed_class(annotations_of(task).result)

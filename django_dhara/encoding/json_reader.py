@@ -124,7 +124,7 @@ class _Reader:
     def _find_scalar(self, hint: Any) -> spellings.Scalar | None:
         if hint not in self._scalars:
             # Bytes are stored as Base64 only if the annotation also has a type that JSON lacks.
-            is_text = hint is bytes and not typed.keeps_types(self._root)
+            is_text = hint is bytes and not typed.has_typed_class(self._root)
             self._scalars[hint] = _scalar_for(str if is_text else hint)
         return self._scalars[hint]
 

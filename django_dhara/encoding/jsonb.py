@@ -221,6 +221,7 @@ def _key(key: Any, walk: Walk, depth: int) -> str:
     # Do not charge this step to the size budget, because it would overcount. As a value, 1e300 is stored with 301
     # digits, but as a key it is stored as the short text "1e+300".
     plain = _any(key, Walk(sys.maxsize, strict=walk.strict, mend=walk.mend), depth)
+    walk.has_converted |= cls is bytes
     if type(plain) is not str:
         walk.converts(f"a key of type {class_name(cls)} would be stored as a str")
         plain = _encode(None if plain is None else key)

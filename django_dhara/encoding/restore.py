@@ -90,7 +90,8 @@ class _Restorer:
 
     def _restore_enum(self, plain: Any, annotation: Annotation, name: str, note: Note) -> Any:
         value = self.restore(plain, note, annotation)
-        if isinstance(value, (str, int)) and not classes_of_kind("enum", annotation):
+        is_plain = annotation.expects_plain(value, name.removeprefix(ONE_OF_SEVERAL).rpartition(".")[2])
+        if is_plain or (isinstance(value, (str, int)) and not classes_of_kind("enum", annotation)):
             # The annotation has no enum, so the function expects the plain value. `enqueue()` passes it the same way.
             return value
         return _find_class("enum", name, annotation)(value)

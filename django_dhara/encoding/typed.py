@@ -58,7 +58,7 @@ Converted: TypeAlias = tuple[Any, Note]
 ONE_OF_SEVERAL = "|"
 
 
-def convert(value: object, annotation: Annotation, root: str, walk: Walk) -> Converted | None:
+def convert(value: object, annotation: Annotation, root: str, walk: Walk, *, always: bool = False) -> Converted | None:
     """Return a value as plain JSON with its type note, or None if it follows the rules for JSON values.
 
     The caller must still check the plain value against the rules in `jsonb.py`.
@@ -66,6 +66,7 @@ def convert(value: object, annotation: Annotation, root: str, walk: Walk) -> Con
     Args:
         root: the name of the value, used as the start of the path in error messages.
         walk: the size limit, and whether to reject values that would change when stored.
+        always: whether to keep tuples, keys and bytes, whatever the annotation is.
 
     Raises:
         PayloadError: the value cannot be stored.
@@ -77,15 +78,15 @@ def convert(value: object, annotation: Annotation, root: str, walk: Walk) -> Con
         raise refused.under(root) from refused.__cause__
     except Exception as error:  # reading the attributes of an object can run user code
         raise PayloadError(f"{root}: could not be read: {type(error).__name__}") from error
-    return converted if converter.is_typed or (converted[1] and keeps_types(annotation)) else None
+    return converted if converter.is_typed or (converted[1] and (always or keeps_types(annotation))) else None
 
 
-def to_plain(value: Any) -> Any:
+def to_plain(value: Any, annotation: Annotation = ANY_CLASS) -> Any:
     """Return the JSON form in which a value is stored, or the value itself if it cannot be stored."""
     if type(value) in (str, int):
         return value
     with suppress(PayloadError):
-        if converted := convert(value, ANY_CLASS, "value", Walk(50_000_000)):
+        if converted := convert(value, ANY_CLASS, "value", Walk(50_000_000), always=keeps_types(annotation)):
             return converted[0]
     return value
 
@@ -113,14 +114,28 @@ def needs_note(cls: type) -> bool:
     return is_builtin or kind_of(cls) not in (None, "namedtuple")
 
 
-def keeps_types(annotation: Annotation, seen: tuple[type, ...] = ()) -> bool:
-    """Return whether the annotation has a non-JSON type. Then even a value without one keeps its tuples and keys.
+def keeps_types(annotation: Annotation) -> bool:
+    """Return whether a container in the annotation can hold a non-JSON type. Then it always keeps its tuples and keys.
 
     Otherwise, the keys of a `dict[int, Decimal | None]` would become strings whenever all values are None.
     """
+    return annotation.is_resolved and _has_typed_container(annotation)
+
+
+@lru_cache(maxsize=1000)
+def _has_typed_container(annotation: Annotation) -> bool:
+    return any(any(map(_is_container, each.classes)) and has_typed_class(each) for each in annotation.members)
+
+
+def _is_container(cls: type) -> bool:
+    return issubclass(cls, Iterable) and not issubclass(cls, str | bytes) and not needs_note(cls)
+
+
+def has_typed_class(annotation: Annotation, seen: tuple[type, ...] = ()) -> bool:
+    """Return whether the annotation, or a field of one of its named tuples, includes a non-JSON type."""
     classes: tuple[Any, ...] = annotation.known_classes
     return any(map(needs_note, classes)) or any(
-        keeps_types(annotation.of_field(cls, name), (*seen, cls))
+        has_typed_class(annotation.of_field(cls, name), (*seen, cls))
         for cls in classes
         if is_named_tuple(cls) and cls not in seen
         for name in cls._fields
@@ -250,8 +265,8 @@ class _Converter:
             raise
 
     def _convert_enum(self, value: Enum, annotation: Annotation, depth: int) -> Converted:
-        is_mentioned = type(value) in annotation.known_classes or annotation.names(type(value))
-        name = _find_class("enum", type(value), annotation) if is_mentioned or annotation is ANY_CLASS else None
+        is_plain = annotation.expects_plain(value, type(value).__name__)
+        name = None if is_plain else _find_class("enum", type(value), annotation)
         # An enum member based on str or int, such as a Django choice, equals its value. If the enum is not in the
         # annotation, pass the plain value.
         if name is None and isinstance(value, (str, int)):
@@ -284,8 +299,9 @@ class _Converter:
 
     def _convert_namedtuple(self, value: Any, annotation: Annotation, depth: int) -> Converted:
         name = None
-        with suppress(Refused):  # without a usable annotation, a named tuple is stored as a plain sequence
-            name = _find_class("namedtuple", type(value), annotation)
+        if annotation.is_resolved:  # without a usable annotation, a named tuple is stored as a plain sequence
+            with suppress(Refused):
+                name = _find_class("namedtuple", type(value), annotation)
         if name is None:
             return self._convert_container(value, annotation, depth)
         plain, notes = self._convert_fields(value, value._fields, annotation, depth)

@@ -30,18 +30,18 @@ from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.database import sql
 from django_dhara.database.blocking import blocking
 from django_dhara.durations import parse_duration, to_seconds, to_timedelta
-from django_dhara.encoding import payload, private
+from django_dhara.encoding import payload
 from django_dhara.encoding.calls import encode_call, restore_call, with_types
 from django_dhara.encoding.from_json import from_json
 from django_dhara.encoding.ids import new_id
 from django_dhara.encoding.payload import check_text
-from django_dhara.results import missing_task
+from django_dhara.events import details
 from django_dhara.signals import current_task
 from django_dhara.states import State
 from django_dhara.tasks import Call, Task, discovery, registry, routing, shards, task
 from django_dhara.tasks.backends import get_dhara_backend
 from django_dhara.tasks.calls import enqueue_many
-from django_dhara.telemetry import counters, log_lines
+from django_dhara.telemetry import counters
 
 if TYPE_CHECKING:
     from django.db.models import QuerySet
@@ -206,8 +206,7 @@ def write_event(
     if keep or not calls:  # in other cases, only the subscribers' tasks store the arguments
         encoded = encode_call(None, (), arguments, max_bytes=max_bytes)
         encoded = with_types(encoded, _CONVERT_BY_ANNOTATIONS, max_bytes) if is_json else encoded
-        context = _publisher_context(topic, calls, alias)
-        text = (private.add(encoded, context) if context else encoded).text
+        text = details.add(encoded, topic, arguments, calls[0].task if calls else None, backend.settings).text
     with transaction.atomic(using=database):
         results = [result for batch in _calls_by_backend(calls) for result in enqueue_many(batch)]
         tasks = {result.task.module_path: result.id for result in results}
@@ -217,19 +216,6 @@ def write_event(
     has_subscribers = "yes" if results else "no"
     transaction.on_commit(partial(counters.PUBLISHED.add, alias, topic, has_subscribers), using=database)
     return results
-
-
-def _publisher_context(topic: str, calls: Sequence[Call], alias: str) -> str | None:
-    """Return the hooks' metadata as JSON, so that a replay runs with the tenant and the language of the publisher."""
-    options = get_dhara_backend(alias).settings
-    if not options.hooks:
-        return None
-    try:
-        metadata = hooks.caller_metadata(calls[0].task if calls else missing_task(topic), options.hooks)
-        return payload.encode_metadata(metadata, max_bytes=options.max_payload_bytes)
-    except Exception:  # a hook may know only real tasks; for those, its error is raised when they are enqueued
-        log_lines.EVENT_WITHOUT_CONTEXT.log_throttled(topic, topic=topic, exc_info=True)
-        return None
 
 
 def _calls_by_backend(calls: Sequence[Call]) -> Iterable[list[Call]]:
@@ -319,8 +305,8 @@ def _replay_batch(missed_events: QuerySet[Event], subscriber: Task, declared: st
     with transaction.atomic(using=missed_events.db):
         # A concurrent replay waits for this lock, and then sees that the event has already been delivered.
         events = list(missed_events.select_for_update(no_key=True).order_by("published_at", "id")[:BATCH])
-        for context, group in groupby(events, lambda event: private.read(json.dumps(event.payload))):
-            token = hooks.replayed_metadata.set(json.loads(context or "null"))
+        for context, group in groupby(events, lambda event: details.read(event.payload, "hooks")):
+            token = hooks.replayed_metadata.set(context)
             try:
                 _deliver([*group], subscriber, declared, alias)
             finally:
@@ -342,4 +328,5 @@ def _restore_arguments(event: Event, subscriber: Task) -> dict[str, Any]:
     stored_payload = payload.read(json.dumps(event.payload))
     if stored_payload.types == _CONVERT_BY_ANNOTATIONS:
         return from_json(subscriber, [], stored_payload.kwargs, max_bytes=len(stored_payload.text))[1]
-    return restore_call(subscriber, [], stored_payload.kwargs, stored_payload.types)[1]
+    arguments = restore_call(subscriber, [], stored_payload.kwargs, stored_payload.types)[1]
+    return arguments | details.exact_arguments(event.payload, subscriber)

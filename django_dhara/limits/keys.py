@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db.models import Model
 
 from django_dhara.compat import signature
+from django_dhara.encoding.annotations import annotations_of
 from django_dhara.encoding.calls import restore_call
 from django_dhara.encoding.payload import Types
 from django_dhara.encoding.typed import to_plain
@@ -103,7 +104,7 @@ def _get_per_value(task: Task, limit: AnyLimit, args: Sequence[Any], kwargs: Map
         return format_key_value(limit.per(*args, **kwargs))
     bound = _signature(task.func).bind(*[None] * task.takes_context, *args, **kwargs)
     bound.apply_defaults()
-    return format_key_value(to_plain(bound.arguments[limit.per]))
+    return format_key_value(to_plain(bound.arguments[limit.per], annotations_of(task)[limit.per]))
 
 
 def has_all_limit_keys(line: str | None, limits: Sequence[AnyLimit]) -> bool:

@@ -19,6 +19,7 @@ from django_dhara.errors import ScheduleError
 from django_dhara.results import TaskResult
 from django_dhara.schedules.options import Recurrence, Times, to_recurrences
 from django_dhara.schedules.times import validate_cron_line
+from django_dhara.tasks import registry
 from django_dhara.testing.slots import FireableSchedule, Fired, fireable_schedules
 
 #: The maximum number of slots (scheduled times) that `fire_all` fires for one schedule.
@@ -135,7 +136,7 @@ def _assert_has_schedule(
     ]
     if when is not None:
         args, kwargs = args or tuple(when.args), kwargs or dict(when.kwargs)
-    encoded = encode_call(None, args, kwargs, max_bytes=50_000_000)
+    encoded = encode_call(registry.known(_function_path(task)), args, kwargs, max_bytes=50_000_000)
     arguments = {"args": encoded.args, "kwargs": encoded.kwargs} if args or kwargs else None
     if not any(_schedule_matches(schedule, when, arguments) for schedule in matches):
         expected = (

@@ -15,10 +15,12 @@ from django.db import connection, models
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from django_dhara import Limit
 from django_dhara.encoding import calls, payload
 from django_dhara.encoding.annotations import annotations_of
 from django_dhara.encoding.from_json import from_json
 from django_dhara.errors import PayloadError
+from django_dhara.limits.keys import line_of
 from django_dhara.steps import values
 
 if TYPE_CHECKING:
@@ -71,6 +73,7 @@ def as_step(task, value):
 
 CASES = [
     ("dict[int, Decimal | None]", {1: None}),
+    ("dict[bytes, Decimal | None]", {b"a": None}),
     ("Price", Price("a", None)),
     ("tuple[Decimal, ...]", ()),
     ("tuple[bytes, Decimal | None]", (b"text", None)),
@@ -112,3 +115,9 @@ def test_floats_come_back_from_the_database_as_they_were(items):
     with connection.cursor() as cursor:
         cursor.execute("SELECT %s::jsonb::text", [payload.encode_value(items, "value", **LIMIT)])
         assert repr(json.loads(cursor.fetchone()[0])) == repr(items)
+
+
+def test_a_limit_has_one_key_for_a_value_and_its_stored_form():
+    task, value = taking("Price"), Price("a", None)
+    task.limits = [Limit(1, per="value", name="prices")]
+    assert line_of(task, [value], {}) == line_of(task, calls.encode_call(task, [value], {}, **LIMIT).args, {})

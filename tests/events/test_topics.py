@@ -24,7 +24,6 @@ from django_dhara.tasks import registry
 from django_dhara.testing import run_all
 from django_dhara.worker.maintenance import prune_events
 from tests.app.tasks import add, fail
-from tests.checks.test_waiting import set_options
 from tests.support.rows import WORKER, a_task, ago
 from tests.support.verbs import rescue, settle
 
@@ -345,8 +344,12 @@ def test_a_replay_skips_events_that_a_subscriber_received_under_an_earlier_name(
     assert Task.objects.get().payload["kwargs"] == {"order_id": 2}
 
 
-def test_a_replay_has_the_context_of_each_publisher(transactional_db, settings):
-    set_options(settings, HOOKS=["django_dhara.hooks.Locale"])
+@pytest.fixture
+def locale_hook(settings):
+    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"HOOKS": ["django_dhara.hooks.Locale"]}}}
+
+
+def test_a_replay_has_the_context_of_each_publisher(transactional_db, locale_hook):
     for number, language in enumerate(["de", "fr", "de"]):
         with translation.override(language):
             publish(KEPT, order_id=number)
@@ -357,9 +360,20 @@ def test_a_replay_has_the_context_of_each_publisher(transactional_db, settings):
     assert dict(languages) == {0: "de", 1: "fr", 2: "de", 3: "it"}
 
 
-def test_a_hook_that_knows_only_real_tasks_does_not_prevent_an_event(db, settings, monkeypatch, caplog):
-    set_options(settings, HOOKS=["django_dhara.hooks.Locale"])
+def test_a_hook_that_knows_only_real_tasks_does_not_prevent_an_event(db, locale_hook, monkeypatch, caplog):
     monkeypatch.setattr(Locale, "metadata", lambda hook, task: {}[task.name])
     publish(KEPT, order_id=1)
     assert Event.objects.get().payload == {"args": [], "kwargs": {"order_id": 1}}
     assert "will lack its metadata" in caplog.text
+
+
+@task
+def annotated_newcomer(order_id: dict[int, datetime | None]):
+    return repr(order_id)
+
+
+def test_a_replay_passes_the_arguments_as_an_enqueue_would(transactional_db):
+    publish(KEPT, order_id={1: None})
+    for subscriber, expected in (annotated_newcomer, "{1: None}"), (newcomer, {"1": None}):
+        replay(KEPT, subscriber, since=3600)
+        assert [result.return_value for result in run_all()] == [expected]

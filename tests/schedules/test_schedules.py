@@ -442,14 +442,15 @@ def test_a_worker_pauses_and_may_exit_if_all_due_schedules_are_locked(sessions, 
 
 def test_a_worker_moves_the_future_slots_that_were_planned_in_another_time_zone(db, settings):
     settings.TIME_ZONE = "UTC"
-    for name, tz in ("local", None), ("fixed", "UTC"), ("missed", None):
+    for name, tz in ("local", None), ("fixed", "UTC"), ("missed", None), ("imported", None):
         schedules.set(name, cron("0 3 1 1 *", tz=tz), add.bind(1))
     missed = datetime(2026, 1, 1, 3, tzinfo=UTC)
     Schedule.objects.filter(name="missed").update(next_slot=missed, due_at=missed)
+    Schedule.objects.filter(name="imported").update(source="ADMIN")
     settings.TIME_ZONE = "Asia/Tokyo"
     Scheduler(backend_of(add), backend_of(add).settings, lambda *calls: None)._save_declared_schedules(
         sql.on("default")
     )
-    rows = map(schedules.get, ("local", "fixed", "missed"))
-    assert [(row.next_slot.hour, row.due_at.hour) for row in rows] == [(18, 18), (3, 3), (3, 3)]
+    rows = Schedule.objects.exclude(source="CODE").order_by("id")
+    assert [(row.next_slot.hour, row.due_at.hour) for row in rows] == [(18, 18), (3, 3), (3, 3), (3, 3)]
     assert not Task.objects.exists()

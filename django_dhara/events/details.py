@@ -1,0 +1,57 @@
+"""What a replay needs beside the arguments, to give a subscriber the task that `publish()` would have given it.
+
+The details are the private part of the event's payload, which earlier releases ignore:
+
+    {"hooks": {path: metadata}, "exact": {argument: [plain value, type note]}}
+
+`exact` has the arguments whose tuples and keys survive only with some annotations; see `typed.keeps_types()`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from django_dhara import hooks
+from django_dhara.compat import DjangoTask
+from django_dhara.conf import Options
+from django_dhara.encoding import private, typed
+from django_dhara.encoding.annotations import ANY_CLASS, annotations_of
+from django_dhara.encoding.jsonb import Walk, compact, normalised
+from django_dhara.encoding.payload import Encoded
+from django_dhara.encoding.restore import restore
+from django_dhara.errors import PayloadError
+from django_dhara.results import missing_task
+from django_dhara.telemetry import log_lines
+
+
+def add(
+    encoded: Encoded, topic: str, arguments: Mapping[str, Any], subscriber: DjangoTask | None, options: Options
+) -> Encoded:
+    """Return the encoded arguments of an event with their details, if there are any."""
+    noted = encoded.types.kwargs if encoded.types else {}
+    altered = arguments.keys() - noted.keys() if encoded.is_altered else ()
+    exact = {name: typed.convert(arguments[name], ANY_CLASS, name, Walk(2**31), always=True) for name in altered}
+    metadata = {}
+    for path in options.hooks:
+        try:
+            given = hooks.load(path).metadata(subscriber or missing_task(topic))
+            metadata[path] = normalised(given, "metadata", Walk(options.max_payload_bytes))
+        except Exception:  # noqa: BLE001 - a hook may know only real tasks; for those, enqueueing raises its error
+            log_lines.EVENT_WITHOUT_CONTEXT.log_throttled(topic, topic=topic, exc_info=True)
+    return private.add(encoded, compact({"hooks": metadata, "exact": exact})) if metadata or exact else encoded
+
+
+def read(payload: Any, part: str) -> dict[str, Any]:
+    return dict(json.loads(payload.get(private.KEY, "{}")).get(part, {}))
+
+
+def exact_arguments(payload: Any, subscriber: DjangoTask) -> dict[str, Any]:
+    arguments, annotations = {}, annotations_of(subscriber)
+    for name, converted in read(payload, "exact").items():
+        if converted and typed.keeps_types(annotations[name]):
+            with suppress(PayloadError):  # a named tuple that the annotation does not mention stays a list
+                arguments[name] = restore(converted[0], converted[1], annotations[name], load=False)
+    return arguments
