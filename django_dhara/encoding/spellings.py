@@ -28,10 +28,8 @@ from django_dhara.encoding import user_text
 from django_dhara.encoding.jsonb import MAX_DIGITS
 from django_dhara.encoding.restore import deferred_instance
 from django_dhara.encoding.typed import to_plain
+from django_dhara.encoding.user_text import MAX_TEXT
 
-#: The maximum length of the text for a date, a duration or a similar value. Longer text is rejected without being
-#: parsed.
-MAX_TEXT = 200
 _BOOLEANS = {"true": True, "false": False, "1": True, "0": False}
 
 _T = TypeVar("_T")

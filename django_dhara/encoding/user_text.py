@@ -21,12 +21,15 @@ from django.utils import dateparse, timezone
 from django.utils.formats import get_format
 from django.utils.translation import gettext as _
 
+#: The maximum length of the text for a date, a duration or a similar value. Longer text is not parsed.
+MAX_TEXT = 200
+
 
 class UnclearText(ValueError):
     """The text has no single meaning. The message is a sentence that says how to write it."""
 
     def __init__(self, text: str, remedy: str) -> None:
-        super().__init__(_("“%(text)s” is ambiguous. %(remedy)s") % {"text": text[:60], "remedy": remedy})
+        super().__init__(_("The meaning of “%(text)s” is unclear. %(remedy)s") % {"text": text[:60], "remedy": remedy})
 
 
 def either(text: str, first: object, second: object) -> UnclearText:
@@ -39,7 +42,7 @@ def either(text: str, first: object, second: object) -> UnclearText:
 def read_number(text: str, *, is_whole: bool = False) -> str:
     """Return a number as Python writes it. Other text is returned unchanged, for the caller to accept or reject."""
     point, separator = get_format("DECIMAL_SEPARATOR"), get_format("THOUSAND_SEPARATOR")
-    group = r"\s" if separator == point else rf"[\s{re.escape(separator)}]"
+    group = rf"[\s{re.escape(f'.{separator}'.replace(point, ''))}]"
     match = re.fullmatch(rf"([-+]?)(\d+|[1-9]\d?\d?(?:{group}\d{{3}})+)(?:{re.escape(point)}(\d+))?", text)
     if not match:
         return text
@@ -81,20 +84,29 @@ def read_units(text: str) -> timedelta | None:
     if any(unit.lower() not in units or unit == "M" for _amount, unit in parts):  # M often means months
         return None
     try:
-        seconds = sum(Decimal(read_number(amount)) * units[unit.lower()] for amount, unit in parts)
+        seconds = sum(_read_amount(amount) * units[unit.lower()] for amount, unit in parts)
         return timedelta(microseconds=round(seconds * 10**6))
     except ArithmeticError:
         raise ValueError("the duration is invalid or too long") from None
 
 
+def _read_amount(text: str) -> Decimal:
+    """Read the number before a unit. It has no groups of digits, so that it means the same in every language."""
+    if re.fullmatch(r"[1-9]\d?\d?[.,]\d{3}", text):
+        raise either(text, re.sub(r"\D", "", text), f"{text}0")
+    return Decimal(text.replace(",", "."))
+
+
 def read_duration(text: str) -> timedelta:
     """Read a duration with units, a number of seconds, or a duration as Python, Django or ISO 8601 writes it."""
+    if len(text) > MAX_TEXT:
+        raise ValueError("the text is too long")
     if (duration := read_units(text)) is not None:
         return duration
     if clock := re.fullmatch(r"(.*\s)?([-+]?)(\d+):(\d+)", text):
         start = (clock[1] or "") + clock[2]
         raise either(text, f"{start}{clock[3]}:{clock[4]}:00", f"{start}0:{clock[3]:0>2}:{clock[4]}")
-    is_clear = re.fullmatch(r"-?\d+(\.\d+)?|-\d+ days?|[-+]?P.*\d.*|.*:.*:.*", text)
+    is_clear = re.fullmatch(r"-?\d+(\.\d+)?|-\d+ days?|[-+]?P.*\d.*|[^:]*:[^:]*:.*", text)
     if not is_clear or (duration := dateparse.parse_duration(text)) is None:
         raise ValueError("the text is not a duration")
     return duration
@@ -102,8 +114,9 @@ def read_duration(text: str) -> timedelta:
 
 # Dates and times
 
+_OFFSET = r"(?:\s*(?:Z|[-+]\d\d(?::?\d\d(?::?\d\d(?:\.\d+)?)?)?))?"
 #: Python also accepts 08.30 and 08:30.5, as fractions of a second, and 08-10, as an hour with an offset.
-_CLOCK = r"(?:\d\d?:\d\d?(?::\d\d?(?:[.,]\d+)?)?|\d{4}(?:\d\d(?:[.,]\d+)?)?|\d\d(?!\s*-))(?:\s*(?:Z|[-+]\d[\d:.]+))?"
+_CLOCK = r"(?:\d\d?:\d\d?(?::\d\d?(?:[.,]\d+)?)?|\d{4}(?:\d\d(?:[.,]\d+)?)?|\d\d(?!\s*-))" + _OFFSET
 _ISO = re.compile(rf"\d{{4}}(?:-\d\d?-\d\d?|\d{{4}}|-?W\d\d(?:-?\d)?)(?:[Tt _]{_CLOCK})?")
 
 
@@ -116,7 +129,7 @@ def read_time(text: str) -> time:
 def read_iso_datetime(text: str) -> datetime:
     """Read ISO 8601 text, which may end in the name of a time zone, as in RFC 9557: `…T09:00[Europe/Berlin]`."""
     text, _bracket, name = text.removesuffix("]").partition("[")
-    if not _ISO.fullmatch(text) or not (parsed := dateparse.parse_datetime(text)):
+    if len(name) > MAX_TEXT or not _ISO.fullmatch(text) or not (parsed := dateparse.parse_datetime(text)):
         raise ValueError("the text is not a date and time")
     if not name:
         return parsed
@@ -142,7 +155,8 @@ def _read_local_format(text: str) -> datetime:
         if "%y" not in pattern and (parsed := _try_format(text, pattern)):
             # American English is Django's default, so it says little about the order that the user expects.
             if pattern.startswith("%m") and parsed.month != parsed.day <= 12:
-                raise either(text, parsed.date(), f"{parsed:%Y-%d-%m}")
+                clock = text.partition(" ")[2]
+                raise either(text, f"{parsed:%Y-%m-%d} {clock}".strip(), f"{parsed:%Y-%d-%m} {clock}".strip())
             return parsed
     raise ValueError("the text is not a date and time")
 
@@ -165,13 +179,17 @@ def make_aware(naive: datetime, zone: Any = None) -> datetime:
 # Quotes and lists
 
 #: Text in quotes. Phones, chats and word processors replace straight quotes with typographic ones.
-QUOTED = r""""(?:[^"\\]|\\.)*+"|'[^']*+'|[“”„][^“”]*+[“”]|[‘‚][^‘’]*+[‘’]|«[^»]*+»"""  # noqa: RUF001
-OPENING_QUOTES = "\"'“”„‘‚«"  # noqa: RUF001
+QUOTED = r""""(?:[^"\\]|\\.)*+"|'[^']*+'|[“”„][^“”]*+[“”]|[‘’‚][^‘’]*+[‘’]|[«»][^«»]*+[«»]"""  # noqa: RUF001
+OPENING_QUOTES = "\"'“”„‘’‚«»"  # noqa: RUF001
 _ITEM = rf"\s*+(?:({QUOTED})[^\S\n]*+|(?![{OPENING_QUOTES}])([^SEPARATOR\n]*+))(?:[SEPARATOR\n]|\Z)"
 _BEFORE_QUOTES = r"(?:[\w.-]++=|-\w)?"
 #: A backslash before a space is refused, because a shell would join the two words.
-_BARE_WORD = rf'(?!{_BEFORE_QUOTES}[{OPENING_QUOTES}])([^\s"“”]*+)(?<!\\(?=\s))'
+_BARE_WORD = rf'(?!{_BEFORE_QUOTES}[{OPENING_QUOTES}])((?:(?![=:,][{OPENING_QUOTES}])[^\s"“”])*+)(?<!\\(?=\s))'
 _WORD = rf"\s*+(?:({_BEFORE_QUOTES})({QUOTED})|{_BARE_WORD})(?:\s|\Z)"
+
+
+_HAS_GROUPS = re.compile(r"^[-+]?\d{1,3}(?:,\d{3})++(?:\.\d+)?\D*$|\d\s\d{3}|\d,0\d++(?!:)")
+_HAS_DECIMAL_COMMAS = re.compile(r"(?:[-+]?\d++(?:\.\d{3})*+,\d++[^,.:]*+(?:,|$))++")
 
 
 class Quoted(str):
@@ -195,12 +213,13 @@ def split_numbers(text: str, *, is_whole: bool) -> list[str]:
     """Like `split_items()`, but refuse commas and spaces that could be inside a number. Semicolons are clear."""
     if ";" in text:
         return split_items(text, ";")
-    inside = r"(?<![\d.])\d{1,3}(?:,|[^\S\n])\d{3}(?!\d)" + (
-        "" if is_whole else r"|(?<![\d.])\d++(?:\.\d{3})*+,\d++(?!\.)"
-    )
-    if match := re.search(rf"(?<![\w:])(?:{inside}|\d++ days?, \d+:\d+)(?![\w-])", text):
-        raise UnclearText(match[0], _("Separate the values with semicolons."))
-    return split_items(text)
+    items = split_items(text)
+    for part in map(str.strip, re.split(r",\s|\n", re.sub(QUOTED, "\n", text))):
+        if _HAS_GROUPS.search(part) or (not is_whole and _HAS_DECIMAL_COMMAS.fullmatch(part.strip(","))):
+            raise UnclearText(part, _("Put a comma and a space between values, or end each value with a semicolon."))
+    if days := re.search(r"\d days?, \d+:\d+", re.sub(QUOTED, "", text)):  # as Python writes one timedelta
+        raise UnclearText(days[0], _("Put single quotes around the whole value, or enter a JSON list."))
+    return items
 
 
 def split_words(text: str) -> list[str]:
@@ -213,7 +232,7 @@ def _scan(pattern: str, text: str) -> Iterator[re.Match[str]]:
     position, compiled = 0, re.compile(pattern, re.DOTALL)
     while position < len(text):
         if not (match := compiled.match(text, position)):
-            remedy = _("Put one pair of quotes around the whole value, or enter a JSON list.")
+            remedy = _("Put single quotes around the whole value, or enter a JSON list.")
             raise UnclearText(text[position:].strip(), remedy)
         yield match
         position = match.end()
@@ -228,7 +247,7 @@ JSON_WORDS = {"True": "true", "False": "false", "None": "null"}
 def read_json(text: str) -> Any:
     """Read JSON, or a value as the admin shows it in a call."""
     text = re.sub(r'"(?:[^"\\]|\\.)*+"?|True|False|None', lambda match: JSON_WORDS.get(match[0], match[0]), text)
-    text = re.sub(r"\\.", lambda match: r"\u00" if match[0] == r"\x" else match[0], text)
+    text = re.sub(r"\\(?:x(7f|ad|[89][0-9a-f])|.)", lambda match: rf"\u00{match[1]}" if match[1] else match[0], text)
     json.loads(text, parse_constant=_reject_constant)  # text that only starts like JSON is invalid, and not unclear
     return json.loads(text, parse_float=_read_float, object_pairs_hook=_read_object)
 

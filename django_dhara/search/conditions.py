@@ -65,6 +65,8 @@ _TIME_LOOKUPS = {
     "finished_before": "finished_at__lt",
 }
 
+#: The number of characters of a value that the task list shows.
+_SHOWN_LENGTH = 40
 _JSON_NUMBER = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?")
 _UUID = re.compile(r"[0-9a-fA-F]{8}(-?[0-9a-fA-F]{4}){4}[0-9a-fA-F]{8}")
 _HAS_VALUE = (
@@ -132,7 +134,7 @@ def _match_argument(path: list[str], value: language.Value) -> Q:
 
 
 def _match_path(path: list[str], value: language.Value) -> Q:
-    if value.text.endswith("…") and value.text != "…":  # the list has shortened it
+    if value.text.endswith("…") and len(json.dumps(value.text[:-1])) >= _SHOWN_LENGTH:  # the list has shortened it
         return Q(StartsWith(_argument_as_text(path), value.text[:-1]))
     if not value.text:  # a missing argument has no text either
         return Q(Exact(_argument_as_text(path, " #> "), '""'))

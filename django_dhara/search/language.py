@@ -445,7 +445,7 @@ def _unescape(quoted: str) -> str:
 def _syntax_error(text: str, *, is_word: bool) -> _InvalidTerm:
     if not text:
         return _InvalidTerm(_("Expected a word here.") if is_word else _("Expected a value after the colon."))
-    if text.replace('\\"', "").count('"') % 2:
+    if text.replace('\\"', "").count('"') % 2 or (text[0] in OPENING_QUOTES and not re.match(QUOTED, text)):
         return _InvalidTerm(_("A closing quote is missing."))
     if any(quote in text for quote in OPENING_QUOTES):
         return _InvalidTerm(_('Quotes must enclose the whole value. Use \\" for a quote inside a value.'))

@@ -65,6 +65,12 @@ def field_for(hint, stored=None):
         ("de", Decimal, "9.90", Decimal("9.90")),
         ("de", Decimal, "1.234,5", Decimal("1234.5")),
         ("de", int, "1.234", 1234),
+        ("de", list[float], '"9,90", "1,5"', [9.9, 1.5]),
+        ("en", list[float], "1,2,3", [1.0, 2.0, 3.0]),
+        ("en", list[int], "7,100,1001", [7, 100, 1001]),
+        ("en", int | date, "20300131", 20300131),
+        ("en", int | float, "1e6", 1e6),
+        ("en", timedelta | str, "90", timedelta(seconds=90)),
         ("fr", float, "1\u202f234,5", 1234.5),
         ("de", list[Decimal], "9,90; 12,50", [Decimal("9.90"), Decimal("12.50")]),
         ("en", list[float], "1.5,2.5, 3", [1.5, 2.5, 3.0]),
@@ -107,15 +113,20 @@ def test_the_value_is_the_one_that_was_meant(language, hint, text, value):
     [
         ("de", Decimal, "1.234", "1234 oder 1,234"),
         ("en", Decimal, "9,90", 'such as "9.90"'),
-        ("en", list[Decimal], "9,90, 12,50", "“9,90” is ambiguous. Separate the values with semicolons"),
-        ("en", list[int], "1,000, 2,500", "semicolons"),
-        ("en", list[int], "101 102", "semicolons"),
-        ("en", list[timedelta], "1 day, 2:00:00", "semicolons"),
-        ("en", list[str], '"Doe, Ann', "one pair of quotes"),
+        ("en", list[Decimal], "9,90, 12,50", "“9,90” is unclear"),
+        ("en", list[int], "1,000, 2,500", "semicolon"),
+        ("en", list[int], "101 102", "semicolon"),
+        ("en", list[timedelta], "1 day, 2:00:00", "single quotes"),
+        ("en", list[str], '"Doe, Ann', "single quotes"),
         ("en", list[Decimal], "[12345678901234567.89]", "rounded"),
         ("en", dict, '{"a": 1, "a": 2}', "each key only once"),
         ("en", Any, "12e3", 'Write "12e3" or 12e+3'),
         ("en", timedelta, "1:30", "Write 1:30:00 or 0:01:30"),
+        ("es", Decimal, "1.234", "1,234"),
+        ("en", list[timedelta], "1,5h, 2h", "semicolon"),
+        ("en", timedelta, "1,500s", "Write 1500 or"),
+        ("en", datetime, "2030-01-31 08:30+05.30", "Expected"),
+        ("en", WORDS, "--set=name='Ann Lee'", "single quotes"),
         ("en", timedelta, "3 60", "Expected"),
         ("en", timedelta, "1M", "Expected"),
         ("en", time, "08:30.5", "Expected"),
@@ -126,8 +137,8 @@ def test_the_value_is_the_one_that_was_meant(language, hint, text, value):
         ("en", list[datetime], "2027-10-31 02:30", "The clocks change"),
         ("en", list[Parcel], str(KEY), "There is no parcel"),
         ("en", Visit, f'{{"at": "2030-01-31", "parcel": "{KEY}"}}', "There is no parcel"),
-        ("en", WORDS, "Ann\\ Lee", "one pair of quotes"),
-        ("en", WORDS, 'a"b c"', "one pair of quotes"),
+        ("en", WORDS, "Ann\\ Lee", "single quotes"),
+        ("en", WORDS, 'a"b c"', "single quotes"),
     ],
 )
 def test_text_without_one_clear_meaning_is_refused(db, language, hint, text, message):
@@ -229,7 +240,7 @@ def test_a_search_accepts_other_spellings(db):
     task = untyped.enqueue(key=KEY, name="Ann Lee")
     kwargs = {"to": "Ann <Ann@example.org>, bob@example.org"}
     mail = a_task(function="django_dhara.mail.tasks.send_email", queue="mail", payload={"args": [], "kwargs": kwargs})
-    for text in str(KEY).upper(), f"payload.key:{KEY.hex}", "name='Ann Lee'", "„Ann Lee“":
+    for text in str(KEY).upper(), f"payload.key:{KEY.hex}", "name='Ann Lee'", "„Ann Lee“", "»Ann Lee«":
         assert found(text) == {task.id}
     for text in "payload.to:ann@example.org", "bob@example.org", "-queue:“default”", "-queue:« default »":
         assert found(text) == {str(mail.id)}
@@ -252,7 +263,7 @@ def test_a_search_that_would_silently_find_the_wrong_tasks_is_refused(text):
         search.parse(text)
 
 
-@pytest.mark.parametrize(("text", "message"), [("2036-12-31 08.30", "must be"), ("01/02/2036", "is ambiguous")])
+@pytest.mark.parametrize(("text", "message"), [("2036-12-31 08.30", "must be"), ("01/02/2036", "is unclear")])
 def test_the_end_of_a_pause_is_read_in_the_same_way(text, message):
     with pytest.raises(CommandError, match=message):
         call_command("dhara_pause", "default", "--until", text)

@@ -20,12 +20,13 @@ from django_dhara.encoding.user_text import make_aware
 
 
 def complete(value: Any, previous: Any) -> Any:
-    """Return the value with aware times, unless `previous` has naive ones. The value may be changed in place."""
-    old_parts: list[Any] = []
+    """Return the value with aware times, unless `previous` has only naive ones. The value may be changed in place."""
+    old_times: list[datetime] = []
     keys: dict[type[Model], list[Any]] = defaultdict(list)
 
     def note(part: Any) -> Any:
-        old_parts.append(part)
+        if isinstance(part, datetime):
+            old_times.append(part)
         return part
 
     def visit(part: Any) -> Any:
@@ -34,7 +35,7 @@ def complete(value: Any, previous: Any) -> Any:
         return make_aware(part) if _is_naive(part) and needs_zone else part
 
     _map_parts(previous, note)
-    needs_zone = settings.USE_TZ and (isinstance(value, datetime) or not any(map(_is_naive, old_parts)))
+    needs_zone = settings.USE_TZ and (isinstance(value, datetime) or {*map(_is_naive, old_times)} != {True})
     value = _map_parts(value, visit)
     for model, own_keys in keys.items():
         for start in range(0, len(own_keys), BATCH):
@@ -61,7 +62,7 @@ def _map_parts(value: Any, visit: Callable[[Any], Any]) -> Any:
 def _entered_fields(value: Any) -> list[str]:
     """Return the fields of an object, except those that have their default, which other objects may share."""
     if kind_of(type(value)) == "dataclass":
-        return [each.name for each in fields(value) if getattr(value, each.name, each.default) is not each.default]
+        return [each.name for each in fields(value) if getattr(value, each.name, each.default) != each.default]
     return [name for name in pydantic_fields(type(value)) if name in value.model_fields_set]
 
 

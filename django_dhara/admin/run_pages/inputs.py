@@ -24,8 +24,8 @@ from django.utils.translation import gettext_lazy
 from django_dhara.compat import get_annotations
 from django_dhara.encoding import user_text
 from django_dhara.encoding.annotations import Annotation
-from django_dhara.encoding.spellings import MAX_TEXT
 from django_dhara.encoding.typed import to_plain
+from django_dhara.encoding.user_text import MAX_TEXT
 
 #: Text that is longer than this is edited in a box with several lines.
 MAX_LINE_LENGTH = 80
@@ -68,7 +68,7 @@ class Input:
 
     def describe(self, default: Any) -> str:
         with suppress(TypeError, ValueError):  # a default can be any object
-            return "None" if default is None else self.to_text(to_plain(default))
+            return "None" if default is None else re.sub(r"\n *", " ", self.to_text(to_plain(default)))
         return str(default)
 
     def to_text(self, value: Any) -> str:
@@ -158,11 +158,15 @@ class UnionInput(Input):
         if bool in self.classes and text.lower() in ("true", "false"):
             return text.lower() == "true"
         if str not in self.classes:
-            for kinds in (float, Decimal, timedelta, int), (datetime, date):
-                text = _delocalize(text, next((cls for cls in kinds if cls in self.classes), str))
-        is_integer = re.fullmatch(r"0|-?[1-9][0-9]*", text)
-        is_number = (is_integer and int in self.classes) or (float in self.classes and re.match(r"-?\d", text))
-        return super().to_json(text) if is_number else text
+            text = self._delocalize(text, float, Decimal, timedelta, int)
+        if self.classes & {int, timedelta} and re.fullmatch(r"0|-?[1-9][0-9]*", text):
+            return parse_json(text)
+        if self.classes & {float, timedelta} and re.match(r"-?\d", text) and not _is_plain_text(text):
+            return super().to_json(text) if str in self.classes else parse_json(text)
+        return text if str in self.classes else self._delocalize(text, datetime, date)
+
+    def _delocalize(self, text: str, *preferred: type) -> str:
+        return _delocalize(text, next((cls for cls in preferred if cls in self.classes), str))
 
 
 class ChoiceInput(Input):
@@ -197,11 +201,18 @@ class ListInput(Input):
     def to_json(self, text: str) -> Any:
         if re.match(r"""\s*([\[{]|\(['"])""", text) or text.strip() == "null" or self.means_none(text.strip()):
             return parse_json(text)
-        items = self.split(text)
-        return [str(item) if isinstance(item, user_text.Quoted) else self.item.to_json(item) for item in items]
+        items, takes_text = self.split(text), type(self.item) in (Input, UnionInput) or self._item_classes == {str}
+        return [
+            str(item) if takes_text and isinstance(item, user_text.Quoted) else self.item.to_json(item)
+            for item in items
+        ]
+
+    @property
+    def _item_classes(self) -> set[type]:
+        return getattr(self.item, "classes", {getattr(self.item, "cls", object)})
 
     def split(self, text: str) -> list[str]:
-        classes = getattr(self.item, "classes", {getattr(self.item, "cls", object)})
+        classes = self._item_classes
         is_whole = classes.isdisjoint((float, Decimal, timedelta))
         may_be_numbers = classes != {str} and (not is_whole or re.fullmatch(r"[-+\d\s.,;]+", text))
         return user_text.split_numbers(text, is_whole=is_whole) if may_be_numbers else user_text.split_items(text)
