@@ -179,7 +179,7 @@ def make_aware(naive: datetime, zone: Any = None) -> datetime:
 # Quotes and lists
 
 #: Text in quotes. Phones, chats and word processors replace straight quotes with typographic ones.
-QUOTED = r""""(?:[^"\\]|\\.)*+"|'[^']*+'|[“”„][^“”]*+[“”]|[‘’‚][^‘’]*+[‘’]|[«»][^«»]*+[«»]"""  # noqa: RUF001
+QUOTED = r""""(?:[^"\\]|\\.)*+"|'[^']*+'|[“”„][^“”„]*+[“”]|[‘’‚][^‘’‚]*+[‘’]|[«»][^«»]*+[«»]"""  # noqa: RUF001
 OPENING_QUOTES = "\"'“”„‘’‚«»"  # noqa: RUF001
 _ITEM = rf"\s*+(?:({QUOTED})[^\S\n]*+|(?![{OPENING_QUOTES}])([^SEPARATOR\n]*+))(?:[SEPARATOR\n]|\Z)"
 _BEFORE_QUOTES = r"(?:[\w.-]++=|-\w)?"
@@ -213,11 +213,11 @@ def split_numbers(text: str, *, is_whole: bool) -> list[str]:
     """Like `split_items()`, but refuse commas and spaces that could be inside a number. Semicolons are clear."""
     if ";" in text:
         return split_items(text, ";")
-    items = split_items(text)
-    for part in map(str.strip, re.split(r",\s|\n", re.sub(QUOTED, "\n", text))):
+    items, unquoted = split_items(text), re.sub(rf"(?<![^\s,])(?:{QUOTED})", "\n", text)
+    for part in map(str.strip, re.split(r",\s|\n", unquoted)):
         if _HAS_GROUPS.search(part) or (not is_whole and _HAS_DECIMAL_COMMAS.fullmatch(part.strip(","))):
             raise UnclearText(part, _("Put a comma and a space between values, or end each value with a semicolon."))
-    if days := re.search(r"\d days?, \d+:\d+", re.sub(QUOTED, "", text)):  # as Python writes one timedelta
+    if days := re.search(r"\d days?, \d+:\d+", unquoted):  # as Python writes one timedelta
         raise UnclearText(days[0], _("Put single quotes around the whole value, or enter a JSON list."))
     return items
 
