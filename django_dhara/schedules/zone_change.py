@@ -19,11 +19,11 @@ SAMPLE = 200
 
 _COLUMNS = ", ".join(DueSchedule._fields).replace("payload, options", "'' AS payload, '' AS options")
 #: A slot that is due stays, like any other that was missed during a deploy. Other codebases have their own zone.
-#: An imported schedule has the source ADMIN, and its first slot need not match its expression.
+#: Any schedule that is not declared in code may be an imported one, whose first slot need not match its expression.
 _SCHEDULES = f"""statement_timestamp(), {_COLUMNS} FROM dhara_schedule
 WHERE backend = %(backend)s AND cron <> '' AND time_zone = '' AND paused_at IS NULL
   AND next_slot > statement_timestamp() AND function = ANY (%(function)s::text[])
-  AND (source <> 'ADMIN' OR last_slot IS NOT NULL)"""
+  AND (source = 'CODE' OR last_slot IS NOT NULL)"""
 _ALL = f"/* dhara:zone_change */ SELECT {_SCHEDULES}"
 _SAMPLE = f"""/* dhara:zone_change */
 SELECT * FROM (SELECT DISTINCT ON (cron, next_slot) {_SCHEDULES}) AS schedule ORDER BY random() LIMIT {SAMPLE}

@@ -446,7 +446,7 @@ def test_a_worker_moves_the_future_slots_that_were_planned_in_another_time_zone(
         schedules.set(name, cron("0 3 1 1 *", tz=tz), add.bind(1))
     missed = datetime(2026, 1, 1, 3, tzinfo=UTC)
     Schedule.objects.filter(name="missed").update(next_slot=missed, due_at=missed)
-    Schedule.objects.filter(name="imported").update(source="ADMIN")
+    Schedule.objects.exclude(name="imported").update(last_slot=missed - HOUR)
     settings.TIME_ZONE = "Asia/Tokyo"
     Scheduler(backend_of(add), backend_of(add).settings, lambda *calls: None)._save_declared_schedules(
         sql.on("default")

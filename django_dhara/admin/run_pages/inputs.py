@@ -68,7 +68,8 @@ class Input:
 
     def describe(self, default: Any) -> str:
         with suppress(TypeError, ValueError):  # a default can be any object
-            return "None" if default is None else re.sub(r"\n *", " ", self.to_text(to_plain(default)))
+            text = "None" if default is None else self.to_text(to_plain(default))
+            return text if isinstance(default, str) else re.sub(r"\n *", " ", text)
         return str(default)
 
     def to_text(self, value: Any) -> str:
