@@ -41,7 +41,11 @@ def encode_call(
     except PayloadError as error:
         first_error = error
     else:
-        if encoded.is_altered and task and any(typed.keeps_types(annotations_of(task)[k]) for k in _join(args, kwargs)):
+        if (
+            encoded.is_altered
+            and task
+            and any(typed.keeps_types(annotations_of(task)[key], value) for key, value in _join(args, kwargs).items())
+        ):
             return _encode_typed(task, args, kwargs, max_bytes, strict) or encoded
         return encoded
     if typed_call := _encode_typed(task, args, kwargs, max_bytes, strict):
@@ -129,7 +133,7 @@ def encode_return_value(task: Any, value: object, *, max_bytes: int) -> Complete
         return as_json
     try:
         annotation, is_dropped = annotations_of(task).result, (warning or "").startswith(STORED_AS_NULL)
-        converted = (is_dropped or typed.keeps_types(annotation)) and typed.convert(
+        converted = (is_dropped or typed.keeps_types(annotation, value)) and typed.convert(
             value, annotation, "result", Walk(max_bytes)
         )
         if not converted:

@@ -27,7 +27,7 @@ from __future__ import annotations
 
 import json
 from base64 import b64encode
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import MISSING, fields, is_dataclass
 from datetime import date, datetime, time, timedelta
@@ -78,7 +78,7 @@ def convert(value: object, annotation: Annotation, root: str, walk: Walk, *, alw
         raise refused.under(root) from refused.__cause__
     except Exception as error:  # reading the attributes of an object can run user code
         raise PayloadError(f"{root}: could not be read: {type(error).__name__}") from error
-    return converted if converter.is_typed or (converted[1] and (always or keeps_types(annotation))) else None
+    return converted if converter.is_typed or (converted[1] and (always or keeps_types(annotation, value))) else None
 
 
 def to_plain(value: Any, annotation: Annotation = ANY_CLASS) -> Any:
@@ -86,7 +86,7 @@ def to_plain(value: Any, annotation: Annotation = ANY_CLASS) -> Any:
     if type(value) in (str, int):
         return value
     with suppress(PayloadError):
-        if converted := convert(value, ANY_CLASS, "value", Walk(50_000_000), always=keeps_types(annotation)):
+        if converted := convert(value, ANY_CLASS, "value", Walk(50_000_000), always=keeps_types(annotation, value)):
             return converted[0]
     return value
 
@@ -107,28 +107,29 @@ def kind_of(cls: type) -> str | None:
     return "pydantic" if hasattr(cls, "model_construct") and hasattr(cls, "model_fields") else None
 
 
-@lru_cache(maxsize=1000)
 def needs_note(cls: type) -> bool:
     """Return whether instances of this class are non-JSON values that can be restored with a type note."""
     is_builtin = issubclass(cls, (UUID, date, time, timedelta, Decimal, set, frozenset))
     return is_builtin or kind_of(cls) not in (None, "namedtuple")
 
 
-def keeps_types(annotation: Annotation) -> bool:
-    """Return whether a container in the annotation can hold a non-JSON type. Then it always keeps its tuples and keys.
+def keeps_types(annotation: Annotation, value: object) -> bool:
+    """Return whether the value is a container that is annotated with a non-JSON type. It keeps its tuples and keys.
 
     Otherwise, the keys of a `dict[int, Decimal | None]` would become strings whenever all values are None.
     """
-    return annotation.is_resolved and _has_typed_container(annotation)
+    return annotation.is_resolved and isinstance(value, _typed_containers(annotation))
 
 
 @lru_cache(maxsize=1000)
-def _has_typed_container(annotation: Annotation) -> bool:
-    return any(any(map(_is_container, each.classes)) and has_typed_class(each) for each in annotation.members)
+def _typed_containers(annotation: Annotation) -> tuple[type, ...]:
+    members = (member for member in annotation.members if has_typed_class(member))
+    containers = (cls for member in members for cls in member.classes if _is_container(cls))
+    return tuple(Mapping if issubclass(cls, Mapping) else cls for cls in containers)  # a TypedDict has no instances
 
 
 def _is_container(cls: type) -> bool:
-    return issubclass(cls, Iterable) and not issubclass(cls, str | bytes) and not needs_note(cls)
+    return (cls in (Iterable, Collection) or issubclass(cls, Mapping | Sequence)) and not issubclass(cls, str | bytes)
 
 
 def has_typed_class(annotation: Annotation, seen: tuple[type, ...] = ()) -> bool:

@@ -51,7 +51,8 @@ def read(payload: Any, part: str) -> dict[str, Any]:
 def exact_arguments(payload: Any, subscriber: DjangoTask) -> dict[str, Any]:
     arguments, annotations = {}, annotations_of(subscriber)
     for name, converted in read(payload, "exact").items():
-        if converted and typed.keeps_types(annotations[name]):
-            with suppress(PayloadError):  # a named tuple that the annotation does not mention stays a list
-                arguments[name] = restore(converted[0], converted[1], annotations[name], load=False)
+        with suppress(PayloadError):  # a named tuple that the annotation does not mention stays a list
+            value = converted and restore(converted[0], converted[1], annotations[name], load=False)
+            if typed.keeps_types(annotations[name], value):
+                arguments[name] = value
     return arguments

@@ -7,6 +7,7 @@
     define.py       stores schedules that are declared in code, set at run time or created in the admin
     owners.py       distinguishes the schedules of the HTTP API from those of `schedules.set()`
     renames.py      prevents duplicate schedules when a function is renamed
+    zone_change.py  moves the next slots after a change of `TIME_ZONE`
     change.py       pauses, resumes, runs and removes schedules
     delete.py       deletes schedules together with their history
     tick.py         enqueues the tasks of the slots that are due

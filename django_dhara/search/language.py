@@ -43,7 +43,7 @@ _NAME = re.compile(r"payload\.[^\s:\",]+|[A-Za-z_]+(?:\.[^\s:\",]*)?")
 #: The start of an argument as the admin shows it, such as `order_id=26`, or with a colon, like any other field.
 _ARGUMENT = re.compile(r"([^\W\d]\w*)((?:\.\w+)*)([=:])")
 #: Matches values that can be written without quotes.
-_PLAIN = re.compile(rf"(?!-)[^\s{OPENING_QUOTES},\\:*]+")
+_PLAIN = re.compile(rf"(?![-\[{{])[^\s{OPENING_QUOTES},\\:*]+")
 
 
 class Value(NamedTuple):

@@ -46,7 +46,7 @@ def encode(value: object, annotation: GetAnnotation, *, max_bytes: int) -> tuple
         if converted is None:
             raise
     else:
-        if not walk.has_converted or not typed.keeps_types(annotation()):
+        if not walk.has_converted or not typed.keeps_types(annotation(), value):
             return text, None
         converted = typed.convert(value, annotation(), "value", Walk(max_bytes)) or (value, None)
     plain, note = converted

@@ -158,7 +158,7 @@ def test_the_stored_format_does_not_change():
     assert json.loads(encode(value).text) == json.loads(text)
 
 
-@pytest.mark.parametrize("value", ["2026-05-01", (1, 2), {1: "a"}, b"text", 1e16, Point(1, 2), OrderedDict(a=1)])
+@pytest.mark.parametrize("value", ["2026-05-01", (1, 2), {1: "a"}, b"text", 1e16, OrderedDict(a=1)])
 def test_json_values_are_stored_and_received_as_before_whatever_the_annotation(value):
     before = payload.encode([value], {}, max_bytes=1000)
     assert encode(value, date | Point | tuple[int, ...]) == before
@@ -264,13 +264,14 @@ def test_choices_arrive_as_their_values_unless_the_annotation_mentions_them():
 def test_strict_mode_accepts_whatever_comes_back_unchanged():
     assert receive(encode((ID, {1: b"a"}), strict=True).text) == (ID, {1: b"a"})
     with pytest.raises(PayloadError, match="tuple would be stored as"):
-        encode((1, 2), strict=True)
+        encode((1, 2), tuple[int, int], strict=True)
 
 
 def test_an_annotation_that_cannot_be_evaluated_matters_only_if_a_class_is_needed():
     assert round_trip([ID, Point(1, 2)], "Missing") == [ID, (1, 2)]
     with pytest.raises(PayloadTypeError, match="uses 'Missing', which is not defined at run time; import it"):
-        encode(Color.RED, "Color | Missing")
+        encode(Color.RED, "Level | Missing")
+    assert round_trip(Color.RED, "Color | Missing") is Color.RED
 
 
 @dataclass

@@ -54,7 +54,6 @@ from django.db.models import Count, Window
 from django.db.models.functions import RowNumber
 from django.dispatch import Signal
 from django.http import HttpResponse
-from django.utils import timezone
 from django.utils.translation import gettext_lazy
 from psycopg.pq import ExecStatus
 
@@ -642,19 +641,17 @@ def test_a_change_list_can_be_subclassed(rf, admin_user):
 @relies_on(
     "Django",
     "django.contrib.admin.utils.label_for_field django.contrib.admin.utils.lookup_field "
-    "django.contrib.admin.utils.quote django.contrib.admin.utils.unquote django.forms.utils.from_current_timezone",
+    "django.contrib.admin.utils.quote django.contrib.admin.utils.unquote",
     "admin/* templatetags/dhara_fleet.py",
 )
 def test_the_admins_functions_for_cells_and_keys():
     """The pages have their own templates, but show values and build URLs as the admin does."""
     from django.contrib.admin import utils
-    from django.forms.utils import from_current_timezone
 
     model_admin = admin.ModelAdmin(Group, admin.site)
     assert utils.label_for_field("name", Group, model_admin) == "name"
     assert utils.lookup_field("name", Group(name="a"), model_admin)[2] == "a"
     assert (utils.quote("a/b"), utils.unquote("a_2Fb")) == ("a_2Fb", "a/b")
-    assert from_current_timezone(datetime(2020, 1, 1)).tzinfo == timezone.get_current_timezone()
 
 
 @relies_on("Django", "django.utils.csp.nonce_attr", "templatetags/dhara_csp.py")
