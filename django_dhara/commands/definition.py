@@ -12,7 +12,6 @@ from django.core.management import CommandError, call_command
 from django_dhara.commands.arguments import Declaration
 from django_dhara.commands.streams import Output, redirect
 from django_dhara.compat import InvalidTask, TaskResult, get_annotations
-from django_dhara.logs.scrubbing import scrub
 from django_dhara.signals import current_run
 from django_dhara.tasks import Call, Task, registry, task
 from django_dhara.tasks.arguments import value_checks
@@ -117,22 +116,18 @@ def _run(declaration: Declaration, args: tuple[Any, ...], options: dict[str, Any
     options = options | declaration.check(args, options)
     output = Output(_max_output_bytes())
     try:
-        with redirect(output.stream):
+        with redirect(output.stream, output.error_stream):
             _call(declaration.name, (*declaration.args, *args), options, output)
     except BaseException as error:
         # Attach the output to the exception as a note. Putting it in the message would stop the admin from grouping
         # identical errors.
-        if text := _scrubbed(output).rstrip():
+        if text := output.text().rstrip():
             error.add_note(f"The output of {declaration.name} ended with:\n{text[-MAX_ERROR_OUTPUT:]}")
         raise
+    else:
+        return output.text()
     finally:
-        output.finish()
-    return _scrubbed(output)
-
-
-def _scrubbed(output: Output) -> str:
-    run = current_run.get()
-    return "\n".join(scrub(run.claim.function, line) for line in output.text().split("\n")) if run else output.text()
+        output.flush()
 
 
 def _max_output_bytes() -> int:
@@ -144,11 +139,11 @@ def _max_output_bytes() -> int:
 def _call(name: str, args: tuple[Any, ...], options: dict[str, Any], output: Output) -> None:
     """Call the command, and raise an exception if `manage.py` would have exited with a nonzero status."""
     try:
-        call_command(name, *args, **options, stdout=output.stream, stderr=output.stream)
+        call_command(name, *args, **options, stdout=output.stream, stderr=output.error_stream)
     except CommandError as error:
         if error.returncode != 0:
             raise
-        output.stream.write(f"{error}\n")
+        output.error_stream.write(f"{error}\n")
     except SystemExit as error:
         if error.code is not None and not isinstance(error.code, int):
             raise CommandError(f"{name} exited with code 1: {error.code}") from error

@@ -19,20 +19,29 @@ from typing import Any, TextIO
 
 from django_dhara.logs import scrubbing
 from django_dhara.logs.capture import OutputCapture
+from django_dhara.signals import current_run
 
 _redirected: ContextVar[dict[str, TextIO] | None] = ContextVar("dhara_command_streams", default=None)
 _installation = Lock()
+#: `SCRUB` would miss a secret in a line that is split, so a longer line than this is left out.
+MAX_SCRUBBED_BYTES = 1_000_000
 
 
 class Output(io.RawIOBase):
-    """Keeps the last `max_bytes` of the text that is written to `stream`, and adds it to the run's log."""
+    """Keeps the last `max_bytes` of the text that is written to its two streams, and adds it to the run's log."""
 
     name = "<output of a command>"
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes, self._end, self._size = max_bytes, bytearray(), 0
         self._log = OutputCapture()
-        self.stream = io.TextIOWrapper(self, encoding="utf-8", errors="backslashreplace", write_through=True)
+        run = current_run.get() if scrubbing.is_configured() else None
+        self._scrubbers = [_Scrubber(self, run.claim.function) for _ in range(2)] if run else []
+        streams = [
+            io.TextIOWrapper(raw, encoding="utf-8", errors="backslashreplace", write_through=True)
+            for raw in self._scrubbers or [self]
+        ]
+        self.stream, self.error_stream = streams[0], streams[-1]
 
     def writable(self) -> bool:
         return True
@@ -47,27 +56,54 @@ class Output(io.RawIOBase):
     def flush(self) -> None:
         self._log.flush()
 
-    def finish(self) -> None:
-        self._log.finish()
-
     def fileno(self) -> int:
         """Return the file descriptor of the process's stdout, so that this stream can be passed to a subprocess."""
         return 1
 
     def text(self) -> str:
-        end = self._end
-        if self._size > len(end) and scrubbing.is_configured():  # a secret cannot be recognized without its beginning
-            end = end.partition(b"\n")[2]
-        omitted = self._size - len(end)
+        """Return the output, once the command has ended."""
+        for scrubber in self._scrubbers:
+            scrubber.pass_on()
+        omitted = self._size - len(self._end)
         notice = f"[... {omitted} bytes left out ...]\n" if omitted > 0 else ""
-        return notice + end.decode(errors="replace").replace("\0", "\N{REPLACEMENT CHARACTER}")
+        return notice + self._end.decode(errors="replace").replace("\0", "\N{REPLACEMENT CHARACTER}")
+
+
+class _Scrubber(io.RawIOBase):
+    """Collects whole lines of one stream, however it is flushed, and passes them through `SCRUB` to the output."""
+
+    name = Output.name
+
+    def __init__(self, output: Output, function: str) -> None:
+        self._output, self._function, self._pending = output, function, bytearray()
+
+    def writable(self) -> bool:
+        return True
+
+    def fileno(self) -> int:
+        return self._output.fileno()
+
+    def write(self, data: Any) -> int:
+        for number, piece in enumerate(() if scrubbing.is_scrubbing.get() else bytes(data).split(b"\n")):
+            if number:
+                self.pass_on("\n")
+            if len(self._pending) <= MAX_SCRUBBED_BYTES:
+                self._pending += piece
+        return len(data)
+
+    def pass_on(self, ending: str = "") -> None:
+        line, self._pending = self._pending, bytearray()
+        text = "(This line was not stored, because it is too long to scrub.)"
+        if len(line) <= MAX_SCRUBBED_BYTES:
+            text = scrubbing.scrub(self._function, line.removesuffix(b"\r").decode(errors="replace"))
+        self._output.write((text + "\r" * line.endswith(b"\r") + ending).encode(errors="backslashreplace"))
 
 
 @contextmanager
-def redirect(output: TextIO) -> Iterator[None]:
-    """Send stdout and stderr to `output`, and read stdin from the null device, in the current context only."""
+def redirect(output: TextIO, errors: TextIO | None = None) -> Iterator[None]:
+    """Redirect stdout and stderr, and read stdin from the null device, in the current context only."""
     with Path(os.devnull).open(encoding="utf-8") as empty:
-        streams = {"stdin": empty, "stdout": output, "stderr": output}
+        streams = {"stdin": empty, "stdout": output, "stderr": errors or output}
         with _installation:
             for name in streams:
                 stream = getattr(sys, name)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from django_dhara.encoding.tracebacks import clean_text
 from django_dhara.logs.lines import Line
-from django_dhara.logs.scrubbing import is_configured, is_scrubbing, scrub
+from django_dhara.logs.scrubbing import is_scrubbing, scrub
 from django_dhara.signals import current_run
 from django_dhara.tasks import registry
 
@@ -30,8 +30,6 @@ QUEUE_LOGGERS = ("django_dhara.", "django.tasks.", "django_tasks.")
 _MAX_NAME_BYTES = 100
 #: Output without a line break is split into lines of about this many bytes.
 _MAX_PENDING_BYTES = 8000
-#: `SCRUB` would miss a secret in a line that is split. So it gets whole lines, and longer ones than this are left out.
-_MAX_SCRUBBED_BYTES = 1_000_000
 
 #: True while a record is being handled. Anything that a handler logs or prints is not captured a second time.
 _is_handling: ContextVar[bool] = ContextVar("dhara_is_handling_record", default=False)
@@ -61,7 +59,7 @@ def _wrap_call_handlers() -> None:
         try:
             call_handlers(self, record)  # first, because a handler's filter may remove secrets from the record
             if not _is_about_queue(record):
-                _add(run, record.levelname, record.name, _format(record))
+                _add(run, record.levelname, record.name, scrub(run.claim.function, _format(record)))
         finally:
             _is_handling.reset(token)
 
@@ -114,7 +112,7 @@ def _event_of(fields: Mapping[object, object]) -> str:
 
 
 def _add(run: Run, level: object, logger: object, message: str) -> None:
-    text = clean_text(scrub(run.claim.function, message), max_bytes=run.options.max_log_bytes // 4)
+    text = clean_text(message, max_bytes=run.options.max_log_bytes // 4)
     run.reporter.log(run, Line(time_ns() // 1_000_000 / 1000, _clean_name(str(level)), _clean_name(str(logger)), text))
 
 
@@ -127,28 +125,18 @@ class OutputCapture:
     """Splits a stream of UTF-8 into lines, and adds them to the log of the run that was current at its creation."""
 
     def __init__(self) -> None:
-        self._run, self._pending = current_run.get(), bytearray()
-        self._needs_whole_lines = is_configured()
+        self._run, self._pending = current_run.get(), b""
 
     def write(self, data: bytes) -> None:
         if self._run is None or not _is_captured(self._run):
             return
-        *ends, rest = data.split(b"\n")
-        for end in ends:
-            line, self._pending = self._pending + end, bytearray()
-            if self._needs_whole_lines and len(line) > _MAX_SCRUBBED_BYTES:
-                line[:] = b"(This line was not stored, because it is too long to scrub.)"
+        *lines, self._pending = (self._pending + data).split(b"\n")
+        for line in lines:
             _add(self._run, "", "", line.decode(errors="replace").removesuffix("\r"))
-        if len(self._pending) <= _MAX_SCRUBBED_BYTES:
-            self._pending += rest
         if len(self._pending) > _MAX_PENDING_BYTES:
             self.flush()
 
     def flush(self) -> None:
         """Add an unfinished line to the log. A command may hang after it has printed "Connecting...", for example."""
-        if not self._needs_whole_lines:
-            self.finish()
-
-    def finish(self) -> None:
         if self._pending:
             self.write(b"\n")

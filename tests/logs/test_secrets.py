@@ -164,12 +164,12 @@ def test_the_failure_of_a_command_is_quoted_without_its_output(db):
 
 
 @pytest.mark.parametrize("length", [0, 8000, 2_000_000])
-def test_a_line_of_output_is_not_split_before_it_is_scrubbed(stored, settings, length):
+def test_a_line_of_output_is_scrubbed_before_it_is_cut_or_mixed_with_another(stored, settings, length):
     settings.DHARA = {"SCRUB": MASK}
-    output = Output(max_bytes=8)
-    for piece in "." * length + SECRET[:3], SECRET[3:], "\nend":
-        print(piece, end="", file=output.stream, flush=True)
-    output.finish()
-    first, last = stored()
-    assert (first.endswith("too long to scrub.)" if length > 8000 else "[masked]"), last) == (True, "end")
-    assert output.text().endswith("left out ...]\nend")
+    output, end = Output(max_bytes=8), "too long to scrub.)" if length > 8000 else "[masked]"
+    print("." * length + SECRET[:3], end="", file=output.stream, flush=True)
+    print("warning", file=output.error_stream)
+    print(SECRET[3:], end="\nend", file=output.stream)
+    assert output.text().endswith(f"left out ...]\n{end[-4:]}\nend")
+    output.flush()
+    assert [line[-len(end) :] for line in stored()] == ["warning", end, "end"]
