@@ -44,7 +44,7 @@ def read_number(text: str, *, is_whole: bool = False) -> str:
     point, separator = get_format("DECIMAL_SEPARATOR"), get_format("THOUSAND_SEPARATOR")
     group = rf"[\s{re.escape(f'.{separator}'.replace(point, ''))}]"
     match = re.fullmatch(rf"([-+]?)(\d+|[1-9]\d?\d?(?:{group}\d{{3}})+)(?:{re.escape(point)}(\d+))?", text)
-    if not match:
+    if not match or (is_whole and match[3]):
         return text
     number = match[1] + re.sub(r"\D", "", match[2]) + (f".{match[3]}" if match[3] else "")
     if number != text and not is_whole and re.fullmatch(r"[-+]?\d+\.\d+", text):
@@ -121,7 +121,7 @@ _ISO = re.compile(rf"\d{{4}}(?:-\d\d?-\d\d?|\d{{4}}|-?W\d\d(?:-?\d)?)(?:[Tt _]{_
 
 
 def read_time(text: str) -> time:
-    if ":" not in text or not re.fullmatch(f"T?{_CLOCK}", text):  # without a colon, "2026" would be 20:26
+    if ":" not in text or not re.fullmatch(f"T?(?!24){_CLOCK}", text):  # "2026" would be 20:26, and 24:00 would be 0:00
         raise ValueError("the text is not a time")
     return time.fromisoformat(f"0{text}" if text[1] == ":" else text)
 

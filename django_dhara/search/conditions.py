@@ -69,6 +69,7 @@ _TIME_LOOKUPS = {
 _SHOWN_LENGTH = 40
 _JSON_NUMBER = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?")
 _UUID = re.compile(r"[0-9a-fA-F]{8}(-?[0-9a-fA-F]{4}){4}[0-9a-fA-F]{8}")
+_IS_NUMBER = "(payload #> %s::text[] = %s::jsonb) IS TRUE"
 _HAS_VALUE = (
     "strict $ ? (exists(@.args.**{1 to 10} ? (@ == $text || @ == $other))"
     " || exists(@.kwargs.**{1 to 10} ? (@ == $text || @ == $other)))"
@@ -139,6 +140,8 @@ def _match_path(path: list[str], value: language.Value) -> Q:
     if not value.text:  # a missing argument has no text either
         return Q(Exact(_argument_as_text(path, " #> "), '""'))
     condition, other = Q(Exact(_argument_as_text(path), Value(value.text))), _other_form(value)
+    if _JSON_NUMBER.fullmatch(value.text) and not value.exact:  # 26 equals 26.0
+        return condition | Q(RawSQL(_IS_NUMBER, (_full_path(path), value.text), BooleanField()))  # noqa: S611 - the values are bound
     return condition | Q(Exact(_argument_as_text(path, " #> "), other)) if other else condition
 
 
@@ -248,15 +251,15 @@ def _match_id_prefix(column: str, text: str) -> Q:
 
 
 def _argument_as_text(path: list[str], operator: str = " #>> ") -> Coalesce:
-    """Return an expression that extracts a task argument as text, or with the operator `#>` as JSON text.
-
-    If the path starts with a number, it refers to a positional argument.
-    """
-    if path[0] not in ("args", "kwargs"):
-        path = ["args" if path[0].isdecimal() else "kwargs", *path]
-    keys = Value(path, output_field=ArrayField(TextField()))
+    """Return an expression that extracts a task argument as text, or with the operator `#>` as JSON text."""
+    keys = Value(_full_path(path), output_field=ArrayField(TextField()))
     text = Func(F("payload"), keys, arg_joiner=operator, template="(%(expressions)s)::text", output_field=TextField())
     return Coalesce(text, Value("", output_field=TextField()))
+
+
+def _full_path(path: list[str]) -> list[str]:
+    """Return a path within the payload. If it starts with a number, it refers to a positional argument."""
+    return path if path[0] in ("args", "kwargs") else ["args" if path[0].isdecimal() else "kwargs", *path]
 
 
 def find_worker_ids(value: language.Value, alias: str) -> Iterable[UUID]:

@@ -43,7 +43,7 @@ _NAME = re.compile(r"payload\.[^\s:\",]+|[A-Za-z_]+(?:\.[^\s:\",]*)?")
 #: The start of an argument as the admin shows it, such as `order_id=26`, or with a colon, like any other field.
 _ARGUMENT = re.compile(r"([^\W\d]\w*)((?:\.\w+)*)([=:])")
 #: Matches values that can be written without quotes.
-_PLAIN = re.compile(rf"(?![-\[{{])[^\s{OPENING_QUOTES},\\:*]+")
+_PLAIN = re.compile(rf"(?![-\[{{]|(?:AND|OR|NOT)$)[^\s{OPENING_QUOTES},\\:*<=>]+")
 
 
 class Value(NamedTuple):
@@ -365,7 +365,15 @@ def _split_field(text: str) -> tuple[str, str, str]:
     """Split a word into `(field, colon, value)`. The first two are empty if the word has no field name."""
     if "\x00" in text:
         raise _InvalidTerm(_("A search cannot contain NUL characters."))
+    if re.match(r"[\w.]*(?:!=|==|[<>])|(?:AND|OR|NOT|=)$", text):
+        raise _InvalidTerm(
+            _("This operator is not supported. Use name=value, a leading minus to exclude, or quotes for text.")
+        )
     if (argument := _ARGUMENT.match(text)) and _is_argument(argument[1], argument[3]):
+        if argument[3] == "=" and re.match(rf"[^{OPENING_QUOTES},\[]*,.", text):  # 9,90 may be one value or two
+            raise _InvalidTerm(
+                _("Write name=value without commas, or payload.name:a,b for several values. Put text in quotes.")
+            )
         return f"{PAYLOAD}{argument[1]}{argument[2]}", ":", text[argument.end() :].removesuffix(",")
     match = _NAME.match(text)
     if match and text[match.end() : match.end() + 1] == ":":

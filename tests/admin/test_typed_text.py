@@ -129,6 +129,8 @@ def test_the_value_is_the_one_that_was_meant(language, hint, text, value):
         ("en", WORDS, "--set=name='Ann Lee'", "single quotes"),
         ("en", timedelta, "3 60", "Expected"),
         ("en", timedelta, "1M", "Expected"),
+        ("en", time, "24:00", "Expected"),
+        ("de", int, "1,000", '"1,000"'),
         ("en", time, "08:30.5", "Expected"),
         ("en", datetime, "2026-12-31 08.30", "Expected"),
         ("en", datetime, "2026-12-31 08-10", "Expected"),
@@ -237,10 +239,10 @@ def test_an_argument_in_the_list_can_be_searched_for(value):
 
 
 def test_a_search_accepts_other_spellings(db):
-    task = untyped.enqueue(key=KEY, name="Ann Lee")
+    task = untyped.enqueue(key=KEY, name="Ann Lee", weight=26.0)
     kwargs = {"to": "Ann <Ann@example.org>, bob@example.org"}
     mail = a_task(function="django_dhara.mail.tasks.send_email", queue="mail", payload={"args": [], "kwargs": kwargs})
-    for text in str(KEY).upper(), f"payload.key:{KEY.hex}", "name='Ann Lee'", "„Ann Lee“", "»Ann Lee«":
+    for text in "weight=26", str(KEY).upper(), f"payload.key:{KEY.hex}", "name='Ann Lee'", "„Ann Lee“", "»Ann Lee«":
         assert found(text) == {task.id}
     for text in "payload.to:ann@example.org", "bob@example.org", "-queue:“default”", "-queue:« default »":
         assert found(text) == {str(mail.id)}
@@ -252,6 +254,12 @@ def test_a_search_accepts_other_spellings(db):
     [
         "-queue:“default",
         "-ids=[1, 2]",
+        "price=9,90",
+        "v!=26",
+        "-v==26",
+        "v>1",
+        "v = 1",
+        "9 OR 90",
         "ship(order_id=26)",
         "after:2026-12-31T08.30",
         r'"\x00"',

@@ -354,6 +354,8 @@ class ScheduleForm(TaskOptionsForm):
         elif expression or seconds is not None:
             with self._report_errors_on("cron" if expression else "interval"):
                 cron(expression) if expression else every(seconds=seconds)
+        if seconds is not None and not expression and data.get("time_zone"):
+            self.add_error("time_zone", _("An interval has no time zone. Leave this empty, or use a cron expression."))
         if {*options, "time_zone", "cron", "interval"} & self.errors.keys():
             return
         with self._report_errors_on("cron" if expression else "interval"):
