@@ -37,9 +37,9 @@ class Output(io.RawIOBase):
         self._log = OutputCapture()
         run = current_run.get() if scrubbing.is_configured() else None
         self._scrubbers = [_Scrubber(self, run.claim.function) for _ in range(2)] if run else []
+        targets: list[Any] = [*self._scrubbers] or [self]
         streams = [
-            io.TextIOWrapper(raw, encoding="utf-8", errors="backslashreplace", write_through=True)
-            for raw in self._scrubbers or [self]
+            io.TextIOWrapper(raw, encoding="utf-8", errors="backslashreplace", write_through=True) for raw in targets
         ]
         self.stream, self.error_stream = streams[0], streams[-1]
 

@@ -323,6 +323,7 @@ def test_a_new_name_or_new_arguments_keep_the_next_slot(client):
         ({"interval_0": "5"}, "cron", "either a cron expression or an interval"),
         ({"cron": "", "interval_0": "0.1", "interval_1": "seconds"}, "interval", "between one second and"),
         ({"time_zone": "Mars/Base"}, "time_zone", "time zone 'Mars/Base'"),
+        ({"cron": "", "interval_0": "5", "time_zone": "Asia/Tokyo"}, "time_zone", "An interval has no time zone"),
         ({"missed": "3"}, "overlap", "several runs at once"),
         ({"missed": "1001"}, "missed", "1000"),
         ({"jitter": "-1"}, "jitter", "between 0 and 86400"),
