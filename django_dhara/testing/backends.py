@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, cast
 from uuid import UUID
 
 from django.core.signals import setting_changed
+from django.db import connections
 from django.dispatch import receiver
 from django.utils import timezone
 from django.utils.translation import gettext as _
@@ -46,6 +47,7 @@ from django_dhara.tasks.routing import on_shard
 from django_dhara.testing import graph, memory_steps
 from django_dhara.testing.erasing import erase_unneeded
 from django_dhara.testing.memory import Entry, Memory, mark_running
+from django_dhara.testing.shield import blocks_of_test_case
 from django_dhara.unique.deduplicate import copy_as_duplicate
 
 if TYPE_CHECKING:
@@ -63,6 +65,8 @@ if TYPE_CHECKING:
 _entries: dict[str, list[Entry]] = {}
 _events: dict[str, list[tuple[str, dict[str, Any]]]] = {}
 _throttles: dict[str, dict[str, datetime]] = {}
+#: The transactions of a TestCase in which that state was used: the connection, the block, and the earlier contents.
+_test_blocks: list[tuple[Any, Any, list[Any]]] = []
 
 
 @dataclass(slots=True)
@@ -85,6 +89,21 @@ def _clear_on_setting_change(*, setting: str, **kwargs: Any) -> None:
         _throttles.clear()
 
 
+def _follow_test_case() -> None:
+    """Forget what was added in the transaction of a TestCase once that has ended, as the database does."""
+    lists: list[list[Any]] = [*_entries.values(), *_events.values()]
+    while _test_blocks and _test_blocks[-1][1] not in blocks_of_test_case(_test_blocks[-1][0]):
+        kept = set(map(id, _test_blocks.pop()[2]))
+        for items in lists:
+            items[:] = [item for item in items if id(item) in kept]
+        _throttles.clear()
+    for connection in connections.all(initialized_only=True):
+        if blocks := blocks_of_test_case(connection):
+            if all(block is not blocks[-1] for _connection, block, _items in _test_blocks):
+                _test_blocks.append((connection, blocks[-1], [*chain(*lists)]))
+            return
+
+
 class MemoryBackend(QueueBackend):
     """The base class of both test backends. It validates calls and keeps them in memory.
 
@@ -96,6 +115,7 @@ class MemoryBackend(QueueBackend):
 
     @property
     def memory(self) -> Memory:
+        _follow_test_case()
         return Memory(_entries.setdefault(self.alias, []))
 
     @property
@@ -106,6 +126,7 @@ class MemoryBackend(QueueBackend):
     @property
     def events(self) -> list[tuple[str, dict[str, Any]]]:
         """The topic and arguments of each event published since the last `clear()`."""
+        _follow_test_case()
         return _events.setdefault(self.alias, [])
 
     def clear(self) -> None:
@@ -117,6 +138,7 @@ class MemoryBackend(QueueBackend):
     @property
     def throttled_until(self) -> dict[str, datetime]:
         """The time at which each limit key's throttle ends. Only `run_all(leave_waiting=True)` respects throttles."""
+        _follow_test_case()
         return _throttles.setdefault(self.alias, {})
 
     def keep_throttle(self, keys: Sequence[str], seconds: float) -> None:
@@ -359,6 +381,7 @@ def _release_tasks() -> list[Entry]:
 
 
 def _combined_memory() -> Memory:
+    _follow_test_case()
     return Memory(list(chain.from_iterable(_entries.values())))
 
 

@@ -22,6 +22,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.pq import TransactionStatus
 
 from django_dhara.run import isolation
+from django_dhara.steps.store import is_test
 
 logger = logging.getLogger("django_dhara.testing")
 
@@ -185,8 +186,14 @@ class _SavedTransaction:
         return True
 
 
+def blocks_of_test_case(connection: BaseDatabaseWrapper) -> list[Any]:
+    """Return the `atomic()` blocks that a TestCase has opened, for its class and for the current test."""
+    return [*filter(is_test, (getattr(block, "dhara_original", block) for block in connection.atomic_blocks))]
+
+
 def _as_test_block(block: Any) -> Any:
     test_block = copy(block)
+    test_block.dhara_original = getattr(block, "dhara_original", block)
     test_block._from_testcase = True  # noqa: SLF001 - the mark that Django's TestCase sets
     return test_block
 

@@ -1,0 +1,37 @@
+"""The test backends forget their tasks when a TestCase rolls back."""
+
+import pytest
+from asgiref.sync import sync_to_async
+from django.db import transaction
+from django.test import TestCase, override_settings
+
+from django_dhara import publish
+from django_dhara.compat import task_backends
+from django_dhara.testing import published, run_all
+from tests.app.tasks import add, enqueue_another
+
+pytestmark = pytest.mark.fast
+
+
+@override_settings(TASKS={"default": {"BACKEND": "django_dhara.testing.ManualBackend"}})
+class TestEachTestStartsWithTheTasksOfItsClass(TestCase):
+    @classmethod
+    def setUpTestData(cls):
+        add.enqueue(1)
+
+    def check(self):
+        publish("test.forgotten")
+        with transaction.atomic():
+            run_all()
+        assert [call.args for call in task_backends["default"].calls] == [[1], ["a"], ["a"]]
+        assert published("test.forgotten") == [{}]
+
+    def test_one(self):
+        enqueue_another.enqueue("a")
+        self.check()
+
+    test_another = test_one
+
+    async def test_async(self):
+        await enqueue_another.aenqueue("a")
+        await sync_to_async(self.check)()
