@@ -86,9 +86,16 @@ def _display_output(function: str, text: str, may_see_logs: bool) -> str:
     return "\n".join(lines) if isinstance(lines, list) else HIDDEN_OUTPUT
 
 
+def is_redacting() -> bool:
+    """Return whether `REDACT_LOGS` is set, even if its value is invalid."""
+    return bool(project.read_with_fallbacks().redact_logs) or any(
+        problem.option == "REDACT_LOGS" for problem in project.find_problems()
+    )
+
+
 def _redact_or_hide(function: str, messages: list[str]) -> list[str] | HiddenReason:
     path = project.read_with_fallbacks().redact_logs
-    if not path and any(problem.option == "REDACT_LOGS" for problem in project.find_problems()):
+    if not path and is_redacting():
         return "redactor_failed"
     if not path:
         return "no_redactor" if redaction.is_redacting() else messages

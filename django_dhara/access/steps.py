@@ -12,10 +12,12 @@ from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.db.models import Func, IntegerField
+from django.contrib.postgres.fields import ArrayField
+from django.db.models import Func, IntegerField, TextField
 from django.db.models.functions import Left, Length
 
-from django_dhara.access import redaction
+from django_dhara.access import logs, redaction
+from django_dhara.commands.definition import is_command
 from django_dhara.database import sql
 from django_dhara.lifecycle.waits import has_table
 from django_dhara.models import Step
@@ -25,6 +27,12 @@ _QUOTED_ID = re.compile(r'"([0-9a-f-]{36})"')
 #: The characters that one id takes in the column `tasks`, with its quotes and its comma.
 _ID_LENGTH = 39
 _TASK_COUNT = Func("tasks", template="json_array_length(%(expressions)s::json)", output_field=IntegerField())
+_CALLED_FUNCTIONS = Func(
+    "tasks",
+    template="ARRAY(SELECT DISTINCT function::text FROM dhara_task"
+    " WHERE id = ANY (ARRAY(SELECT json_array_elements_text(%(expressions)s::json)::uuid)))",
+    output_field=ArrayField(TextField()),
+)
 #: The characters to load of the position of an `each` step. It includes two primary keys.
 _POSITION_LENGTH = 20_000
 
@@ -71,12 +79,15 @@ def count_steps(alias: str, task: UUID) -> int:
     return Step.objects.using(alias).filter(task_id=task).count() if has_table(sql.on(alias)) else 0
 
 
-def read_steps(alias: str, task: UUID, *, offset: int, limit: int, length: int, calls: int) -> list[DisplayedStep]:
+def read_steps(
+    alias: str, task: UUID, *, offset: int, limit: int, length: int, calls: int, may_see_logs: bool = False
+) -> list[DisplayedStep]:
     """Return some of a task's steps, in the order in which they began.
 
     Args:
         length: the maximum number of characters of each value.
         calls: the maximum number of called tasks of each step.
+        may_see_logs: whether the user may see the output of a command that a step has called.
     """
     steps = Step.objects.using(alias).filter(task_id=task).order_by("started_at", "kind", "name")
     rows = steps.defer("value", "types", "tasks").annotate(
@@ -85,8 +96,12 @@ def read_steps(alias: str, task: UUID, *, offset: int, limit: int, length: int, 
         first_tasks=Left("tasks", calls * _ID_LENGTH + 1),
         task_count=_TASK_COUNT,
     )
-    is_redacting = redaction.is_redacting()
-    return [_to_displayed(row, length, is_redacting=is_redacting) for row in rows[offset : offset + limit]]
+    is_redacting, hides_output = redaction.is_redacting(), not may_see_logs or logs.is_redacting()
+    page: list[Any] = [*(rows.annotate(functions=_CALLED_FUNCTIONS) if hides_output else rows)[offset : offset + limit]]
+    for row in page:
+        if hides_output and row.text and row.state == StepState.DONE and any(map(is_command, row.functions)):
+            row.text, row.size = json.dumps("(The output of a command is shown only with its own task.)"), 0
+    return [_to_displayed(row, length, is_redacting=is_redacting) for row in page]
 
 
 def _to_displayed(row: Any, length: int, *, is_redacting: bool) -> DisplayedStep:

@@ -114,7 +114,7 @@ def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schema
         if task_retention.erased
         else redacted_payload(row.function, row.payload_text),
         result=parse_json_column(
-            row.result_text and logs.display_result(row.function, row.result_text, may_see_logs=_may_see_logs(caller))
+            row.result_text and logs.display_result(row.function, row.result_text, may_see_logs=may_see_logs(caller))
         ),
         progress=parse_json_column(row.progress_text),
         metadata=metadata,
@@ -130,7 +130,7 @@ def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schema
     )
 
 
-def _may_see_logs(caller: Caller | None) -> bool:
+def may_see_logs(caller: Caller | None) -> bool:
     return caller is None or caller.has_access(VIEW_LOGS)
 
 
@@ -224,7 +224,7 @@ def _serialize_runs(row: models.Task, alias: str, caller: Caller | None) -> list
             error=run.error_class,
             message=hide_other_queues(run.message, alias, caller),
             traceback=hide_other_queues(
-                logs.display_traceback(row.function, run.traceback, may_see_logs=_may_see_logs(caller)), alias, caller
+                logs.display_traceback(row.function, run.traceback, may_see_logs=may_see_logs(caller)), alias, caller
             ),
             worker_id=run.worker_id,
             started_at=run.started_at,

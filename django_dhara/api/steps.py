@@ -39,7 +39,13 @@ def list_steps(request: HttpRequest, task_id: UUID, query: Query[step_schemas.St
         if not total:
             return step_schemas.Steps(steps=[], total=0)
         page = steps.read_steps(
-            alias, task_id, offset=query.offset, limit=query.limit, length=MAX_VALUE_LENGTH, calls=MAX_CALLS
+            alias,
+            task_id,
+            offset=query.offset,
+            limit=query.limit,
+            length=MAX_VALUE_LENGTH,
+            calls=MAX_CALLS,
+            may_see_logs=serializers.may_see_logs(caller),
         )
         wait = waiting.current_waits(sql.on(alias), [task_id]).get(task_id)
         decision.require_tasks(caller, alias, [task_id], tasks.task_not_found(task_id))

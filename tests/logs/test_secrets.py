@@ -8,6 +8,7 @@ import pytest
 import structlog
 from django.urls import reverse
 
+from django_dhara import task
 from django_dhara.access import logs, redaction
 from django_dhara.api.guesses import MAX_CONFLICTS
 from django_dhara.commands.streams import Output
@@ -173,3 +174,19 @@ def test_a_line_of_output_is_scrubbed_before_it_is_cut_or_mixed_with_another(sto
     assert output.text().endswith(f"left out ...]\n{end[-4:]}\nend")
     output.flush()
     assert [line[-len(end) :] for line in stored()] == ["warning", end, "end"]
+
+
+@task(takes_context=True)
+def call_command(context):
+    context.run("rehearse", rehearse.bind(SECRET.lower(), loud=True))
+
+
+@pytest.mark.parametrize("setting", [{}, {"REDACT_LOGS": MASK}])
+@pytest.mark.parametrize("may_see_logs", [False, True])
+def test_the_step_that_has_called_a_command_does_not_reveal_its_output(db, settings, setting, may_see_logs):
+    caller = Task.objects.get(pk=call_command.enqueue().id)
+    run_all()
+    settings.DHARA = setting
+    client, api = a_client("view_task", *["view_log"] * may_see_logs), Api(a_secret("read", *["logs"] * may_see_logs))
+    for page in client.get(page_of(caller)), api.get(f"/tasks/{caller.id}/steps"):
+        assert (page.status_code, SECRET in page.text) == (200, may_see_logs and not setting)

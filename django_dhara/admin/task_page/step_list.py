@@ -78,7 +78,7 @@ class Row(NamedTuple):
     argument: str
 
 
-def steps_context(data: TaskData, last: str) -> dict[str, Any]:
+def steps_context(data: TaskData, last: str, *, may_see_logs: bool = False) -> dict[str, Any]:
     """Return the template context for the steps of a task. `last` is the value of the query parameter."""
     total, task = data.step_count, data.task
     if not total:
@@ -86,7 +86,13 @@ def steps_context(data: TaskData, last: str) -> dict[str, Any]:
     end = min(max(int(last), 1), total) if last.isdecimal() and len(last) < 10 else total
     start = max(end - MAX_STEPS, 0)
     page = steps.read_steps(
-        task.database, task.pk, offset=start, limit=end - start, length=MAX_VALUE_LENGTH, calls=MAX_CALLS
+        task.database,
+        task.pk,
+        offset=start,
+        limit=end - start,
+        length=MAX_VALUE_LENGTH,
+        calls=MAX_CALLS,
+        may_see_logs=may_see_logs,
     )
     called_tasks: Any = Task.objects.using(task.database).only("function", "state")
     called = called_tasks.in_bulk([id_ for step in page for id_ in step.tasks])

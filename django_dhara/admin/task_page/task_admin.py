@@ -88,7 +88,9 @@ class TaskAdmin(
             "flow": self.object_url(task.pk, "flow"),
             "history": self.object_url(task.pk, "history"),
             **fields.page_context(data),
-            **step_list.steps_context(data, request.GET.get(step_list.PARAMETER, "")),
+            **step_list.steps_context(
+                data, request.GET.get(step_list.PARAMETER, ""), may_see_logs=self.may_see_logs(request)
+            ),
             **self.live_context(request, full_task),
             **self.log_context(request, full_task),
             **extra_context,
