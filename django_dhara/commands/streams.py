@@ -18,7 +18,7 @@ from threading import Lock
 from typing import Any, TextIO
 
 from django_dhara.logs import scrubbing
-from django_dhara.logs.capture import OutputCapture
+from django_dhara.logs.capture import OutputCapture, is_handling_record
 from django_dhara.signals import current_run
 
 _redirected: ContextVar[dict[str, TextIO] | None] = ContextVar("dhara_command_streams", default=None)
@@ -124,7 +124,8 @@ class _Proxy:
 
     def _stream(self) -> TextIO:
         streams = _redirected.get()
-        return streams[self._name] if streams else self._original
+        # A log handler may write to the current `sys.stderr`, but a record is not part of the command's output.
+        return streams[self._name] if streams and not is_handling_record() else self._original
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream(), name)

@@ -71,7 +71,7 @@ def describe_exception(exc: BaseException, *, max_bytes: int, scrub: Callable[[s
         scrub: is applied to the message and the traceback.
     """
     class_path = _class_path(exc)
-    report = _safe_text(lambda: _report(exc, _Budget(EXCEPTIONS_SHOWN, max_bytes // 4)), "the traceback")
+    report = _safe_text(lambda: _report(exc, _Budget(EXCEPTIONS_SHOWN, max_bytes // 4, scrub)), "the traceback")
     return Error(
         class_path=class_path,
         message=clean_text(scrub(message_of(exc)), max_bytes=max_bytes // 4),
@@ -115,8 +115,9 @@ class _Budget:
     """Limits the size of a traceback report: the number of exceptions (each is shown once) and the bytes per
     message."""
 
-    def __init__(self, exceptions: int, message_bytes: int) -> None:
+    def __init__(self, exceptions: int, message_bytes: int, scrub: Callable[[str], str]) -> None:
         self.left = exceptions
+        self.scrub = scrub  # a secret that has been cut could not be recognized
         self.message_bytes = message_bytes
         self.seen: set[int] = set()
 
@@ -167,10 +168,10 @@ def _frames(stack: TracebackType) -> list[str]:
 
 
 def _last_lines(exc: BaseException, budget: _Budget) -> str:
-    message = clean_text(message_of(exc), max_bytes=budget.message_bytes)
+    message = clean_text(budget.scrub(message_of(exc)), max_bytes=budget.message_bytes)
     lines = [f"{_class_path(exc).removeprefix('builtins.')}: {message}".removesuffix(": ")]
     for note in islice(getattr(exc, "__notes__", ()), NOTES_SHOWN):
-        lines.append(clean_text(str(note), max_bytes=budget.message_bytes))
+        lines.append(clean_text(budget.scrub(str(note)), max_bytes=budget.message_bytes))
     return "\n".join(lines) + "\n"
 
 

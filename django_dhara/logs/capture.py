@@ -52,13 +52,14 @@ def _wrap_call_handlers() -> None:
     @wraps(call_handlers)
     def call_handlers_and_capture(self: logging.Logger, record: logging.LogRecord) -> None:
         run = current_run.get()
-        if run is None or not _is_captured(run):
+        if run is None:
             call_handlers(self, record)
             return
+        is_captured = _is_captured(run)
         token = _is_handling.set(True)
         try:
             call_handlers(self, record)  # first, because a handler's filter may remove secrets from the record
-            if not _is_about_queue(record):
+            if is_captured and not _is_about_queue(record):
                 _add(run, record.levelname, record.name, scrub(run.claim.function, _format(record)))
         finally:
             _is_handling.reset(token)
@@ -67,6 +68,10 @@ def _wrap_call_handlers() -> None:
     wrapper: Any = call_handlers_and_capture
     wrapper.__code__ = wrapper.__code__.replace(co_filename=logging.__file__)
     logging.Logger.callHandlers = call_handlers_and_capture  # type: ignore[method-assign]
+
+
+def is_handling_record() -> bool:
+    return _is_handling.get()
 
 
 def _is_captured(run: Run) -> bool:

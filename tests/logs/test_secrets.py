@@ -11,7 +11,7 @@ from django.urls import reverse
 from django_dhara import task
 from django_dhara.access import logs, redaction
 from django_dhara.api.guesses import MAX_CONFLICTS
-from django_dhara.commands.streams import Output
+from django_dhara.commands.streams import Output, redirect
 from django_dhara.logs import capture
 from django_dhara.models import Task
 from django_dhara.results import describe_failure
@@ -190,3 +190,16 @@ def test_the_step_that_has_called_a_command_does_not_reveal_its_output(db, setti
     client, api = a_client("view_task", *["view_log"] * may_see_logs), Api(a_secret("read", *["logs"] * may_see_logs))
     for page in client.get(page_of(caller)), api.get(f"/tasks/{caller.id}/steps"):
         assert (page.status_code, SECRET in page.text) == (200, may_see_logs and not setting)
+
+
+def test_a_log_record_is_not_part_of_the_output_of_a_command(stored, capsys):
+    output = Output(max_bytes=100)
+    with redirect(output.stream):
+        logging.Logger("without.handlers").error({"event": "login", "pin": SECRET})  # noqa: LOG001
+    assert (output.text(), stored(), SECRET in capsys.readouterr().err) == ("", ["login"], True)
+
+
+def test_a_long_error_is_scrubbed_before_it_is_cut(stored, settings):
+    settings.DHARA, error = {"SCRUB": MASK}, ValueError(SECRET * 20_000)
+    error.add_note(SECRET * 20_000)
+    assert not {*"HUNTR"} & {*execution.describe(current_run.get(), error).traceback}
