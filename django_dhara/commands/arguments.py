@@ -79,12 +79,34 @@ class Declaration:
         names = {*command.stealth_options, *(action.dest for action in _actions(parser))}
         return {name: value for name, value in {"interactive": False, "no_color": True}.items() if name in names}
 
+    def check_typed_text(self, args: Sequence[Any], options: Mapping[str, Any]) -> None:
+        """Raise `ArgumentsError` for the mistakes that only a form or a request is likely to make."""
+        try:
+            command = self._load()
+            parser = command.create_parser("", self.name) if isinstance(command, BaseCommand) else None
+            if isinstance(parser, argparse.ArgumentParser):
+                _check_typed_text(parser, args, options)
+        except CommandError as error:
+            raise ArgumentsError(f"manage.py {self}: {error}") from None
+
     def _load(self) -> Any:
         commands = get_commands()
         if self.name not in commands:
             suggestion = "".join(f" Did you mean {name!r}?" for name in get_close_matches(self.name, commands, n=1))
             raise CommandError(f"no installed app has a command called {self.name!r}.{suggestion}")
         return load_command_class(commands[self.name], self.name)
+
+
+def _check_typed_text(parser: argparse.ArgumentParser, args: Sequence[Any], options: Mapping[str, Any]) -> None:
+    """Refuse input with which a switch such as --dry-run would silently have the opposite of the intended value."""
+    for action in _actions(parser):
+        names = {action.dest, *(flag.lstrip("-") for flag in action.option_strings)} if action.option_strings else set()
+        for word in map(str, args):
+            if word.startswith(("\N{EM DASH}", "\N{EN DASH}")) and word[1:].partition("=")[0] in names:
+                raise CommandError(f"{word!r} starts with a dash. Write {action.option_strings[-1]} with hyphens.")
+        for name in {name.replace("-", "_") for name in names} & options.keys():
+            if action.nargs == 0 and str(options[name]).lower() in ("false", "no", "off", "0") and options[name]:
+                raise CommandError(f"the text {options[name]!r} would turn {name!r} on. Write false, without quotes.")
 
 
 def _has_results(value: object) -> bool:

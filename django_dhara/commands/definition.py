@@ -71,8 +71,11 @@ def check_input(call: Call, stored_args: Iterable[Any] = ()) -> None:
     them if the user has typed new ones, or the answer would confirm a guess of a redacted word.
     """
     declaration = declared.get(call.task.module_path)
-    if declaration and declaration.args and call.args and [*call.args] != [*stored_args]:
-        declaration.check(call.args, call.kwargs, is_input=True)
+    if declaration and (call.args or call.kwargs):
+        is_new = [*call.args] != [*stored_args]
+        declaration.check_typed_text(call.args if is_new else (), call.kwargs)
+        if declaration.args and call.args and is_new:
+            declaration.check(call.args, call.kwargs, is_input=True)
 
 
 def _check_declaration(command_name: object, options: Iterable[str]) -> None:

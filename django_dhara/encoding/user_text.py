@@ -93,7 +93,7 @@ def read_units(text: str) -> timedelta | None:
 def _read_amount(text: str) -> Decimal:
     """Read the number before a unit. It has no groups of digits, so that it means the same in every language."""
     if re.fullmatch(r"[1-9]\d?\d?[.,]\d{3}", text):
-        raise either(text, re.sub(r"\D", "", text), f"{text}0")
+        raise either(text, re.sub(r"\D", "", text), write_number(f"{text}0".replace(",", ".")))
     return Decimal(text.replace(",", "."))
 
 
@@ -216,7 +216,12 @@ def split_numbers(text: str, *, is_whole: bool) -> list[str]:
     items, unquoted = split_items(text), re.sub(rf"(?<![^\s,])(?:{QUOTED})", "\n", text)
     for part in map(str.strip, re.split(r",\s|\n", unquoted)):
         if _HAS_GROUPS.search(part) or (not is_whole and _HAS_DECIMAL_COMMAS.fullmatch(part.strip(","))):
-            raise UnclearText(part, _("Put a comma and a space between values, or end each value with a semicolon."))
+            raise UnclearText(
+                part,
+                _(
+                    "If it is one number, end each value with a semicolon. If not, separate values by a comma and a space."
+                ),
+            )
     if days := re.search(r"\d days?, \d+:\d+", unquoted):  # as Python writes one timedelta
         raise UnclearText(days[0], _("Put single quotes around the whole value, or enter a JSON list."))
     return items

@@ -107,9 +107,19 @@ def add(
             options["default"] = read(value)
         except argparse.ArgumentTypeError as error:
             parser.error(f"environment variable {variable}: {error}")
-    if "action" not in options:
+    if options.get("action", OneList) is OneList:
         options["type"] = read
     parser.add_argument(flag, help=f"{help} Environment: {variable}.", **options)
+
+
+class OneList(argparse.Action):
+    """Refuses to repeat a flag for a list with other names. By default, argparse would drop the earlier ones."""
+
+    def __call__(self, parser: Any, namespace: Any, values: Any, option_string: str | None = None) -> None:
+        earlier = getattr(namespace, self.dest)
+        if earlier is not self.default and earlier != values:
+            raise argparse.ArgumentError(self, f"give it only once, as {option_string} {','.join(earlier + values)}")
+        setattr(namespace, self.dest, values)
 
 
 def add_switch(parser: CommandParser, flag: str, variable: str, help: str, default: bool | None = False) -> None:

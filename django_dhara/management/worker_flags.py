@@ -49,11 +49,11 @@ def _add_selection(parser: CommandParser) -> None:
     """Add the flags that select the queues and backends to serve."""
     flags.add(
         parser, "--queues", "DHARA_QUEUES", "Serve only these queues, comma-separated. Default: all.",
-        read=flags.parse_names, default=(), metavar="NAMES",
+        read=flags.parse_names, action=flags.OneList, default=(), metavar="NAMES",
     )  # fmt: skip
     flags.add(
         parser, "--exclude-queues", "DHARA_EXCLUDE_QUEUES", "Serve all queues except these, comma-separated.",
-        read=flags.parse_names, default=(), metavar="NAMES",
+        read=flags.parse_names, action=flags.OneList, default=(), metavar="NAMES",
     )  # fmt: skip
     flags.add(
         parser, "--backend", "DHARA_BACKEND",

@@ -154,6 +154,11 @@ def test_a_management_command_takes_its_arguments_as_on_the_command_line(client)
     check = command("check", name="by_hand.check")
     assert new_task(submit(client, form_of(check), args="--tag models")).payload["args"] == ["--tag", "models"]
     assert "--nonsense" in errors_of(submit(client, form_of(check), args="--nonsense"))[None]
+    assert "Write --deploy with hyphens" in errors_of(submit(client, form_of(check), args="\N{EM DASH}deploy"))[None]
+    assert (
+        "would turn 'deploy' on"
+        in errors_of(submit(client, form_of(check), {"argument-options": '{"deploy": "false"}'}))[None]
+    )
 
 
 def test_sending_a_form_twice_enqueues_one_task(client):
@@ -201,7 +206,7 @@ def test_only_the_listed_functions_can_be_run_or_scheduled(client, settings, set
 
 def test_a_subclass_can_give_each_user_their_own_functions(client, monkeypatch):
     dead = a_task(State.DEAD, function=ship.module_path)
-    monkeypatch.setattr(TaskAdmin, "may_run", lambda self, request, task=None: task in (None, refund))
+    monkeypatch.setattr(TaskAdmin, "may_run", lambda self, request, task: task in (None, refund))
     assert [row["call"].name for row in client.get(RUN).context["functions"]] == ["refund"]
     for address in form_of(ship), edit_of(dead):
         assert "cannot be run from the admin" in shown(client.post(address, {"argument-order_id": 1}, follow=True))

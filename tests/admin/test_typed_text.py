@@ -129,6 +129,8 @@ def test_the_value_is_the_one_that_was_meant(language, hint, text, value):
         ("en", WORDS, "--set=name='Ann Lee'", "single quotes"),
         ("en", timedelta, "3 60", "Expected"),
         ("en", timedelta, "1M", "Expected"),
+        ("de", Any, "1.000", "1000 oder"),
+        ("de", Any, "1,5", '"1,5" oder 1.5'),
         ("en", time, "24:00", "Expected"),
         ("de", int, "1,000", '"1,000"'),
         ("en", time, "08:30.5", "Expected"),
@@ -195,6 +197,7 @@ LANGUAGES = st.sampled_from(["en", "de", "fr"])
 def test_the_text_of_a_field_can_be_typed_back(cls, data, language):
     value = data.draw(VALUES[cls])
     cases = {cls: value, cls | None: value, cls | bool: value, list[cls]: [value] * 2, dict[str, cls]: {"a": value}}
+    cases[Any] = to_plain(value)
     with translation.override(language):
         for hint, whole in cases.items():
             field, plain = field_for(hint), to_plain(whole)
@@ -285,3 +288,18 @@ def test_queues_that_are_not_separated_by_commas_are_refused(name):
     with pytest.raises(CommandError, match="Did you mean default"):
         _select_queues("default", set(), options)
     assert _select_queues("default", {name}, options).exclude == (name,)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "dhara_worker --queues",
+        "dhara_worker --exclude-queues",
+        "dhara_token create a --queues",
+        "dhara_token create a --scopes",
+    ],
+)
+def test_a_repeated_flag_does_not_drop_names(words):
+    *command, flag = words.split()
+    with pytest.raises(CommandError, match=f"only once, as {flag} read,logs"):
+        call_command(*command, flag, "read", flag, "logs")

@@ -73,16 +73,28 @@ class Input:
         return str(default)
 
     def to_text(self, value: Any) -> str:
-        if isinstance(value, str) and value.strip() == value != "" and _is_plain_text(value):
+        if (
+            isinstance(value, str)
+            and value.strip() == value != ""
+            and _is_plain_text(value)
+            and not re.fullmatch(r"-?[\d.,]+", value)
+        ):
             return value
         text = json.dumps(value, ensure_ascii=False)
-        return text if len(text) <= MAX_LINE_LENGTH else json.dumps(value, ensure_ascii=False, indent=2)
+        return _clear_number(text) if len(text) <= MAX_LINE_LENGTH else json.dumps(value, ensure_ascii=False, indent=2)
 
     def to_json(self, text: str) -> Any:
         """Convert the text, which is not empty, or raise `ValidationError` or `UnclearText`."""
         if re.fullmatch(r"[1-9]\d*[eE]\d+", text := text.strip()):  # this may be a hash or a code
             raise user_text.either(text, f'"{text}"', text.lower().replace("e", "e+"))
+        if re.fullmatch(r"-?[\d.,]+", text) and (number := user_text.read_number(text)) != text:
+            raise user_text.either(text, f'"{text}"', _clear_number(number))
         return text if _is_plain_text(text) else parse_json(text)
+
+
+def _clear_number(text: str) -> str:
+    """Add a zero to a JSON number whose decimals look like a group of thousands in the active language."""
+    return f"{text}0" if re.fullmatch(r"-?[1-9]\d?\d?\.\d{3}", text) and user_text.write_number(text) != text else text
 
 
 class TextInput(Input):

@@ -69,15 +69,15 @@ class RunAdmin(ReadOnlyAdmin):
 
     def edit_url(self, request: HttpRequest, row: Any) -> str:
         """Return the URL of "Edit and run again" for a finished task, or "" if that is not available to the user."""
-        task = find_offered_task(row.function) if row.state in FINAL and self.may_run(request) else None
+        task = find_offered_task(row.function) if row.state in FINAL and self.may_run(request, None) else None
         return self.object_url(row.pk, "edit") if task and may_start(request, task, self.admin_site) else ""
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        return super().changelist_view(request, {"may_run": self.may_run(request), **(extra_context or {})})
+        return super().changelist_view(request, {"may_run": self.may_run(request, None), **(extra_context or {})})
 
     def run_view(self, request: HttpRequest) -> HttpResponse:
         """Show the list of functions, or the form for the function that the URL names."""
-        if not self.may_run(request):
+        if not self.may_run(request, None):
             raise PermissionDenied
         if "function" not in request.GET:
             return self._render_functions(request)
@@ -108,7 +108,7 @@ class RunAdmin(ReadOnlyAdmin):
 
     def with_original(self, request: HttpRequest, task_id: UUID, view: Callable[..., HttpResponse]) -> HttpResponse:
         """If the user may run an existing task's function, call `view` with the function, the row and a context."""
-        if not self.may_run(request):
+        if not self.may_run(request, None):
             raise PermissionDenied
         found = self.get_object(request, str(task_id))
         row: Any = found and _load_with_payload(found)

@@ -28,6 +28,7 @@ class Command(flags.Command):
         create_parser.add_argument(
             "--scopes",
             type=_parse_scopes,
+            action=flags.OneList,
             default=("read",),
             metavar="NAMES",
             help=f"Comma-separated: {', '.join(tokens.SCOPES)}. Default: read.",
@@ -35,6 +36,7 @@ class Command(flags.Command):
         create_parser.add_argument(
             "--queues",
             type=flags.parse_names,
+            action=flags.OneList,
             default=(),
             metavar="NAMES",
             help="Comma-separated queues that the token is limited to. Default: all.",
