@@ -218,9 +218,7 @@ def split_numbers(text: str, *, is_whole: bool) -> list[str]:
         if _HAS_GROUPS.search(part) or (not is_whole and _HAS_DECIMAL_COMMAS.fullmatch(part.strip(","))):
             raise UnclearText(
                 part,
-                _(
-                    "If it is one number, end each value with a semicolon. If not, separate values by a comma and a space."
-                ),
+                _("If it is one number, end each value with a semicolon. If not, use a comma and a space."),
             )
     if days := re.search(r"\d days?, \d+:\d+", unquoted):  # as Python writes one timedelta
         raise UnclearText(days[0], _("Put single quotes around the whole value, or enter a JSON list."))

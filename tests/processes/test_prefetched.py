@@ -30,8 +30,8 @@ def prefetch(crew, database, tmp_path):
 
     def prefetch(lease=2, call=None, **columns):
         worker = crew.start(*THREADS, DHARA_LEASE_SECONDS=lease)
-        first = database.add("seem_fast", False)
-        until(lambda: database.states(first) == ["COMPLETED"])
+        database.add("seem_fast", False)
+        until(lambda: database.states() == {"COMPLETED"})
         database.add("hold", "busy", str(tmp_path / "go"))
         until(lambda: database.effects("busy"))
         task = UUID(call().id) if call else database.add("count", "prefetched", **columns)
@@ -151,11 +151,13 @@ def marks():
 
 
 def test_a_task_keeps_its_slot_and_its_place_in_line_although_its_worker_is_killed(prefetch, finish, crew, database):
+    limited.sync.enqueue("imports the limits")  # until then, the worker claims their tasks only to put them back
     worker, _ = prefetch(call=lambda: limited.book.enqueue("a", 1))
     second, other = (UUID(limited.refund.enqueue(account, 2).id) for account in "ab")
-    crew.start()
-    for_as_long_as(0.5, lambda: database.states(second) == ["HELD"])
+    until(lambda: database.states(other) == ["RUNNING"])
+    assert database.states(second) == ["HELD"]
     worker.kill()
+    crew.start()
     assert finish(second)[0] == finish(other)[0] == "COMPLETED"
     assert [mark for mark in marks() if mark != "b 2"] == ["a 1", "a 2"]
 
