@@ -24,8 +24,9 @@ SEED = int(os.environ.get("CHAOS_SEED") or random.SystemRandom().randrange(10**6
 SHORT = ("A", "B", "C")
 IN_CI = "running tasks have no slot"
 MIXED = [bug for bug, (profile, _) in FOUND_BY.items() if profile == "M"]
-#: Bugs that only one fault reveals. Among the profile's other faults, it would be too rare for a short run.
-ONLY_FAULT = {"settle by state": "freeze"}
+#: Bugs that the profile's own faults would often hide in a short run. The first needs many freezes. The second is only
+#: reported after three leases without a fault of the database.
+OWN_LANES = {"settle by state": (Lane({"freeze": 1}, 1.0),), "renewals from the pool": ()}
 
 
 def check(result):
@@ -49,9 +50,7 @@ def test_all_features_work_together(minutes):
 
 def check_is_found(bug, minutes):
     name, rules = FOUND_BY[bug]
-    profile = PROFILES[name]
-    if bug in ONLY_FAULT:
-        profile = replace(profile, lanes=(Lane({ONLY_FAULT[bug]: 1}, 1.0),))
+    profile = replace(PROFILES[name], lanes=OWN_LANES.get(bug, PROFILES[name].lanes))
     result = run(profile, seed=SEED, minutes=minutes, plant=bug)
     found = Counter(violation.rule for violation in result.verdict.violations)
     print(f"{bug}: {dict(found)}")
