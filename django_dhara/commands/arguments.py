@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import argparse
+import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -102,7 +103,8 @@ def _check_typed_text(parser: argparse.ArgumentParser, args: Sequence[Any], opti
     for action in _actions(parser):
         names = {action.dest, *(flag.lstrip("-") for flag in action.option_strings)} if action.option_strings else set()
         for word in map(str, args):
-            if word.startswith(("\N{EM DASH}", "\N{EN DASH}")) and word[1:].partition("=")[0] in names:
+            flag = re.match(r"-?[\N{EM DASH}\N{EN DASH}]+-?(\w[\w-]*)(?:=|$)", word)
+            if flag and any(name.startswith(flag[1]) for name in names):
                 raise CommandError(f"{word!r} starts with a dash. Write {action.option_strings[-1]} with hyphens.")
         for name in {name.replace("-", "_") for name in names} & options.keys():
             if action.nargs == 0 and str(options[name]).lower() in ("false", "no", "off", "0") and options[name]:

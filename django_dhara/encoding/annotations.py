@@ -84,7 +84,7 @@ class Annotation:
 
     @property
     def is_resolved(self) -> bool:
-        return bool(self.known_classes) and not any(isinstance(cls, _Undefined) for cls in self.known_classes)
+        return bool(self.known_classes) and "classes" in vars(self)  # it is cached only if it has not raised
 
     @cached_property
     def members(self) -> list[Annotation]:

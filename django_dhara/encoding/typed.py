@@ -81,12 +81,12 @@ def convert(value: object, annotation: Annotation, root: str, walk: Walk, *, alw
     return converted if converter.is_typed or (converted[1] and (always or keeps_types(annotation, value))) else None
 
 
-def to_plain(value: Any, annotation: Annotation = ANY_CLASS) -> Any:
+def to_plain(value: Any) -> Any:
     """Return the JSON form in which a value is stored, or the value itself if it cannot be stored."""
     if type(value) in (str, int):
         return value
     with suppress(PayloadError):
-        if converted := convert(value, ANY_CLASS, "value", Walk(50_000_000), always=keeps_types(annotation, value)):
+        if converted := convert(value, ANY_CLASS, "value", Walk(50_000_000)):
             return converted[0]
     return value
 

@@ -44,7 +44,7 @@ def read_number(text: str, *, is_whole: bool = False) -> str:
     point, separator = get_format("DECIMAL_SEPARATOR"), get_format("THOUSAND_SEPARATOR")
     group = rf"[\s{re.escape(f'.{separator}'.replace(point, ''))}]"
     match = re.fullmatch(rf"([-+]?)(\d+|[1-9]\d?\d?(?:{group}\d{{3}})+)(?:{re.escape(point)}(\d+))?", text)
-    if not match or (is_whole and match[3]):
+    if not match or (is_whole and (match[3] or (" " in text and not separator.isspace()))):  # these may be two ids
         return text
     number = match[1] + re.sub(r"\D", "", match[2]) + (f".{match[3]}" if match[3] else "")
     if number != text and not is_whole and re.fullmatch(r"[-+]?\d+\.\d+", text):
@@ -84,16 +84,16 @@ def read_units(text: str) -> timedelta | None:
     if any(unit.lower() not in units or unit == "M" for _amount, unit in parts):  # M often means months
         return None
     try:
-        seconds = sum(_read_amount(amount) * units[unit.lower()] for amount, unit in parts)
+        seconds = sum(_read_amount(amount, unit) * units[unit.lower()] for amount, unit in parts)
         return timedelta(microseconds=round(seconds * 10**6))
     except ArithmeticError:
         raise ValueError("the duration is invalid or too long") from None
 
 
-def _read_amount(text: str) -> Decimal:
+def _read_amount(text: str, unit: str) -> Decimal:
     """Read the number before a unit. It has no groups of digits, so that it means the same in every language."""
     if re.fullmatch(r"[1-9]\d?\d?[.,]\d{3}", text):
-        raise either(text, re.sub(r"\D", "", text), write_number(f"{text}0".replace(",", ".")))
+        raise either(text + unit, re.sub(r"\D", "", text) + unit, write_number(f"{text}0".replace(",", ".")) + unit)
     return Decimal(text.replace(",", "."))
 
 
@@ -188,7 +188,7 @@ _BARE_WORD = rf'(?!{_BEFORE_QUOTES}[{OPENING_QUOTES}])((?:(?![=:,][{OPENING_QUOT
 _WORD = rf"\s*+(?:({_BEFORE_QUOTES})({QUOTED})|{_BARE_WORD})(?:\s|\Z)"
 
 
-_HAS_GROUPS = re.compile(r"^[-+]?\d{1,3}(?:,\d{3})++(?:\.\d+)?\D*$|\d\s\d{3}|\d,0\d++(?!:)")
+_HAS_GROUPS = re.compile(r"(?<![\d.:])\d{1,3},\d{3}(?!\d)|\d\s\d{3}|\d,0\d++(?!:)")
 _HAS_DECIMAL_COMMAS = re.compile(r"(?:[-+]?\d++(?:\.\d{3})*+,\d++[^,.:]*+(?:,|$))++")
 
 

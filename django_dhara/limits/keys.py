@@ -9,6 +9,7 @@ function in one queue at one priority.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
@@ -17,8 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db.models import Model
 
 from django_dhara.compat import signature
-from django_dhara.encoding.annotations import annotations_of
-from django_dhara.encoding.calls import restore_call
+from django_dhara.encoding.calls import restore_call, restore_call_if_possible
 from django_dhara.encoding.payload import Types
 from django_dhara.encoding.typed import to_plain
 
@@ -89,6 +89,8 @@ def line_of(
     """
     if types and any(callable(limit.per) for limit in task.limits):
         args, kwargs = restore_call(task, list(args), dict(kwargs), types)
+    elif types and re.search("'(namedtuple|bytes|json)'", str(types)):  # their stored form depends on the annotation
+        args, kwargs = restore_call_if_possible(task, list(args), dict(kwargs), types)
     keys = {limit.name: make_limit_key(limit.name, _get_per_value(task, limit, args, kwargs)) for limit in task.limits}
     other_keys = [key for key in split_line(before) if split_key(key)[0] not in keys]
     return "".join(f"{key}\n" for key in [*keys.values(), *other_keys])
@@ -104,7 +106,7 @@ def _get_per_value(task: Task, limit: AnyLimit, args: Sequence[Any], kwargs: Map
         return format_key_value(limit.per(*args, **kwargs))
     bound = _signature(task.func).bind(*[None] * task.takes_context, *args, **kwargs)
     bound.apply_defaults()
-    return format_key_value(to_plain(bound.arguments[limit.per], annotations_of(task)[limit.per]))
+    return format_key_value(to_plain(bound.arguments[limit.per]))
 
 
 def has_all_limit_keys(line: str | None, limits: Sequence[AnyLimit]) -> bool:

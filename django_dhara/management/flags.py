@@ -117,7 +117,7 @@ class OneList(argparse.Action):
 
     def __call__(self, parser: Any, namespace: Any, values: Any, option_string: str | None = None) -> None:
         earlier = getattr(namespace, self.dest)
-        if earlier is not self.default and earlier != values:
+        if earlier is not self.default and {*earlier} != {*values}:
             raise argparse.ArgumentError(self, f"give it only once, as {option_string} {','.join(earlier + values)}")
         setattr(namespace, self.dest, values)
 

@@ -344,7 +344,8 @@ WORKER_STARTED = _worker_event("worker.started", INFO, "%(introduction)s", "work
 QUEUE_UNKNOWN = _worker_event(
     "worker.queue_unknown",
     WARNING,
-    "Worker %(worker)s serves the queue '%(queue)s', but no task, function or setting uses it. Is it misspelled?",
+    "Worker %(worker)s was given the queue '%(queue)s', but no task, function or setting uses it. "
+    "Is it misspelled, or is a comma missing?",
 )
 CHECK_WARNS = _worker_event("worker.check_warns", WARNING, "%(reason)s (%(check)s)", "hint")
 METRICS_SERVED = _worker_event("worker.metrics", INFO, "Metrics of worker %(worker)s: http://%(host)s:%(port)d/metrics")
@@ -444,7 +445,9 @@ SCHEDULE_REPLACED = _worker_event(
     "Schedule %(schedule)s is declared in code and replaces the one created through the API",
 )
 EVENT_WITHOUT_CONTEXT = _task_event(
-    "event.without_context", WARNING, "A hook failed, so a replay of this %(topic)s event will lack its metadata"
+    "event.without_context",
+    WARNING,
+    "A hook failed, so a replay of this %(topic)s event will call it again, as the operator",
 )
 SCHEDULE_MISLEADING = _task_event(
     "schedule.misleading", WARNING, "Schedule %(schedule)s may not run when you expect. %(reason)s"

@@ -63,6 +63,8 @@ def assert_enqueued(
     """
     __tracebackhide__ = True
     matches = [result for result in enqueued(task, backend=backend) if _matches(result, args, kwargs, queue)]
+    if times == 0:
+        _check_can_match(task, args, kwargs)
     if not matches if times is None else len(matches) != times:
         expected = "at least once" if times is None else format_times(times)
         raise AssertionError(
@@ -90,6 +92,7 @@ def assert_not_enqueued(
     """
     __tracebackhide__ = True
     matches = [result for result in enqueued(task, backend=backend) if _matches(result, args, kwargs, queue)]
+    _check_can_match(task, args, kwargs)
     if matches:
         subject = f"{_format_call(_function_path(task), args, kwargs, queue)} should not" if task else "nothing should"
         raise AssertionError(
@@ -97,12 +100,28 @@ def assert_not_enqueued(
         )
 
 
+def _check_can_match(task: DjangoTask | str | None, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    """Fail a negative assertion that would pass whatever was enqueued."""
+    __tracebackhide__ = True
+    path = _function_path(task)
+    if known := path and registry.find(path):
+        try:
+            signature(known.func).bind_partial(*[None] * known.takes_context, *args, **kwargs)
+        except TypeError as error:
+            raise AssertionError(f"{_format_call(path, args, kwargs, None)} can never be enqueued: {error}.") from None
+    elif path and (longer := [each for each in registry.paths() if each.endswith(f".{path}")]):
+        raise AssertionError(f"There is no task called {path!r}. Did you mean {longer[0]!r}?")
+
+
 def format_times(count: int) -> str:
     return "once" if count == 1 else f"{count} times"
 
 
 def _function_path(task: DjangoTask | str | None) -> str | None:
-    return task.module_path if isinstance(task, DjangoTask) else task  # type: ignore[misc]
+    path: object = getattr(task, "module_path", task)
+    if not isinstance(path, str | None):
+        raise TypeError(f"Expected a task or its dotted path, not {task!r:.100}. Pass any arguments separately.")
+    return path
 
 
 def _all_results(alias: str, path: str | None) -> Iterator[TaskResult]:
@@ -136,9 +155,11 @@ def _bind_arguments(task: DjangoTask, args: list[Any], kwargs: dict[str, Any]) -
     """Map the arguments to their parameter names, if they can be bound to the function's signature."""
     context = (None,) if task.takes_context else ()
     try:
-        return signature(registry.resolve(task.module_path).func).bind_partial(*context, *args, **kwargs).arguments
+        bound = signature(registry.resolve(task.module_path).func).bind_partial(*context, *args, **kwargs)
     except (TypeError, ValueError):
         return args, kwargs
+    bound.apply_defaults()
+    return bound.arguments
 
 
 def _format_enqueued(task: DjangoTask | str | None, backend: str | None) -> str:

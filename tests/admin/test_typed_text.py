@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from inspect import Parameter
-from typing import Any
+from typing import Any, Literal
 from uuid import UUID
 
 import pydantic
@@ -67,7 +67,8 @@ def field_for(hint, stored=None):
         ("de", int, "1.234", 1234),
         ("de", list[float], '"9,90", "1,5"', [9.9, 1.5]),
         ("en", list[float], "1,2,3", [1.0, 2.0, 3.0]),
-        ("en", list[int], "7,100,1001", [7, 100, 1001]),
+        ("en", list[int], "7,10,1001", [7, 10, 1001]),
+        ("en", list[Literal["1", "2"]], '"1", "2"', ["1", "2"]),
         ("en", int | date, "20300131", 20300131),
         ("en", int | float, "1e6", 1e6),
         ("en", timedelta | str, "90", timedelta(seconds=90)),
@@ -124,13 +125,16 @@ def test_the_value_is_the_one_that_was_meant(language, hint, text, value):
         ("en", timedelta, "1:30", "Write 1:30:00 or 0:01:30"),
         ("es", Decimal, "1.234", "1,234"),
         ("en", list[timedelta], "1,5h, 2h", "semicolon"),
-        ("en", timedelta, "1,500s", "Write 1500 or"),
+        ("en", timedelta, "1,500s", "Write 1500s or 1.5000s"),
         ("en", datetime, "2030-01-31 08:30+05.30", "Expected"),
         ("en", WORDS, "--set=name='Ann Lee'", "single quotes"),
         ("en", timedelta, "3 60", "Expected"),
         ("en", timedelta, "1M", "Expected"),
         ("de", Any, "1.000", "1000 oder"),
         ("de", Any, "1,5", '"1,5" oder 1.5'),
+        ("en", list[Decimal], "1,500.50,2,500.75", "semicolon"),
+        ("en", list[int], "900,1,500", "semicolon"),
+        ("en", int, "101 102", "Expected"),
         ("en", time, "24:00", "Expected"),
         ("de", int, "1,000", '"1,000"'),
         ("en", time, "08:30.5", "Expected"),
@@ -154,6 +158,11 @@ def test_text_without_one_clear_meaning_is_refused(db, language, hint, text, mes
 def test_editing_a_list_of_naive_times_leaves_them_naive():
     stored = StoredArgument(["2030-01-31T08:00:00"], ["list", "datetime"], False, ["2030-01-31T08:00:00"])
     assert field_for(list[datetime], stored).clean("2030-01-31 09:00") == [datetime(2030, 1, 31, 9)]
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n"])
+def test_an_edited_text_keeps_its_kind_of_line_break(end):
+    assert field_for(str, StoredArgument(f"a{end}b", None, False, f"a{end}b")).clean("x\r\nb") == f"x{end}b"
 
 
 TRICKY = [

@@ -6,7 +6,7 @@ import json
 from dataclasses import dataclass
 from decimal import Decimal
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, NamedTuple, Self
+from typing import TYPE_CHECKING, Annotated, NamedTuple, Self  # noqa: F401
 
 import pydantic
 import pytest
@@ -120,4 +120,9 @@ def test_floats_come_back_from_the_database_as_they_were(items):
 def test_a_limit_has_one_key_for_a_value_and_its_stored_form():
     task, value = taking("Price"), Price("a", None)
     task.limits = [Limit(1, per="value", name="prices")]
-    assert line_of(task, [value], {}) == line_of(task, calls.encode_call(task, [value], {}, **LIMIT).args, {})
+    stored = calls.encode_call(task, [value], {}, **LIMIT)
+    assert line_of(task, [value], {}) == line_of(task, stored.args, {}, types=stored.types) == 'prices\t["a", null]\n'
+
+
+def test_undefined_metadata_in_an_annotation_does_not_matter():
+    assert as_argument(taking("Annotated[list[int], Marker]"), (1, 2)) == [1, 2]

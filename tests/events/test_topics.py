@@ -364,7 +364,7 @@ def test_a_hook_that_knows_only_real_tasks_does_not_prevent_an_event(db, locale_
     monkeypatch.setattr(Locale, "metadata", lambda hook, task: {}[task.name])
     publish(KEPT, order_id=1)
     assert Event.objects.get().payload == {"args": [], "kwargs": {"order_id": 1}}
-    assert "will lack its metadata" in caplog.text
+    assert "will call it again" in caplog.text
 
 
 @task

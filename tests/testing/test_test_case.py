@@ -1,4 +1,6 @@
-"""The test backends forget their tasks when a TestCase rolls back."""
+"""The test backends forget their tasks when a TestCase rolls back, and assertions do not pass by mistake."""
+
+from functools import partial
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -7,7 +9,8 @@ from django.test import TestCase, override_settings
 
 from django_dhara import publish
 from django_dhara.compat import task_backends
-from django_dhara.testing import published, run_all
+from django_dhara.testing import assert_enqueued, assert_not_enqueued, published, run_all
+from tests.app.by_hand import ship
 from tests.app.tasks import add, enqueue_another
 
 pytestmark = pytest.mark.fast
@@ -35,3 +38,15 @@ class TestEachTestStartsWithTheTasksOfItsClass(TestCase):
     async def test_async(self):
         await enqueue_another.aenqueue("a")
         await sync_to_async(self.check)()
+
+
+@pytest.mark.parametrize("check", [assert_not_enqueued, partial(assert_enqueued, times=0)])
+def test_a_negative_assertion_does_not_pass_by_mistake(db, check):
+    ship.enqueue(7)
+    check(ship, 8)
+    for wrong in ship.bind(7), ship.func:
+        with pytest.raises(TypeError, match="Expected a task or its dotted path"):
+            check(wrong)
+    for args, kwargs in (["by_hand.ship"], {}), ([ship], {"order": 7}), ([ship, 7], {"express": False}):
+        with pytest.raises(AssertionError):
+            check(*args, **kwargs)

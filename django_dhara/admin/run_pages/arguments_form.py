@@ -145,6 +145,8 @@ class ArgumentField(forms.CharField):
             if self.stored and self.is_kept(value):
                 return self.stored.restore(self.parameter, self.declared)
             text = _with_newlines(super().clean(value))
+            if self.initial.count("\r\n") == self.initial.count("\n") > 0:  # a browser does not say which kind it had
+                text = text.replace("\n", "\r\n")
             return self._convert(self.input.to_json(text)) if text.strip() else self._empty_value()
         except InvalidEdit as error:
             raise ValidationError(error.detail) from None

@@ -214,7 +214,10 @@ class ListInput(Input):
     def to_json(self, text: str) -> Any:
         if re.match(r"""\s*([\[{]|\(['"])""", text) or text.strip() == "null" or self.means_none(text.strip()):
             return parse_json(text)
-        items, takes_text = self.split(text), type(self.item) in (Input, UnionInput) or self._item_classes == {str}
+        items, takes_text = (
+            self.split(text),
+            type(self.item) in (Input, ChoiceInput, UnionInput) or self._item_classes == {str},
+        )
         return [
             str(item) if takes_text and isinstance(item, user_text.Quoted) else self.item.to_json(item)
             for item in items
