@@ -97,7 +97,8 @@ def _marking(execute: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(execute)
     def mark_and_execute(self: Any, sql: Any, *args: Any, **kwargs: Any) -> Any:
         text = _text_of(sql)
-        if _cached_search(text) if len(text) <= _MAX_CACHED_LENGTH else _ALTERS_SESSION.search(text):
+        search = _cached_search if len(text) <= _MAX_CACHED_LENGTH else _ALTERS_SESSION.search
+        if search(text) and not text.startswith("/* dhara:step_"):  # a step changes settings only for its transaction
             setattr(self.db, "dhara_has_path" if _SETS_ONLY_PATH.fullmatch(text) else "dhara_altered", True)
         return execute(self, sql, *args, **kwargs)
 

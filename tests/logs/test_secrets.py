@@ -176,7 +176,7 @@ def test_a_line_of_output_is_scrubbed_before_it_is_cut_or_mixed_with_another(sto
     assert [line[-len(end) :] for line in stored()] == ["warning", end, "end"]
 
 
-@task(takes_context=True)
+@task(takes_context=True, name="calls_a_command")
 def call_command(context):
     context.run("rehearse", rehearse.bind(SECRET.lower(), loud=True))
 
