@@ -155,7 +155,7 @@ def block_loop_after_starts(seconds):
 
     async def record_and_block(run, record=async_executor._arecord_start):
         is_recorded = await record(run)
-        time.sleep(seconds)  # noqa: ASYNC251
+        time.sleep(seconds)  # noqa: ASYNC251 - blocking the loop is the purpose
         return is_recorded
 
     async_executor._arecord_start = record_and_block

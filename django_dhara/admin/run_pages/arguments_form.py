@@ -145,7 +145,7 @@ class ArgumentField(forms.CharField):
             if self.stored and self.is_kept(value):
                 return self.stored.restore(self.parameter, self.declared)
             text = _with_newlines(super().clean(value))
-            if self.initial.count("\r\n") == self.initial.count("\n") > 0:  # a browser does not say which kind it had
+            if self.initial.count("\r\n") == self.initial.count("\n") > 0:  # browsers send all line breaks alike
                 text = text.replace("\n", "\r\n")
             return self._convert(self.input.to_json(text)) if text.strip() else self._empty_value()
         except InvalidEdit as error:
