@@ -75,13 +75,38 @@ LONG_FILES = (
 )
 #: The thorough tests of these files take long, and their code is seldom affected by a change elsewhere.
 ROTATING_FILES = (
-    "tests/doctor/test_server.py",
+    "tests/admin/test_correct.py",
+    "tests/admin/test_dead_letters.py",
+    "tests/admin/test_fleet.py",
+    "tests/admin/test_shards.py",
+    "tests/api/test_fuzz.py",
+    "tests/api/test_input.py",
+    "tests/api/test_schemathesis.py",
+    "tests/contrib/celery/test_links.py",
+    "tests/doctor/",
+    "tests/flows/test_cost.py",
+    "tests/lifecycle/test_plans.py",
+    "tests/lifecycle/test_scale.py",
     "tests/localdb/",
     "tests/management/test_commands_fuzz.py",
+    "tests/processes/test_clocks.py",
+    "tests/processes/test_commands_outage.py",
+    "tests/processes/test_django.py",
+    "tests/processes/test_pooler.py",
+    "tests/processes/test_projects.py",
     "tests/processes/test_shards.py",
+    "tests/processes/test_side_by_side.py",
     "tests/repository/test_benchmarks.py",
+    "tests/repository/test_demo.py",
+    "tests/repository/test_second_tries.py",
+    "tests/search/test_plans.py",
+    "tests/upgrades/test_corrections.py",
+    "tests/upgrades/test_held.py",
+    "tests/upgrades/test_history.py",
     "tests/upgrades/test_interrupted.py",
     "tests/upgrades/test_lock.py",
+    "tests/upgrades/test_steps.py",
+    "tests/upgrades/test_waiting.py",
 )
 #: Measuring coverage makes a process start more slowly. These tests start many, which run little that others do not.
 UNMEASURED_PROCESSES = ("tests/contrib/", "tests/localdb/", "tests/moving/", "tests/repository/", "tests/upgrades/")
@@ -135,7 +160,8 @@ def pytest_collection_modifyitems(config, items):
 
 def _mark_rotating(items):
     for item in items:
-        if item.nodeid.startswith(ROTATING_FILES) and item.get_closest_marker("thorough"):
+        is_thorough = item.get_closest_marker("thorough") and not item.get_closest_marker("promise")
+        if is_thorough and item.nodeid.startswith(ROTATING_FILES):
             item.add_marker("rotating")
 
 
