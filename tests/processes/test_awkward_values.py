@@ -250,7 +250,8 @@ def test_an_unreadable_command_is_answered_and_the_worker_keeps_running(crew, da
 
 @pytest.mark.slow
 def test_large_payloads_do_not_leak_memory(crew, database):  # E14
-    worker, size, megabytes = crew.start("--concurrency", "1"), 10_000_000, []
+    # With the tests' short lease, a statement gets 0.6 s, and a row that takes longer to load is postponed.
+    worker, size, megabytes = crew.start("--concurrency", "1", DHARA_LEASE_SECONDS=30), 10_000_000, []
     assert size > task_backends["default"].settings.max_payload_bytes, "an enqueue would take it"
     payload = "jsonb_build_object('args', jsonb_build_array(repeat('x', %s)), 'kwargs', '{}'::jsonb)"
     for n in range(12):
