@@ -209,6 +209,19 @@ def split_items(text: str, separator: str = ",") -> list[str]:
     return [Quoted(unquote(quoted)) if quoted else plain.strip() for quoted, plain in items if quoted or plain]
 
 
+def split_texts(text: str) -> list[str]:
+    """Like `split_items()`, but refuse commas and semicolons that may or may not be a part of an item."""
+    items = split_items(text)
+    unquoted = re.sub(rf"(?<![^\s,])(?:{QUOTED})", "item", text)
+    lines = [line.strip() for line in unquoted.split("\n") if line.strip()]
+    has_both = any("," in line.strip(",") for line in lines) and not all(line.endswith(",") for line in lines[:-1])
+    if has_both or ";" in unquoted:
+        raise UnclearText(
+            text, _("Use only commas or only line breaks between values, and quote those with a comma or a semicolon.")
+        )
+    return items
+
+
 def split_numbers(text: str, *, is_whole: bool) -> list[str]:
     """Like `split_items()`, but refuse commas and spaces that could be inside a number. Semicolons are clear."""
     if ";" in text:

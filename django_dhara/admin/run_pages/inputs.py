@@ -231,7 +231,7 @@ class ListInput(Input):
         classes = self._item_classes
         is_whole = classes.isdisjoint((float, Decimal, timedelta))
         may_be_numbers = classes != {str} and (not is_whole or re.fullmatch(r"[-+\d\s.,;]+", text))
-        return user_text.split_numbers(text, is_whole=is_whole) if may_be_numbers else user_text.split_items(text)
+        return user_text.split_numbers(text, is_whole=is_whole) if may_be_numbers else user_text.split_texts(text)
 
 
 class WordsInput(ListInput):
