@@ -110,6 +110,8 @@ ROTATING_FILES = (
 )
 #: Measuring coverage makes a process start more slowly. These tests start many, which run little that others do not.
 UNMEASURED_PROCESSES = ("tests/contrib/", "tests/localdb/", "tests/moving/", "tests/repository/", "tests/upgrades/")
+#: Saving the measurements of three processes can take longer than this test waits for their exit.
+UNMEASURED_PROCESSES += ("tests/processes/test_children_faults.py::test_an_idle_worker_with_children_stops_at_once",)
 #: When it runs the whole suite, `pytest` runs this many cases of each parametrized test. CI runs the others.
 QUICK_CASES = 5
 
