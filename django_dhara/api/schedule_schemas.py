@@ -39,7 +39,7 @@ def _parse_duration(value: object) -> float:
 
 def _parse_duration_text(text: str) -> float | None:
     try:
-        length = user_text.read_units(text.replace(" ", "").lower())
+        length = user_text.read_units(" ".join(text.lower().split()))
         return (user_text.read_duration(text.strip()) if length is None else length).total_seconds()
     except user_text.UnclearText:
         raise

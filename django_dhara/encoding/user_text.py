@@ -42,9 +42,10 @@ def either(text: str, first: object, second: object) -> UnclearText:
 def read_number(text: str, *, is_whole: bool = False) -> str:
     """Return a number as Python writes it. Other text is returned unchanged, for the caller to accept or reject."""
     point, separator = get_format("DECIMAL_SEPARATOR"), get_format("THOUSAND_SEPARATOR")
-    group = rf"[\s{re.escape(f'.{separator}'.replace(point, ''))}]"
+    group = rf"[ \xa0\u2009\u202f{re.escape(f'.{separator}'.replace(point, ''))}]"
     match = re.fullmatch(rf"([-+]?)(\d+|[1-9]\d?\d?(?:{group}\d{{3}})+)(?:{re.escape(point)}(\d+))?", text)
-    if not match or (is_whole and (match[3] or (" " in text and not separator.isspace()))):  # these may be two ids
+    may_be_two_ids = re.search(r"\s", text) and not separator.isspace()
+    if not match or (is_whole and (match[3] or may_be_two_ids)):
         return text
     number = match[1] + re.sub(r"\D", "", match[2]) + (f".{match[3]}" if match[3] else "")
     if number != text and not is_whole and re.fullmatch(r"[-+]?\d+\.\d+", text):
@@ -190,6 +191,8 @@ _WORD = rf"\s*+(?:({_BEFORE_QUOTES})({QUOTED})|{_BARE_WORD})(?:\s|\Z)"
 
 _HAS_GROUPS = re.compile(r"(?<![\d.:])\d{1,3},\d{3}(?!\d)|\d\s\d{3}|\d,0\d++(?!:)")
 _HAS_DECIMAL_COMMAS = re.compile(r"(?:[-+]?\d++(?:\.\d{3})*+,\d++[^,.:]*+(?:,|$))++")
+#: One duration, as Python and Django's `timesince` write it.
+_ONE_DURATION = re.compile(r"\d\s(?:days?, \d+:\d+|weeks?, \d+\sdays?|days?, \d+\shours?|hours?, \d+\sminutes?)")
 
 
 class Quoted(str):
@@ -212,7 +215,7 @@ def split_items(text: str, separator: str = ",") -> list[str]:
 def split_texts(text: str) -> list[str]:
     """Like `split_items()`, but refuse commas and semicolons that may or may not be a part of an item."""
     items = split_items(text)
-    unquoted = re.sub(rf"(?<![^\s,])(?:{QUOTED})", "item", text)
+    unquoted = _replace_quoted(text, "item")
     lines = [line.strip() for line in unquoted.split("\n") if line.strip()]
     has_both = any("," in line.strip(",") for line in lines) and not all(line.endswith(",") for line in lines[:-1])
     if has_both or ";" in unquoted:
@@ -226,16 +229,32 @@ def split_numbers(text: str, *, is_whole: bool) -> list[str]:
     """Like `split_items()`, but refuse commas and spaces that could be inside a number. Semicolons are clear."""
     if ";" in text:
         return split_items(text, ";")
-    items, unquoted = split_items(text), re.sub(rf"(?<![^\s,])(?:{QUOTED})", "\n", text)
-    for part in map(str.strip, re.split(r",\s|\n", unquoted)):
-        if _HAS_GROUPS.search(part) or (not is_whole and _HAS_DECIMAL_COMMAS.fullmatch(part.strip(","))):
-            raise UnclearText(
-                part,
-                _("If it is one number, end each value with a semicolon. If not, use a comma and a space."),
-            )
-    if days := re.search(r"\d days?, \d+:\d+", unquoted):  # as Python writes one timedelta
-        raise UnclearText(days[0], _("Put single quotes around the whole value, or enter a JSON list."))
+    items, parts = split_items(text), unquoted_parts(text)
+    for part in parts:
+        check_numbers(part, is_whole=is_whole)
+    if duration := _ONE_DURATION.search(_replace_quoted(text, "\n")):
+        raise UnclearText(duration[0], _("Put single quotes around the whole value, or enter a JSON list."))
     return items
+
+
+def unquoted_parts(text: str) -> list[str]:
+    """Split a list where there is no doubt, and leave out the items in quotes."""
+    return [part.strip() for part in re.split(r",\s|\n", _replace_quoted(text, "\n"))]
+
+
+def check_numbers(part: str, *, is_whole: bool) -> None:
+    """Refuse one of the `unquoted_parts()` if it may be either one number or several."""
+    has_fraction = not is_whole and (
+        _HAS_DECIMAL_COMMAS.fullmatch(part.strip(","))
+        or (get_format("DECIMAL_SEPARATOR") == "," and re.search(r"(?<![\d.:])\d+,\d", part))
+    )
+    if has_fraction or _HAS_GROUPS.search(part) or re.fullmatch(r"[-+]?\d{1,3}(?:\.\d{3})+,\d+", part):
+        remedy = _("If it is one number, end each value with a semicolon. If not, use a comma and a space.")
+        raise UnclearText(part, remedy)
+
+
+def _replace_quoted(text: str, replacement: str) -> str:
+    return re.sub(rf"(?<![^\s,])(?:{QUOTED})", replacement, text)
 
 
 def split_words(text: str) -> list[str]:

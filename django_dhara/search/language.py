@@ -365,7 +365,7 @@ def _split_field(text: str) -> tuple[str, str, str]:
     """Split a word into `(field, colon, value)`. The first two are empty if the word has no field name."""
     if "\x00" in text:
         raise _InvalidTerm(_("A search cannot contain NUL characters."))
-    if re.match(r"[\w.]+(?:!=|==|[<>])|[<>]=?\d|(?:AND|OR|NOT|[!=<>]+)$", text):
+    if re.match(r"[\w.]*(?:!=|==|[<>]=)|[\w.]+[<>]|[<>][-+.]?\d|(?:AND|OR|NOT|[!=<>]+)$", text):
         raise _InvalidTerm(
             _("This operator is not supported. Use name=value, a leading minus to exclude, or quotes for text.")
         )

@@ -83,6 +83,7 @@ BAD = {
     "too many days": ({"every": "9999999999 days"}, "every"),
     "too many digits": ({"every": 10**400}, "every"),
     "too many days of jitter": ({"every": 60, "jitter": "9999999999 days"}, "jitter"),
+    "a number without its unit": ({"every": "1 30m"}, "every"),
     "no length": ({"every": "soon"}, "every"),
     "true": ({"every": True}, "every"),
     "no zone": ({"cron": "@daily", "tz": "Mars/Base"}, "tz"),

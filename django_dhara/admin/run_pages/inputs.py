@@ -18,6 +18,7 @@ from django import forms
 from django.core.exceptions import ValidationError
 from django.db.models import Model
 from django.utils import timezone
+from django.utils.formats import get_format
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
@@ -44,6 +45,7 @@ _HINTS: dict[Any, Any] = {
 #: The classes whose values are typed as they are, without the quotes of JSON.
 TEXT_CLASSES = frozenset(_HINTS)
 _NUMBERS = (int, float, Decimal)
+_ONLY_NUMBERS = re.compile(r"[-+\d\s.,;]+")
 
 
 class Input:
@@ -87,6 +89,8 @@ class Input:
         """Convert the text, which is not empty, or raise `ValidationError` or `UnclearText`."""
         if re.fullmatch(r"[1-9]\d*[eE]\d+", text := text.strip()):  # this may be a hash or a code
             raise user_text.either(text, f'"{text}"', text.lower().replace("e", "e+"))
+        if _clear_number(text) != text:
+            raise user_text.either(text, text.replace(".", ""), _clear_number(text))
         if re.fullmatch(r"-?[\d.,]+", text) and (number := user_text.read_number(text)) != text:
             raise user_text.either(text, f'"{text}"', _clear_number(number))
         return text if _is_plain_text(text) else parse_json(text)
@@ -212,7 +216,11 @@ class ListInput(Input):
         return _("Values separated by commas, or a JSON list.")
 
     def to_json(self, text: str) -> Any:
-        if re.match(r"""\s*([\[{]|\(['"])""", text) or text.strip() == "null" or self.means_none(text.strip()):
+        if (
+            re.match(r"""\s*([\[{]|\(['"]|\([^()]*,[^()]*\)\s*$)""", text)
+            or text.strip() == "null"
+            or self.means_none(text.strip())
+        ):
             return parse_json(text)
         items, takes_text = (
             self.split(text),
@@ -229,9 +237,15 @@ class ListInput(Input):
 
     def split(self, text: str) -> list[str]:
         classes = self._item_classes
-        is_whole = classes.isdisjoint((float, Decimal, timedelta))
-        may_be_numbers = classes != {str} and (not is_whole or re.fullmatch(r"[-+\d\s.,;]+", text))
-        return user_text.split_numbers(text, is_whole=is_whole) if may_be_numbers else user_text.split_texts(text)
+        if not classes.isdisjoint((float, Decimal, timedelta)):
+            return user_text.split_numbers(text, is_whole=False)
+        is_whole = type(self.item) is not Input or get_format("DECIMAL_SEPARATOR") != ","
+        if classes != {str}:
+            if _ONLY_NUMBERS.fullmatch(text):
+                return user_text.split_numbers(text, is_whole=is_whole)
+            for part in filter(_ONLY_NUMBERS.fullmatch, user_text.unquoted_parts(text)):
+                user_text.check_numbers(part, is_whole=is_whole)
+        return user_text.split_texts(text)
 
 
 class WordsInput(ListInput):
