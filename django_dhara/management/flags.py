@@ -113,12 +113,13 @@ def add(
 
 
 class OneList(argparse.Action):
-    """Refuses to repeat a flag for a list with other names. By default, argparse would drop the earlier ones."""
+    """Warns if a flag for a list is repeated. The last one counts, since scripts override their defaults that way."""
 
     def __call__(self, parser: Any, namespace: Any, values: Any, option_string: str | None = None) -> None:
         earlier = getattr(namespace, self.dest)
-        if earlier is not self.default and {*earlier} != {*values}:
-            raise argparse.ArgumentError(self, f"give it only once, as {option_string} {','.join(earlier + values)}")
+        if earlier is not self.default and {*earlier} - {*values}:
+            remedy = f"To use all names, write {option_string} {','.join(earlier + values)}"
+            sys.stderr.write(f"Warning: only the last {option_string} counts. {remedy}\n")
         setattr(namespace, self.dest, values)
 
 

@@ -10,7 +10,7 @@ from uuid import UUID
 import pydantic
 import pytest
 from django.core.exceptions import ValidationError
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError, call_command, load_command_class
 from django.utils import timezone, translation
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -323,7 +323,9 @@ def test_queues_that_are_not_separated_by_commas_are_refused(name):
         "dhara_token create a --scopes",
     ],
 )
-def test_a_repeated_flag_does_not_drop_names(words):
-    *command, flag = words.split()
-    with pytest.raises(CommandError, match=f"only once, as {flag} read,logs"):
-        call_command(*command, flag, "read", flag, "logs")
+def test_a_repeated_flag_says_which_names_it_drops(words, capsys):
+    name, *arguments, flag = words.split()
+    parser = load_command_class("django_dhara", name).create_parser("manage.py", name)
+    options = parser.parse_args([*arguments, flag, "read", flag, "logs"])
+    assert getattr(options, flag[2:].replace("-", "_")) == ("logs",)
+    assert f"write {flag} read,logs" in capsys.readouterr().err
