@@ -62,7 +62,8 @@ def assert_enqueued(
         AssertionError: the assertion fails. The message lists what was enqueued.
     """
     __tracebackhide__ = True
-    matches = [result for result in enqueued(task, backend=backend) if _matches(result, args, kwargs, queue)]
+    results = enqueued(task, backend=backend)
+    matches = [result for result in results if _matches(result, args, kwargs, queue, may_be_partial=times == 0)]
     if times == 0:
         _check_can_match(task, args, kwargs)
     if not matches if times is None else len(matches) != times:
@@ -85,13 +86,14 @@ def assert_not_enqueued(
 ) -> None:
     """Assert that `task` was not enqueued, with these arguments if any are given.
 
-    Without `task`, assert that nothing was enqueued.
+    Without `task`, assert that nothing was enqueued. If a required argument is left out, only those given are compared.
 
     Raises:
         AssertionError: the assertion fails. The message lists what was enqueued.
     """
     __tracebackhide__ = True
-    matches = [result for result in enqueued(task, backend=backend) if _matches(result, args, kwargs, queue)]
+    results = enqueued(task, backend=backend)
+    matches = [result for result in results if _matches(result, args, kwargs, queue, may_be_partial=True)]
     _check_can_match(task, args, kwargs)
     if matches:
         subject = f"{_format_call(_function_path(task), args, kwargs, queue)} should not" if task else "nothing should"
@@ -141,25 +143,32 @@ def _database_results(backend: DharaBackend, path: str | None) -> Iterator[TaskR
         yield result
 
 
-def _matches(result: TaskResult, args: tuple[Any, ...], kwargs: dict[str, Any], queue: str | None) -> bool:
+def _matches(
+    result: TaskResult,
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    queue: str | None,
+    *,
+    may_be_partial: bool = False,
+) -> bool:
     if queue is not None and result.task.queue_name != queue:
         return False
     if not args and not kwargs:
         return True
     encoded = inputs.encode(Call(result.task, args, kwargs), Options(max_payload_bytes=50_000_000))[0]
-    expected = _bind_arguments(result.task, *encoded.received)
-    return expected == _bind_arguments(result.task, result.args, result.kwargs)
-
-
-def _bind_arguments(task: DjangoTask, args: list[Any], kwargs: dict[str, Any]) -> object:
-    """Map the arguments to their parameter names, if they can be bound to the function's signature."""
-    context = (None,) if task.takes_context else ()
+    context = (None,) if result.task.takes_context else ()
+    calls = tuple(encoded.received), (result.args, result.kwargs)
     try:
-        bound = signature(registry.resolve(task.module_path).func).bind_partial(*context, *args, **kwargs)
+        declared = signature(registry.resolve(result.task.module_path).func)
+        expected, actual = (declared.bind_partial(*context, *given, **named) for given, named in calls)
     except (TypeError, ValueError):
-        return args, kwargs
-    bound.apply_defaults()
-    return bound.arguments
+        return calls[0] == calls[1]
+    names = [*expected.arguments]
+    expected.apply_defaults()
+    actual.apply_defaults()
+    if may_be_partial and len(expected.arguments) < len(declared.parameters):
+        return all((name, expected.arguments[name]) in actual.arguments.items() for name in names)
+    return expected.arguments == actual.arguments
 
 
 def _format_enqueued(task: DjangoTask | str | None, backend: str | None) -> str:

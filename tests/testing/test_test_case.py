@@ -44,6 +44,9 @@ class TestEachTestStartsWithTheTasksOfItsClass(TestCase):
 def test_a_negative_assertion_does_not_pass_by_mistake(db, check):
     ship.enqueue(7)
     check(ship, 8)
+    check(ship, express=True)
+    with pytest.raises(AssertionError):
+        check(ship, express=False)
     for wrong in ship.bind(7), ship.func:
         with pytest.raises(TypeError, match="Expected a task or its dotted path"):
             check(wrong)
