@@ -157,7 +157,7 @@ def _matches(
         return True
     encoded = inputs.encode(Call(result.task, args, kwargs), Options(max_payload_bytes=50_000_000))[0]
     context = (None,) if result.task.takes_context else ()
-    calls = tuple(encoded.received), (result.args, result.kwargs)
+    calls = encoded.received, (result.args, result.kwargs)
     try:
         declared = signature(registry.resolve(result.task.module_path).func)
         expected, actual = (declared.bind_partial(*context, *given, **named) for given, named in calls)
