@@ -3,15 +3,18 @@
 import os
 import sys
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from math import ceil
 from pathlib import Path
 from time import monotonic, sleep
 from types import MappingProxyType
 
+import psycopg
+
 from tests.chaos import faults, history, nemesis
 from tests.chaos.checker import Attempt, Evidence, Row, check
 from tests.chaos.checker.evidence import Limits
+from tests.chaos.checker.verdict import Verdict, hits
 from tests.chaos.clock import Clock
 from tests.chaos.fleet import Fleet
 from tests.chaos.monitor import Monitor
@@ -27,6 +30,8 @@ DRAIN_SECONDS = 120.0
 STALLED = 30.0
 #: A run of at least this many minutes has the extra workers of its profile.
 LONG_MINUTES = 1
+#: A short load is extended, up to this many seconds in total, until every expected event has occurred.
+OVERTIME = 150.0
 
 _LEFT = """
 SELECT count(*) FROM dhara_task
@@ -162,7 +167,18 @@ class Stage:
         monitor.end()
 
     def _load(self, seconds):
+        """Extend the load if necessary, so that a busy machine makes a short run longer instead of VACUOUS."""
+        ends = monotonic() + OVERTIME
         self._ends.wait(seconds)
+        while monotonic() < ends:
+            with suppress(psycopg.OperationalError):  # the server is down
+                if self._has_seen_enough(self.evidence(self.limits())):
+                    return
+            sleep(2)
+
+    def _has_seen_enough(self, e):
+        """Has each fault hit often enough? A run with a planted bug is not judged by that."""
+        return bool(self.plan.plant) or not Verdict([], hits(e), self.floors).missed
 
     def _phase(self, name):
         self.ledger.write("phase", phase=name, wall=os.times().elapsed)

@@ -5,8 +5,6 @@ from contextlib import contextmanager
 from dataclasses import replace
 from time import monotonic, sleep
 
-import psycopg
-
 from tests.chaos import history
 from tests.chaos.checker import Verdict
 from tests.chaos.mixed import audit, catalog, smtp, verdict
@@ -19,8 +17,6 @@ from tests.chaos.stage import LONG_MINUTES, STALLED, Stage
 from tests.support.processes import Process, free_port
 
 ACTOR = ("-m", "tests.chaos.mixed.actor")
-#: A short load is extended, up to this many seconds in total, until every expected event has occurred.
-OVERTIME = 150.0
 
 _LEFT = """
 SELECT EXISTS (SELECT FROM dhara_task) OR EXISTS (SELECT FROM dhara_link), (SELECT last_value FROM chaos_order)
@@ -61,19 +57,8 @@ class MixedStage(Stage):
             with self.server.connect(dbname=name) as connection:
                 audit.save(connection, self.folder, "" if name == DATABASE else f"{name}_")
 
-    def _load(self, seconds):
-        """Extend the load if necessary, so that a busy machine makes a short run longer instead of VACUOUS."""
-        ends = monotonic() + OVERTIME
-        super()._load(seconds)
-        while monotonic() < ends and not self._has_seen_enough():
-            sleep(2)
-
-    def _has_seen_enough(self):
+    def _has_seen_enough(self, e):
         """Has every expected event occurred, or has the planted bug been found?"""
-        try:
-            e = self.evidence(self.limits())
-        except psycopg.OperationalError:  # the server is down
-            return False
         _, broken = PLANTS.get(self.plan.plant, (None, ()))
         if not broken or "left" in broken:  # while the load lasts, tasks are always left
             return not Verdict([], verdict.hits(e), self.floors).missed
