@@ -22,7 +22,6 @@ pytestmark = [pytest.mark.chaos, pytest.mark.timeout(400)]
 
 SEED = int(os.environ.get("CHAOS_SEED") or random.SystemRandom().randrange(10**6))
 SHORT = ("A", "B", "C")
-IN_CI = "running tasks have no slot"
 MIXED = [bug for bug, (profile, _) in FOUND_BY.items() if profile == "M"]
 #: Bugs that the profile's own faults would often hide in a short run. The first needs many freezes. The second is only
 #: reported after three leases without a fault of the database.
@@ -63,7 +62,8 @@ def test_a_planted_bug_is_found(bug):
     check_is_found(bug, minutes=1.0)
 
 
-@pytest.mark.parametrize("bug", [pytest.param(bug, marks=[] if bug == IN_CI else pytest.mark.slow) for bug in MIXED])
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", MIXED)
 def test_the_mixed_profile_finds_a_planted_bug(bug):
     """It goes on until it has found its bug."""
     check_is_found(bug, minutes=0.05)
