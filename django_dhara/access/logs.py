@@ -7,6 +7,7 @@ logs are shown only through the function in `DHARA["REDACT_LOGS"]`.
 from __future__ import annotations
 
 import json
+import re
 from datetime import UTC, datetime
 from typing import Any, Literal, NamedTuple
 from uuid import UUID
@@ -27,6 +28,10 @@ from django_dhara.telemetry import log_lines
 #: Why the lines of a log are hidden: `REDACT` is set without `REDACT_LOGS`, or `REDACT_LOGS` has failed.
 HiddenReason = Literal["no_redactor", "redactor_failed"]
 HIDDEN_OUTPUT = "(The output is hidden, because you cannot see the log of this task.)"
+#: The notice in a text that was shortened. `REDACT_LOGS` may have replaced its number.
+_CUT = re.compile(r"((?:^|\n)\[\.\.\. .{0,50} bytes left out \.\.\.\]\n)")
+#: What is hidden on each side of it: up to 200 characters of the line, and the rest of the last word.
+_BESIDE_CUT = re.compile(r"^.{0,200}\S*")
 
 
 class DisplayedLine(NamedTuple):
@@ -64,7 +69,7 @@ def display_lines(function: str, log: RunLog, *, after: int = 0) -> DisplayedLin
     messages = _redact_or_hide(function, [row[4] for row in rows])
     if isinstance(messages, str):
         return DisplayedLines([], messages)
-    return DisplayedLines([_to_line(row, message) for row, message in zip(rows, messages, strict=True)])
+    return DisplayedLines([_to_line(row, _widen_cuts(message)) for row, message in zip(rows, messages, strict=True)])
 
 
 def display_result(function: str, text: str, *, may_see_logs: bool) -> str:
@@ -83,7 +88,18 @@ def display_traceback(function: str, text: str, *, may_see_logs: bool) -> str:
 
 def _display_output(function: str, text: str, may_see_logs: bool) -> str:
     lines = _redact_or_hide(function, text.split("\n")) if may_see_logs else None
-    return "\n".join(lines) if isinstance(lines, list) else HIDDEN_OUTPUT
+    return _widen_cuts("\n".join(lines)) if isinstance(lines, list) else HIDDEN_OUTPUT
+
+
+def _widen_cuts(text: str) -> str:
+    """Hide the text beside a cut, since `REDACT_LOGS` cannot recognize a secret of which a part is missing."""
+    parts = _CUT.split(text)
+    if len(parts) == 1 or not is_redacting():
+        return text
+    for cut in range(1, len(parts), 2):
+        parts[cut - 1] = _BESIDE_CUT.sub("", parts[cut - 1][::-1])[::-1]
+        parts[cut + 1] = _BESIDE_CUT.sub("", parts[cut + 1])
+    return "".join(parts)
 
 
 def is_redacting() -> bool:

@@ -23,7 +23,7 @@ from django_dhara.signals import current_run
 
 _redirected: ContextVar[dict[str, TextIO] | None] = ContextVar("dhara_command_streams", default=None)
 _installation = Lock()
-#: `SCRUB` would miss a secret in a line that is split, so a longer line than this is left out.
+#: `SCRUB` and `REDACT_LOGS` would miss a secret in a line that is split, so a longer line than this is left out.
 MAX_SCRUBBED_BYTES = 1_000_000
 
 
@@ -35,7 +35,8 @@ class Output(io.RawIOBase):
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes, self._end, self._size = max_bytes, bytearray(), 0
         self._log = OutputCapture()
-        run = current_run.get() if scrubbing.is_configured() else None
+        needs_whole_lines = scrubbing.is_configured() or scrubbing.is_configured("REDACT_LOGS")
+        run = current_run.get() if needs_whole_lines else None
         self._scrubbers = [_Scrubber(self, run.claim.function) for _ in range(2)] if run else []
         targets: list[Any] = [*self._scrubbers] or [self]
         streams = [

@@ -12,9 +12,9 @@ from django.utils.module_loading import import_string
 is_scrubbing: ContextVar[bool] = ContextVar("dhara_is_scrubbing", default=False)
 
 
-def is_configured() -> bool:
+def is_configured(option: str = "SCRUB") -> bool:
     project = getattr(settings, "DHARA", None)
-    return isinstance(project, Mapping) and bool(project.get("SCRUB"))
+    return isinstance(project, Mapping) and bool(project.get(option))
 
 
 def scrub(function: str, text: str) -> str:

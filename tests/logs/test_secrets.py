@@ -1,6 +1,7 @@
 """A task's text passes the same guards wherever it is stored or shown."""
 
 import inspect
+import json
 import logging
 
 import loguru
@@ -13,7 +14,7 @@ from django_dhara.access import logs, redaction
 from django_dhara.api.guesses import MAX_CONFLICTS
 from django_dhara.commands.streams import Output, redirect
 from django_dhara.logs import capture
-from django_dhara.models import Task
+from django_dhara.models import RunLog, Task
 from django_dhara.results import describe_failure
 from django_dhara.run import execution
 from django_dhara.signals import current_run
@@ -203,3 +204,24 @@ def test_a_long_error_is_scrubbed_before_it_is_cut(stored, settings):
     settings.DHARA, error = {"SCRUB": MASK}, ValueError(SECRET * 20_000)
     error.add_note(SECRET * 20_000)
     assert not {*"HUNTR"} & {*execution.describe(current_run.get(), error).traceback}
+
+
+def test_a_line_of_output_stays_whole_for_redaction(stored, settings):
+    settings.DHARA = {"REDACT_LOGS": MASK}
+    output = Output(max_bytes=100)
+    print(SECRET[:3], end="", file=output.stream, flush=True)
+    print("warning", file=output.error_stream)
+    print(SECRET[3:], file=output.stream)
+    assert output.text().split() == stored() == ["warning", SECRET]
+
+
+@pytest.mark.parametrize("shift", [0, 3])
+def test_a_secret_that_was_cut_in_two_is_not_shown(stored, settings, shift):
+    settings.DHARA = {"REDACT_LOGS": MASK}
+    output = Output(max_bytes=1000)
+    print("." * shift, *[SECRET] * 5000, "." * shift, file=output.stream)
+    [line] = logs.display_lines(rehearse.module_path, RunLog(lines=[[1, 0, "", "", *stored()]])).lines
+    for text in line.message, logs.display_result(rehearse.module_path, json.dumps(output.text()), may_see_logs=True):
+        assert "left out" in text
+        assert "[masked]" in text
+        assert text == text.lower()
