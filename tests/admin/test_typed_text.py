@@ -148,6 +148,8 @@ def test_the_value_is_the_one_that_was_meant(language, hint, text, value):
         ("en", list[Decimal], "1,500.50,2,500.75", "semicolon"),
         ("en", list[int], "900,1,500", "semicolon"),
         ("en", int, "101 102", "Expected"),
+        ("en", time, "09:00-17:00", "Write 09:00 or 09:00:00-17:00"),
+        ("en", datetime, "2030-01-31 09:00-11:00", "is unclear"),
         ("en", time, "24:00", "Expected"),
         ("de", int, "1,000", '"1,000"'),
         ("en", time, "08:30.5", "Expected"),

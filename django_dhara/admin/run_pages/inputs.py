@@ -45,6 +45,8 @@ _HINTS: dict[Any, Any] = {
 #: The classes whose values are typed as they are, without the quotes of JSON.
 TEXT_CLASSES = frozenset(_HINTS)
 _NUMBERS = (int, float, Decimal)
+#: Text such as 09:00-11:00. With seconds or a T, it is taken to be ISO 8601.
+_RANGE_OR_OFFSET = re.compile(r"((?:\S+ )?\d\d?:\d\d) ?-(\d\d(?::\d\d)?)")
 _ONLY_NUMBERS = re.compile(r"[-+\d\s.,;]+")
 
 
@@ -146,6 +148,8 @@ def _delocalize(text: str, cls: type) -> str:
     """Return the text as JSON would have it. Invalid text is returned unchanged, and is rejected later."""
     if cls in (*_NUMBERS, timedelta):
         return user_text.read_number(text, is_whole=cls is int)
+    if cls in (time, datetime) and (span := _RANGE_OR_OFFSET.fullmatch(text)):
+        raise user_text.either(text, span[1], f"{span[1]}:00-{span[2]}")
     if cls not in (date, datetime) or "[" in text or len(text) > MAX_TEXT:
         return text
     try:
@@ -180,7 +184,7 @@ class UnionInput(Input):
             return parse_json(text)
         if self.classes & {float, timedelta} and re.match(r"-?\d", text) and not _is_plain_text(text):
             return super().to_json(text) if str in self.classes else parse_json(text)
-        return text if str in self.classes else self._delocalize(text, datetime, date)
+        return text if str in self.classes else self._delocalize(text, datetime, date, time)
 
     def _delocalize(self, text: str, *preferred: type) -> str:
         return _delocalize(text, next((cls for cls in preferred if cls in self.classes), str))
