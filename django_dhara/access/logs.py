@@ -29,7 +29,7 @@ from django_dhara.telemetry import log_lines
 HiddenReason = Literal["no_redactor", "redactor_failed"]
 HIDDEN_OUTPUT = "(The output is hidden, because you cannot see the log of this task.)"
 #: The notice in a text that was shortened. `REDACT_LOGS` may have replaced its number.
-_CUT = re.compile(r"((?:^|\n)\[\.\.\. .{0,50} bytes left out \.\.\.\]\n)")
+_CUT = re.compile(r"((?:^|\n) *+\[\.\.\. .{0,50} bytes left out \.\.\.\]\n)")
 #: What is hidden on each side of it: up to 200 characters of the line, and the rest of the last word.
 _BESIDE_CUT = re.compile(r"^.{0,200}\S*")
 

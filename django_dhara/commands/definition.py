@@ -124,8 +124,8 @@ def _run(declaration: Declaration, args: tuple[Any, ...], options: dict[str, Any
     except BaseException as error:
         # Attach the output to the exception as a note. Putting it in the message would stop the admin from grouping
         # identical errors.
-        if text := output.text().rstrip():
-            error.add_note(f"The output of {declaration.name} ended with:\n{text[-MAX_ERROR_OUTPUT:]}")
+        if text := output.text(MAX_ERROR_OUTPUT).rstrip():
+            error.add_note(f"The output of {declaration.name} ended with:\n{text}")
         raise
     else:
         return output.text()

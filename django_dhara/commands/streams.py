@@ -61,13 +61,14 @@ class Output(io.RawIOBase):
         """Return the file descriptor of the process's stdout, so that this stream can be passed to a subprocess."""
         return 1
 
-    def text(self) -> str:
-        """Return the output, once the command has ended."""
+    def text(self, max_bytes: int | None = None) -> str:
+        """Return the output or its last bytes, once the command has ended."""
         for scrubber in self._scrubbers:
             scrubber.pass_on()
-        omitted = self._size - len(self._end)
+        end = self._end[-(max_bytes or self._max_bytes) :]
+        omitted = self._size - len(end)
         notice = f"[... {omitted} bytes left out ...]\n" if omitted > 0 else ""
-        return notice + self._end.decode(errors="replace").replace("\0", "\N{REPLACEMENT CHARACTER}")
+        return notice + end.decode(errors="replace").replace("\0", "\N{REPLACEMENT CHARACTER}")
 
 
 class _Scrubber(io.RawIOBase):

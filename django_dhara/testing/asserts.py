@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from heapq import merge
+from inspect import BoundArguments, Parameter
 from typing import Any
 
 from django_dhara.backend import DharaBackend
@@ -163,12 +164,20 @@ def _matches(
         expected, actual = (declared.bind_partial(*context, *given, **named) for given, named in calls)
     except (TypeError, ValueError):
         return calls[0] == calls[1]
-    names = [*expected.arguments]
+    given_arguments = _by_name(expected)
     expected.apply_defaults()
     actual.apply_defaults()
     if may_be_partial and len(expected.arguments) < len(declared.parameters):
-        return all((name, expected.arguments[name]) in actual.arguments.items() for name in names)
+        return given_arguments.items() <= _by_name(actual).items()
     return expected.arguments == actual.arguments
+
+
+def _by_name(call: BoundArguments) -> dict[str, Any]:
+    """Return the arguments, with an entry for each one in `**kwargs`."""
+    arguments: dict[str, Any] = {}
+    for name, value in call.arguments.items():
+        arguments |= value if call.signature.parameters[name].kind is Parameter.VAR_KEYWORD else {name: value}
+    return arguments
 
 
 def _format_enqueued(task: DjangoTask | str | None, backend: str | None) -> str:

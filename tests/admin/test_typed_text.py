@@ -79,6 +79,7 @@ def field_for(hint, stored=None):
         ("en", list[int], "101, 102\n103,4", [101, 102, 103, 4]),
         ("en", list[str], '"Doe, Ann", O\'Neil, “a, b”, "",', ["Doe, Ann", "O'Neil", "a, b", ""]),
         ("en", list[str] | None, "None", None),
+        ("en", list[int | None], "1,000; None;", [1000, None]),
         ("en", list[str], '"Doe, Ann"\r\n"a; b"\r\nRoe', ["Doe, Ann", "a; b", "Roe"]),
         ("en", list[str], "a, b,\r\nc, d\r\n", ["a", "b", "c", "d"]),
         ("en", list[bool | None], "[True, None]", [True, None]),

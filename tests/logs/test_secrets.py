@@ -225,3 +225,11 @@ def test_a_secret_that_was_cut_in_two_is_not_shown(stored, settings, shift):
         assert "left out" in text
         assert "[masked]" in text
         assert text == text.lower()
+
+
+def test_the_output_in_a_traceback_does_not_begin_with_half_a_secret(db, settings):
+    settings.DHARA = {"REDACT_LOGS": MASK}
+    rehearse.using(max_attempts=1).enqueue(f"{SECRET}-- " * 500 + "the end of it", then="exit", code=3)
+    [result] = run_all()
+    text = logs.display_traceback(rehearse.module_path, result.errors[0].traceback, may_see_logs=True)
+    assert "bytes left out ...]\n [masked]-- " in text

@@ -7,7 +7,7 @@ from asgiref.sync import sync_to_async
 from django.db import transaction
 from django.test import TestCase, override_settings
 
-from django_dhara import publish
+from django_dhara import publish, task
 from django_dhara.compat import task_backends
 from django_dhara.testing import assert_enqueued, assert_not_enqueued, published, run_all
 from tests.app.by_hand import ship
@@ -53,3 +53,15 @@ def test_a_negative_assertion_does_not_pass_by_mistake(db, check):
     for args, kwargs in (["by_hand.ship"], {}), ([ship], {"order": 7}), ([ship, 7], {"express": False}):
         with pytest.raises(AssertionError):
             check(*args, **kwargs)
+
+
+@task
+def notify(user, **options):
+    return user, options
+
+
+def test_a_negative_assertion_finds_one_of_several_keyword_arguments(db):
+    notify.enqueue(1, tags=["urgent"], language="de")
+    assert_not_enqueued(notify, tags=[])
+    with pytest.raises(AssertionError, match="1 matched"):
+        assert_not_enqueued(notify, tags=["urgent"])

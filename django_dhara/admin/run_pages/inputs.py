@@ -221,7 +221,7 @@ class ListInput(Input):
 
     def to_json(self, text: str) -> Any:
         if (
-            re.match(r"""\s*([\[{]|\(['"]|\([^()]*,[^()]*\)\s*$)""", text)
+            re.match(r"""\s*([\[{]|\(['"]|\([^(),]*+,[^()]*+\)\s*+$)""", text)
             or text.strip() == "null"
             or self.means_none(text.strip())
         ):
@@ -245,7 +245,7 @@ class ListInput(Input):
             return user_text.split_numbers(text, is_whole=False)
         is_whole = type(self.item) is not Input or get_format("DECIMAL_SEPARATOR") != ","
         if classes != {str}:
-            if _ONLY_NUMBERS.fullmatch(text):
+            if classes == {int} or _ONLY_NUMBERS.fullmatch(text):
                 return user_text.split_numbers(text, is_whole=is_whole)
             for part in filter(_ONLY_NUMBERS.fullmatch, user_text.unquoted_parts(text)):
                 user_text.check_numbers(part, is_whole=is_whole)
