@@ -20,7 +20,7 @@ from django_dhara.tasks.static_types import TaskOptions
 #: The maximum number of bytes of a command's output to store as the task's result. Longer output is truncated at the
 #: beginning.
 MAX_OUTPUT_BYTES = 64_000
-#: When a command fails, the last part of its output is attached to the error, up to this many characters.
+#: When a command fails, the last part of its output is attached to the error, up to this many bytes.
 MAX_ERROR_OUTPUT = 2000
 
 #: The declared commands, keyed by task name.

@@ -8,6 +8,8 @@ from contextvars import ContextVar
 from django.conf import settings
 from django.utils.module_loading import import_string
 
+from django_dhara.tasks import registry
+
 #: True while the project's function runs. Anything that it logs or prints is not captured.
 is_scrubbing: ContextVar[bool] = ContextVar("dhara_is_scrubbing", default=False)
 
@@ -23,8 +25,13 @@ def scrub(function: str, text: str) -> str:
         return text
     token = is_scrubbing.set(True)
     try:
-        return str.__str__(import_string(getattr(settings, "DHARA", {})["SCRUB"])(function, text))
+        hook, task = import_string(getattr(settings, "DHARA", {})["SCRUB"]), registry.known(function)
+        # The project's function may only know a former name of the task.
+        for name in dict.fromkeys([function, *(registry.names_of(task) if task else ())]):
+            text = str.__str__(hook(name, text))
     except Exception as error:  # noqa: BLE001 - the project's function can raise any exception
         return f'(This text was not stored, because DHARA["SCRUB"] failed with {type(error).__name__}.)'
+    else:
+        return text
     finally:
         is_scrubbing.reset(token)

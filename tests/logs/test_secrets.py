@@ -233,3 +233,18 @@ def test_the_output_in_a_traceback_does_not_begin_with_half_a_secret(db, setting
     [result] = run_all()
     text = logs.display_traceback(rehearse.module_path, result.errors[0].traceback, may_see_logs=True)
     assert "bytes left out ...]\n [masked]-- " in text
+
+
+@task(name="secrets.new", aliases=["secrets.old"], max_attempts=1)
+def renamed():
+    raise ValueError(SECRET)
+
+
+def mask_by_old_name(function, text):
+    return mask(function, text) if function == "secrets.old" else text
+
+
+def test_scrubbing_survives_a_rename(db, settings):
+    settings.DHARA = {"SCRUB": f"{__name__}.mask_by_old_name"}
+    renamed.enqueue()
+    assert describe_failure(*run_all()).endswith("[masked]")
