@@ -21,7 +21,7 @@ from django.utils.translation import gettext_lazy, ngettext
 
 from django_dhara.access import redaction
 from django_dhara.encoding.jsonb import UNSTORABLE_CHARACTERS
-from django_dhara.encoding.user_text import OPENING_QUOTES, QUOTED, UnclearText, unquote
+from django_dhara.encoding.user_text import OPENING_QUOTES, QUOTED, UnclearText, either, unquote
 from django_dhara.search.state_words import KINDS, STATES, suggest_term
 from django_dhara.search.times import parse_moment
 from django_dhara.tasks import parameters
@@ -349,6 +349,8 @@ def _parse_term(word: _Word, problems: list[Problem]) -> Term | None:
     negated = word.text.startswith("-")
     try:
         name, colon, value_text = _split_field(word.text[negated:])
+        if negated and not name:
+            _check_is_not_a_field(value_text)
         values = _parse_values(
             value_text, max_values=1 if name in _SINGLE_VALUE_FIELDS else MAX_VALUES, is_list=bool(colon)
         )
@@ -359,6 +361,13 @@ def _parse_term(word: _Word, problems: list[Problem]) -> Term | None:
         problems.append(Problem(word.position, word.text, str(error), instead))
         return None
     return Term(name or TEXT, tuple(dict.fromkeys(cleaned_values)), negated)
+
+
+def _check_is_not_a_field(text: str) -> None:
+    """Refuse `-state=dead`, which would exclude nothing. Without the minus, it finds nothing and gets a hint."""
+    name, equals, value = text.partition("=")
+    if equals and name in FIELDS:
+        raise _InvalidTerm(str(either(f"-{text}", f"-{name}:{value}", f"-{PAYLOAD}{name}:{value}")))
 
 
 def _split_field(text: str) -> tuple[str, str, str]:

@@ -286,6 +286,7 @@ def test_a_search_accepts_other_spellings(db):
         "v!=26",
         "-v==26",
         "v>1",
+        "-attempts=3",
         "state !=DEAD",
         "v >-5",
         "v = 1",
