@@ -14,6 +14,7 @@ from django.test import override_settings
 from tests.browser.office import _warehouse, office  # noqa: F401
 from tests.browser.shop import name_the_arguments, shop  # noqa: F401
 from tests.support.browser import WIDE, current_policy
+from tests.support.polling import until
 
 #: The shell needs much less time than the whole browser.
 CHROMIUM = os.environ.get("CHROMIUM") or which("chromium-headless-shell") or "/usr/bin/chromium"
@@ -72,15 +73,22 @@ def browse(chromium, _strict_policy, live_server, operator, client, request):
     assert problems == []
 
 
+def wait_until_drawn(page):
+    """A click returns before the next page has its styles, and Django's buttons then fade into their color."""
+    page.wait_for_load_state()
+    until(lambda: page.evaluate("!document.getAnimations().some((each) => each instanceof CSSTransition)"))
+
+
 @pytest.fixture
 def picture():
     """Writes a screenshot into the folder SCREENSHOTS, if that is set; of the whole page, or of the window."""
     if "SCREENSHOTS" not in os.environ:
-        return lambda page, name, whole=True: None
+        return lambda page, name, whole=True: wait_until_drawn(page)
     folder = Path(os.environ["SCREENSHOTS"])
     folder.mkdir(parents=True, exist_ok=True)
 
     def take(page, name, whole=True):
+        wait_until_drawn(page)
         path, window = folder / f"{name}.png", page.viewport_size
         if whole:
             # In a window as high as the page: what sticks to the edge of a lower one would cover the middle.
@@ -110,6 +118,7 @@ def accessible():
     axe = pytest.importorskip("axe_playwright_python.sync_playwright", reason="needs axe-playwright-python").Axe()
 
     def check(page):
+        wait_until_drawn(page)
         found = axe.run(page).response["violations"]
         told = [
             f"{each['id']}: {each['help']}: {node['html'][:200]}"
