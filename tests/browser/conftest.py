@@ -121,11 +121,11 @@ def accessible():
         wait_until_drawn(page)
         found = axe.run(page).response["violations"]
         told = [
-            f"{each['id']}: {each['help']}: {node['html'][:200]}"
+            f"{each['id']}: {each['help']}: {node['html'][:200]}: {node.get('failureSummary')}"
             for each in found
             if each["impact"] in SERIOUS
             for node in each["nodes"]
         ]
-        assert told == []
+        assert not told, "\n".join(told)
 
     return check
