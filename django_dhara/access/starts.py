@@ -12,10 +12,11 @@ from django.http import HttpRequest
 
 from django_dhara.conf import project
 from django_dhara.models import Task as Row
+from django_dhara.tasks import registry
 
 
 def may_start(request: HttpRequest | None, task: Any, site: Any = None, *, is_schedule: bool = False) -> bool:
-    """Return whether `ADMIN_FUNCTIONS` and `TaskAdmin.may_run()` allow a function.
+    """Return whether `ADMIN_FUNCTIONS` and `TaskAdmin.may_run()` allow a function. No user may start a follower.
 
     Args:
         request: the request of a user, or None for a token.
@@ -26,10 +27,17 @@ def may_start(request: HttpRequest | None, task: Any, site: Any = None, *, is_sc
         return False
     if request is None:
         return True
+    if task.module_path in follower_names():
+        return False
     if is_schedule:
         request = copy(request)
         vars(request)["dhara_is_permitted"] = True
     return all(page.may_run(request, task) for page in _task_pages(site) if hasattr(page, "may_run"))
+
+
+def follower_names() -> set[str]:
+    """Return the functions with `@on(task)`. They take another task's result, which nobody can type."""
+    return {name for followers in list(registry.followers.values()) for name in followers}
 
 
 def is_permitted(request: HttpRequest) -> bool:

@@ -17,7 +17,7 @@ from uuid import UUID
 from django.http import HttpRequest
 
 from django_dhara import models
-from django_dhara.access.starts import may_start
+from django_dhara.access.starts import follower_names, may_start
 from django_dhara.api.access import Caller
 from django_dhara.api.problems import Problem
 from django_dhara.database.sql import chunks
@@ -56,6 +56,8 @@ def require(caller: Caller, subject: Subject, error: Problem) -> None:
 def require_function(request: HttpRequest, caller: Caller, task: Any, *, is_schedule: bool = False) -> None:
     """Raise `Problem` unless the admin's guards let the caller choose the arguments of this function."""
     if not may_start(request if caller.is_user else None, task, is_schedule=is_schedule):
+        if task.module_path in follower_names():
+            raise Problem("forbidden", f"{task.module_path} follows another task, and cannot be run by hand.")
         raise Problem("forbidden", f"ADMIN_FUNCTIONS or may_run() does not allow running {task.module_path} by hand.")
 
 

@@ -83,8 +83,10 @@ def has_started():
     return Task.objects.filter(state="PENDING").exists() or Schedule.objects.exists()
 
 
-@pytest.fixture(params=["ADMIN_FUNCTIONS", "may_run"])
+@pytest.fixture(params=["ADMIN_FUNCTIONS", "may_run", "follower"])
 def forbid(request, settings, monkeypatch):
+    if request.param == "follower":
+        return lambda: monkeypatch.setitem(registry.followers, "another", {"export": None})
     if request.param == "may_run":
         return lambda: monkeypatch.setattr(TaskAdmin, "may_run", lambda self, request, task=None: task is None)
     return lambda: setattr(settings, "DHARA", {"ADMIN_FUNCTIONS": ["reports.*"]})

@@ -7,6 +7,7 @@ from contextlib import suppress
 from inspect import cleandoc
 from typing import Any, NamedTuple
 
+from django_dhara.access.starts import follower_names
 from django_dhara.backend import DharaBackend
 from django_dhara.conf import project
 from django_dhara.tasks import celery_hints, parameters, registry
@@ -17,14 +18,14 @@ from django_dhara.tasks.shards import expand
 def offered_tasks() -> dict[str, Any]:
     """Return the tasks that may be run by hand or scheduled, sorted by name."""
     tasks = sorted(registry.importable(), key=lambda task: task.module_path)
-    followers = _follower_names()
+    followers = follower_names()
     return {task.module_path: task for task in tasks if _is_offered(task, followers)}
 
 
 def find_offered_task(name: str) -> Any:
     """Return the offered task with this name or alias, or None."""
     task = registry.find(name)
-    return task if task and _is_offered(task, _follower_names()) else None
+    return task if task and _is_offered(task, follower_names()) else None
 
 
 def _is_offered(task: Any, followers: set[str]) -> bool:
@@ -39,11 +40,6 @@ def find_backend(alias: str) -> DharaBackend | None:
     with suppress(Exception):  # the system checks report invalid settings
         return get_dhara_backend(alias)
     return None
-
-
-def _follower_names() -> set[str]:
-    """Return the functions with `@on(task)`. They take another task's result, which nobody can type into a form."""
-    return {name for followers in list(registry.followers.values()) for name in followers}
 
 
 class Description(NamedTuple):
