@@ -60,8 +60,6 @@ class Players:
     def __init__(self, verbs, sessions):
         *sessions, self.watcher = sessions
         self._sessions = dict(zip(verbs, sessions, strict=True))
-        # An earlier test may have rolled back a million rows, whose pages each DELETE in `check()` would read.
-        self.watcher.connection.execute("VACUUM dhara_task")
         for session in sessions:
             session.connection.execute("SET lock_timeout = '10s'")
 

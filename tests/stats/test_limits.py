@@ -90,6 +90,8 @@ def test_many_keys_of_one_function_do_not_hide_another_functions_backlog(monkeyp
 
 @pytest.mark.slow
 def test_no_statement_reads_much_of_a_million_tasks_with_ten_thousand_keys():
+    # This gives the table new files, which the rollback removes. Otherwise, later tests would read a million dead rows.
+    here("TRUNCATE dhara_task CASCADE", {})
     here(
         """INSERT INTO dhara_task (id, backend, function, queue, payload, state, line, run_at)
            SELECT lpad(to_hex(n), 32, '0')::uuid, 'default', %(function)s, 'default', '{}', 'HELD',
