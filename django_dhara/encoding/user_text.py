@@ -238,7 +238,7 @@ def split_numbers(text: str, *, is_whole: bool) -> list[str]:
 
 
 def unquoted_parts(text: str) -> list[str]:
-    """Split a list where there is no doubt, and leave out the items in quotes."""
+    """Split a list at line breaks and at commas before a space, and leave out the quoted items."""
     return [part.strip() for part in re.split(r",\s|\n", _replace_quoted(text, "\n"))]
 
 
