@@ -16,7 +16,7 @@ from django_dhara.tasks import registry
 
 
 def may_start(request: HttpRequest | None, task: Any, site: Any = None, *, is_schedule: bool = False) -> bool:
-    """Return whether `ADMIN_FUNCTIONS` and `TaskAdmin.may_run()` allow a function. No user may start a follower.
+    """Return whether `ADMIN_FUNCTIONS` and `TaskAdmin.may_run()` allow a function. For a user, followers are refused.
 
     Args:
         request: the request of a user, or None for a token.

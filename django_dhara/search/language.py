@@ -364,7 +364,7 @@ def _parse_term(word: _Word, problems: list[Problem]) -> Term | None:
 
 
 def _check_is_not_a_field(text: str) -> None:
-    """Refuse `-state=dead`, which would exclude nothing. Without the minus, it finds nothing and gets a hint."""
+    """Refuse `-state=dead` as plain text, which would exclude nothing. It is text unless `state` is a parameter."""
     name, equals, value = text.partition("=")
     if equals and name in FIELDS:
         raise _InvalidTerm(str(either(f"-{text}", f"-{name}:{value}", f"-{PAYLOAD}{name}:{value}")))
