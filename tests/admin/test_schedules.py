@@ -182,7 +182,7 @@ def test_arguments_are_redacted(client, settings):
 
 
 def redact(function, payload):
-    return {"args": ["…"] if "secret" in payload["args"] else payload["args"], "kwargs": {}}
+    return {"args": ["…"] if "secret" in str(payload["args"]) else payload["args"], "kwargs": {}}
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
@@ -392,14 +392,14 @@ def test_only_schedules_of_the_admin_are_edited(client):
 
 
 def test_the_form_does_not_show_hidden_arguments_and_keeps_them(client, settings):
-    client.post(ADD, a_form(args='["secret"]', kwargs=""))
+    client.post(ADD, a_form(args='["secret-4711"]', kwargs=""))
     made = schedules.get("mine")
     settings.DHARA = {"REDACT": "tests.admin.test_schedules.redact"}
-    assert "secret" not in client.get(page_of(made, "edit")).content.decode()
+    assert "secret-4711" not in client.get(page_of(made, "edit")).content.decode()
     empty = a_form(args="", kwargs="", revision=made.revision)
     client.post(page_of(made, "edit"), {**empty, "cron": "0 4 * * *"})
     changed = schedules.get("mine")
-    assert (changed.cron, changed.payload["args"]) == ("0 4 * * *", ["secret"])
+    assert (changed.cron, changed.payload["args"]) == ("0 4 * * *", ["secret-4711"])
     other = {**empty, "function": count.module_path, "revision": changed.revision}
     assert "missing a required argument" in client.post(page_of(made, "edit"), other).context["form"].errors["args"][0]
 

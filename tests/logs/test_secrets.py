@@ -235,13 +235,13 @@ def test_the_output_in_a_traceback_does_not_begin_with_half_a_secret(db, setting
     assert "bytes left out ...]\n [masked]-- " in text
 
 
-@task(name="secrets.new", aliases=["secrets.old"], max_attempts=1)
+@task(name="scrubbed.new", aliases=["scrubbed.old"], max_attempts=1)
 def renamed():
     raise ValueError(SECRET)
 
 
 def mask_by_old_name(function, text):
-    return mask(function, text) if function == "secrets.old" else text
+    return mask(function, text) if function == "scrubbed.old" else text
 
 
 def test_scrubbing_survives_a_rename(db, settings):
