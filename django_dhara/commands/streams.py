@@ -23,7 +23,8 @@ from django_dhara.signals import current_run
 
 _redirected: ContextVar[dict[str, TextIO] | None] = ContextVar("dhara_command_streams", default=None)
 _installation = Lock()
-#: `SCRUB` and `REDACT_LOGS` would miss a secret in a line that is split, so a longer line than this is left out.
+#: `SCRUB` and `REDACT_LOGS` would miss a secret in a line that is split, so a longer line than this is not logged.
+#: With `SCRUB`, it is left out of the result too.
 MAX_SCRUBBED_BYTES = 1_000_000
 
 
@@ -34,7 +35,7 @@ class Output(io.RawIOBase):
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes, self._end, self._size = max_bytes, bytearray(), 0
-        self._log = OutputCapture()
+        self.log = OutputCapture()
         needs_whole_lines = scrubbing.is_configured() or scrubbing.is_configured("REDACT_LOGS")
         run = current_run.get() if needs_whole_lines else None
         self._scrubbers = [_Scrubber(self, run.claim.function) for _ in range(2)] if run else []
@@ -48,14 +49,18 @@ class Output(io.RawIOBase):
         return True
 
     def write(self, data: Any) -> int:
+        self.keep(data)
+        self.log.write(bytes(data))
+        return len(data)
+
+    def keep(self, data: bytes | bytearray) -> None:
+        """Add text to the result, but not to the log."""
         self._size += len(data)
         self._end += data
         del self._end[: -self._max_bytes]
-        self._log.write(bytes(data))
-        return len(data)
 
     def flush(self) -> None:
-        self._log.flush()
+        self.log.flush()
 
     def fileno(self) -> int:
         """Return the file descriptor of the process's stdout, so that this stream can be passed to a subprocess."""
@@ -78,6 +83,7 @@ class _Scrubber(io.RawIOBase):
 
     def __init__(self, output: Output, function: str) -> None:
         self._output, self._function, self._pending = output, function, bytearray()
+        self._is_too_long, self._keeps_long_lines = False, not scrubbing.is_configured()
 
     def writable(self) -> bool:
         return True
@@ -89,15 +95,22 @@ class _Scrubber(io.RawIOBase):
         for number, piece in enumerate(() if scrubbing.is_scrubbing.get() else bytes(data).split(b"\n")):
             if number:
                 self.pass_on("\n")
-            if len(self._pending) <= MAX_SCRUBBED_BYTES:
-                self._pending += piece
+            self._pending += piece
+            if self._is_too_long or len(self._pending) > MAX_SCRUBBED_BYTES:
+                if self._keeps_long_lines:
+                    self._output.keep(self._pending)
+                self._is_too_long, self._pending = True, bytearray()
         return len(data)
 
     def pass_on(self, ending: str = "") -> None:
+        if self._is_too_long:
+            self._is_too_long = False
+            notice = f"(This line was not stored, because it is too long to scrub.){ending}".encode()
+            self._output.log.write(notice)
+            self._output.keep(ending.encode() if self._keeps_long_lines else notice)
+            return
         line, self._pending = self._pending, bytearray()
-        text = "(This line was not stored, because it is too long to scrub.)"
-        if len(line) <= MAX_SCRUBBED_BYTES:
-            text = scrubbing.scrub(self._function, line.removesuffix(b"\r").decode(errors="replace"))
+        text = scrubbing.scrub(self._function, line.removesuffix(b"\r").decode(errors="replace"))
         self._output.write((text + "\r" * line.endswith(b"\r") + ending).encode(errors="backslashreplace"))
 
 

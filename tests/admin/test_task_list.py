@@ -179,6 +179,8 @@ def test_parameters_and_search_terms_find_the_expected_tasks(client, parameters,
     [
         ("dead", "state:dead"),
         ("state=dead", "state:dead"),
+        ("payload.state:dead", "state:dead"),
+        ("payload.state:Ohio", None),
         ("-failed queue:payments", "-state:dead queue:payments"),
         ("queue:paymnts", "queue:payments"),
         ("function:chargee", "function:charge"),

@@ -248,3 +248,11 @@ def test_scrubbing_survives_a_rename(db, settings):
     settings.DHARA = {"SCRUB": f"{__name__}.mask_by_old_name"}
     renamed.enqueue()
     assert describe_failure(*run_all()).endswith("[masked]")
+
+
+def test_redaction_leaves_the_end_of_a_very_long_line_in_the_result(stored, settings):
+    settings.DHARA = {"REDACT_LOGS": MASK}
+    output = Output(max_bytes=13)
+    print("." * 2_000_000, "end\nnext", file=output.stream)
+    assert output.text() == "[... 1999997 bytes left out ...]\n... end\nnext\n"
+    assert stored() == ["(This line was not stored, because it is too long to scrub.)", "next"]

@@ -6,6 +6,7 @@ The suggestion is shown as a link. The suggested search does not run unless the 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from difflib import get_close_matches
 
@@ -49,6 +50,10 @@ def _suggest_argument(asked: Search) -> Search | None:
 def _suggest_term(term: Term, existing_names: FilterNames) -> Term:
     if term.field == TEXT:
         return _suggest_for_word(term, existing_names)
+    if term.field.startswith(PAYLOAD) and (name := term.field.removeprefix(PAYLOAD)) in FIELDS:
+        # `state=dead` means an argument if some function has a parameter of that name.
+        with suppress(SearchError):
+            return parse(str(replace(term, field=name))).terms[0]
     if term.field not in _NAME_FIELDS:
         return term
     names = [*_candidate_names(term.field, getattr(existing_names, term.field))]
