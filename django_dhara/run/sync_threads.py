@@ -127,7 +127,9 @@ def _serve(calls: _Calls) -> None:
         except Empty:
             with suppress(ValueError):  # the thread is lent to a function that is waiting for something else
                 _idle.remove(calls)
-                return
+                if calls.empty():
+                    return
+                _idle.append(calls)  # it was given back after the wait had timed out, and still has to clean up
 
 
 def _call(future: Future[Any], function: Callable[[], Any]) -> None:

@@ -2,6 +2,7 @@
 
 import threading
 from collections import deque
+from queue import Empty, SimpleQueue
 
 import pytest
 
@@ -48,6 +49,30 @@ def test_a_thread_exits_when_it_is_idle_but_not_while_it_is_lent(monkeypatch):
     assert thread_of(lent) is lent_thread
     assert thread_of(BorrowedThread()) is not idle_thread
     lent.give_back(lambda: None)
+
+
+def test_the_cleanup_runs_if_a_thread_is_given_back_just_as_its_wait_times_out(monkeypatch):
+    has_timed_out, is_given_back = threading.Event(), threading.Event()
+
+    class Calls(SimpleQueue):
+        def get(self, timeout):
+            try:
+                return super().get(timeout=timeout)
+            except Empty:
+                has_timed_out.set()
+                is_given_back.wait(5)  # as if another thread held the GIL
+                raise
+
+    monkeypatch.setattr(sync_threads, "_Calls", Calls)
+    borrowed = BorrowedThread()
+    thread = thread_of(borrowed)
+    assert has_timed_out.wait(5)
+    monkeypatch.setattr(sync_threads, "IDLE_SECONDS", 0.01)
+    cleanup = borrowed.give_back(lambda: None)
+    is_given_back.set()
+    until(lambda: not thread.is_alive(), 5)
+    assert cleanup.done()
+    assert not sync_threads._idle
 
 
 def test_the_cleanup_follows_the_pending_calls_and_cannot_be_canceled():
