@@ -12,6 +12,7 @@ from types import MappingProxyType
 import psycopg
 
 from tests.chaos import faults, history, nemesis
+from tests.chaos.app.plants import FOUND_BY
 from tests.chaos.checker import Attempt, Evidence, Row, check
 from tests.chaos.checker.evidence import Limits
 from tests.chaos.checker.verdict import Verdict, hits
@@ -177,8 +178,12 @@ class Stage:
             sleep(2)
 
     def _has_seen_enough(self, e):
-        """Has each fault hit often enough? A run with a planted bug is not judged by that."""
-        return bool(self.plan.plant) or not Verdict([], hits(e), self.floors).missed
+        """Has each fault hit often enough, or has the planted bug been found?"""
+        if self.plan.plant:
+            _, rules = FOUND_BY[self.plan.plant]
+            e.load = (e.load[0], monotonic())  # the rules need an end
+            return any(violation.rule in rules for violation in self.check(e).violations)
+        return not Verdict([], hits(e), self.floors).missed
 
     def _phase(self, name):
         self.ledger.write("phase", phase=name, wall=os.times().elapsed)

@@ -125,11 +125,14 @@ def _any_order():
 
 
 def _renewals_from_the_pool():
-    """Make functions and renewals share four connections. A renewal is skipped if none is free."""
+    """Make functions and renewals share two connections. A renewal is skipped if none is free.
+
+    With a connection for each of the four threads, all of them would rarely be taken for a whole lease.
+    """
     from django_dhara import lifecycle
     from django_dhara.run import executors
 
-    pool = BoundedSemaphore(4)
+    pool = BoundedSemaphore(2)
     execute, renew = executors.execution.execute, lifecycle.renew
 
     @wraps(execute)
