@@ -160,8 +160,8 @@ class Trial:
         standby.promote()
         self.crew.database = standby.database
         connections["pair"].close()
-        for worker in self.workers:
-            worker.says("has lost the database", "has reconnected to the database", seconds=TIMEOUT)
+        for worker in self.workers:  # one that sent no statement in between has not noticed an outage
+            worker.says("has found a new primary", seconds=TIMEOUT)
         gate.touch()
         self.drain()
         self.hits.update(["failover"])
