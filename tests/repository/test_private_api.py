@@ -162,7 +162,8 @@ def test_the_state_of_a_transaction_can_be_read_and_reset(own):
 @relies_on(
     "Django",
     "on_commit run_on_commit savepoint_state",
-    "contrib/celery/_locks.py enqueue/general.py lifecycle/pins.py run/checkpoints.py run/isolation.py testing/*",
+    "contrib/celery/_locks.py contrib/celery/_sending.py enqueue/general.py lifecycle/pins.py "
+    "run/checkpoints.py run/isolation.py testing/*",
 )
 def test_commit_callbacks_are_a_list_of_triples(own):
     """Checkpoints replace and drop their own callbacks, and the test backends run those of a task."""

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
+
+from django.db import connections
 
 from django_dhara.contrib.celery import _arguments, _lookup, _metadata, _native, _options, _state, signals
 from django_dhara.contrib.celery._blocking import blocking
@@ -113,22 +114,36 @@ class FlowPosition:
         )
 
 
-_pending_position: ContextVar[tuple[str, FlowPosition] | None] = ContextVar("dhara_celery_offer", default=None)
+#: The step of a flow that is being enqueued: the task's name, its position, and the results of the calls so far.
+_pending_step: ContextVar[tuple[str, FlowPosition, list[AsyncResult]] | None] = ContextVar("dhara_step", default=None)
 
 
-@contextmanager
-def use_position(name: str, position: FlowPosition) -> Iterator[None]:
-    """Pass the flow position in a context variable, since a custom `apply_async` may reject extra options."""
-    token = _pending_position.set((name, position))
+def enqueue_step(name: str, position: FlowPosition, apply_async: Callable[[], Any]) -> Any:
+    """Call a step's `apply_async`, which the project may have overridden, and return the step's result.
+
+    The position is passed in a context variable, since an override may reject extra options. An override may also
+    return nothing, or put the call off with `on_commit()`. The next step needs this one's row, so such a callback is
+    called at once. Workers still cannot see the task before the commit.
+    """
+    connection = connections[_lookup.get_backend().settings.database]
+    earlier_callbacks, results = len(connection.run_on_commit), list[AsyncResult]()
+    token = _pending_step.set((name, position, results))
     try:
-        yield
+        returned = apply_async()
+        while not results and len(connection.run_on_commit) > earlier_callbacks:
+            connection.run_on_commit.pop(earlier_callbacks)[1]()
     finally:
-        _pending_position.reset(token)
+        _pending_step.reset(token)
+    return results[-1] if results and not isinstance(returned, AsyncResult | GroupResult) else returned
+
+
+def _get_step(task: Task) -> tuple[FlowPosition, list[AsyncResult]]:
+    step = _pending_step.get()
+    return step[1:] if step and step[0] == task.name else (FlowPosition(), [])
 
 
 def get_position(task: Task, options: Mapping[str, Any]) -> FlowPosition:
-    name, pending_position = _pending_position.get() or ("", FlowPosition())
-    position: FlowPosition = options.get("dhara_place") or (pending_position if name == task.name else FlowPosition())
+    position: FlowPosition = options.get("dhara_place") or _get_step(task)[0]
     return position
 
 
@@ -149,6 +164,7 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], raw_options
     result = AsyncResult(str(options.get("task_id", enqueued.id)))
     result.enqueued, result.is_placed = enqueued, "dhara_place" in raw_options
     result.ignored = not result.is_placed and ignores_result(task, options)
+    _get_step(task)[1].append(result)
     message["headers"]["id"] = result.id
     signals.after_task_publish.send(task.name, **message)
     return result

@@ -29,6 +29,10 @@ class NotSupported(CeleryError, NotImplementedError):
     """Raised for a Celery feature that has no equivalent in django_dhara. The message suggests an alternative."""
 
 
+class UncommittedTimeout(errors.NotCommitted, errors.WaitTimeout):
+    """Raised at once by `get(timeout=...)` for a task that cannot start before the caller's transaction commits."""
+
+
 class TaskError(CeleryError):
     """Raised when a task cannot run. It also replaces a stored exception that this process cannot rebuild."""
 

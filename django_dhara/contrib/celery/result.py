@@ -15,8 +15,8 @@ from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._status import MissingValue, Status, get_status, revoked_status
 from django_dhara.contrib.celery._unmapped import map_keywords, missing_attribute, unsupported_stub
 from django_dhara.contrib.celery._warnings import is_called_by_project, warn
-from django_dhara.contrib.celery.exceptions import NotSupported
-from django_dhara.errors import ResultMissing, TaskFailed, WaitTimeout
+from django_dhara.contrib.celery.exceptions import NotSupported, UncommittedTimeout
+from django_dhara.errors import NotCommitted, ResultMissing, TaskFailed, WaitTimeout
 from django_dhara.operate import tasks as operations
 from django_dhara.states import QUEUED, State
 from django_dhara.tasks.backends import get_dhara_backend
@@ -179,7 +179,8 @@ class AsyncResult:
         Raises:
             TimeoutError: the task did not finish within `timeout` seconds.
             ResultMissing: the task succeeded, but its value could not be stored.
-            NotCommitted: the task was enqueued in a transaction that is still open.
+            NotCommitted: the task was enqueued in a transaction that is still open. With a `timeout`, the error is
+                also a TimeoutError.
         """
         if self.ignored:
             warn(
@@ -253,7 +254,12 @@ class AsyncResult:
             if (time_left := started_at + timeout - monotonic()) <= 0:
                 state = status.state if status.source else "unknown"
                 raise WaitTimeout(f"Task {self.id} did not finish within {timeout:g} s. Its state is {state}.")
-            _wait_for_change(status.source, min(time_left, interval) if observe else time_left, interval)
+            try:
+                _wait_for_change(status.source, min(time_left, interval) if observe else time_left, interval)
+            except NotCommitted as error:
+                if timeout == inf:
+                    raise
+                raise UncommittedTimeout(*error.args) from None
 
     def _make_observer(
         self, on_message: Callable[..., object] | None, on_interval: Callable[..., object] | None
@@ -444,6 +450,5 @@ def native_result_of(result: object) -> Any:
         return native
     raise NotSupported(
         f"Cannot make a step wait for a task whose apply_async() returned {result!r}. "
-        "Return super().apply_async(...) directly, without on_commit(), because the task is already enqueued as part "
-        "of the transaction."
+        "It must call super().apply_async(...), either directly or in on_commit() of the queue's database."
     )

@@ -339,3 +339,38 @@ def test_signatures_support_replace_invert_call_and_skew(app, add):
     assert ~add.s(1, 2).replace(args=(3, 4)) == (group(add.s(1), add.s(2)) | add.s([]))(2).get()[1] + 3 == 7
     skewed = group(add.s() for _ in range(4)).skew(start=1, stop=5, step=2)
     assert ([each.options["countdown"] for each in skewed.tasks], len(skewed)) == ([1, 3, 5, 5], 4)
+
+
+class AfterCommit(Task):
+    def apply_async(self, *args, **options):
+        transaction.on_commit(lambda: Task.apply_async(self, *args, **options))
+
+
+class WithoutResult(Task):
+    def apply_async(self, *args, **options):
+        super().apply_async(*args, **options)
+
+
+@pytest.mark.parametrize("base", [AfterCommit, WithoutResult])
+def test_a_step_that_returns_no_result_works_anywhere_in_a_flow(
+    app, base, either_backend, django_capture_on_commit_callbacks
+):
+    step = app.task(base=base, name="wrap")(lambda value: [value])
+    with django_capture_on_commit_callbacks(execute=True):
+        result = (step.s(1) | group(step.s(), step.si(2)) | step.s()).delay()
+    assert len([each for each in run_all() if each.task.module_path == "wrap"]) == 4
+    assert result.get() == [[[[1]], [2]]]
+
+
+def test_other_commit_callbacks_still_wait_for_the_commit(app, echo):
+    class Notifying(AfterCommit):
+        def apply_async(self, *args, **options):
+            super().apply_async(*args, **options)
+            transaction.on_commit(notify)
+
+    with transaction.atomic():
+        transaction.on_commit(notify := mock.Mock())
+        (app.task(base=Notifying)(lambda: 1).s() | echo.s()).delay()
+        assert (Row.objects.count(), notify.called) == (2, False)
+        transaction.set_rollback(True)
+    assert not Row.objects.exists()

@@ -123,9 +123,11 @@ def test_an_unknown_id_is_pending(app, unknown):
         AsyncResult(unknown).get(timeout=0.001)
 
 
-def test_a_wait_in_the_transaction_of_the_enqueue_raises_at_once(echo):
-    with transaction.atomic(), pytest.raises(NotCommitted):
-        echo.delay().get(timeout=30)
+@pytest.mark.parametrize("timeout", [None, 30])
+def test_a_wait_in_the_transaction_of_the_enqueue_raises_at_once(echo, timeout):
+    with transaction.atomic(), pytest.raises(NotCommitted) as raised:
+        echo.delay().get(timeout=timeout)
+    assert isinstance(raised.value, exceptions.TimeoutError) == bool(timeout)
 
 
 def test_a_task_is_revoked_and_forgotten_by_the_callers_id(app, echo, django_capture_on_commit_callbacks):
