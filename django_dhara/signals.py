@@ -20,6 +20,8 @@ from django.conf import settings
 from django.dispatch import Signal
 from django.utils.log import RequireDebugFalse, RequireDebugTrue
 
+from django_dhara.states import EXPECTED
+
 if TYPE_CHECKING:
     from django_dhara.run.state import Run
 
@@ -147,6 +149,11 @@ current_run: ContextVar[Run | None] = ContextVar("dhara_current_run", default=No
 summaries_enabled = threading.Event()
 #: The log fields of the run for which a signal is currently being sent.
 current_log_fields: ContextVar[Mapping[str, Any]] = ContextVar("dhara_facts", default=MappingProxyType({}))
+
+
+def is_failure_expected() -> bool:
+    """Whether a signal is being sent for a run that has ended with an expected error, which is not reported."""
+    return str(current_log_fields.get().get("fingerprint")).startswith(EXPECTED)
 
 
 def send_signal(signal: Signal, sender: type | None, **kwargs: Any) -> None:

@@ -115,6 +115,12 @@ TRANSITIONS: tuple[Transition, ...] = (
 )
 
 
+#: The prefix of the `error_fingerprint` of a dead task that is not a dead letter; see `lifecycle/resolve.py`.
+RESOLVED = "resolved:"
+#: The prefix for an error that the function is expected to raise, as Celery's `throws` declares.
+EXPECTED = f"{RESOLVED}expected:"
+
+
 @dataclass(frozen=True, slots=True)
 class Error:
     """The stored details of an exception. Each text is truncated and has its invalid characters replaced."""

@@ -22,7 +22,8 @@ from django_dhara.lifecycle.remove import IS_REMOVABLE, remove
 from django_dhara.lifecycle.resolve import COPY_OF
 from django_dhara.lifecycle.wait_again import wait_for_revived
 from django_dhara.lifecycle.waits import has_table
-from django_dhara.models.tasks import IS_UNRESOLVED, RESOLVED
+from django_dhara.models.tasks import IS_UNRESOLVED
+from django_dhara.states import EXPECTED, RESOLVED
 
 #: The result of `cancel()`. "canceled" means that the task was waiting and will not start. "requested" means that the
 #: task is running; its worker will signal it to stop, and it will not be retried. "finished" means that the task had
@@ -89,13 +90,14 @@ WITH held AS MATERIALIZED (
 UPDATE dhara_task AS task
 SET state = {{waiting_state}}, run_at = statement_timestamp(), finished_at = NULL, cancel_requested_at = NULL,
     worker_id = NULL, lease_until = NULL, failures = 0, lost = 0, interrupted = 0, snoozed = 0, progress = NULL,
-    error_fingerprint = nullif(replace(error_fingerprint, '{RESOLVED}', ''), ''){{reset}}
+    error_fingerprint = nullif(regexp_replace(error_fingerprint, '{EXPECTED}|{RESOLVED}', ''), ''){{reset}}
 FROM held WHERE task.id = ANY (ARRAY[held.id]) AND task.state IN ('DEAD', 'CANCELED')
 RETURNING task.id, 'revived', task.backend, task.queue
 """
 
 _RESOLVED = f"""/* dhara:find_resolved */
-SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND NOT ({IS_UNRESOLVED})"""
+SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND NOT ({IS_UNRESOLVED})
+  AND NOT starts_with(error_fingerprint, '{EXPECTED}')"""
 
 _RUN_NOW = """/* dhara:run_now */
 WITH held AS MATERIALIZED (

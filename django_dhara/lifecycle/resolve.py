@@ -15,7 +15,8 @@ from uuid import UUID
 from django_dhara.database.link_sql import NOT_COMPLETED
 from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute, array
-from django_dhara.models.tasks import IS_UNRESOLVED, RESOLVED
+from django_dhara.models.tasks import IS_UNRESOLVED
+from django_dhara.states import RESOLVED
 
 #: The start of the idempotency key of a copy, and of a task that was run by hand.
 COPY_OF, BY_HAND = "copy of ", "by hand "

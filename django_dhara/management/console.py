@@ -12,6 +12,7 @@ from django.conf import settings
 
 from django_dhara.formatters import FORMATTERS, JSONFormatter, LineFormatter
 from django_dhara.logs.capture import QUEUE_LOGGERS
+from django_dhara.signals import is_failure_expected
 from django_dhara.telemetry import log_lines, log_receivers
 
 #: The environment variable for `--log-format`. Child processes read it, too.
@@ -119,7 +120,8 @@ def _is_not_last_failure(record: logging.LogRecord) -> bool:
     The next record reports that the task is DEAD, and includes the same error with its traceback.
     """
     fields = vars(record)
-    return (fields.get("dhara_event"), fields.get("dhara_state")) != (log_lines.RUN_FAILED.name, "DEAD")
+    is_last_failure = (fields.get("dhara_event"), fields.get("dhara_state")) == (log_lines.RUN_FAILED.name, "DEAD")
+    return not is_last_failure or is_failure_expected()
 
 
 def _log_requeued_runs() -> None:

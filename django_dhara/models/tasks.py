@@ -17,7 +17,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_dhara.models.bounds import MAX_COUNT, MAX_LEASE, MAX_PRIORITY, MIN_PRIORITY, READABLE, all_within, readable
 from django_dhara.models.retention import HAS_OWN_RETENTION, KEPT_UNTIL, SECTION, PostgresExpression
-from django_dhara.states import FINAL, QUEUED, REVIVABLE, State
+from django_dhara.states import FINAL, QUEUED, RESOLVED, REVIVABLE, State
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -35,8 +35,6 @@ REJOINED = (
     "(line IS NOT NULL AND awaits IS NULL AND state BETWEEN 'HELD' AND 'HELD' AND (lease > 0 OR run_at <> enqueued_at))"
 )
 
-#: The prefix of the `error_fingerprint` of a dead task whose copy has completed; see `lifecycle/resolve.py`.
-RESOLVED = "resolved:"
 #: With `state = 'DEAD'`, the raw SQL equivalent of `dead_letters()`.
 IS_UNRESOLVED = f"starts_with(error_fingerprint, '{RESOLVED}') IS NOT TRUE"
 
@@ -105,7 +103,7 @@ class TaskQuerySet(models.QuerySet["Task"]):
         return self.filter(state__in=REVIVABLE)
 
     def dead_letters(self) -> TaskQuerySet:
-        """Return the dead tasks, except for those whose copy has completed."""
+        """Return the dead tasks, except for those whose copy has completed or whose error was expected."""
         return self.filter(state=State.DEAD).exclude(error_fingerprint__startswith=RESOLVED)
 
     def on_queues(self, include: Collection[str], exclude: Collection[str] = ()) -> TaskQuerySet:
@@ -333,7 +331,7 @@ class Task(models.Model):
 
     @property
     def is_resolved(self) -> bool:
-        """Whether the task is dead, but a copy of it has completed."""
+        """Whether the task is dead, but a copy of it has completed or its error was expected."""
         return self.state == State.DEAD and (self.error_fingerprint or "").startswith(RESOLVED)
 
 

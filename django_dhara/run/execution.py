@@ -52,6 +52,7 @@ from django_dhara.run.state import Run
 from django_dhara.run.step_methods import may_have_skipped_steps, steps_of
 from django_dhara.signals import calls_user_code, current_run, current_task, has_active_receivers, send_signal
 from django_dhara.states import (
+    EXPECTED,
     EXPIRED,
     REPLACED,
     CalledOff,
@@ -396,6 +397,8 @@ def _outcome_of_error(run: Run, error: BaseException) -> Outcome:
     if isinstance(error, Discard):
         return Discarded(error_info)
     delay = backoff.get_retry_delay(run, error, error_info)
+    if delay is None and run.task and issubclass(type(error), getattr(run.task.func, "dhara_expected_errors", ())):
+        error_info = replace(error_info, fingerprint=EXPECTED + error_info.fingerprint)
     return Discarded(error_info) if delay is None else Failed(error_info, delay)
 
 

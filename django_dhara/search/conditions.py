@@ -32,11 +32,10 @@ from django_dhara.database.schema import supports_held_tasks
 from django_dhara.encoding.user_text import JSON_WORDS
 from django_dhara.lifecycle.waits import has_table
 from django_dhara.models import Worker
-from django_dhara.models.tasks import RESOLVED
 from django_dhara.search import language
 from django_dhara.search.language import PAYLOAD, TEXT, Search, Term, is_id
 from django_dhara.search.times import parse_moment
-from django_dhara.states import QUEUED, State
+from django_dhara.states import QUEUED, RESOLVED, State
 from django_dhara.steps.waiting import CURRENT_WAIT
 from django_dhara.tasks import parameters
 

@@ -103,7 +103,7 @@ class EventFieldsFilter(logging.Filter):
         event = _EVENTS.get(record.funcName)
         if event is not None and isinstance(record.args, tuple) and len(record.args) == 3:
             self._add_fields(record, log_lines.TASK_DEAD if record.levelno >= logging.ERROR else event, record.args)
-        return True
+        return not (record.levelno >= logging.ERROR and signals.is_failure_expected())
 
     def _add_fields(self, record: logging.LogRecord, event: Event, args: tuple[Any, ...]) -> None:
         fields = {**signals.current_log_fields.get(), "task_id": args[0], "function": args[1]}

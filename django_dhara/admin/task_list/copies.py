@@ -16,8 +16,7 @@ from django_dhara.lifecycle.copies import find_new_repeats, find_repeats
 from django_dhara.lifecycle.resolve import BY_HAND, COPY_OF
 from django_dhara.lifecycle.waits import has_table
 from django_dhara.models import Link, Step, Task
-from django_dhara.models.tasks import RESOLVED
-from django_dhara.states import StepKind, StepState
+from django_dhara.states import EXPECTED, RESOLVED, StepKind, StepState
 from django_dhara.steps.failures import step_name
 from django_dhara.tasks import registry
 
@@ -42,6 +41,7 @@ def refuse_repeats(alias: str, ids: Sequence[UUID], copies: Collection[UUID] = (
 def repeat_warnings(alias: str, ids: Sequence[UUID]) -> dict[str, bool]:
     """Return the context of the warning that a retry of these tasks would do the work of other tasks again."""
     resolved = Task.objects.using(alias).filter(pk__in=ids, error_fingerprint__startswith=RESOLVED)
+    resolved = resolved.exclude(error_fingerprint__startswith=EXPECTED)
     return {"is_resolved": resolved.exists(), "is_repeat": bool(find_repeats(sql.on(alias), ids))}
 
 

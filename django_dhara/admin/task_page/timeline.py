@@ -40,6 +40,7 @@ from django_dhara.models import Attempt
 from django_dhara.states import (
     DISCARDED,
     ERASED,
+    EXPECTED,
     EXPIRED,
     NOT_NEEDED,
     NOT_STORED,
@@ -210,7 +211,9 @@ def _describe_dead(data: TaskData) -> Iterator[SafeString]:
         )
     if task.error_class:
         yield format_html(_("Its last error was {}."), format_name(error_name(task.error_class)))
-    if task.is_resolved:
+    if (task.error_fingerprint or "").startswith(EXPECTED):
+        yield format_html("{}", _("The task lists this error as expected, so it is not a dead letter."))
+    elif task.is_resolved:
         text = _("A copy of this task, or of the task that started it, has completed. It is no longer a dead letter.")
         yield format_html("{}", text)
 

@@ -52,7 +52,8 @@ def _is_dead_task_log_record(hint: Hint) -> bool:
 
 def report_dead(sender: type, *, task_result: Any, **kwargs: Any) -> None:
     """Report a DEAD task to Sentry. This is a receiver for `task_dead`."""
-    _send_event(task_result, "error")
+    if not signals.is_failure_expected():
+        _send_event(task_result, "error")
 
 
 def report_failed(sender: type, *, task_result: Any, delay: float | None, **kwargs: Any) -> None:

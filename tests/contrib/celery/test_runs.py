@@ -4,6 +4,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from json import JSONDecodeError
 from unittest import mock
+from uuid import UUID
 
 import pytest
 from django.core.exceptions import ValidationError
@@ -12,11 +13,14 @@ from django.db import transaction
 from django_dhara import Limit, Rate, revive
 from django_dhara.contrib.celery import Task, exceptions, signals
 from django_dhara.contrib.celery.result import AsyncResult
+from django_dhara.database import sql
 from django_dhara.errors import NotCommitted
+from django_dhara.lifecycle.change import revive_all
 from django_dhara.models import Attempt
 from django_dhara.models import Task as Row
 from django_dhara.telemetry import log_lines
 from django_dhara.testing import run_all, run_one
+from tests.support.admin import page_of
 
 pytestmark = pytest.mark.django_db
 
@@ -373,3 +377,18 @@ def test_progress_that_looks_like_a_note_does_no_harm(app):
     result = confuse.delay()
     run_all()
     assert result.result.args == ("plain",)
+
+
+@pytest.mark.parametrize(("throws", "is_expected"), [((LookupError,), True), (KeyError, True), ([OSError], False)])
+def test_an_expected_error_is_a_failure_but_not_a_problem(app, caplog, admin_client, throws, is_expected):
+    caplog.set_level("INFO")
+    result = app.task(throws=throws)(lambda: {}["sold out"]).delay()
+    run_all()
+    assert (result.state, type(result.result)) == ("FAILURE", KeyError)
+    events = [getattr(record, "dhara_event", "") for record in caplog.records]
+    assert (events.count("run.failed"), "task.dead" in events) == (1, not is_expected)
+    assert Row.objects.dead_letters().exists() != is_expected
+    page = admin_client.get(page_of(Row.objects.get())).text
+    assert ("as expected" in page, "A copy of this" in page) == (is_expected, False)
+    assert revive_all(sql.on("default"), [UUID(result.id)]).resolved == 0
+    assert ":" not in Row.objects.get().error_fingerprint

@@ -78,9 +78,10 @@ class Task:
     #: Further options for `django_dhara.task`, such as `limits`, `unique` and `aliases`.
     dhara: Kwargs = None
 
-    # These options are only accepted for compatibility: results, start times and failures are always stored.
+    # These options are only accepted for compatibility: results and start times are always stored.
     ignore_result = False
     track_started = False
+    #: Expected errors. They make the task DEAD, but are neither reported nor counted among the dead letters.
     throws: Sequence[type[BaseException]] = ()
     #: A rate such as "10/m". The limit is shared by all workers.
     rate_limit: str | float | None = None
