@@ -11,6 +11,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import lru_cache, partial
 from itertools import repeat
+from pathlib import Path
 from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -312,6 +313,7 @@ _SCALARS: dict[str, Callable[..., Any]] = {
     "decimal": Decimal,
     "float": float,
     "bytes": b64decode,
+    "path": Path,
 }
 _COLLECTIONS: dict[str, Callable[[list[Any]], Any]] = {
     "list": list,

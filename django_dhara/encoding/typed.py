@@ -5,6 +5,7 @@ original type and is stored next to the value. `restore.py` uses it to rebuild t
 
     null                                   the plain value needs no conversion
     "uuid"                                 also "date", "time", "datetime", "timedelta", "decimal", "float", "bytes"
+    "path"                                 a `pathlib.Path`
     ["datetime", "Europe/Berlin"]          also "time"; the name of the time zone
     ["list", note, note, ...]              also "tuple", "set", "frozenset"; a single note applies to all items
     ["dict", values, keys]                 each is an object with a note for each key, or one note for all keys
@@ -36,6 +37,7 @@ from enum import Enum
 from functools import lru_cache
 from itertools import islice
 from math import inf
+from pathlib import Path
 from typing import Any, TypeAlias
 from uuid import UUID
 
@@ -178,6 +180,9 @@ class _Converter:
             return b64encode(value).decode(), "bytes"
         if issubclass(cls, LazyObject) and isinstance(value, Model):  # such as `request.user`
             cls = value.__class__
+        if issubclass(cls, Path) and _allows_path(annotation):
+            self.is_typed = True
+            return self.convert(str(value), annotation, depth)[0], "path"
         self.is_typed = self.is_typed or needs_note(cls)
         if kind := kind_of(cls):
             method: Callable[..., Converted] = getattr(self, f"_convert_{kind}")
@@ -331,6 +336,12 @@ class _Converter:
         # A router's answer may depend on the current tenant, which the worker does not know.
         note = ["model", label, database if router.routers or database != DEFAULT_DB_ALIAS else None]
         return (keys if len(keys) > 1 else keys[0]), note
+
+
+def _allows_path(annotation: Annotation) -> bool:
+    """Return whether to store a path with the note "path". The field of a pydantic class is left to pydantic."""
+    is_pydantic = annotation.owner is not None and pydantic_fields(annotation.owner)
+    return annotation is ANY_CLASS or (Path in annotation.known_classes and not is_pydantic)
 
 
 def instance_database(instance: Model) -> str:

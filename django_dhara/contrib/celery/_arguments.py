@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
+from enum import Enum
 from inspect import Parameter, Signature
 from typing import TYPE_CHECKING, Any
 
 from django_dhara.compat import signature
-from django_dhara.contrib.celery import _lookup, _metadata, _order, _values
+from django_dhara.contrib.celery import _lookup, _metadata, _options, _order, _values
+from django_dhara.encoding import calls, typed
+from django_dhara.errors import PayloadTypeError
 
 if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task
@@ -33,12 +37,13 @@ def accepted_signature(task: Task) -> Signature:
 def worker_signature(task: Task) -> Signature:
     """Return the signature of the wrapper function that workers call."""
     default_kind = Parameter.POSITIONAL_OR_KEYWORD
-    parameters = accepted_signature(task).parameters.items()
+    accepted = accepted_signature(task)
+    parameters = accepted.parameters.items()
     stored_parameters = [
         parameter.replace(name=_STORED_NAMES.get(name, name), kind=max(parameter.kind, default_kind))
         for name, parameter in parameters
     ]
-    return Signature([Parameter("context", default_kind), *stored_parameters])
+    return accepted.replace(parameters=[Parameter("context", default_kind), *stored_parameters])
 
 
 def encode(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
@@ -47,10 +52,32 @@ def encode(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[
             f"{task.name}: args must be a list or a tuple, and kwargs must be a dict. "
             f"Got args={args!r}, kwargs={kwargs!r}."
         )
-    encoded_kwargs = {
-        _STORED_NAMES.get(key, key): _values.encode(value, f"{task.name}: {key}") for key, value in kwargs.items()
-    }
-    return _values.encode(args, f"{task.name}: args"), encoded_kwargs
+    encoded_kwargs = {_STORED_NAMES.get(key, key): _encode_argument(task, value, key) for key, value in kwargs.items()}
+    return [_encode_argument(task, value, f"args[{index}]") for index, value in enumerate(args)], encoded_kwargs
+
+
+def _encode_argument(task: Task, value: Any, name: str) -> Any:
+    """Encode a value as Celery's JSON would. If it has no such form, leave it to the type notes of the native task."""
+    if isinstance(value, Enum) and _options.get_option(task, "serializer") != "json":
+        return value
+    try:
+        return _values.encode(value, f"{task.name}: {name}")
+    except PayloadTypeError:
+        # A model instance would be loaded before tenant-schemas-celery has entered the tenant's schema.
+        if hasattr(task, "tenant_databases") or not (typed.kind_of(type(value)) or typed.to_plain(value) is not value):
+            raise
+    return _values.escape_tags(value)
+
+
+def as_received(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+    """Return the arguments of an eager call as a worker would pass them."""
+    stored = encode(task, args, kwargs)
+    try:
+        json.dumps(stored)
+    except TypeError:  # some arguments need type notes
+        encoded = calls.encode_call(task.native, *stored, max_bytes=2**31)
+        stored = calls.restore_call(task.native, encoded.args, encoded.kwargs, encoded.types, load=True)
+    return decode(*stored)
 
 
 def build_order_note(task: Task, args: list[Any], kwargs: dict[str, Any]) -> list[Any]:

@@ -29,7 +29,7 @@ def may_need_note(stored: Any) -> bool:
 
 
 def _iter_note_entries(value: Any) -> Iterator[Any]:
-    if isinstance(value, dict):
+    if _has_json_keys(value):
         keys = _jsonb_key_order(value)
         if len(keys) > 1:
             positions = {key: index for index, key in enumerate(keys)}
@@ -52,7 +52,7 @@ def apply_note(stored: Any, note: Any) -> Any:
 
 
 def _apply_entries(value: Any, entries: Iterator[Any]) -> Any:
-    if isinstance(value, dict):
+    if _has_json_keys(value):
         keys = _jsonb_key_order(value)
         positions: Any = next(entries, 0) if len(keys) > 1 else 0
         items = {key: _apply_entries(value[key], entries) for key in keys}
@@ -75,7 +75,12 @@ def in_jsonb_order(value: dict[str, Any]) -> dict[str, Any]:
 
 def _jsonb_key_order(value: dict[str, Any]) -> list[str]:
     """Sort the keys as `jsonb` does: by length first, and then bytewise."""
-    return sorted(value, key=lambda key: (len(key.encode(errors="replace")), key))
+    return sorted(value, key=lambda key: (len(str(key).encode(errors="replace")), str(key)))
+
+
+def _has_json_keys(value: object) -> bool:
+    """Return whether this is a dict with simple keys. An argument with a type note can have other keys, too."""
+    return isinstance(value, dict) and all(isinstance(key, str | int) for key in value)
 
 
 def _is_large(value: object) -> bool:

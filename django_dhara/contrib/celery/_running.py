@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from socket import gethostname
 from types import SimpleNamespace
@@ -111,7 +112,7 @@ def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, An
 def _with_ordered_inputs(context: RunContext, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Return the stored arguments.
 
-    If an argument is the result of an earlier step and `jsonb` may have altered it, it is reloaded from that step.
+    If the first is the result of an earlier step and `jsonb` may have altered it, it is reloaded from that step.
     """
     run = _notes.get_run(context)
     if run.inputs != "values" or not (args and _order.may_need_note(args[0])):
@@ -121,7 +122,8 @@ def _with_ordered_inputs(context: RunContext, args: Sequence[Any], kwargs: Mappi
         id_: result and SimpleNamespace(return_value=_lookup.stored_value(result))
         for id_, result in input_results.items()
     }
-    return inputs.filled(payload.decode(run.claim.payload), values, run.inputs)
+    filled_args, _ = inputs.filled(payload.decode(run.claim.payload), values, run.inputs)
+    return [filled_args[0], *args[1:]], kwargs
 
 
 def _cancel_dropped_followers(request: Context, context: RunContext, flow: Mapping[str, Any]) -> None:
@@ -159,7 +161,9 @@ def _encode_result(request: Context, value: Any) -> Any:
             value.as_tuple() if isinstance(value, (AsyncResult, GroupResult)) else value, "result"
         )
     except PayloadError:
-        return value  # the worker stores as much of the value as it can, and logs a warning
+        with suppress(RecursionError):
+            value = _values.escape_tags(value)
+        return value  # the worker stores it with a type note, or else logs a warning
     if request.dhara is not None and (order := _order.build_note(encoded_value)):
         _notes.save_note(request.dhara, order=order)
     return encoded_value

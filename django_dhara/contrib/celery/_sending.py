@@ -184,7 +184,7 @@ def prepare_eager_arguments(
         raise ArgumentsError(f"{task.name}{_arguments.accepted_signature(task)}: {error}.") from None
     if (options.get("serializer") or _options.get_option(task, "serializer")) != "json":
         return args, kwargs
-    return _arguments.decode(*_arguments.encode(task, tuple(args), kwargs))
+    return _arguments.as_received(task, tuple(args), kwargs)
 
 
 def _warn_about_options(task: Task, options: Mapping[str, Any], position: FlowPosition) -> None:

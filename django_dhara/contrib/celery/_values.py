@@ -62,6 +62,14 @@ def _encode_value(value: Any, path: str) -> Any:
     return _encode_object(value, path)
 
 
+def escape_tags(value: Any) -> Any:
+    """Protect the dicts that `decode` would mistake for tagged values, and leave everything else as it is."""
+    if isinstance(value, dict):
+        items = {key: escape_tags(item) for key, item in value.items()}
+        return items if get_kind(items) is None else tag_value("dict", [items[KIND], items[VALUE]])
+    return [*map(escape_tags, value)] if isinstance(value, list) else value
+
+
 def _validate_key(key: object, path: str) -> object:
     if key is None or isinstance(key, (str, int, float)):
         return key

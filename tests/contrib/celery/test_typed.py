@@ -1,10 +1,13 @@
 """Celery tasks keep Celery's rules for values, and the Celery API can read typed tasks."""
 
+from dataclasses import dataclass
 from datetime import date, timedelta
+from pathlib import Path
 from uuid import uuid4
 
 import pytest
 
+from django_dhara.contrib.celery._checks import check_celery
 from django_dhara.errors import PayloadError
 from django_dhara.models import Task as Row
 from django_dhara.models import Worker
@@ -13,15 +16,12 @@ from tests.app import typed
 from tests.app.models import Parcel
 
 
-def test_a_celery_task_does_not_use_type_notes(db, app):
+def test_a_value_that_celerys_json_can_hold_has_no_type_note(db, app):
     @app.task
     def echo(value: typed.Value) -> typed.Value:
         return value
 
     result = echo.delay([id_ := uuid4(), date(2026, 5, 1), typed.Level.LOW])
-    for value in {1}, typed.Color.RED, Parcel.objects.create():
-        with pytest.raises(PayloadError):
-            echo.delay(value)
     run_all()
     assert repr(result.get()) == repr([id_, date(2026, 5, 1), 1])
     row = Row.objects.get()
@@ -48,3 +48,70 @@ def test_inspect_shows_the_stored_form(db, app, settings):
     typed.echo.using(run_after=timedelta(minutes=1)).enqueue(date(2026, 5, 1))
     assert app.control.inspect().scheduled()["w"][0]["request"]["args"] == ["2026-05-01"]
     assert app.control.inspect().scheduled(safe=True)["w"][0]["request"]["args"] == "['args', 'kwargs']"
+
+
+@dataclass
+class Scan:
+    file: Path
+    pages: dict[int, tuple[int, int]]
+
+
+SCAN = Scan(Path("in/a b.pdf"), {1: (2, 3)})
+LIKE_A_TAG = {"__type__": "decimal", "__value__": "1"}
+
+
+@pytest.mark.parametrize("is_eager", [False, True])
+@pytest.mark.parametrize("value", [SCAN, {1}, {20: SCAN, 3: SCAN}, {date(2026, 5, 1): 1}, [SCAN, LIKE_A_TAG]], ids=str)
+def test_annotated_values_pass_through_a_chain_and_a_retry(either_backend, app, echo, value, is_eager):
+    app.conf.task_always_eager, calls = is_eager, []
+
+    @app.task(bind=True)
+    def store(self, before, scan: "Scan | list | dict", *, parcel: Parcel, last=False) -> "Scan | list | dict":
+        calls.append(repr([before, scan, parcel]))
+        return scan if last else self.retry(kwargs={"parcel": parcel, "last": True}, countdown=0)
+
+    before, parcel = {"zebra": 1, "b": 2}, Parcel.objects.create()
+    result = (echo.s(before) | store.s(value, parcel=parcel)).delay()
+    run_all()
+    assert result.get() == value
+    assert calls == [repr([before, value, parcel])] * 2
+
+
+@pytest.mark.parametrize("is_eager", [False, True])
+@pytest.mark.parametrize(
+    "value", [SCAN, SCAN.file, typed.Color.RED, [object()]], ids=lambda value: type(value).__name__
+)
+def test_a_value_without_an_annotation_is_refused(db, app, echo, value, is_eager):
+    app.conf.task_always_eager = is_eager
+    with pytest.raises(PayloadError, match=type(value).__name__.replace("list", "object")):
+        echo.delay(value)
+
+
+def test_a_choice_keeps_its_class_if_the_task_used_pickle(db, app):
+    @app.task(serializer="pickle")
+    def rate(level: typed.Level):
+        return level.name
+
+    result = rate.delay(typed.Level.LOW)
+    run_all()
+    assert result.get() == "LOW"
+
+
+def test_the_task_of_a_tenant_takes_no_instance(db, app):
+    @app.task(tenant_databases=None)
+    def ship(parcel: Parcel): ...
+
+    with pytest.raises(PayloadError, match="pass its id"):
+        ship.delay(Parcel.objects.create())
+
+
+def test_a_typed_result_reaches_the_next_step_and_a_beat_entry_takes_a_typed_argument(db, app):
+    @app.task
+    def copy(scan: Scan) -> Scan:
+        return scan
+
+    app.add_periodic_task(60, copy.s(SCAN))
+    assert check_celery() == []
+    result = (copy.s(SCAN) | copy.s()).delay()
+    run_all()
+    assert result.get() == SCAN
