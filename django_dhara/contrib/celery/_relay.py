@@ -1,4 +1,4 @@
-"""Sends Celery's worker signals and `task_revoked` in response to django_dhara's own signals."""
+"""Sends Celery's worker signals, `task_revoked` and `task_failure` in response to django_dhara's own signals."""
 
 from __future__ import annotations
 
@@ -8,7 +8,20 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from django_dhara import signals as dhara_signals
-from django_dhara.contrib.celery import _loading, _lookup, _metadata, _options, _state, _status, bootsteps, signals
+from django_dhara.contrib.celery import (
+    _arguments,
+    _loading,
+    _lookup,
+    _metadata,
+    _notes,
+    _options,
+    _state,
+    _status,
+    bootsteps,
+    signals,
+)
+from django_dhara.contrib.celery._request import ExceptionInfo
+from django_dhara.errors import ChildDied, WorkerLost
 from django_dhara.states import EXPIRED
 from django_dhara.telemetry import log_lines
 
@@ -23,6 +36,7 @@ def install() -> None:
     dhara_signals.child_started.connect(_on_process_started)
     dhara_signals.child_stopping.connect(_on_process_stopping)
     signals.task_revoked.on_connect = lambda: dhara_signals.task_canceled.connect(_on_task_canceled)
+    signals.task_failure.on_connect = lambda: dhara_signals.task_dead.connect(_on_task_dead)
 
 
 def _on_worker_started(worker: str, processes: int = 0, **kwargs: Any) -> None:
@@ -105,3 +119,18 @@ def _on_task_canceled(task_result: TaskResult, **kwargs: Any) -> None:
         expired = stored_result.reason == EXPIRED
         terminated = stored_result.started_at is not None and not expired
         signals.task_revoked.send(task, request=request, terminated=terminated, signum=None, expired=expired)
+
+
+def _on_task_dead(task_result: TaskResult, **named: Any) -> None:
+    """Send `task_failure` if the run could not, because it was killed, lost or overdue, or never got its arguments."""
+    task = _state.declared.tasks.get(task_result.task.module_path)
+    paths = [f"{cls.__module__}.{cls.__name__}" for cls in _status.WORKER_ERRORS]
+    if task is None or not task_result.errors or task_result.errors[-1].exception_class_path not in paths:
+        return
+    stored_result = _lookup.get_backend().get_result(task_result.id)
+    if not _notes.get_note(stored_result).get("reported"):
+        error = _status.rebuild_exception(task_result)
+        error = WorkerLost(*error.args) if isinstance(error, ChildDied) else error
+        args, kwargs = _arguments.decode_from_result(stored_result)
+        call = {"task_id": _metadata.get_celery_id(stored_result), "args": args, "kwargs": kwargs}
+        signals.task_failure.send(task, **call, exception=error, traceback=None, einfo=ExceptionInfo(error))

@@ -21,6 +21,7 @@ from django_dhara.contrib.celery import (
     _notes,
     _options,
     _order,
+    _publishing,
     _retries,
     _sending,
     _state,
@@ -58,13 +59,17 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
     _keep_times(request, context, metadata)
     args, kwargs = _with_ordered_inputs(context, args, kwargs)
     request.args, request.kwargs = _arguments.decode(args, kwargs, metadata)
+    _publishing.publish_before_run(task, request, context)
 
     def finish(state: str, value: Any) -> Any:
         _cancel_dropped_followers(request, context, _metadata.get_section(metadata, _metadata.FLOW))
         try:
             return _outcome(task, request, state, value, lambda: _arguments.decode(args, kwargs, metadata))
         except Exception as error:
-            if not isinstance(error, (Cancel, Snooze)) and (note := _status.build_error_note(error)):
+            note = {} if isinstance(error, (Cancel, Snooze)) else _status.build_error_note(error) or {}
+            if state == states.FAILURE and isinstance(error, _status.WORKER_ERRORS):
+                note["reported"] = True
+            if note:
                 _notes.save_note(context, **note)
             raise
 
@@ -314,7 +319,9 @@ def _report_error(task: Task, request: Context, error: Exception) -> str:
         return states.RETRY
     _hook(request, task.on_failure, error, request.id, request.args, request.kwargs, einfo)
     signal_kwargs = {"task_id": request.id, "args": request.args, "kwargs": request.kwargs}
-    signals.task_failure.send(task, **signal_kwargs, exception=error, traceback=einfo.tb, einfo=einfo)
+    # If the worker has given up on the run, it sends the signal itself.
+    if not (request.dhara and _notes.get_run(request.dhara).abandoned):
+        signals.task_failure.send(task, **signal_kwargs, exception=error, traceback=einfo.tb, einfo=einfo)
     return states.FAILURE
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import connections
 
-from django_dhara.contrib.celery import _arguments, _lookup, _metadata, _native, _options, _state, signals
+from django_dhara.contrib.celery import _arguments, _lookup, _metadata, _native, _options, _publishing, _state, signals
 from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._unmapped import REMEDIES
 from django_dhara.contrib.celery._warnings import warn
@@ -81,6 +81,8 @@ class FlowPosition:
     #: If this call is the body of a chord, the tasks in the chord's header. If any of them fails, the body's errbacks
     #: are called.
     header: tuple[After, ...] = ()
+    #: The headers that receivers of `before_task_publish` added to the first step, such as the id of a web request.
+    added_headers: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def is_required(self) -> bool:
@@ -111,7 +113,14 @@ class FlowPosition:
             role=role if parent else self.role,
             attributes=attributes,
             header=header,
+            added_headers=_get_added_headers(result) or self.added_headers,
         )
+
+
+def _get_added_headers(result: Any) -> Mapping[str, Any]:
+    while isinstance(result, GroupResult) and result.results:
+        result = result[-1]
+    return result.added_headers if isinstance(result, AsyncResult) else {}
 
 
 #: The step of a flow that is being enqueued: the task's name, its position, and the results of the calls so far.
@@ -156,7 +165,13 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], raw_options
     position = get_position(task, raw_options)
     options = _options.without_none(_options.without_keys(raw_options, "dhara_place"))
     _warn_about_options(task, options, position)
-    message = _send_before_publish(task, args, kwargs, options, position)
+    message, own_headers, added_headers = None, options.get("headers", {}), position.added_headers
+    if position.after:
+        options["headers"] = {**added_headers, **own_headers}
+    elif _publishing.has_receivers():
+        message = _build_message(task, args, kwargs, options, position)
+        options["headers"] = message.send_before()
+        added_headers = _options.without_keys(options["headers"], *own_headers)
     call = _build_call(task, args, kwargs, options, position)
     if "task_id" in options:
         _lookup.release_task_id(options["task_id"])
@@ -164,9 +179,10 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], raw_options
     result = AsyncResult(str(options.get("task_id", enqueued.id)))
     result.enqueued, result.is_placed = enqueued, "dhara_place" in raw_options
     result.ignored = not result.is_placed and ignores_result(task, options)
+    result.added_headers = added_headers
     _get_step(task)[1].append(result)
-    message["headers"]["id"] = result.id
-    signals.after_task_publish.send(task.name, **message)
+    if message:
+        message.send_after(result.id)
     return result
 
 
@@ -199,22 +215,17 @@ def _warn_about_options(task: Task, options: Mapping[str, Any], position: FlowPo
         )
 
 
-def _send_before_publish(
+def _build_message(
     task: Task, args: Any, kwargs: Any, options: dict[str, Any], position: FlowPosition
-) -> dict[str, Any]:
-    """Send the `before_task_publish` signal, and return the arguments that were sent with it.
-
-    Receivers can read the task id and add headers.
-    """
-    headers = {**options.get("headers", {}), "task": task.name}
+) -> _publishing.Message:
+    """Describe a call for the receivers of the publish signals. This sets its `task_id`, which they need to know."""
+    needs_id = signals.before_task_publish.receivers and not (task.is_foreign or "unique" in (task.dhara or {}))
+    id_ = position.continues or (options.setdefault("task_id", uuid()) if needs_id else None)
+    timing = _options.timing_options(task, options)
+    request = {"id": id_, "root_id": id_, **ancestor_ids(), **position.attributes, **_request_attributes(options)}
+    request |= {"eta": _to_iso_time(timing["run_after"]), "expires": _to_iso_time(timing["expires"])}
     queue = options.get("queue") or task.queue or task.app.conf.task_default_queue
-    message = {"body": (args, kwargs, {}), "headers": headers, "exchange": "", "routing_key": queue}
-    if signals.before_task_publish.receivers:
-        disallows_custom_id = task.is_foreign or "unique" in (task.dhara or {})
-        headers["id"] = position.continues or (None if disallows_custom_id else options.setdefault("task_id", uuid()))
-        signals.before_task_publish.send(task.name, **message, properties={}, declare=[], retry_policy=None)
-        options["headers"] = {name: value for name, value in headers.items() if name not in ("id", "task")}
-    return message
+    return _publishing.Message(task, args, kwargs, queue, request)
 
 
 def _build_call(task: Task, args: Any, kwargs: Any, options: dict[str, Any], position: FlowPosition) -> Call:
@@ -265,6 +276,8 @@ def _request_attributes(options: Mapping[str, Any]) -> dict[str, Any]:
 
 def _flow_metadata(options: Mapping[str, Any], position: FlowPosition) -> dict[str, Any]:
     flow = {"role": position.role, **position.followers}
+    # The task that calls an errback does not exist in Celery, so it is never published.
+    flow["unpublished"] = bool(position.after) and position.role != "errbacks" and _publishing.has_receivers()
     for name, option in (("callbacks", "link"), ("errbacks", "link_error")):
         flow[name] = position.followers.get(name, 0) + len(_options.as_list(options.get(option)))
     return flow

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django_dhara.access.redaction import is_redacting
 from django_dhara.contrib.celery import _graph, _lookup, _notes, _order, _values, states
 from django_dhara.contrib.celery.exceptions import TaskError, TaskRevokedError
-from django_dhara.errors import PayloadError
+from django_dhara.errors import ChildDied, Discard, PayloadError, TaskInterrupted, TaskTimeout, WorkerLost
 from django_dhara.states import State
 
 if TYPE_CHECKING:
@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 #: The `reason` stored on a task that was canceled because its function raised `Ignore`.
 IGNORED_REASON = "The function raised Ignore."
+#: The errors with which a worker itself can end a task. If the function raises one, its note says "reported".
+WORKER_ERRORS = (ChildDied, Discard, PayloadError, TaskInterrupted, TaskTimeout, WorkerLost)
 
 
 class Status(NamedTuple):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import nullcontext, suppress
 from datetime import datetime
 from math import inf
@@ -48,6 +48,8 @@ class AsyncResult:
     is_placed = False
     #: True if the task was enqueued with `ignore_result`. The result is stored anyway.
     ignored = False
+    #: The headers that the later steps of a flow inherit from this task.
+    added_headers: Mapping[str, Any] = {}
 
     __getattr__ = missing_attribute
 
@@ -68,7 +70,7 @@ class AsyncResult:
         return hash(str(self))
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"enqueued": None}
+        return vars(self) | {"enqueued": None, "added_headers": {}}
 
     @property
     def task_id(self) -> str:

@@ -78,7 +78,7 @@ class Signal:
             return error
 
 
-# Sent before and after a task is enqueued. The sender is the name of the task.
+# Sent before and after a task is enqueued; see `_publishing`. The sender is the name of the task.
 before_task_publish = Signal("before_task_publish")
 after_task_publish = Signal("after_task_publish")
 

@@ -3,14 +3,15 @@
 import pytest
 
 from django_dhara.contrib.celery import Celery, _state, signals
-from django_dhara.signals import task_canceled
+from django_dhara.signals import task_canceled, task_dead
 from django_dhara.tasks import registry
 
 
 @pytest.fixture(autouse=True)
 def _nothing_is_declared(monkeypatch):
     monkeypatch.setattr(_state, "declared", _state.Declarations())
-    monkeypatch.setattr(task_canceled, "receivers", [*task_canceled.receivers])
+    for relayed in task_canceled, task_dead:
+        monkeypatch.setattr(relayed, "receivers", [*relayed.receivers])
     for name in ("_tasks", "_aliases", "plain_paths", "limited", "followers"):
         monkeypatch.setattr(registry, name, getattr(registry, name).copy())
     for signal in vars(signals).values():

@@ -29,6 +29,16 @@ def say(signal, **named):
     print(f"heard {signal.name}.", flush=True)
 
 
+@signals.before_task_publish.connect
+def announce(body, **named):
+    print(f"published {body[0]}.", flush=True)
+
+
+@signals.task_failure.connect
+def report(sender, exception, **named):
+    print(f"failure of {sender.name}: {type(exception).__name__}.", flush=True)
+
+
 @app.task(name="total", time_limit=60)
 def total(numbers):
     assert prepared == [os.getpid()]

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from django_dhara.contrib.celery.exceptions import TaskRevokedError, WorkerLostError
+from django_dhara.contrib.celery.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from django_dhara.errors import ChildDied
 from django_dhara.models import Task as Row
 from tests.support.polling import until
@@ -41,16 +41,21 @@ def test_a_worker_does_the_work_of_celerys_worker_and_of_beat(crew, shop, flags)
 
     worker.stop()
     assert control.inspect().ping() is None
+    assert "published [[40, 2]]." in worker.log
     assert ("Start the worker with --processes" in worker.log) == (not flags)
     heard = sorted(re.findall(r"heard worker_(\w+)\.", worker.log))
     assert heard == ["process_init", "process_shutdown", "ready", "shutdown", "shutting_down"]
 
 
 def test_only_a_task_that_asks_for_it_runs_again_when_its_child_dies(crew, shop):
-    crew.start("--processes", "1", settings=SHOP)
+    worker = crew.start("--processes", "1", settings=SHOP)
     stubborn, late = shop.stubborn.delay(), shop.late.delay()
     assert stubborn.get(timeout=60) == "again"
     assert isinstance(late.get(timeout=60, propagate=False), ChildDied)
+    overdue = shop.linger.apply_async(time_limit=0.2)
+    assert isinstance(overdue.get(timeout=60, propagate=False), TimeLimitExceeded)
+    worker.stop()
+    assert re.findall(r"failure of (.*?)\.", worker.log) == ["late: WorkerLost", "linger: TaskTimeout"]
 
 
 @pytest.mark.slow
