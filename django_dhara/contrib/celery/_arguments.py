@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from enum import Enum
 from inspect import Parameter, Signature
 from typing import TYPE_CHECKING, Any
 
 from django_dhara.compat import signature
-from django_dhara.contrib.celery import _lookup, _metadata, _options, _order, _values
+from django_dhara.contrib.celery import _lookup, _metadata, _order, _values
 from django_dhara.encoding import calls, typed
 from django_dhara.errors import PayloadTypeError
 
@@ -58,8 +57,6 @@ def encode(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[
 
 def _encode_argument(task: Task, value: Any, name: str) -> Any:
     """Encode a value as Celery's JSON would. If it has no such form, leave it to the type notes of the native task."""
-    if isinstance(value, Enum) and _options.get_option(task, "serializer") != "json":
-        return value
     try:
         return _values.encode(value, f"{task.name}: {name}")
     except PayloadTypeError:

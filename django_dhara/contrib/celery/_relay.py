@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import os
 import sys
+from importlib import import_module
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
+
+from django.conf import settings
 
 from django_dhara import signals as dhara_signals
 from django_dhara.contrib.celery import (
@@ -33,6 +36,7 @@ def install() -> None:
     dhara_signals.worker_started.connect(_on_worker_started)
     dhara_signals.worker_stopping.connect(_on_worker_stopping)
     dhara_signals.worker_stopped.connect(_on_worker_stopped)
+    dhara_signals.child_started.connect(import_views)
     dhara_signals.child_started.connect(_on_process_started)
     dhara_signals.child_stopping.connect(_on_process_stopping)
     signals.task_revoked.on_connect = lambda: dhara_signals.task_canceled.connect(_on_task_canceled)
@@ -40,7 +44,7 @@ def install() -> None:
 
 
 def _on_worker_started(worker: str, processes: int = 0, **kwargs: Any) -> None:
-    instance = _worker_instance(worker)
+    instance = worker_instance(worker)
     signals.celeryd_init.send(worker, instance=instance, conf=instance.app.conf, options={})
     signals.worker_init.send(instance)
     signals.celeryd_after_setup.send(worker, instance=instance, conf=instance.app.conf)
@@ -78,11 +82,17 @@ def _on_worker_stopping(worker: str, **kwargs: Any) -> None:
 def _on_worker_stopped(worker: str, processes: int = 0, **kwargs: Any) -> None:
     if not processes:
         _on_process_stopping()
-    signals.worker_shutdown.send(_worker_instance(worker))
+    signals.worker_shutdown.send(worker_instance(worker))
 
 
-def _worker_instance(worker: str) -> SimpleNamespace:
+def worker_instance(worker: str) -> SimpleNamespace:
     return SimpleNamespace(hostname=worker, app=_state.get_current_app())
+
+
+def import_views(**kwargs: Any) -> None:
+    """Celery forks its children after the system checks, so they have the receivers that the views have connected."""
+    if _loading.is_used() and getattr(settings, "ROOT_URLCONF", None) and not os.environ.get("CELERY_SKIP_CHECKS"):
+        import_module(settings.ROOT_URLCONF)
 
 
 def _on_process_started(**kwargs: Any) -> None:
@@ -124,8 +134,7 @@ def _on_task_canceled(task_result: TaskResult, **kwargs: Any) -> None:
 def _on_task_dead(task_result: TaskResult, **named: Any) -> None:
     """Send `task_failure` if the run could not, because it was killed, lost or overdue, or never got its arguments."""
     task = _state.declared.tasks.get(task_result.task.module_path)
-    paths = [f"{cls.__module__}.{cls.__name__}" for cls in _status.WORKER_ERRORS]
-    if task is None or not task_result.errors or task_result.errors[-1].exception_class_path not in paths:
+    if task is None or not _status.was_ended_by_worker(task_result):
         return
     stored_result = _lookup.get_backend().get_result(task_result.id)
     if not _notes.get_note(stored_result).get("reported"):

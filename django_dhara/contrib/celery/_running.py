@@ -38,7 +38,7 @@ from django_dhara.contrib.celery.canvas import Signature, enqueue_whole
 from django_dhara.contrib.celery.exceptions import Ignore, Reject, Retry
 from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, native_result_of
 from django_dhara.contrib.celery.utils import uuid
-from django_dhara.encoding import payload
+from django_dhara.encoding import payload, typed
 from django_dhara.errors import Cancel, PayloadError, Snooze
 from django_dhara.flows import inputs
 from django_dhara.retry import MAX_DELAY
@@ -59,12 +59,19 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
     _keep_times(request, context, metadata)
     args, kwargs = _with_ordered_inputs(context, args, kwargs)
     request.args, request.kwargs = _arguments.decode(args, kwargs, metadata)
+    is_typed = payload.NEEDS_NEWER_WORKER in _notes.get_run(context).claim.payload
+    plain_form = typed.to_plain([args, kwargs]) if is_typed else None
     _publishing.publish_before_run(task, request, context)
+
+    def get_arguments() -> tuple[Any, Any] | None:
+        """Return the stored arguments, or None if the run has changed an object in them. Those are not copied."""
+        is_intact = not is_typed or typed.to_plain([args, kwargs]) == plain_form
+        return _arguments.decode(args, kwargs, metadata) if is_intact else None
 
     def finish(state: str, value: Any) -> Any:
         _cancel_dropped_followers(request, context, _metadata.get_section(metadata, _metadata.FLOW))
         try:
-            return _outcome(task, request, state, value, lambda: _arguments.decode(args, kwargs, metadata))
+            return _outcome(task, request, state, value, get_arguments)
         except Exception as error:
             note = {} if isinstance(error, (Cancel, Snooze)) else _status.build_error_note(error) or {}
             if state == states.FAILURE and isinstance(error, _status.WORKER_ERRORS):
@@ -146,7 +153,7 @@ def _cancel_dropped_followers(request: Context, context: RunContext, flow: Mappi
         _lookup.cancel(list(_graph.find_followers(context.task_result.id, request.id, emptied_attributes)))
 
 
-def _outcome(task: Task, request: Context, state: str, value: Any, get_arguments: Callable[[], tuple[Any, Any]]) -> Any:
+def _outcome(task: Task, request: Context, state: str, value: Any, get_arguments: Callable[[], Any]) -> Any:
     if request.replaced_by is not None:
         return enqueue_replacement(request, request.replaced_by)
     if request.next_tries or state == states.RETRY:
@@ -174,11 +181,12 @@ def _encode_result(request: Context, value: Any) -> Any:
     return encoded_value
 
 
-def _retry(task: Task, request: Context, retries: list[Retry], arguments: tuple[Any, Any]) -> Any:
+def _retry(task: Task, request: Context, retries: list[Retry], arguments: tuple[Any, Any] | None) -> Any:
     """Retry the same task row if possible, or else enqueue new tasks (for example, if the arguments have changed)."""
     context, last_retry = request.dhara, retries[-1]
     assert context is not None
-    calls = [(retry.sig or task.signature(*arguments), _retry_delay_seconds(retry)) for retry in retries]
+    same_call = task.signature(*arguments or (request.args, request.kwargs))
+    calls = [(retry.sig or same_call, _retry_delay_seconds(retry)) for retry in retries]
     call, seconds = calls[-1]
     is_unchanged = (list(call.args), call.kwargs) == arguments and call.options.keys().isdisjoint(_sending.OPTIONS)
     if len(calls) == 1 and is_unchanged and seconds <= MAX_DELAY and not context.is_last_attempt:

@@ -81,8 +81,8 @@ class FlowPosition:
     #: If this call is the body of a chord, the tasks in the chord's header. If any of them fails, the body's errbacks
     #: are called.
     header: tuple[After, ...] = ()
-    #: The headers that receivers of `before_task_publish` added to the first step, such as the id of a web request.
-    added_headers: Mapping[str, Any] = field(default_factory=dict)
+    #: Whether a later step waits for this call, or for a group that contains it.
+    is_awaited: bool = False
 
     @property
     def is_required(self) -> bool:
@@ -113,34 +113,28 @@ class FlowPosition:
             role=role if parent else self.role,
             attributes=attributes,
             header=header,
-            added_headers=_get_added_headers(result) or self.added_headers,
         )
-
-
-def _get_added_headers(result: Any) -> Mapping[str, Any]:
-    while isinstance(result, GroupResult) and result.results:
-        result = result[-1]
-    return result.added_headers if isinstance(result, AsyncResult) else {}
 
 
 #: The step of a flow that is being enqueued: the task's name, its position, and the results of the calls so far.
 _pending_step: ContextVar[tuple[str, FlowPosition, list[AsyncResult]] | None] = ContextVar("dhara_step", default=None)
 
 
-def enqueue_step(name: str, position: FlowPosition, apply_async: Callable[[], Any]) -> Any:
+def enqueue_step(name: str, position: FlowPosition, apply_async: Callable[[], Any], *, needs_row: bool) -> Any:
     """Call a step's `apply_async`, which the project may have overridden, and return the step's result.
 
     The position is passed in a context variable, since an override may reject extra options. An override may also
-    return nothing, or put the call off with `on_commit()`. The next step needs this one's row, so such a callback is
-    called at once. Workers still cannot see the task before the commit.
+    return nothing, or put the call off with `on_commit()`. If the flow needs this step's row, that callback is
+    called at once. Workers still cannot see the task before the commit. Of several callbacks, none is called, because
+    there is no telling which of them does something else.
     """
     connection = connections[_lookup.get_backend().settings.database]
     earlier_callbacks, results = len(connection.run_on_commit), list[AsyncResult]()
     token = _pending_step.set((name, position, results))
     try:
         returned = apply_async()
-        while not results and len(connection.run_on_commit) > earlier_callbacks:
-            connection.run_on_commit.pop(earlier_callbacks)[1]()
+        while needs_row and not results and len(connection.run_on_commit) == earlier_callbacks + 1:
+            connection.run_on_commit.pop()[1]()
     finally:
         _pending_step.reset(token)
     return results[-1] if results and not isinstance(returned, AsyncResult | GroupResult) else returned
@@ -165,13 +159,10 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], raw_options
     position = get_position(task, raw_options)
     options = _options.without_none(_options.without_keys(raw_options, "dhara_place"))
     _warn_about_options(task, options, position)
-    message, own_headers, added_headers = None, options.get("headers", {}), position.added_headers
-    if position.after:
-        options["headers"] = {**added_headers, **own_headers}
-    elif _publishing.has_receivers():
-        message = _build_message(task, args, kwargs, options, position)
-        options["headers"] = message.send_before()
-        added_headers = _options.without_keys(options["headers"], *own_headers)
+    message = _build_message(task, args, kwargs, options, position) if _publishing.has_receivers() else None
+    if message:
+        options["dhara_published_to"] = writers = sorted(_state.declared.header_writers)
+        options["headers"] = message.send_before(lambda name: not position.after or name in writers)
     call = _build_call(task, args, kwargs, options, position)
     if "task_id" in options:
         _lookup.release_task_id(options["task_id"])
@@ -179,9 +170,8 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], raw_options
     result = AsyncResult(str(options.get("task_id", enqueued.id)))
     result.enqueued, result.is_placed = enqueued, "dhara_place" in raw_options
     result.ignored = not result.is_placed and ignores_result(task, options)
-    result.added_headers = added_headers
     _get_step(task)[1].append(result)
-    if message:
+    if message and not position.after:
         message.send_after(result.id)
     return result
 
@@ -278,6 +268,7 @@ def _flow_metadata(options: Mapping[str, Any], position: FlowPosition) -> dict[s
     flow = {"role": position.role, **position.followers}
     # The task that calls an errback does not exist in Celery, so it is never published.
     flow["unpublished"] = bool(position.after) and position.role != "errbacks" and _publishing.has_receivers()
+    flow["published_to"] = flow["unpublished"] and options.get("dhara_published_to")
     for name, option in (("callbacks", "link"), ("errbacks", "link_error")):
         flow[name] = position.followers.get(name, 0) + len(_options.as_list(options.get(option)))
     return flow

@@ -47,6 +47,8 @@ class Declarations:
     aliases: dict[str, str] = field(default_factory=dict)
     #: Functions that were not registered because their task name was already taken, as {function path: task name}.
     shadowed: dict[str, str] = field(default_factory=dict)
+    #: The names of the receivers of `before_task_publish` that have changed a message; see `_publishing`.
+    header_writers: set[str] = field(default_factory=set)
     #: The entries of `beat_schedule`, keyed by task name.
     schedules: dict[str, list[Recurrence]] = field(default_factory=dict)
     #: `changes` is incremented whenever a task or setting changes. `loaded` is the value that `changes` had when the

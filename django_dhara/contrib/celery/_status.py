@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 #: The `reason` stored on a task that was canceled because its function raised `Ignore`.
 IGNORED_REASON = "The function raised Ignore."
 #: The errors with which a worker itself can end a task. If the function raises one, its note says "reported".
-WORKER_ERRORS = (ChildDied, Discard, PayloadError, TaskInterrupted, TaskTimeout, WorkerLost)
+WORKER_ERRORS = (ChildDied, Discard, PayloadError, SystemExit, TaskInterrupted, TaskTimeout, WorkerLost)
 
 
 class Status(NamedTuple):
@@ -110,6 +110,11 @@ def rebuild_exception(result: TaskResult) -> Exception:
             exception: Exception = exception_class(*args)
             return exception
     return TaskError(f"{class_name}: {message}")
+
+
+def was_ended_by_worker(result: TaskResult) -> bool:
+    cls = _find_imported_object(result.errors[-1].exception_class_path) if result.errors else None
+    return isinstance(cls, type) and issubclass(cls, WORKER_ERRORS)
 
 
 def _find_imported_object(path: str) -> Any:

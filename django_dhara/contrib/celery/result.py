@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext, suppress
 from datetime import datetime
 from math import inf
@@ -48,8 +48,6 @@ class AsyncResult:
     is_placed = False
     #: True if the task was enqueued with `ignore_result`. The result is stored anyway.
     ignored = False
-    #: The headers that the later steps of a flow inherit from this task.
-    added_headers: Mapping[str, Any] = {}
 
     __getattr__ = missing_attribute
 
@@ -70,7 +68,7 @@ class AsyncResult:
         return hash(str(self))
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"enqueued": None, "added_headers": {}}
+        return vars(self) | {"enqueued": None}
 
     @property
     def task_id(self) -> str:
@@ -452,5 +450,5 @@ def native_result_of(result: object) -> Any:
         return native
     raise NotSupported(
         f"Cannot make a step wait for a task whose apply_async() returned {result!r}. "
-        "It must call super().apply_async(...), either directly or in on_commit() of the queue's database."
+        "It must call super().apply_async(...), either directly or in a single on_commit() of the queue's database."
     )

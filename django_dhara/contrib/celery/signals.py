@@ -53,22 +53,22 @@ class Signal:
         return self.receivers.pop((dispatch_uid or receiver, sender), None) is not None
 
     def has_listeners(self, sender: Any = None) -> bool:
-        return bool(self._receivers_for(sender))
+        return bool(self.receivers_for(sender))
 
     def send(self, sender: Any, **named: Any) -> list[tuple[Receiver, Any]]:
         """Call the receivers, and return a list of (receiver, return value or exception) pairs."""
-        return [(receiver, self._call_receiver(receiver, sender, named)) for receiver in self._receivers_for(sender)]
+        return [(receiver, self.call_receiver(receiver, sender, named)) for receiver in self.receivers_for(sender)]
 
     send_robust = send
 
-    def _receivers_for(self, sender: Any) -> list[Receiver]:
+    def receivers_for(self, sender: Any) -> list[Receiver]:
         return [
             receiver
             for (_, expected_sender), receiver in list(self.receivers.items())
             if expected_sender in (None, sender)
         ]
 
-    def _call_receiver(self, receiver: Receiver, sender: Any, named: dict[str, Any]) -> Any:
+    def call_receiver(self, receiver: Receiver, sender: Any, named: dict[str, Any]) -> Any:
         try:
             return receiver(signal=self, sender=sender, **named)
         except Exception as error:  # noqa: BLE001 - project code can raise anything

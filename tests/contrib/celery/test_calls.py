@@ -59,8 +59,8 @@ def test_arguments_and_results_keep_their_types(app):
 def test_invalid_arguments_raise_an_error_that_identifies_them(add):
     loop = []
     loop.append(loop)
-    with pytest.raises(EncodeError, match=r"add: args\[1\]\['a'\] is a set.*pass its id"):
-        add.delay(1, {"a": {2}})
+    with pytest.raises(EncodeError, match=r"add: args\[1\]\['a'\] is a complex.*pass its id"):
+        add.delay(1, {"a": 1j})
     with pytest.raises(EncodeError, match="contains itself"):
         add.delay(1, loop)
     with pytest.raises(TypeError, match="'y'"):

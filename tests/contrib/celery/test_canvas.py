@@ -365,12 +365,14 @@ def test_a_step_that_returns_no_result_works_anywhere_in_a_flow(
 def test_other_commit_callbacks_still_wait_for_the_commit(app, echo):
     class Notifying(AfterCommit):
         def apply_async(self, *args, **options):
-            super().apply_async(*args, **options)
             transaction.on_commit(notify)
+            super().apply_async(*args, **options)
 
-    with transaction.atomic():
-        transaction.on_commit(notify := mock.Mock())
-        (app.task(base=Notifying)(lambda: 1).s() | echo.s()).delay()
-        assert (Row.objects.count(), notify.called) == (2, False)
-        transaction.set_rollback(True)
+    step = app.task(base=AfterCommit, name="late")(lambda: 1).s()
+    transaction.on_commit(notify := mock.Mock())
+    group(step, step).delay()
     assert not Row.objects.exists()
+    (group(step, step) | echo.s()).delay()
+    with pytest.raises(NotSupported, match="a single on_commit"):
+        (app.task(base=Notifying)(lambda: 1).s() | echo.s()).delay()
+    assert (Row.objects.count(), notify.called) == (3, False)

@@ -25,7 +25,7 @@ def test_celery_does_what_was_recorded():
 
 def test_eager_arguments_must_be_json_unless_the_project_pickles(app, echo):
     app.conf.task_always_eager = True
-    with pytest.raises(TypeError, match="is a set"):
-        echo.delay({1})
+    with pytest.raises(TypeError, match="is a complex"):
+        echo.delay(1j)
     app.conf.task_serializer = "pickle"
-    assert echo.delay({1}).get() == {1}
+    assert echo.delay(1j).get() == 1j

@@ -134,14 +134,14 @@ def test_a_connection_that_dies_frees_the_locks(locking, locks, other_session):
 
 
 def test_a_chain_whose_later_enqueue_fails_frees_the_lock(locking, locks, echo):
-    with pytest.raises(TypeError, match="is a set"):
-        chain(locking.si(1), echo.si({1})).delay()
+    with pytest.raises(TypeError, match="is a complex"):
+        chain(locking.si(1), echo.si(1j)).delay()
     assert not locks
 
 
 def test_an_enqueue_that_fails_frees_the_lock_of_celery_once(once, locks):
-    with pytest.raises(TypeError, match="is a set"):
-        once.delay({1})
+    with pytest.raises(TypeError, match="is a complex"):
+        once.delay(1j)
     assert not locks
 
 

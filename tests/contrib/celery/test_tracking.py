@@ -30,14 +30,34 @@ def test_only_the_steps_that_run_are_published(heard, echo, fail):
     assert heard == {result.parent.parent.id: STARTED, result.parent.id: [*STARTED, "failure"]}
 
 
-def test_later_steps_keep_the_headers_of_the_callers_context(app, echo, either_backend):
-    context = {"request": "r1", "lang": "de"}
-    signals.before_task_publish.connect(lambda headers, **named: headers.update(context, tries=headers["retries"]))
-    look = app.task(bind=True)(lambda self, before: self.request.headers)
+def test_a_receiver_that_writes_to_the_message_sees_each_step_in_the_callers_context(app, echo, heard):
+    context, senders = {"request": "r1", "lang": "de"}, []
+
+    @signals.before_task_publish.connect
+    def write(sender, headers, **named):
+        senders.append(sender)
+        headers.update(context, to=sender)
+
+    look = app.task(bind=True, name="look")(lambda self, before: self.request.headers)
     result = (echo.s().set(headers={"own": 1}) | chord([echo.s(), echo.s()], look.s())).delay()
-    context.update(request=None, worker="w1")
+    assert len(heard) == 1
+    context.update(request=None, lang="en")
     run_all()
-    assert result.get() == {"request": "r1", "lang": "de", "tries": 0, "worker": "w1"}
+    assert result.get() == {"request": "r1", "lang": "de", "to": "look"}
+    assert (senders, [*heard.values()]) == (["echo"] * 3 + ["look"], [STARTED] * 4)
+
+
+def test_a_retry_is_not_published_again(app, heard):
+    again = app.task(bind=True)(lambda self: self.request.retries or self.retry(countdown=0))
+    (again.si() | again.si()).delay()
+    run_all()
+    assert [*heard.values()] == [[*STARTED, "prerun"]] * 2
+
+
+def test_a_retry_that_cannot_be_stored_is_a_failure(app, heard):
+    result = app.task(bind=True)(lambda self, value: self.retry(args=[1j])).delay(1)
+    run_all()
+    assert heard[result.id].count("failure") == 1
 
 
 def test_a_task_that_cannot_get_its_arguments_has_failed(app, heard):

@@ -87,14 +87,14 @@ def test_a_value_without_an_annotation_is_refused(db, app, echo, value, is_eager
         echo.delay(value)
 
 
-def test_a_choice_keeps_its_class_if_the_task_used_pickle(db, app):
+def test_a_choice_stays_plain_whatever_the_serializer_is(db, app):
     @app.task(serializer="pickle")
     def rate(level: typed.Level):
-        return level.name
+        return type(level).__name__
 
     result = rate.delay(typed.Level.LOW)
     run_all()
-    assert result.get() == "LOW"
+    assert result.get() == "int"
 
 
 def test_the_task_of_a_tenant_takes_no_instance(db, app):
@@ -115,3 +115,17 @@ def test_a_typed_result_reaches_the_next_step_and_a_beat_entry_takes_a_typed_arg
     result = (copy.s(SCAN) | copy.s()).delay()
     run_all()
     assert result.get() == SCAN
+
+
+@pytest.mark.parametrize("removes", [False, True])
+def test_a_retry_gets_a_typed_argument_as_the_run_has_left_it(db, app, removes):
+    @app.task(bind=True)
+    def work(self, pending):
+        if self.request.retries:
+            return sorted(pending)
+        pending -= {1} if removes else set()
+        raise self.retry(args=[pending], countdown=0)
+
+    result = work.delay({1, 2})
+    rows = {each.id for each in run_all()}
+    assert (result.get(), len(rows)) == (([2], 2) if removes else ([1, 2], 1))

@@ -279,7 +279,9 @@ class chain(_Flow):  # noqa: N801 - Celery's name
             current_position = current_position.following(last_result, "chain") if index else current_position
             if remaining_steps := len(steps) - index - 1:
                 step_position = replace(
-                    current_position, followers={"chain": remaining_steps + place.followers.get("chain", 0)}
+                    current_position,
+                    is_awaited=True,
+                    followers={"chain": remaining_steps + place.followers.get("chain", 0)},
                 )
             else:
                 attributes = {**place.attributes, **current_position.attributes}
