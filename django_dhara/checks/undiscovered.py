@@ -7,26 +7,20 @@ imports none of them, and parses only those whose text suggests a declaration.
 from __future__ import annotations
 
 import ast
-import os
 import re
 import sys
-import warnings
 from collections.abc import Iterator
 from contextlib import suppress
 from importlib.util import resolve_name
 from pathlib import Path
 
-from django.apps import apps
-from django.conf import settings
 from django.core.checks import CheckMessage, Warning
 
-from django_dhara.tasks import discovery
+from django_dhara.tasks import discovery, sources
 
 _TASK_PACKAGE_RE = re.compile(r"django_dhara(?!\.contrib)|django[._]tasks")
 _DECLARATION_RE = re.compile(r"\b(schedule|name|aliases)\s*=|\b(on|command)(\(|\s+as\b)")
 _DYNAMIC_IMPORT_RE = re.compile(r"import_module|import_string|__import__|iter_modules|walk_packages|autodiscover")
-#: Folders to skip, because they can be large and do not contain the project's Python modules.
-_DATA_FOLDERS = {"__pycache__", "locale", "media", "node_modules", "static", "templates"}
 
 
 def check_undiscovered() -> Iterator[CheckMessage]:
@@ -34,7 +28,7 @@ def check_undiscovered() -> Iterator[CheckMessage]:
 
     Task discovery must run before this check.
     """
-    files = dict(_project_files())
+    files = dict(sources.project_files())
     declarations = {
         name: declaration
         for name, path in files.items()
@@ -53,94 +47,19 @@ def check_undiscovered() -> Iterator[CheckMessage]:
         )
 
 
-def _project_files() -> Iterator[tuple[str, Path]]:
-    """Yield the name and path of each module in the folders that contain the project's apps and settings."""
-    app_names = {app.name for app in apps.get_app_configs() if app.name.partition(".")[0] != "django_dhara"}
-    project_modules = {*app_names, getattr(settings, "SETTINGS_MODULE", None) or ""} - {""}
-    packages = {
-        ".".join(name.split(".")[: depth + 1]) for name in project_modules for depth in range(name.count(".") + 1)
-    }
-    folders = {folder for name in packages if "." not in name for folder in _import_folders(name)}
-    seen_paths = set()
-    # If one folder on `sys.path` is inside another, a file has two possible module names. Scan the inner folder first,
-    # because the project imports the file by its name relative to the inner folder.
-    for folder in sorted(folders, reverse=True):
-        for name, path in _walk(folder, "", packages):
-            if path not in seen_paths:
-                seen_paths.add(path)
-                yield name, path
-
-
-def _import_folders(name: str) -> list[Path]:
-    """Return the folders from which a top-level module was imported, excluding the folders of installed libraries."""
-    module = sys.modules.get(name)
-    locations = getattr(module, "__path__", None) or [getattr(module, "__file__", None)]
-    folders = [Path(location).parent for location in locations if location]
-    return [folder for folder in folders if folder.name not in ("site-packages", "dist-packages")]
-
-
-def _walk(folder: Path, prefix: str, packages: set[str]) -> Iterator[tuple[str, Path]]:
-    """Yield the name and path of each module in a folder, recursively.
-
-    `packages` contains the names of the installed apps, the settings module, and their parent packages.
-    """
-    try:
-        entries = {entry.name: entry for entry in os.scandir(folder)}
-    except OSError:
-        return  # Python cannot import from an unreadable folder either
-    package = prefix.removesuffix(".")
-    if package and package not in packages and _is_outside_project(package, set(entries)):
-        return
-    for filename, entry in entries.items():
-        stem = filename.removesuffix(".py")
-        if discovery.is_excluded(stem) or stem in _DATA_FOLDERS:
-            continue
-        if filename.endswith(".py"):
-            yield (package if stem == "__init__" else prefix + stem), folder / filename
-        elif entry.is_dir(follow_symlinks=prefix + stem in packages):
-            yield from _walk(folder / filename, f"{prefix}{stem}.", packages)
-
-
-def _is_outside_project(package: str, filenames: set[str]) -> bool:
-    """Return whether a folder should be skipped because it is not part of the project's code.
-
-    This applies to apps that are not installed, other projects, virtual environments, and folders that are not
-    packages.
-    """
-    if package == "django_dhara" or not filenames.isdisjoint({"apps.py", "manage.py", "pyvenv.cfg"}):
-        return True
-    if apps.get_containing_app_config(package):
-        return False
-    return "__init__.py" not in filenames or not filenames.isdisjoint({"models.py", "settings.py", "settings"})
-
-
 def _first_declaration(path: Path) -> tuple[int, str] | None:
     """Return the line number and a description of the file's first declaration that workers need to import."""
-    source = _read(path)
+    source = sources.read(path)
     nodes = (
-        list(_import_time_nodes(_parse(source)))
+        list(_import_time_nodes(sources.parse(source)))
         if _TASK_PACKAGE_RE.search(source) and _DECLARATION_RE.search(source)
         else []
     )
-    imported_names = _imported_names(nodes)
+    imported_names = sources.imported_names(nodes)
     for node in nodes:
         if isinstance(node, ast.Call) and (kind := _describe_declaration(node, imported_names)):
             return node.lineno, kind
     return None
-
-
-def _read(path: Path) -> str:
-    try:
-        return path.read_text(encoding="utf-8-sig", errors="replace")
-    except OSError:
-        return ""  # Python cannot import an unreadable file either
-
-
-def _parse(source: str) -> ast.Module:
-    """Parse source code, ignoring errors and warnings. Python reports them when the module is imported."""
-    with suppress(SyntaxError, ValueError, RecursionError), warnings.catch_warnings(action="ignore"):
-        return ast.parse(source)
-    return ast.Module([], [])
 
 
 def _import_time_nodes(tree: ast.AST) -> Iterator[ast.AST]:
@@ -157,19 +76,6 @@ def _import_time_nodes(tree: ast.AST) -> Iterator[ast.AST]:
         elif isinstance(node, ast.Lambda):
             children = []
         stack.extend(reversed(children))
-
-
-def _imported_names(nodes: list[ast.AST]) -> dict[str, str]:
-    """Map each imported name to its dotted path. The path of a relative import starts with dots."""
-    names = {}
-    for node in nodes:
-        if isinstance(node, ast.Import):
-            names.update({alias.asname or alias.name: alias.name for alias in node.names})
-        elif isinstance(node, ast.ImportFrom):
-            prefix = "." * node.level + (f"{node.module}." if node.module else "")
-            for alias in node.names:
-                names[prefix + "*" if alias.name == "*" else alias.asname or alias.name] = prefix + alias.name
-    return names
 
 
 def _describe_declaration(call: ast.Call, imported_names: dict[str, str]) -> str | None:
@@ -206,10 +112,10 @@ def _imported_paths(name: str, path: Path, loaded_modules: set[str]) -> Iterator
     If the module uses dynamic imports, assume that it imports every module named in its string literals. If the
     importing module is a package, also assume that it imports all of its own submodules.
     """
-    source, is_package = _read(path), path.name == "__init__.py"
-    tree, package = _parse(source), name if is_package else name.rpartition(".")[0]
+    source, is_package = sources.read(path), path.name == "__init__.py"
+    tree, package = sources.parse(source), name if is_package else name.rpartition(".")[0]
     for node in _import_time_nodes(tree):
-        for import_path in _imported_names([node]).values():
+        for import_path in sources.imported_names([node]).values():
             with suppress(ImportError):  # raised if a relative import goes beyond the top-level package
                 yield resolve_name(import_path, package)
     if _DYNAMIC_IMPORT_RE.search(source):
