@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from difflib import get_close_matches
 from typing import Any
 
@@ -10,6 +11,7 @@ from django.core.checks import CheckMessage, Error, Warning, register
 
 from django_dhara.contrib.celery import _loading, _lookup, _options, _relay, _sending, _state, signals
 from django_dhara.contrib.celery._libraries import check_libraries
+from django_dhara.contrib.celery._missing import ATTRIBUTE_HINTS
 from django_dhara.contrib.celery._unmapped import REMEDIES
 from django_dhara.contrib.celery.app import Celery
 from django_dhara.contrib.celery.app.settings import LIBRARY_PREFIXES, SUPPORTED_SETTINGS
@@ -19,11 +21,23 @@ from django_dhara.tasks import registry
 
 _OPTIONS = [name for name, value in vars(Task).items() if not (callable(value) or isinstance(value, property))]
 _UNMAPPED_OPTIONS = ("serializer", "pydantic", "exchange", "routing_key", "Request")
+#: Options without an effect that a project need not hear about, because they only save space or are obsolete.
+_HARMLESS_OPTIONS = {"abstract", "resultrepr_maxsize", "send_events", "store_errors_even_if_ignored", "trail"}
 _ENTRY_OPTIONS = {*_sending.OPTIONS, *_sending.IGNORED_OPTIONS, "expire_seconds"}
+_KEEP_SERIALIZER = " While this setting is present, `check --deploy --tag celery` lists the parameters to look at."
 
 
 def install() -> None:
-    register(check_celery)
+    register(check_celery, "celery")
+    register(check_source, "celery", deploy=True)
+
+
+def check_source(**kwargs: Any) -> list[CheckMessage]:
+    from django_dhara.contrib.celery._audit import report  # imported here because it loads models
+
+    if any(message.id == "dhara.E101" for message in check_celery()) or not _loading.is_used():
+        return []
+    return report.find_differences()
 
 
 def check_celery(**kwargs: Any) -> list[CheckMessage]:
@@ -65,6 +79,12 @@ def _check_task(task: Task) -> Iterator[CheckMessage]:
     for name in _UNMAPPED_OPTIONS:
         if getattr(task, name, None) not in (None, False, "json"):
             yield Warning(f"The option {name!r} of {task.name} has no effect.", hint=REMEDIES[name], id="dhara.W102")
+    for name in sorted(attributes & ATTRIBUTE_HINTS["Task"].keys() - _HARMLESS_OPTIONS):
+        hint = ATTRIBUTE_HINTS["Task"][name]
+        yield Warning(f"The option {name!r} of {task.name} has no effect.", hint=hint, id="dhara.W102")
+    with suppress(TypeError, ValueError):  # E102 reports routes that cannot be read
+        if "queue" not in (route := _options.find_route(task, None)) and route.keys() & {"exchange", "routing_key"}:
+            yield Warning(f"The route of {task.name} has no effect.", hint=REMEDIES["exchange"], id="dhara.W102")
     yield from _check_rate(task)
     yield from _check_time_limits(task)
 
@@ -120,6 +140,7 @@ def _check_settings(app: Celery) -> Iterator[CheckMessage]:
             continue
         remedy = REMEDIES.get(name) or REMEDIES.get(name.removeprefix("task_").removeprefix("worker_"))
         if hint := remedy or (name != "task_queues" and _suggest_name(name, SUPPORTED_SETTINGS)):
+            hint += _KEEP_SERIALIZER * (name == "task_serializer")
             yield Warning(f"The setting {spelling} has no effect.", hint=hint, id="dhara.W103")
         else:
             unused_settings.append(spelling)

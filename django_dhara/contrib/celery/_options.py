@@ -36,7 +36,7 @@ def task_options(task: Task) -> dict[str, Any]:
         "aliases": [alias for alias, name in _state.declared.aliases.items() if name == task.name],
         "backend": backend.alias,
         **_retry_options(task, backend.settings.max_lost),
-        **_routing_options(task, defaults | _find_route(task, None) | _task_routing_options(task)),
+        **_routing_options(task, defaults | find_route(task, None) | _task_routing_options(task)),
         **_time_limits(task, {}),
         **(task.dhara or {}),
         **_limit_options(task),
@@ -47,8 +47,8 @@ def call_options(
     task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return the queue, priority and time limits that this call overrides, as arguments for `using()`."""
-    route = _find_route(task, (args, kwargs, options))
-    route = {} if route == _find_route(task, None) else route | _task_routing_options(task)
+    route = find_route(task, (args, kwargs, options))
+    route = {} if route == find_route(task, None) else route | _task_routing_options(task)
     has_limits = options.get("time_limit") or options.get("soft_time_limit")
     return _routing_options(task, route | without_none(options)) | (_time_limits(task, options) if has_limits else {})
 
@@ -192,7 +192,7 @@ def _time_limits(task: Task, options: Mapping[str, Any]) -> dict[str, Any]:
     return {"timeout": hard_limit, "soft_timeout": soft_limit and min(soft_limit, hard_limit)}
 
 
-def _find_route(task: Task, call: tuple[Any, ...] | None) -> dict[str, Any]:
+def find_route(task: Task, call: tuple[Any, ...] | None) -> dict[str, Any]:
     """Return the first matching route in `task_routes`.
 
     Router functions are called only if `call` is provided. It is a tuple of (args, kwargs, options).

@@ -43,7 +43,7 @@ _REQUEST_OPTIONS = (
     "shadow",
 )
 _PROPERTIES = ("app_id", "correlation_id", "reply_to", "user_id")
-_KNOWN_OPTIONS = {
+KNOWN_OPTIONS = {
     *OPTIONS,
     *IGNORED_OPTIONS,
     *_REQUEST_OPTIONS,
@@ -195,7 +195,7 @@ def prepare_eager_arguments(
 
 def _warn_about_options(task: Task, options: Mapping[str, Any], position: FlowPosition) -> None:
     """Warn about options that work differently than in Celery. Like Celery, don't reject unknown options."""
-    for name in sorted(options.keys() - _KNOWN_OPTIONS):
+    for name in sorted(options.keys() - KNOWN_OPTIONS):
         remedy = REMEDIES.get(name, f"The supported options are {', '.join(OPTIONS)}, link and link_error.")
         warn(f"The option {name!r} in a call to {task.name} has no effect. {remedy}")
     if position.after and isinstance(options.get("expires", task.expires), (int, float, timedelta)):

@@ -14,7 +14,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django_dhara.contrib.celery.app import shared_task
 
 #: Modules that patch Celery's internals, with advice on how to replace each.
-_BLOCKED_MODULES = {
+BLOCKED_MODULES = {
     "opentelemetry.instrumentation.celery": (
         "Remove CeleryInstrumentor and its import, and add 'django_dhara.contrib.otel' to INSTALLED_APPS."
     ),
@@ -36,7 +36,8 @@ def stand_in_for_celery() -> None:
             "Celery is already imported. Call stand_in_for_celery() earlier, at the top of the project's __init__.py."
         )
     for module in walk_packages(package.__path__, f"{__package__}."):
-        sys.modules["celery" + module.name.removeprefix(__package__)] = import_module(module.name)
+        if "._audit" not in module.name:  # it loads models
+            sys.modules["celery" + module.name.removeprefix(__package__)] = import_module(module.name)
     if _import_blocker not in sys.meta_path:
         sys.meta_path.insert(0, _import_blocker)
 
@@ -56,17 +57,17 @@ def adopt_shared_tasks() -> None:
 
 
 class _ImportBlocker(MetaPathFinder, Loader):
-    """Raises a clear error when one of `_BLOCKED_MODULES` is imported, instead of letting it fail in an obscure way."""
+    """Raises a clear error when one of `BLOCKED_MODULES` is imported, instead of letting it fail in an obscure way."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        is_blocked = name in _BLOCKED_MODULES and PathFinder.find_spec(name, path) is not None
+        is_blocked = name in BLOCKED_MODULES and PathFinder.find_spec(name, path) is not None
         return ModuleSpec(name, self) if is_blocked else None
 
     def exec_module(self, module: ModuleType) -> None:
         name = module.__name__
         # `sentry_sdk.init()` imports its Celery integration automatically, and catches only `DidNotEnable`.
         error = getattr(sys.modules[name.rpartition(".")[0]], "DidNotEnable", ImportError)
-        raise error(f"{name} does not work after stand_in_for_celery(). {_BLOCKED_MODULES[name]}")
+        raise error(f"{name} does not work after stand_in_for_celery(). {BLOCKED_MODULES[name]}")
 
 
 _import_blocker = _ImportBlocker()

@@ -62,6 +62,7 @@ def unsupported_stub(name: str) -> Callable[..., Never]:
     def function(*args: Any, **kwargs: Any) -> Never:
         raise_unsupported(name)
 
+    vars(function)["celery_remedy"] = REMEDIES[name]
     return function
 
 

@@ -83,7 +83,7 @@ class AsyncResult:
     @property
     def state(self) -> str:
         state = str(self._get_task_meta()["status"])
-        if state == states.STARTED and is_called_by_project() and not _is_track_started_enabled():
+        if state == states.STARTED and is_called_by_project() and not is_track_started_enabled():
             log_lines.CELERY_STARTED_UNTRACKED.log_throttled("")
         return state
 
@@ -437,7 +437,7 @@ def _build_child_results(requests: dict[str, dict[str, Any]], exclude_id: str) -
     return list(results.values())
 
 
-def _is_track_started_enabled() -> bool:
+def is_track_started_enabled() -> bool:
     tasks = _state.declared.tasks.values()
     return any(app.conf.task_track_started for app in _state.apps()) or any(task.track_started for task in tasks)
 

@@ -1,0 +1,8 @@
+"""`check --deploy --tag celery`, which reads the project's source to find what would fail or differ after the switch.
+
+report.py   chooses the files, applies the rules and builds the messages
+module.py   a source file, and what its expressions stand for
+names.py    rules for imports, attributes and overridden methods
+calls.py    rules for options, results, transactions and threads
+pickled.py  the parameters and results of tasks that used pickle
+"""

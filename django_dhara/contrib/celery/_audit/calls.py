@@ -1,0 +1,189 @@
+"""Rules for options, results, transactions and threads."""
+
+from __future__ import annotations
+
+import ast
+import os
+import signal
+from collections.abc import Iterator
+from typing import Any
+
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
+
+from django_dhara.compat import signature
+from django_dhara.contrib.celery import _loading, _lookup, _sending, canvas, states
+from django_dhara.contrib.celery._audit.module import (
+    SENDERS,
+    Finding,
+    Function,
+    Module,
+    is_a,
+    keywords_of,
+    layer_classes,
+    method_of,
+)
+from django_dhara.contrib.celery._unmapped import REMEDIES
+from django_dhara.contrib.celery.app import Celery
+from django_dhara.contrib.celery.app.task import Task
+from django_dhara.contrib.celery.result import AsyncResult, ResultSet, is_track_started_enabled
+from django_dhara.tasks import registry
+
+_TAKE_OPTIONS = ("apply_async", "apply_async_on_commit", "send_task", "retry", "set", "signature", "subtask")
+_PARAMETERS = {*signature(Task.retry).parameters, "app", "immutable", "name", "producer", "task"}
+_PROCESS_WIDE = (os.chdir, signal.alarm, signal.setitimer, signal.signal)
+_USE_PROCESSES = "Start workers with --processes."
+
+
+def check_options(module: Module, node: ast.Call) -> Iterator[Finding]:
+    owner, method, options = module.owner(node), method_of(node), keywords_of(node)
+    is_method = is_a(owner, Task | canvas.Signature | Celery) and method in _TAKE_OPTIONS
+    if not (is_method or module.value(node.func) is canvas.signature):
+        return
+    is_overridden = is_a(owner, Task) and type(owner).apply_async is not Task.apply_async
+    for name in sorted(options.keys() - _sending.KNOWN_OPTIONS - _PARAMETERS):
+        if name in REMEDIES or not is_overridden:
+            yield Finding("W143", f"The option {name!r} has no effect.", REMEDIES.get(name, "Remove it."))
+    if "serializer" in options and _text(module, options["serializer"]) != "json":
+        yield Finding("W145", "The option 'serializer' has no effect.", REMEDIES["serializer"])
+    queue, queues = _text(module, options.get("queue")), _lookup.get_backend().queues
+    if queue and queues and queue not in (*queues, "celery"):
+        yield Finding("W143", f"The queue {queue!r} is refused.", "Add it to QUEUES in TASKS, or set QUEUES to [].")
+    name = _text(module, _argument(node, 0, "name")) if method in ("send_task", "signature") else ""
+    if name and _loading.task_named(name).is_foreign and not registry.known(name):
+        remedy = "Add its module to CELERY_IMPORTS. If another project runs it, move that one to this database too."
+        yield Finding("W146", f"No worker of this project can run {name!r}.", remedy)
+
+
+def check_control(module: Module, node: ast.Call) -> Iterator[Finding]:
+    method = method_of(node)
+    if method in ("revoke", "terminate") and "signal" in keywords_of(node) and layer_classes(module.owner(node)):
+        remedy = f"{_USE_PROCESSES} A function that has to clean up can check self.request.dhara.canceled."
+        yield Finding("W143", f"{method}() cancels the task, but sends it no signal.", remedy)
+    if method == "update_state" and is_a(module.owner(node), Task):
+        task_id = module.origin(_argument(node, 0, "task_id"))
+        is_other = isinstance(task_id, ast.AST) and not ast.unparse(task_id).endswith(("request.id", "None"))
+        if is_other or _text(module, _argument(node, 1, "state")) in states.READY_STATES:
+            remedy = "To end the task, return a value or raise an exception. Store permanent state in a model."
+            yield Finding("W141", "update_state() refuses a final state, and the id of another task.", remedy)
+
+
+def check_chain(module: Module, node: ast.Call | ast.BinOp) -> Iterator[Finding]:
+    if isinstance(node, ast.Call):
+        steps = node.args if module.value(node.func) is canvas.chain else []
+    else:
+        steps = [node.left, node.right] if is_a(module.value(node), canvas.chain) else []
+    for index, step in enumerate(map(module.origin, steps)):
+        if index and "expires" in keywords_of(step):
+            difference = "`expires` of a later step counts from the enqueue, not from the end of the step before it."
+            yield Finding("W143", difference, "Pass a datetime, or allow for the time of the earlier steps.")
+        is_used = index + 1 == len(steps) or method_of(module.origin(steps[index + 1])) != "si"
+        if (
+            is_used
+            and method_of(step) == "group"
+            and len(step.args) == 1
+            and len(getattr(step.args[0], "elts", ())) < 2
+        ):
+            difference = "If this group has one member, it passes on a list of one result. Celery passes on the result."
+            yield Finding("W143", difference, "Expect a list. With chord(header, body), Celery passes a list too.")
+
+
+def check_state(module: Module, node: ast.Compare) -> Iterator[Finding]:
+    if getattr(node.left, "attr", "") in ("state", "status") and is_a(module.value(node.left.value), AsyncResult):  # type: ignore[attr-defined]
+        compared = {_text(module, each) for each in ast.walk(node)}
+        if states.PENDING in compared and states.STARTED not in compared and not is_track_started_enabled():
+            difference = "A running task is STARTED. Without track_started, Celery reports it as PENDING."
+            yield Finding("W143", difference, "Compare with both states, or use ready().")
+
+
+def check_wait(module: Module, node: Any) -> Iterator[Finding]:
+    if method_of(node) not in ("get", "wait", "join") or not is_a(module.owner(node), AsyncResult | ResultSet):
+        return
+    if not _enqueues(module, enqueue := module.origin(node.func.value)):
+        return
+    if is_a(task := module.owner(enqueue), Task) and _sending.ignores_result(task, keywords_of(enqueue)):
+        difference = "This waits for the result despite ignore_result. Celery returns None at once."
+        yield Finding("W143", difference, "Remove ignore_result, or do not wait.")
+    if _transactions(module, node) & _transactions(module, enqueue):
+        error = "TimeoutError" if _argument(node, 0, "timeout") else "NotCommitted"
+        difference = f"This raises {error} at once, because the task cannot start before the transaction commits."
+        yield Finding("W144", difference, "Wait after the commit, or call the function directly.")
+
+
+def check_rollback(module: Module, node: ast.Raise) -> Iterator[Finding]:
+    blocks = (getattr(module.parent(node), name, []) for name in ("body", "orelse", "finalbody"))
+    statements = next(block for block in blocks if node in block)
+    if any(_enqueues(module, getattr(each, "value", None)) for each in statements) and _transactions(module, node):
+        difference = "If this rolls back the transaction, the task that was just enqueued is lost. Celery would run it."
+        yield Finding("W144", difference, "Enqueue it after the transaction has ended.")
+
+
+def check_override(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
+    if node.name != "apply_async" or Task not in layer_classes(module.value(module.parent(node))):
+        return
+    inner = list(ast.walk(node))
+    if not (node.args.kwarg and any(isinstance(each, ast.keyword) and each.arg is None for each in inner)):
+        difference = "This apply_async() drops options, so its tasks cannot be later steps of a chain, or callbacks."
+        yield Finding("W142", difference, "Pass all **options on to super().apply_async().")
+    limit = int(_lookup.get_backend().settings.database == DEFAULT_DB_ALIAS)
+    if sum(method_of(each) == "on_commit" for each in inner) > limit:
+        difference = "No step of a chain can wait for a task that this apply_async() puts off."
+        yield Finding("W142", difference, "Use at most one on_commit() here, and only for the queue's database.")
+
+
+def check_threads(module: Module, node: ast.Attribute | ast.Call) -> Iterator[Finding]:
+    if isinstance(node, ast.Call):
+        is_shared = any(module.value(node.func) is function for function in _PROCESS_WIDE)
+        if is_shared and any(map(module.task_decorator, module.ancestors(node))):
+            yield Finding("W147", f"{method_of(node)}() affects all threads of a worker, or fails.", _USE_PROCESSES)
+    elif isinstance(node.ctx, ast.Store) and is_a(module.value(node.value), Task):
+        function = next((each.name for each in module.ancestors(node) if isinstance(each, Function)), None)
+        if function not in (None, "__init__"):
+            remedy = f"{_USE_PROCESSES} Alternatively, keep the value on self.request."
+            yield Finding("W147", f"All threads of a worker share {ast.unparse(node)}.", remedy)
+
+
+def _argument(call: ast.Call, position: int, name: str) -> ast.expr | None:
+    return call.args[position] if len(call.args) > position else keywords_of(call).get(name)
+
+
+def _text(module: Module, node: ast.AST | None) -> str:
+    return str(value) if is_a(value := module.value(node), str) else ""
+
+
+def _enqueues(module: Module, node: Any) -> bool:
+    is_sent = isinstance(node, ast.Call) and (
+        method_of(node) in SENDERS or is_a(module.value(node.func), canvas.Signature)
+    )
+    return is_sent and is_a(module.value(node), AsyncResult | ResultSet)
+
+
+def _transactions(module: Module, node: ast.AST) -> set[ast.AST]:
+    """Return the `with` statements around a node, and its function, as far as they begin a transaction."""
+
+    def uses(expressions: list[Any], function: object) -> bool:
+        return any(module.value(each) is function for expression in expressions for each in ast.walk(expression))
+
+    found: set[ast.AST] = set()
+    for block in module.ancestors(node):
+        if uses(getattr(block, "items", None) or getattr(block, "decorator_list", []), transaction.atomic):
+            found.add(block)
+        if isinstance(block, Function):
+            is_view = "request" in (each.arg for each in block.args.args[:2]) and not module.task_decorator(block)
+            is_atomic = connections.settings[_lookup.get_backend().settings.database]["ATOMIC_REQUESTS"]
+            if is_view and is_atomic and not uses(block.decorator_list, transaction.non_atomic_requests):
+                found.add(block)
+        if isinstance(block, Function | ast.Lambda):
+            break
+    return found
+
+
+RULES = (
+    (ast.Call, check_options),
+    (ast.Call, check_control),
+    (ast.Call | ast.BinOp, check_chain),
+    (ast.Compare, check_state),
+    (ast.Call, check_wait),
+    (ast.Raise, check_rollback),
+    (ast.FunctionDef, check_override),
+    (ast.Attribute | ast.Call, check_threads),
+)

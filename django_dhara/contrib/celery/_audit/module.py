@@ -1,0 +1,222 @@
+"""A source file, and what its expressions stand for.
+
+A name is looked up in the modules that are already imported. An expression that has a value only at run time, such as
+`task.delay()`, stands for a sample of its class. None of the project's code is run, and anything unknown is None.
+"""
+
+from __future__ import annotations
+
+import ast
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from importlib.util import resolve_name
+from inspect import getattr_static
+from pathlib import Path
+from types import FunctionType, ModuleType
+from typing import Any, NamedTuple
+
+from django_dhara.compat import get_annotations
+from django_dhara.contrib.celery import _relay, _state, canvas
+from django_dhara.contrib.celery.app import Celery, shared_task
+from django_dhara.contrib.celery.app.control import Inspect
+from django_dhara.contrib.celery.app.task import Context, Task
+from django_dhara.contrib.celery.result import AsyncResult, GroupResult
+from django_dhara.contrib.celery.signals import Signal
+from django_dhara.tasks import sources
+
+PACKAGE = "django_dhara.contrib.celery"
+#: The methods that enqueue a task at once, and those that return a signature.
+SENDERS = ("delay", "apply_async", "send_task")
+_SIGNERS = ("s", "si", "signature", "subtask", "set", "clone", "on_error", "map", "starmap", "chunks")
+_WORKER_SIGNALS = ("worker_init", "worker_ready", "worker_shutdown", "beat_init")
+
+Function = ast.FunctionDef | ast.AsyncFunctionDef
+
+
+class Finding(NamedTuple):
+    id: str
+    difference: str
+    remedy: str
+
+
+def is_a(value: object, classes: Any) -> bool:
+    """Like `isinstance`, which would make a lazy object load itself."""
+    return issubclass(type(value), classes)
+
+
+def layer_classes(value: Any) -> list[type]:
+    """Return the classes of this package from which a class or an instance derives."""
+    cls = value if is_a(value, type) else type(value)
+    return [base for base in cls.__mro__ if str(base.__module__).startswith(PACKAGE)]
+
+
+def method_of(node: ast.AST | None) -> str | None:
+    """Return the last name of what a call calls, such as "get" for `result.get()`."""
+    return getattr(node.func, "attr", None) or getattr(node.func, "id", None) if isinstance(node, ast.Call) else None
+
+
+def keywords_of(node: ast.AST) -> dict[str, ast.expr]:
+    return {keyword.arg: keyword.value for keyword in getattr(node, "keywords", ()) if keyword.arg}
+
+
+def attribute_of(owner: Any, name: str) -> Any:
+    if is_a(owner, Task) and name in ("request", "app"):
+        return Context() if name == "request" else _state.get_current_app()
+    if is_a(owner, Celery) and name in ("Task", "current_task", "current_worker_task"):
+        return Task if name == "Task" else Task()
+    value = None if owner is None else getattr_static(owner, name, None)
+    if is_a(value, _state.Proxy):
+        return Task() if value is _state.current_task else _state.get_current_app()
+    return value.__func__ if is_a(value, staticmethod) else value  # type: ignore[union-attr]
+
+
+def _sample(cls: Any) -> Any:
+    if cls is Celery:
+        return _state.get_current_app()
+    if cls in (GroupResult, Inspect):
+        return cls()
+    if is_a(cls, type) and layer_classes(cls):
+        with suppress(TypeError):  # an exception, or an abstract class
+            return dict.__new__(cls) if issubclass(cls, dict) else object.__new__(cls)
+    return None
+
+
+class Module:
+    def __init__(self, name: str, path: Path, source: str) -> None:
+        self.name, self._tree = name, sources.parse(source)
+        self._package = name if path.name == "__init__.py" else name.rpartition(".")[0]
+        self._parents = {child: node for node in ast.walk(self._tree) for child in ast.iter_child_nodes(node)}
+        self.nodes = list(self._parents)
+        #: The attributes that the file sets on any object.
+        self.assigned = {
+            node.attr for node in self.nodes if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+        }
+        self._values: dict[ast.AST, Any] = {}
+        #: For each scope and name, the nodes that bind it. For an import, this is the dotted path.
+        self._bindings: dict[tuple[ast.AST, str], list[Any]] = {}
+        for node in self.nodes:
+            for bound_name, binding in self._bound_by(node).items():
+                self._bindings.setdefault((next(self._scopes(node)), bound_name), []).append(binding)
+
+    def parent(self, node: ast.AST) -> Any:
+        return self._parents.get(node)
+
+    def ancestors(self, node: ast.AST) -> Iterator[Any]:
+        while node := self.parent(node):
+            yield node
+
+    def origin(self, node: Any) -> Any:
+        """For a variable, return what was last assigned to it above this line. Return any other node as it is."""
+        for scope in self._scopes(node) if isinstance(node, ast.Name) else ():
+            if bindings := self._bindings.get((scope, node.id)):
+                above = [each for each in bindings if getattr(each, "end_lineno", 0) < node.lineno]
+                return max(above or bindings, key=lambda each: getattr(each, "lineno", 0))
+        return node
+
+    def value(self, node: ast.AST | None) -> Any:
+        if node is not None and node not in self._values:
+            self._values[node] = None  # an assignment can refer to its own target
+            with suppress(RecursionError):
+                self._values[node] = self._evaluate(node)
+        return node and self._values[node]
+
+    def owner(self, call: Any) -> Any:
+        """Return the object whose method is called."""
+        return self.value(call.func.value) if isinstance(call.func, ast.Attribute) else None
+
+    def task_decorator(self, function: ast.AST) -> ast.expr | None:
+        decorators = getattr(function, "decorator_list", ())
+        return next((each for each in decorators if self.declares_task(getattr(each, "func", each))), None)
+
+    def declares_task(self, node: ast.AST) -> bool:
+        return self.value(node) is shared_task or self.value(node) is Celery.task
+
+    def _scopes(self, node: ast.AST) -> Iterator[ast.AST]:
+        scopes = (each for each in self.ancestors(node) if isinstance(each, Function | ast.Lambda | ast.ClassDef))
+        yield from (scope for depth, scope in enumerate(scopes) if not (depth and isinstance(scope, ast.ClassDef)))
+        yield self._tree
+
+    def _bound_by(self, node: ast.AST) -> dict[str, Any]:
+        match node:
+            case ast.Import() | ast.ImportFrom():
+                names = sources.imported_names([node])
+                return names | {(top := name.partition(".")[0]): top for name in names if "." in name}
+            case ast.Name(name, ast.Store()):
+                parent = self.parent(node)
+                return {name: parent.value if isinstance(parent, ast.Assign | ast.AnnAssign | ast.NamedExpr) else node}
+            case ast.arg(name) | ast.FunctionDef(name) | ast.ClassDef(name):
+                return {name: node}
+        return {}
+
+    def _evaluate(self, node: ast.AST) -> Any:
+        value: Any = node.value if isinstance(node, ast.Constant) else None
+        match node:
+            case ast.Name(_, ast.Load()):
+                origin = self.origin(node)
+                value = self._imported(origin) if isinstance(origin, str) else self.value(origin)
+            case ast.Attribute():
+                value = attribute_of(self.value(node.value), node.attr)
+            case ast.Call():
+                value = self._returned_by(node)
+            case ast.BinOp(op=ast.BitOr()) if is_a(self.value(node.right), canvas.Signature):
+                value = _sample(canvas.chain)
+            case ast.Subscript(value=ast.Attribute(app, "tasks")) if is_a(self.value(app), Celery):
+                value = Task()
+            case ast.arg():
+                value = self._parameter(node)
+            case ast.FunctionDef() | ast.ClassDef():
+                value = self._defined_by(node)
+        return value
+
+    def _imported(self, path: str) -> Any:
+        try:
+            first, *names = resolve_name(path, self._package).split(".")
+        except ImportError:  # a relative import that goes beyond the top-level package
+            return None
+        value: Any = sys.modules.get(first)
+        for name in names:
+            submodule = sys.modules.get(f"{value.__name__}.{name}") if is_a(value, ModuleType) else None
+            value = submodule if (found := attribute_of(value, name)) is None else found
+        return value
+
+    def _defined_by(self, node: ast.FunctionDef | ast.ClassDef) -> Any:
+        is_global = next(self._scopes(node)) is self._tree
+        if is_global and (value := attribute_of(sys.modules.get(self.name), node.name)) is not None:
+            return value
+        if isinstance(node, ast.ClassDef):
+            return next(filter(layer_classes, map(self.value, node.bases)), None)
+        return Task() if self.task_decorator(node) else None
+
+    def _returned_by(self, call: ast.Call) -> Any:
+        called, owner, method = self.value(call.func), self.owner(call), method_of(call)
+        is_ours = is_a(owner, Task | canvas.Signature | Celery)
+        if is_a(called, canvas.group | canvas.chain) or (is_ours and method in (*SENDERS, "apply", "freeze")):
+            return GroupResult() if is_a(owner, canvas.group) or is_a(called, canvas.group) else AsyncResult("")
+        if called is canvas.signature or (is_ours and method in _SIGNERS):
+            return owner if is_a(owner, canvas.Signature) else _sample(canvas.Signature)
+        if is_a(called, FunctionType):
+            returned = get_annotations(called).get("return")
+            return _sample(called.__globals__.get(returned) if is_a(returned, str) else returned)
+        return _sample(called)
+
+    def _parameter(self, node: ast.arg) -> Any:
+        arguments, function = self.parent(node), self.parent(self.parent(node))
+        if [node] == [*arguments.posonlyargs, *arguments.args][:1]:
+            if (decorator := self.task_decorator(function)) and self.value(keywords_of(decorator).get("bind")):
+                return self.value(function)
+            if node.arg == "self" and isinstance(self.parent(function), ast.ClassDef):
+                return _sample(self.value(self.parent(function)))
+        for decorator in getattr(function, "decorator_list", ()):
+            for value in map(self.value, ast.walk(decorator)):
+                if is_a(value, Signal):
+                    return _signal_argument(value.name, node.arg)
+        return _sample(self.value(node.annotation))
+
+
+def _signal_argument(signal: str, name: str) -> Any:
+    if name == "instance" or (name == "sender" and signal in _WORKER_SIGNALS):
+        return _relay.worker_instance("")
+    if signal.startswith("task_"):
+        return {"sender": Task(), "task": Task(), "request": Context()}.get(name)
+    return _state.get_current_app() if name == "sender" and signal.startswith("on_") else None

@@ -1,0 +1,75 @@
+"""Chooses the files, applies the rules and builds the messages."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from django.conf import settings
+from django.core.checks import CheckMessage, Info, Warning
+
+from django_dhara.contrib.celery import _lookup, _relay, _state
+from django_dhara.contrib.celery._audit import calls, names, pickled
+from django_dhara.contrib.celery._audit.module import PACKAGE, Module
+from django_dhara.tasks import sources
+
+#: A line with this comment is not reported.
+CHECKED = "# dhara: checked"
+_RULES: tuple[Any, ...] = (*names.RULES, *calls.RULES, *pickled.RULES)
+
+
+def find_differences() -> list[CheckMessage]:
+    _relay.import_views()
+    files = _find_files()
+    return [*(message for name, path in files.items() for message in check_file(name, path)), _summary(files)]
+
+
+def check_file(name: str, path: Path) -> Iterator[CheckMessage]:
+    source = sources.read(path)
+    module, lines = Module(name, path, source), source.split("\n")
+    nodes: list[Any] = module.nodes
+    found = {
+        (node.lineno, finding)
+        for kind, rule in _RULES
+        for node in nodes
+        if isinstance(node, kind)
+        for finding in rule(module, node)
+    }
+    shown_path = path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
+    for line, finding in sorted(found):
+        if CHECKED not in lines[line - 1]:
+            yield Warning(finding.difference, finding.remedy, f"{shown_path}:{line}", f"dhara.{finding.id}")
+
+
+def _find_files() -> dict[str, Path]:
+    """Return the project's files. An installed package counts too if it has the URLconf or imports this package."""
+    files = dict(sources.project_files())
+    own = {str(getattr(settings, name, "")).partition(".")[0] for name in ("SETTINGS_MODULE", "ROOT_URLCONF")}
+    with_tasks = {task.__module__.partition(".")[0] for task in _state.declared.tasks.values()}
+    for package in (own | with_tasks) - {"django_dhara"}:
+        found = dict(sources.package_files(package))
+        if package in own or any(PACKAGE in sources.read(path) for path in found.values()):
+            files |= found
+    return files
+
+
+def _summary(files: dict[str, Path]) -> CheckMessage:
+    """List the differences that depend on the data or on the deployment, so that no line of code shows them."""
+    options = _lookup.get_backend().settings
+    differences = (
+        "A task that is enqueued in a transaction starts after the commit, and is lost in a rollback.",
+        "Workers use threads. Start them with --processes if tasks are not thread-safe, or must be killed.",
+        f"A run without a time_limit is stopped after {options.timeout_seconds:g} s (TIMEOUT_SECONDS).",
+        "A stopping worker waits only for its --drain-timeout. A task without acks_late is then DEAD.",
+        f"Arguments are limited to {options.max_payload_bytes:,} bytes (MAX_PAYLOAD_BYTES). Mind files and mail.",
+        f"A result is limited to {options.max_result_bytes:,} bytes (MAX_RESULT_BYTES).",
+        "Arguments and results are stored in the database, and the admin shows them (see REDACT).",
+        "The queue 'celery' is called 'default'. Code that reads the broker's own keys finds nothing.",
+    )
+    packages = ", ".join(sorted({name.partition(".")[0] for name in files if "." in name}))
+    return Info(
+        "\n\t- ".join([f"Read {len(files)} files ({packages}). These differences apply to all tasks:", *differences]),
+        hint=f"If a line that a warning names is fine as it is, end it with the comment `{CHECKED}`.",
+        id="dhara.I101",
+    )

@@ -1,0 +1,319 @@
+"""`check --deploy --tag celery` names the lines that would fail or differ after the switch, and no others."""
+
+import ast
+import re
+import sys
+from importlib import import_module
+from io import StringIO
+from pathlib import Path
+
+import pytest
+from django.core.management import call_command
+from django.db import connections
+
+from django_dhara.contrib import celery
+from django_dhara.contrib.celery._audit.report import check_file
+from django_dhara.contrib.celery._checks import check_celery
+from django_dhara.contrib.celery._missing import ATTRIBUTE_HINTS, MODULE_HINTS
+from django_dhara.signals import child_started
+
+LAYER = celery.__name__
+HEAD = f"""
+import dataclasses, datetime, os, pathlib, typing
+from django.db import transaction
+from django.utils.functional import SimpleLazyObject
+from {LAYER} import Task, chain, current_app as app, current_task, group, schedules, shared_task, signals, states
+from {LAYER}.result import AsyncResult, GroupResult, ResultSet
+from tests.app.models import Parcel
+from tests.app.typed import Color, Level
+lazy = SimpleLazyObject(lambda: 1 / 0)
+@shared_task
+def add(x=0): ...
+@shared_task(ignore_result=True)
+def quiet(): ...
+"""
+IN_TASK = "@shared_task(bind=True)\ndef work(self, other):\n"
+
+#: Each source marks the lines that are reported. A name with a dot is that of the function that refuses at run time.
+SOURCES = {
+    "imports": """
+    import celery.exceptions  # W140
+    import os, celery as c  # W140
+    from celery.signals import task_prerun  # W140
+    from celery import Task  # dhara: checked
+    from .celery import app
+    import celery_once
+    from kombu import Queue, Exchange
+    from kombu.utils.json import register_type  # W140
+    from billiard.exceptions import SoftTimeLimitExceeded  # W140
+    formatter = "celery.app.log.TaskFormatter"  # W141
+    file = "celery.log"
+    if typing.TYPE_CHECKING:
+        from celery import Celery
+""",
+    "variables": """
+    result = add.delay()
+    result.backend  # W141
+    result._cache  # W141
+    result.parent, result.id, self.request.log, app.conf.result_expires, app.steps, lazy.backend, other.backend
+    result = result.get()
+    result.backend
+    current_task.request.chord  # W141
+    find(1).backend  # W141
+    app.tasks["a"].backend  # W141
+    return lambda app: app.backend
+def find(id) -> AsyncResult: ...
+@signals.worker_ready.connect
+def ready(sender, **named):
+    sender.hostname
+    sender.controller  # W141
+    sender.app.connection()  # W141
+@signals.task_prerun.connect
+def before(task, **named):
+    task.backend  # W141
+""",
+    "overrides": """
+    pass
+class Guarded(AsyncResult):
+    def _maybe_set_cache(self, meta):  # W142
+        return super()._maybe_set_cache(meta)
+    def get(self):
+        return self._helper(super().get())
+    def _helper(self): ...
+class Named(app.Task):
+    def shadow_name(self): ...  # W142
+    def annotate(cls): ...  # W142
+    def start(self): ...
+    def __init__(self):
+        self._client = None
+    def __call__(self):
+        self._client = self._client or 1  # W147
+""",
+    "control": """
+    app.control.revoke(other, terminate=True, signal="SIGINT")  # W143
+    AsyncResult(other).revoke(terminate=True)
+    app.send_task("elsewhere")  # W146
+    app.send_task("audited.add")
+    os.chdir("/")  # W147
+    AsyncResult(other).state == states.PENDING  # W143
+    AsyncResult(other).state in ("PENDING", "STARTED")
+""",
+    "transactions": """
+    with transaction.atomic():
+        result = add.delay()
+        result.get()  # W144
+        group(add.s(), add.s())().join(timeout=1)  # W144
+        add.apply().get(), AsyncResult(other).get()
+        transaction.on_commit(lambda: add.delay().get())
+    result.get()
+    add.delay()
+    raise ValueError
+@transaction.atomic
+def pay():
+    try:
+        add.delay()
+    except OSError:
+        add.delay()
+        raise  # W144
+    except ValueError:
+        raise
+""",
+    "_unmapped.raise_unsupported": """
+    app.control.purge()  # W141
+    GroupResult.restore(other)  # W141
+    group(add.s(), add.s()).delay().save()  # W141
+    schedules.solar("sunset", 1, 2)  # W141
+    AsyncResult(other, task_name="a")  # W141
+    AsyncResult(task_id=other)
+""",
+    "task.update_state": """
+    self.update_state(state=states.FAILURE)  # W141
+    self.update_state(other, "HALF")  # W141
+    self.update_state(self.request.id, "HALF", {})
+    self.update_state(state="HALF")
+""",
+    "_request.get": """
+    self.request.chain[0]  # W141
+    if self.request.chain and len(self.request.callbacks): ...
+""",
+    "_request.raise_read_only": """
+    self.request.chain.append(add.s())  # W141
+    self.request.chain = [add.s()]  # W141
+    self.request.chain = self.request.callbacks = None
+    self.request.chain[:] = []
+""",
+    "_sending._warn_about_options": """
+    add.apply_async(routing_key="a")  # W143
+    add.s().set(delay=5)  # W143
+    add.apply_async(serializer="pickle")  # W145
+    add.apply_async(args=[1], countdown=1, serializer="json"), add.delay(exchange=1), self.retry(exc=other)
+    add.s() | add.s().set(expires=5)  # W143
+    add.s().set(expires=5) | add.s()
+""",
+    "_flows._steps_to_run": """
+    chain(add.s(), group(add.s() for _ in other), add.s())  # W143
+    chain(group([add.s(), add.s()]), add.s()), group(other) | add.si()
+""",
+    "result.get": """
+    quiet.delay().get()  # W143
+    add.delay().get()
+""",
+    "_signature.enqueue": """
+    pass
+class Dropping(Task):
+    def apply_async(self, args, kwargs, **options):  # W142
+        return super().apply_async(args, kwargs)
+""",
+    "result.native_result_of": """
+    pass
+class Late(Task):
+    def apply_async(self, *args, **options):
+        transaction.on_commit(lambda: Task.apply_async(self, *args, **options))
+class Notifying(Task):
+    def apply_async(self, *args, **options):  # W142
+        transaction.on_commit(print)
+        transaction.on_commit(lambda: Task.apply_async(self, *args, **options))
+""",
+}
+#: The refusals that the check cannot foresee, with the words in which the manual says so.
+IN_THE_MANUAL = {"_locks.apply_async": "whose key depends on the result of an earlier step"}
+
+
+@pytest.fixture
+def audit(app, tmp_path, monkeypatch):
+    """Check a module, and return the messages by the text of their lines."""
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def audit(source, *, is_imported=True):
+        (path := tmp_path / "audited.py").write_text(HEAD + source)
+        if is_imported:
+            import_module("audited")
+        lines = ["", *path.read_text().splitlines()]
+        return {lines[int(each.obj.rpartition(":")[2])].strip(): each for each in check_file("audited", path)}
+
+    yield audit
+    for name in [name for name in sys.modules if name.startswith("audited")]:
+        del sys.modules[name]
+
+
+def assert_marked_lines_are_reported(audit, source, **options):
+    marked = {line.strip(): f"dhara.{line[-4:]}" for line in source.splitlines() if re.search(r"# W\d+$", line)}
+    assert {line: message.id for line, message in audit(source, **options).items()} == marked
+
+
+@pytest.mark.parametrize("name", SOURCES)
+def test_a_difference_is_reported_with_its_line(audit, name):
+    assert_marked_lines_are_reported(audit, IN_TASK + SOURCES[name])
+
+
+def test_each_refusal_and_warning_of_the_layer_is_found_early_or_listed_in_the_manual():
+    places = {
+        f"{path.stem}.{function.name}"
+        for path in Path(celery.__file__).parent.rglob("*.py")
+        for function in ast.walk(ast.parse(path.read_text()))
+        if isinstance(function, ast.FunctionDef)
+        for call in ast.walk(function)
+        if isinstance(call, ast.Call) and getattr(call.func, "id", "") in ("NotSupported", "warn")
+    }
+    assert places == {name for name in SOURCES if "." in name} | IN_THE_MANUAL.keys()
+    manual = (Path(__file__).parents[3] / "docs/moving/celery.md").read_text()
+    assert all(words in manual for words in IN_THE_MANUAL.values())
+
+
+def test_each_missing_module_and_attribute_is_reported_with_its_remedy(audit):
+    owners = {
+        "Celery": "app", "Settings": "app.conf", "Task": "self", "Context": "self.request", "Signature": "add.s()",
+        "AsyncResult": "add.delay()", "ResultSet": "ResultSet([])", "Signal": "signals.task_prerun",
+        "Control": "app.control", "Inspect": "app.control.inspect()", "crontab": "schedules.crontab()",
+        "BaseSchedule": "schedules.schedule(1)",
+    }  # fmt: skip
+    expected = {f"import {LAYER}.{name}": remedy for name, remedy in MODULE_HINTS.items()}
+    for owner, hints in ATTRIBUTE_HINTS.items():
+        start = f"{owners[owner]}." if owner in owners else f"from django_dhara.contrib.{owner} import "
+        module = sys.modules.get(f"django_dhara.contrib.{owner}")
+        expected |= {start + name: remedy for name, remedy in hints.items() if not hasattr(module, name)}
+    found = audit(IN_TASK + "".join(f"    {line}\n" for line in expected))
+    assert {line: message.hint for line, message in found.items()} == expected
+
+
+def test_a_module_that_nothing_imports_is_read_but_not_run(audit):
+    source = '@app.task(name="a", bind=True)  # W146\ndef named(self):\n    self.backend  # W141\n1 / 0'
+    assert_marked_lines_are_reported(audit, source, is_imported=False)
+
+
+def test_atomic_requests_and_the_list_of_queues_count(audit, monkeypatch, settings):
+    monkeypatch.setitem(connections.settings["default"], "ATOMIC_REQUESTS", True)
+    settings.TASKS = {"default": {"BACKEND": "django_dhara.backend.DharaBackend"}}
+    source = """
+def view(request):
+    add.delay().get()  # W144
+    add.apply_async(queue="mail")  # W143
+@transaction.non_atomic_requests
+def other_view(request):
+    add.apply_async(queue="celery").get()
+"""
+    assert_marked_lines_are_reported(audit, source)
+
+
+def test_each_parameter_that_needs_pickle_is_reported(audit, app):
+    app.conf.task_serializer = app.conf.result_serializer = "pickle"
+    expected = {
+        "typing.Any": "no precise", "str | dict": "no precise", "dict[int, str]": "keys become",
+        "list[tuple[int, ...]]": "a tuple", "Level": "plain value", "'list[Parcel]'": "loaded again",
+        "Exception": "cannot be stored", "'Undefined'": "cannot be read", "Checked": "__post_init__", "Row": "a tuple",
+    }  # fmt: skip
+    fine = ["list[int] | None", "dict[str, datetime.date]", "Color", "typing.Literal['a']", "Scan"]
+    source = """
+class Row(typing.TypedDict):
+    size: tuple[int, int]
+@dataclasses.dataclass
+class Scan:
+    file: pathlib.Path
+    pages: dict[int, tuple[Level, "Scan"]]
+class Checked(Scan):
+    def __post_init__(self): ...
+@app.register_task
+class Ship(Task):
+    def run(self, scan: Scan): print(scan)  # class
+@shared_task
+def count() -> dict[int, int]: return {}  # result
+"""
+    for number, hint in enumerate([*expected, *fine]):
+        source += f"@shared_task(bind=True)\ndef task{number}(self, a: {hint}, *unused): print(self, a)  # {hint}\n"
+    found = {line.partition("# ")[2]: message.msg for line, message in audit(source).items()}
+    expected |= {"class": "cannot use its annotation", "result": "keys become"}
+    assert found.keys() == expected.keys()
+    assert [hint for hint, words in expected.items() if words not in found[hint]] == []
+
+
+def test_options_and_routes_without_an_effect_are_reported(app):
+    app.conf.task_routes = {"a": {"routing_key": "mail"}, "b": {"routing_key": "mail", "queue": "mail"}}
+    app.task(name="a", trail=False)(lambda: 1)
+    app.task(name="b", acks_on_failure_or_timeout=False)(lambda: 1)
+    assert [message.msg for message in check_celery()] == [
+        "The route of a has no effect.",
+        "The option 'acks_on_failure_or_timeout' of b has no effect.",
+    ]
+
+
+@pytest.fixture
+def installed_site(audit, tmp_path, monkeypatch, settings):
+    (package := tmp_path / "site-packages/audited_site").mkdir(parents=True)
+    for name, source in {"__init__": "", "urls": "urlpatterns = []", "late": "\nimport celery", "bad": "("}.items():
+        (package / f"{name}.py").write_text(source)
+    monkeypatch.syspath_prepend(package.parent)
+    monkeypatch.setattr("django_dhara.tasks.sources.project_files", list)
+    monkeypatch.chdir(package.parent)
+    settings.ROOT_URLCONF = "audited_site.urls"
+
+
+@pytest.mark.parametrize("deploy", [False, True])
+def test_the_source_is_read_only_with_deploy_and_even_if_the_site_is_installed(installed_site, deploy):
+    call_command("check", tags=["celery"], deploy=deploy, stdout=(output := StringIO()), stderr=output)
+    for text in "\naudited_site/late.py:2: (dhara.W140)", "Read 4 files (audited_site)":
+        assert (text in output.getvalue()) == deploy
+
+
+def test_a_child_process_imports_the_views(installed_site):
+    child_started.send(None)
+    assert "audited_site.urls" in sys.modules
