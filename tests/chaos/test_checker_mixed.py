@@ -387,7 +387,7 @@ def an_errback_is_skipped(s, wrong):
 @breaks(celery.a_step_gets_the_dict_of_the_step_before_it)
 def a_dict_loses_its_order(s, wrong):
     s.add("b", celery.celery_step, after=["a"], when="succeeded")
-    s.event("celery input", id="b", got="a", keys=sorted(celery.KEYS) if wrong else celery.KEYS)
+    s.event("celery input", id="b", got="a", is_typed=True, keys=sorted(celery.KEYS) if wrong else celery.KEYS)
 
 
 @breaks(celery.a_stopped_chain_does_not_go_on)

@@ -72,6 +72,12 @@ def _suggest_name(name: str, valid_names: Iterable[str]) -> str | None:
 
 
 def _check_task(task: Task) -> Iterator[CheckMessage]:
+    yield from _check_options(task)
+    yield from _check_rate(task)
+    yield from _check_time_limits(task)
+
+
+def _check_options(task: Task) -> Iterator[CheckMessage]:
     attributes = {name for cls in type(task).__mro__ for name, value in vars(cls).items() if not callable(value)}
     for name in sorted(name for name in attributes - {*dir(Task)} if not name.startswith("_")):
         if hint := _suggest_name(name, _OPTIONS):
@@ -85,8 +91,6 @@ def _check_task(task: Task) -> Iterator[CheckMessage]:
     with suppress(TypeError, ValueError):  # E102 reports routes that cannot be read
         if "queue" not in (route := _options.find_route(task, None)) and route.keys() & {"exchange", "routing_key"}:
             yield Warning(f"The route of {task.name} has no effect.", hint=REMEDIES["exchange"], id="dhara.W102")
-    yield from _check_rate(task)
-    yield from _check_time_limits(task)
 
 
 def _check_time_limits(task: Task) -> Iterator[CheckMessage]:

@@ -34,6 +34,13 @@ def has_receivers() -> bool:
     return bool(signals.before_task_publish.receivers or signals.after_task_publish.receivers)
 
 
+def possible_writers(task: Task) -> list[str]:
+    """Return the names of the receivers that have written to a message, or have not seen the steps of other tasks."""
+    receivers = list(signals.before_task_publish.receivers.items())
+    own = {_name_of(receiver) for (_, sender), receiver in receivers if sender == task.name}
+    return sorted(_state.declared.header_writers | own)
+
+
 def _short_repr(value: object) -> str:
     with suppress(Exception):  # a model's `__str__` can raise anything
         return repr(value)[:1024]
@@ -64,7 +71,7 @@ class Message:
     def send_before(self, is_included: Callable[[str], bool]) -> dict[str, Any]:
         """Call the receivers whose names are included, and return the call's own headers as they have left them."""
         signal = signals.before_task_publish
-        named = self._arguments | {"properties": {}, "declare": [], "retry_policy": None}
+        named: dict[str, Any] = self._arguments | {"properties": {}, "declare": [], "retry_policy": None}
         for receiver in signal.receivers_for(self._name):
             if is_included(name := _name_of(receiver)):
                 before = self._contents()

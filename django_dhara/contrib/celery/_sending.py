@@ -161,7 +161,7 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], raw_options
     _warn_about_options(task, options, position)
     message = _build_message(task, args, kwargs, options, position) if _publishing.has_receivers() else None
     if message:
-        options["dhara_published_to"] = writers = sorted(_state.declared.header_writers)
+        options["dhara_published_to"] = writers = _publishing.possible_writers(task)
         options["headers"] = message.send_before(lambda name: not position.after or name in writers)
     call = _build_call(task, args, kwargs, options, position)
     if "task_id" in options:

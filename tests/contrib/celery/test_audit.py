@@ -22,7 +22,8 @@ HEAD = f"""
 import dataclasses, datetime, os, pathlib, typing
 from django.db import transaction
 from django.utils.functional import SimpleLazyObject
-from {LAYER} import Task, chain, current_app as app, current_task, group, schedules, shared_task, signals, states
+from {LAYER} import Task, chain, chord, current_app as app, current_task, group
+from {LAYER} import schedules, shared_task, signals, states
 from {LAYER}.result import AsyncResult, GroupResult, ResultSet
 from tests.app.models import Parcel
 from tests.app.typed import Color, Level
@@ -88,6 +89,33 @@ class Named(app.Task):
         self._client = None
     def __call__(self):
         self._client = self._client or 1  # W147
+""",
+    "other forms of calls": """
+    transaction.on_commit(partial(add.apply_async, routing_key="a"))  # W143
+    group(other, routing_key="a")  # W143
+    group(other) | add.s()
+    chord(other)(add.s()).parent.save()  # W141
+    chord(other)(brief.s())  # W143
+    chord(brief.s(), add.s())
+    add.apply_async(link=brief.s())  # W143
+    add.apply_async(connection=other)  # W143
+    app.tasks.get("a").backend  # W141
+    app.control.inspect().reserved()  # W143
+    lazy().backend
+@shared_task(expires=5)
+def brief(a: AsyncResult | None, b: "typing.Optional[AsyncResult]", c: list[AsyncResult]):
+    a.backend  # W141
+    b.backend  # W141
+    c.backend
+    with transaction.atomic():
+        add.delay()
+        transaction.set_rollback(True)  # W144
+class Base(Task):
+    def on_failure(self, error, task_id):
+        self.update_state(task_id, "SAD"), self.log
+        super().update_state(state="FAILURE")  # W141
+        os.chdir("/")  # W147
+shared_task(base=Base, log=None)(lambda: 1)
 """,
     "control": """
     app.control.revoke(other, terminate=True, signal="SIGINT")  # W143
@@ -274,7 +302,8 @@ class Checked(Scan):
     def __post_init__(self): ...
 @app.register_task
 class Ship(Task):
-    def run(self, scan: Scan): print(scan)  # class
+    @staticmethod
+    def run(scan: Scan): print(scan)  # class
 @shared_task
 def count() -> dict[int, int]: return {}  # result
 """
@@ -317,3 +346,9 @@ def test_the_source_is_read_only_with_deploy_and_even_if_the_site_is_installed(i
 def test_a_child_process_imports_the_views(installed_site):
     child_started.send(None)
     assert "audited_site.urls" in sys.modules
+
+
+def test_a_line_that_cannot_be_checked_does_not_hide_the_others(audit):
+    source = "odd = shared_task(ignore_result=lazy)(lambda: 1)\nimport audited\n"
+    source += "def wait():\n    audited.odd.delay().get()  # W148\n    app.amqp  # W141"
+    assert_marked_lines_are_reported(audit, source)

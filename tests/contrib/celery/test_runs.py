@@ -1,6 +1,6 @@
 """Retries, hooks and results of tasks that have rows."""
 
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from json import JSONDecodeError
 from unittest import mock
@@ -20,6 +20,7 @@ from django_dhara.models import Attempt
 from django_dhara.models import Task as Row
 from django_dhara.telemetry import log_lines
 from django_dhara.testing import run_all, run_one
+from tests.contrib.test_sentry import listening
 from tests.support.admin import page_of
 
 pytestmark = pytest.mark.django_db
@@ -392,3 +393,13 @@ def test_an_expected_error_is_a_failure_but_not_a_problem(app, caplog, admin_cli
     assert ("as expected" in page, "A copy of this" in page) == (is_expected, False)
     assert revive_all(sql.on("default"), [UUID(result.id)]).resolved == 0
     assert ":" not in Row.objects.get().error_fingerprint
+
+
+@pytest.mark.parametrize("max_retries", [0, 1])
+@pytest.mark.parametrize("throws", [(), (KeyError,)])
+def test_an_expected_error_is_not_sent_to_sentry_after_the_last_retry(app, settings, throws, max_retries):
+    options = {"autoretry_for": [KeyError], "default_retry_delay": 0, "max_retries": max_retries}
+    app.task(throws=throws, **options)(lambda: {}["sold out"]).delay()
+    with contextmanager(listening)(settings) as events:
+        run_all()
+    assert len(events) == (not throws)

@@ -79,3 +79,12 @@ def test_a_workers_error_that_the_function_raises_is_reported_once(app, heard, e
     result = pass_on.delay()
     run_all()
     assert heard == {result.id: [*STARTED, "failure"]}
+
+
+def test_a_receiver_for_one_later_step_gets_the_callers_context(app, echo, db):
+    context = {"tenant": "acme"}
+    signals.before_task_publish.connect(lambda headers, **named: headers.update(context), sender="look")
+    result = (echo.s() | app.task(bind=True, name="look")(lambda self: self.request.headers).si()).delay()
+    context.clear()
+    run_all()
+    assert result.get() == {"tenant": "acme"}

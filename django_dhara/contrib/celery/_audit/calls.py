@@ -6,6 +6,7 @@ import ast
 import os
 import signal
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
@@ -17,6 +18,7 @@ from django_dhara.contrib.celery._audit.module import (
     Finding,
     Function,
     Module,
+    attribute_of,
     is_a,
     keywords_of,
     layer_classes,
@@ -24,26 +26,32 @@ from django_dhara.contrib.celery._audit.module import (
 )
 from django_dhara.contrib.celery._unmapped import REMEDIES
 from django_dhara.contrib.celery.app import Celery
+from django_dhara.contrib.celery.app.control import Inspect
 from django_dhara.contrib.celery.app.task import Task
 from django_dhara.contrib.celery.result import AsyncResult, ResultSet, is_track_started_enabled
 from django_dhara.tasks import registry
 
 _TAKE_OPTIONS = ("apply_async", "apply_async_on_commit", "send_task", "retry", "set", "signature", "subtask")
-_PARAMETERS = {*signature(Task.retry).parameters, "app", "immutable", "name", "producer", "task"}
+_PARAMETERS = {*signature(Task.retry).parameters, "app", "body", "header", "immutable", "name", "producer", "task"}
+_BUILDERS = (canvas.signature, canvas.Signature, canvas.chain, canvas.chord, canvas.group)
 _PROCESS_WIDE = (os.chdir, signal.alarm, signal.setitimer, signal.signal)
+_INSPECTIONS = {"reserved": "is always empty", "stats": "has no counts of tasks, and nothing on a broker"}
 _USE_PROCESSES = "Start workers with --processes."
 
 
 def check_options(module: Module, node: ast.Call) -> Iterator[Finding]:
     owner, method, options = module.owner(node), method_of(node), keywords_of(node)
     is_method = is_a(owner, Task | canvas.Signature | Celery) and method in _TAKE_OPTIONS
-    if not (is_method or module.value(node.func) is canvas.signature):
+    is_builder = any(module.value(node.func) is each for each in _BUILDERS)
+    if not (is_method or is_builder):
         return
     is_overridden = is_a(owner, Task) and type(owner).apply_async is not Task.apply_async
     for name in sorted(options.keys() - _sending.KNOWN_OPTIONS - _PARAMETERS):
         if name in REMEDIES or not is_overridden:
             yield Finding("W143", f"The option {name!r} has no effect.", REMEDIES.get(name, "Remove it."))
-    if "serializer" in options and _text(module, options["serializer"]) != "json":
+    if "connection" in options:
+        yield Finding("W143", "The option 'connection' has no effect: the task goes to the database.", "Remove it.")
+    if _text(module, options.get("serializer")) not in ("", "json"):
         yield Finding("W145", "The option 'serializer' has no effect.", REMEDIES["serializer"])
     queue, queues = _text(module, options.get("queue")), _lookup.get_backend().queues
     if queue and queues and queue not in (*queues, "celery"):
@@ -59,38 +67,53 @@ def check_control(module: Module, node: ast.Call) -> Iterator[Finding]:
     if method in ("revoke", "terminate") and "signal" in keywords_of(node) and layer_classes(module.owner(node)):
         remedy = f"{_USE_PROCESSES} A function that has to clean up can check self.request.dhara.canceled."
         yield Finding("W143", f"{method}() cancels the task, but sends it no signal.", remedy)
+    if method in _INSPECTIONS and is_a(module.owner(node), Inspect):
+        remedy = "Query django_dhara.models.Task. To avoid duplicates, use dhara={'unique': Unique()}."
+        yield Finding("W143", f"{method}() {_INSPECTIONS[method]}.", remedy)
     if method == "update_state" and is_a(module.owner(node), Task):
         task_id = module.origin(_argument(node, 0, "task_id"))
         is_other = isinstance(task_id, ast.AST) and not ast.unparse(task_id).endswith(("request.id", "None"))
-        if is_other or _text(module, _argument(node, 1, "state")) in states.READY_STATES:
+        is_of_hook = isinstance(task_id, ast.arg) and task_id.arg == "task_id" and module.class_around(node)
+        if (is_other and not is_of_hook) or _text(module, _argument(node, 1, "state")) in states.READY_STATES:
             remedy = "To end the task, return a value or raise an exception. Store permanent state in a model."
             yield Finding("W141", "update_state() refuses a final state, and the id of another task.", remedy)
 
 
-def check_chain(module: Module, node: ast.Call | ast.BinOp) -> Iterator[Finding]:
-    if isinstance(node, ast.Call):
-        steps = node.args if module.value(node.func) is canvas.chain else []
-    else:
-        steps = [node.left, node.right] if is_a(module.value(node), canvas.chain) else []
-    for index, step in enumerate(map(module.origin, steps)):
-        if index and "expires" in keywords_of(step):
-            difference = "`expires` of a later step counts from the enqueue, not from the end of the step before it."
-            yield Finding("W143", difference, "Pass a datetime, or allow for the time of the earlier steps.")
-        is_used = index + 1 == len(steps) or method_of(module.origin(steps[index + 1])) != "si"
+def check_expiry(module: Module, node: ast.Call | ast.BinOp) -> Iterator[Finding]:
+    later_steps = [*_steps(module, node)[1:], *(keywords_of(node).get(name) for name in ("link", "body"))]
+    if isinstance(node, ast.Call) and "chord" in (method_of(node), method_of(node.func)):
+        later_steps += node.args[method_of(node) == "chord" :]
+    for step in map(module.origin, later_steps):
         if (
-            is_used
-            and method_of(step) == "group"
-            and len(step.args) == 1
-            and len(getattr(step.args[0], "elts", ())) < 2
+            isinstance(step, ast.Call)
+            and is_a(module.value(step), canvas.Signature)
+            and ("expires" in keywords_of(step) or attribute_of(module.owner(step), "expires"))
         ):
+            difference = "For a later step, the seconds of `expires` count from the enqueue of the whole flow."
+            yield Finding("W143", difference, "Unless it is a datetime, allow for the time of the earlier steps.")
+
+
+def check_group(module: Module, node: ast.Call | ast.BinOp) -> Iterator[Finding]:
+    steps: list[Any] = [*map(module.origin, _steps(module, node)), None]
+    for step, following in pairwise(steps[isinstance(node, ast.BinOp) :]):  # `group() | step` is a chord
+        may_be_single = (
+            method_of(step) == "group" and len(step.args) == 1 and len(getattr(step.args[0], "elts", ())) < 2
+        )
+        if may_be_single and method_of(following) != "si":
             difference = "If this group has one member, it passes on a list of one result. Celery passes on the result."
             yield Finding("W143", difference, "Expect a list. With chord(header, body), Celery passes a list too.")
 
 
-def check_state(module: Module, node: ast.Compare) -> Iterator[Finding]:
-    if getattr(node.left, "attr", "") in ("state", "status") and is_a(module.value(node.left.value), AsyncResult):  # type: ignore[attr-defined]
-        compared = {_text(module, each) for each in ast.walk(node)}
-        if states.PENDING in compared and states.STARTED not in compared and not is_track_started_enabled():
+def _steps(module: Module, node: ast.Call | ast.BinOp) -> list[ast.expr]:
+    if isinstance(node, ast.Call):
+        return node.args if module.value(node.func) is canvas.chain else []
+    return [node.left, node.right] if is_a(module.value(node), canvas.chain) else []
+
+
+def check_state(module: Module, node: Any) -> Iterator[Finding]:
+    if getattr(node.left, "attr", "") in ("state", "status") and is_a(module.value(node.left.value), AsyncResult):
+        compared, nearby = ({_text(module, each) for each in ast.walk(tree)} for tree in (node, module.parent(node)))
+        if states.PENDING in compared and states.STARTED not in nearby and not is_track_started_enabled():
             difference = "A running task is STARTED. Without track_started, Celery reports it as PENDING."
             yield Finding("W143", difference, "Compare with both states, or use ready().")
 
@@ -109,7 +132,9 @@ def check_wait(module: Module, node: Any) -> Iterator[Finding]:
         yield Finding("W144", difference, "Wait after the commit, or call the function directly.")
 
 
-def check_rollback(module: Module, node: ast.Raise) -> Iterator[Finding]:
+def check_rollback(module: Module, node: ast.Raise | ast.Expr) -> Iterator[Finding]:
+    if isinstance(node, ast.Expr) and method_of(node.value) != "set_rollback":
+        return
     blocks = (getattr(module.parent(node), name, []) for name in ("body", "orelse", "finalbody"))
     statements = next(block for block in blocks if node in block)
     if any(_enqueues(module, getattr(each, "value", None)) for each in statements) and _transactions(module, node):
@@ -133,7 +158,7 @@ def check_override(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
 def check_threads(module: Module, node: ast.Attribute | ast.Call) -> Iterator[Finding]:
     if isinstance(node, ast.Call):
         is_shared = any(module.value(node.func) is function for function in _PROCESS_WIDE)
-        if is_shared and any(map(module.task_decorator, module.ancestors(node))):
+        if is_shared and any(Task in layer_classes(module.value(each)) for each in module.ancestors(node)):
             yield Finding("W147", f"{method_of(node)}() affects all threads of a worker, or fails.", _USE_PROCESSES)
     elif isinstance(node.ctx, ast.Store) and is_a(module.value(node.value), Task):
         function = next((each.name for each in module.ancestors(node) if isinstance(each, Function)), None)
@@ -180,10 +205,11 @@ def _transactions(module: Module, node: ast.AST) -> set[ast.AST]:
 RULES = (
     (ast.Call, check_options),
     (ast.Call, check_control),
-    (ast.Call | ast.BinOp, check_chain),
+    (ast.Call | ast.BinOp, check_expiry),
+    (ast.Call | ast.BinOp, check_group),
     (ast.Compare, check_state),
     (ast.Call, check_wait),
-    (ast.Raise, check_rollback),
+    (ast.Raise | ast.Expr, check_rollback),
     (ast.FunctionDef, check_override),
     (ast.Attribute | ast.Call, check_threads),
 )

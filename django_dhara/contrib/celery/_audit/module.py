@@ -1,22 +1,24 @@
 """A source file, and what its expressions stand for.
 
 A name is looked up in the modules that are already imported. An expression that has a value only at run time, such as
-`task.delay()`, stands for a sample of its class. None of the project's code is run, and anything unknown is None.
+`task.delay()`, stands for a sample of its class. The project's functions are not called. What is unknown is None.
 """
 
 from __future__ import annotations
 
 import ast
+import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import reduce
 from importlib.util import resolve_name
 from inspect import getattr_static
 from pathlib import Path
-from types import FunctionType, ModuleType
-from typing import Any, NamedTuple
+from types import FunctionType, ModuleType, UnionType
+from typing import Any, NamedTuple, get_args
 
-from django_dhara.compat import get_annotations
+from django_dhara.compat import signature
 from django_dhara.contrib.celery import _relay, _state, canvas
 from django_dhara.contrib.celery.app import Celery, shared_task
 from django_dhara.contrib.celery.app.control import Inspect
@@ -63,8 +65,8 @@ def keywords_of(node: ast.AST) -> dict[str, ast.expr]:
 def attribute_of(owner: Any, name: str) -> Any:
     if is_a(owner, Task) and name in ("request", "app"):
         return Context() if name == "request" else _state.get_current_app()
-    if is_a(owner, Celery) and name in ("Task", "current_task", "current_worker_task"):
-        return Task if name == "Task" else Task()
+    if is_a(owner, Celery) and name in ("Task", "tasks", "current_task", "current_worker_task"):
+        return {"Task": Task, "tasks": _state.Tasks()}.get(name, Task())
     value = None if owner is None else getattr_static(owner, name, None)
     if is_a(value, _state.Proxy):
         return Task() if value is _state.current_task else _state.get_current_app()
@@ -74,18 +76,28 @@ def attribute_of(owner: Any, name: str) -> Any:
 def _sample(cls: Any) -> Any:
     if cls is Celery:
         return _state.get_current_app()
-    if cls in (GroupResult, Inspect):
+    if cls is GroupResult or cls is Inspect:
         return cls()
     if is_a(cls, type) and layer_classes(cls):
+        cls = layer_classes(cls)[0] if hasattr(cls, "__del__") else cls
         with suppress(TypeError):  # an exception, or an abstract class
             return dict.__new__(cls) if issubclass(cls, dict) else object.__new__(cls)
     return None
+
+
+def _expand_partials(tree: ast.AST) -> None:
+    """Rewrite `partial(f, x)` as `partial(lambda: f(x))`, so that the rules see the call."""
+    for node in list(ast.walk(tree)):
+        if isinstance(node, ast.Call) and method_of(node) == "partial" and node.args:
+            call = ast.copy_location(ast.Call(node.args[0], node.args[1:], node.keywords), node)
+            node.args, node.keywords = [ast.Lambda(ast.arguments([], [], None, [], [], None, []), call)], []
 
 
 class Module:
     def __init__(self, name: str, path: Path, source: str) -> None:
         self.name, self._tree = name, sources.parse(source)
         self._package = name if path.name == "__init__.py" else name.rpartition(".")[0]
+        _expand_partials(self._tree)
         self._parents = {child: node for node in ast.walk(self._tree) for child in ast.iter_child_nodes(node)}
         self.nodes = list(self._parents)
         #: The attributes that the file sets on any object.
@@ -105,6 +117,9 @@ class Module:
     def ancestors(self, node: ast.AST) -> Iterator[Any]:
         while node := self.parent(node):
             yield node
+
+    def class_around(self, node: ast.AST) -> ast.ClassDef | None:
+        return next((each for each in self.ancestors(node) if isinstance(each, ast.ClassDef)), None)
 
     def origin(self, node: Any) -> Any:
         """For a variable, return what was last assigned to it above this line. Return any other node as it is."""
@@ -161,7 +176,7 @@ class Module:
                 value = self._returned_by(node)
             case ast.BinOp(op=ast.BitOr()) if is_a(self.value(node.right), canvas.Signature):
                 value = _sample(canvas.chain)
-            case ast.Subscript(value=ast.Attribute(app, "tasks")) if is_a(self.value(app), Celery):
+            case ast.Subscript() if is_a(self.value(node.value), _state.Tasks):
                 value = Task()
             case ast.arg():
                 value = self._parameter(node)
@@ -196,9 +211,11 @@ class Module:
         if called is canvas.signature or (is_ours and method in _SIGNERS):
             return owner if is_a(owner, canvas.Signature) else _sample(canvas.Signature)
         if is_a(called, FunctionType):
-            returned = get_annotations(called).get("return")
-            return _sample(called.__globals__.get(returned) if is_a(returned, str) else returned)
-        return _sample(called)
+            with suppress(TypeError, ValueError):  # it has no signature
+                return _annotated(signature(called).return_annotation, called.__globals__.get)
+        if method == "super":
+            return _sample(self.value(self.class_around(call)))
+        return Task() if method == "get" and is_a(owner, _state.Tasks) else _sample(called)
 
     def _parameter(self, node: ast.arg) -> Any:
         arguments, function = self.parent(node), self.parent(self.parent(node))
@@ -211,7 +228,19 @@ class Module:
             for value in map(self.value, ast.walk(decorator)):
                 if is_a(value, Signal):
                     return _signal_argument(value.name, node.arg)
-        return _sample(self.value(node.annotation))
+        return _annotated(ast.unparse(node.annotation), self._global) if node.annotation else None
+
+    def _global(self, name: str) -> Any:
+        origin = self._bindings.get((self._tree, name), [None])[0]
+        return self._imported(origin) if isinstance(origin, str) else self.value(origin)
+
+
+def _annotated(annotation: Any, look_up: Callable[[str], Any]) -> Any:
+    """Return a sample for an annotation that is a class, or text such as "result.AsyncResult | None"."""
+    if is_a(annotation, str):
+        first, *names = re.sub(r"['\"\]]| \| None|(typing\.)?Optional\[", "", annotation).split(".")
+        annotation = reduce(attribute_of, names, look_up(first))
+    return _sample(get_args(annotation)[0] if is_a(annotation, UnionType) else annotation)
 
 
 def _signal_argument(signal: str, name: str) -> Any:

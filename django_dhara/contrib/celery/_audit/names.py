@@ -10,7 +10,7 @@ from inspect import getattr_static
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
-from django_dhara.contrib.celery import _metadata
+from django_dhara.contrib.celery import _metadata, _state
 from django_dhara.contrib.celery._audit.module import (
     PACKAGE,
     Finding,
@@ -25,6 +25,7 @@ from django_dhara.contrib.celery._missing import ATTRIBUTE_HINTS, MODULE_HINTS
 from django_dhara.contrib.celery._stand_in import BLOCKED_MODULES
 from django_dhara.contrib.celery._unmapped import REMEDIES, remedy_for
 from django_dhara.contrib.celery.app.task import Context, Task
+from django_dhara.contrib.celery.result import AsyncResult
 from django_dhara.tasks import sources
 
 _INTERNAL = "It is internal to Celery. Use its public API instead."
@@ -59,6 +60,7 @@ def check_string(module: Module, node: ast.Constant) -> Iterator[Finding]:
 
 
 def _check_path(path: str) -> Iterator[Finding]:
+    remedy: str | None
     if prefixes := [prefix for prefix in _COMPANIONS if f"{path}.".startswith(f"{prefix}.")]:
         if remedy := _COMPANIONS[max(prefixes, key=len)]:
             yield Finding("W140", f"django_dhara does not use {path}.", remedy)
@@ -102,6 +104,9 @@ def _remedy_if_missing(owner: Any, name: str) -> str | None:
 def check_attribute(module: Module, node: ast.Attribute) -> Iterator[Finding]:
     owner, parent = module.value(node.value), module.parent(node)
     is_own = node.attr in module.assigned and (is_a(owner, Task) or getattr(node.value, "id", "") == "self")
+    if is_a(owner, Task) and not is_own:  # a subclass or an option of the decorator may supply it
+        tasks = (task for task in _state.declared.tasks.values() if is_a(task, type(owner)))
+        is_own = any(getattr_static(task, node.attr, _ABSENT) is not _ABSENT for task in tasks)
     if not is_own and (remedy := _remedy_if_missing(owner, node.attr)):
         yield Finding("W141", f"{ast.unparse(node)} is not supported.", remedy)
     if is_a(owner, Context) and node.attr in ("chord", "origin") and isinstance(node.ctx, ast.Load):
@@ -127,6 +132,9 @@ def check_called(module: Module, node: ast.Call) -> Iterator[Finding]:
     renamed = attribute_of(attribute_of(called, "__init__") if is_a(called, type) else called, "celery_keywords") or {}
     for name in (name for name in keywords if renamed.get(name, name) is None):
         yield Finding("W141", f"{method_of(node)}() does not accept {name!r}.", "Remove the argument.")
+    match node.func:
+        case ast.Attribute(ast.Attribute(result, "parent"), "save") if is_a(module.value(result), AsyncResult):
+            yield Finding("W141", "GroupResult.save() is not supported.", REMEDIES["save"])
     is_named = method_of(node) == "register_task" or (module.declares_task(node.func) and "name" in keywords)
     if is_named and called is not None and module.name not in sys.modules:
         difference = "Workers cannot find this task by its name, because they do not import its module."
@@ -135,7 +143,7 @@ def check_called(module: Module, node: ast.Call) -> Iterator[Finding]:
 
 def check_method(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
     """Report a method that Celery would call, but that nothing calls here."""
-    cls = module.value(module.parent(node)) if isinstance(module.parent(node), ast.ClassDef) else None
+    cls: Any = module.value(module.parent(node)) if isinstance(module.parent(node), ast.ClassDef) else None
     if (
         not is_a(cls, type)
         or not (ours := layer_classes(cls))

@@ -6,9 +6,10 @@ import ast
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from enum import Enum
+from inspect import getattr_static
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, Union, get_args, get_origin, is_typeddict
+from typing import Any, Literal, Union, get_args, get_origin, is_typeddict
 
 from django_dhara.compat import get_annotations, signature
 from django_dhara.contrib.celery import _arguments, _options, _state
@@ -39,7 +40,7 @@ def check_task(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
     for task in _tasks_defined_by(module, node):
         if _options.get_option(task, "serializer") == "json" and task.app.conf.result_serializer in (None, "json"):
             continue
-        function = getattr(task, "__wrapped__", None) or type(task).run.__get__(task)
+        function = getattr(task, "__wrapped__", None) or getattr_static(type(task), "run").__get__(task, type(task))
         annotations, accepted = FunctionAnnotations(function, False), _arguments.accepted_signature(task).parameters
         used = {each.id for each in ast.walk(node) if isinstance(each, ast.Name)}
         for name in (name for name in signature(function).parameters if name in used):
@@ -78,12 +79,11 @@ def _of_hint(hint: Any, annotation: Annotation, outer: tuple[type, ...]) -> Iter
         return
     if cls in (Any, object) or (cls in _CONTAINERS and not arguments):
         yield from [] if is_kept else [_UNKNOWN]
-    elif cls in (*_CONTAINERS, Annotated, Union, UnionType) or not isinstance(cls, type):
+    elif cls in (*_CONTAINERS, Union, UnionType) or not isinstance(cls, type):
         if not is_kept and (cls is tuple or (cls in (dict, Mapping) and arguments[0] is not str)):
             yield _TUPLE if cls is tuple else _KEYS
-        if hasattr(cls, "__value__") or hasattr(cls, "__supertype__"):  # a type alias or a NewType
-            arguments += underlying_types(cls, annotation.label)
-        for part in arguments[:1] if cls is Annotated else arguments:
+        aliased = underlying_types(cls, annotation.label) if type(cls).__name__ == "TypeAliasType" else ()
+        for part in (*arguments, *aliased):
             yield from _of_hint(part, annotation, outer)
     elif issubclass(cls, tuple) or (issubclass(cls, Enum) and issubclass(cls, str | int | float)):
         if not is_kept:

@@ -11,7 +11,7 @@ from django.core.checks import CheckMessage, Info, Warning
 
 from django_dhara.contrib.celery import _lookup, _relay, _state
 from django_dhara.contrib.celery._audit import calls, names, pickled
-from django_dhara.contrib.celery._audit.module import PACKAGE, Module
+from django_dhara.contrib.celery._audit.module import PACKAGE, Finding, Module
 from django_dhara.tasks import sources
 
 #: A line with this comment is not reported.
@@ -34,12 +34,19 @@ def check_file(name: str, path: Path) -> Iterator[CheckMessage]:
         for kind, rule in _RULES
         for node in nodes
         if isinstance(node, kind)
-        for finding in rule(module, node)
+        for finding in _apply(rule, module, node)
     }
     shown_path = path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
     for line, finding in sorted(found):
         if CHECKED not in lines[line - 1]:
             yield Warning(finding.difference, finding.remedy, f"{shown_path}:{line}", f"dhara.{finding.id}")
+
+
+def _apply(rule: Any, module: Module, node: Any) -> Iterator[Finding]:
+    try:
+        yield from rule(module, node)
+    except Exception as error:  # noqa: BLE001 - the project's objects can raise anything
+        yield Finding("W148", f"This line could not be checked: {error!r}.", "If it uses Celery, check it by hand.")
 
 
 def _find_files() -> dict[str, Path]:

@@ -74,7 +74,7 @@ class Celery:
         self.steps: defaultdict[str, set[type]] = defaultdict(set)
         self.on_configure = getattr(self, "on_configure", None) or Signal("on_configure")
         self.on_after_configure, self.on_after_finalize = Signal("on_after_configure"), Signal("on_after_finalize")
-        self.loader = SimpleNamespace(import_default_modules=self.import_modules)
+        self.loader = SimpleNamespace(import_default_modules=self.import_modules, import_task_module=import_root)
         self.finalized = False
         #: The beat entries that were added with `add_periodic_task`.
         self.periodic_tasks: dict[str, dict[str, Any]] = {}

@@ -1,6 +1,9 @@
 """The Celery layer: chains with an errback, whose steps pass on dicts, retry, fail or stop the chain."""
 
 from itertools import pairwise
+from pathlib import Path
+
+from django.db import transaction
 
 from django_dhara.contrib.celery import Celery, Task, chain
 from django_dhara.states import NOT_NEEDED
@@ -24,9 +27,20 @@ class Recorded(Task):
         return recorded(super().run_in_worker, is_atomic=False)(context, args, kwargs)
 
 
-def celery_step(self, before=None, *, uid, does, **waits):
+class AfterCommit(Recorded):
+    def apply_async(self, *args, **options):
+        transaction.on_commit(lambda: Task.apply_async(self, *args, **options))
+
+
+def celery_step(self, before=None, *, uid, does, file: Path, **waits):
     if before is not None:
-        event("celery input", keys=list(before), got=before["b"], **run_of(self.request.dhara))
+        event(
+            "celery input",
+            keys=list(before),
+            is_typed=isinstance(file, Path),
+            got=before["b"],
+            **run_of(self.request.dhara),
+        )
     if does == "retries" and not self.request.retries:
         self.retry(countdown=0)
     if does == "dies" and self.request.dhara.lease == 1:
@@ -45,7 +59,7 @@ STEP, ERRBACK = catalog.path_of(celery_step), catalog.path_of(errback)
 catalog.OPTIONS.update({STEP: {}, RELAY: {}})
 if catalog.IS_IN_A_RUN:
     app = Celery("chaos", task_cls=Recorded)
-    app.task(celery_step, bind=True)
+    app.task(celery_step, bind=True, base=AfterCommit, throws=(Planned,))
     app.task(errback)
 
 
@@ -55,7 +69,8 @@ def enqueue_celery_chain(user):
     behaviors = user.draw.choices(["succeeds", "retries", "dies", "stops"], [2, 1, 3, 2], k=3)
     waits = [{}, *({"after": [uid], "when": "succeeded"} for uid in user.made[:-1])]
     steps = [
-        app.tasks[STEP].s(uid=uid, does=does, **own) for uid, does, own in zip(user.made, behaviors, waits, strict=True)
+        app.tasks[STEP].s(uid=uid, does=does, file=Path(uid), **own)
+        for uid, does, own in zip(user.made, behaviors, waits, strict=True)
     ]
     with user.maybe_transaction():
         chain(steps).on_error(app.tasks[ERRBACK].s()).delay()
@@ -88,8 +103,8 @@ def a_completed_relay_has_called_its_errback(e):
 @rule("celery")
 def a_step_gets_the_dict_of_the_step_before_it(e):
     for each in e.of("celery input"):
-        if (each["keys"], [each["got"]]) != (KEYS, e.lives[each["id"]].kwargs["after"]):
-            yield f"task {each['id']} got another result, or its keys in another order", each
+        if not each["is_typed"] or (each["keys"], [each["got"]]) != (KEYS, e.lives[each["id"]].kwargs["after"]):
+            yield f"task {each['id']} got another result, its keys in another order, or a path as text", each
 
 
 @rule("celery")
