@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from django_dhara.compat import signature as signature_of
 from django_dhara.contrib.celery import _arguments, _graph, _loading, _lookup, _metadata, _options, _sending, _status
 from django_dhara.contrib.celery._blocking import blocking
-from django_dhara.contrib.celery._request import Context, ExceptionInfo
+from django_dhara.contrib.celery._request import Context, ExceptionInfo, call_while_handling
 from django_dhara.contrib.celery.canvas import Signature, chain, group, signature
 from django_dhara.contrib.celery.exceptions import ChordError, TaskError
 from django_dhara.contrib.celery.result import AsyncResult, native_result_of
@@ -71,7 +71,8 @@ def relay_failure(self: Task, errback: Mapping[str, Any], row_id: str) -> None:
         request.args, request.kwargs = _arguments.decode_from_result(failed_task)
     call = signature(errback)
     if _takes_exception(call):
-        call(request, *_build_failure(dead_task, header_failed=header_failed))
+        error, traceback = _build_failure(dead_task, header_failed=header_failed)
+        call_while_handling(error, call, request, error, traceback)
     else:
         call.apply_async((request.id,), parent_id=request.id)
 
@@ -95,6 +96,7 @@ def _build_failure(dead_task: TaskResult | None, *, header_failed: bool) -> tupl
     if dead_task is None or not dead_task.errors:
         return TaskError("The task failed, but has since been retried or deleted."), None
     cause = _status.rebuild_exception(dead_task)
+    cause.__cause__ = TaskError(dead_task.errors[-1].traceback)  # the frames themselves are gone
     if not header_failed:
         return cause, dead_task.errors[-1].traceback
     error = ChordError(f"Dependency {_metadata.get_celery_id(dead_task)} raised {cause!r}")
@@ -113,7 +115,7 @@ def run_eager_errbacks(request: Context, error: Exception) -> None:
             errback.apply((request.id,))
             continue
         try:
-            errback(request, error, ExceptionInfo(error).traceback)
+            call_while_handling(error, errback, request, error, ExceptionInfo(error).traceback)
         except Exception:  # noqa: BLE001 - project code can raise anything
             log_lines.CELERY_HOOK_FAILED.log(function=request.task, task_id=request.id, exc_info=True)
 

@@ -23,7 +23,7 @@ from django_dhara.contrib.celery import (
     bootsteps,
     signals,
 )
-from django_dhara.contrib.celery._request import ExceptionInfo
+from django_dhara.contrib.celery._request import ExceptionInfo, call_while_handling
 from django_dhara.errors import ChildDied, WorkerLost
 from django_dhara.states import EXPIRED
 from django_dhara.telemetry import log_lines
@@ -142,4 +142,5 @@ def _on_task_dead(task_result: TaskResult, **named: Any) -> None:
         error = WorkerLost(*error.args) if isinstance(error, ChildDied) else error
         args, kwargs = _arguments.decode_from_result(stored_result)
         call = {"task_id": _metadata.get_celery_id(stored_result), "args": args, "kwargs": kwargs}
-        signals.task_failure.send(task, **call, exception=error, traceback=None, einfo=ExceptionInfo(error))
+        failure = {"exception": error, "traceback": None, "einfo": ExceptionInfo(error)}
+        call_while_handling(error, signals.task_failure.send, task, **call, **failure)

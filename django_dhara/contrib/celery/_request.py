@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from traceback import format_exception
 from typing import TYPE_CHECKING, Any, Never
 
@@ -98,6 +99,16 @@ class FollowerPlaceholder(dict[str, Any]):
         raise NotSupported(self._message)
 
     __setitem__ = raise_read_only
+
+
+def call_while_handling(error: BaseException, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
+    """Call a function in an `except` block, as Celery does, so that `logger.exception()` in it sees the error."""
+    traceback = error.__traceback__
+    try:
+        raise error
+    except type(error):
+        error.__traceback__ = traceback
+        function(*args, **kwargs)
 
 
 class ExceptionInfo:

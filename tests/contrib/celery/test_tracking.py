@@ -1,5 +1,8 @@
 """A project that tracks its tasks with signals sees each task that runs, once, and how it has ended."""
 
+import sys
+from traceback import format_exc
+
 import pytest
 
 from django_dhara.contrib.celery import _status, chord, signals
@@ -88,3 +91,22 @@ def test_a_receiver_for_one_later_step_gets_the_callers_context(app, echo, db):
     context.clear()
     run_all()
     assert result.get() == {"tenant": "acme"}
+
+
+@pytest.mark.parametrize("way", ["link", "chord", "eager"])
+def test_an_errback_can_format_the_current_exception(app, db, echo, fail, way):
+    texts = []
+    errback = app.task(lambda request, error, traceback: texts.append(format_exc())).s()
+    call = (chord([fail.s(), echo.s()], echo.s()) if way == "chord" else fail.s()).on_error(errback)
+    call.apply() if way == "eager" else call.delay()
+    run_all()
+    [text] = texts
+    assert 'raise ValueError("no stock")' in text
+
+
+def test_a_receiver_sees_the_error_of_a_worker_as_the_current_exception(app, db):
+    seen = []
+    signals.task_failure.connect(lambda exception, **named: seen.append(sys.exception() is exception))
+    app.task(lambda: sys.exit(1)).delay()
+    run_all()
+    assert seen == [True]
