@@ -54,7 +54,7 @@ _IMPORT_PATH_SETTINGS = ("redact", "redact_logs", "scrub")
 
 def install() -> None:
     """Register the system checks, and import Django's own task checks, which only the admin would load otherwise."""
-    register(check_project)
+    register(check_project, "celery")  # a team that checks only that tag must not miss these
     register(check_databases, Tags.database)
     if _has_tasks_api():
         register(check_declared)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from difflib import get_close_matches
@@ -33,6 +34,9 @@ def install() -> None:
 
 
 def check_source(**kwargs: Any) -> list[CheckMessage]:
+    # Some sites run the deployment checks in a view, for which this one is too slow.
+    if "django.core.management.commands.check" not in sys.modules:
+        return []
     from django_dhara.contrib.celery._audit import report  # imported here because it loads models
 
     if any(message.id == "dhara.E101" for message in check_celery()) or not _loading.is_used():

@@ -123,7 +123,8 @@ def _check_unused_tables() -> Iterator[CheckMessage]:
             "django_dhara's workers do not run periodic tasks stored by django-celery-beat.",
             hint=(
                 "Import them with `manage.py dhara_import celery-beat`, and create new ones with "
-                "django_dhara.schedules.set(). Remove the app once you are sure that you will not switch back."
+                "django_dhara.schedules.set(). Remove the app once you are sure that you will not switch back, unless "
+                "your migrations depend on it."
             ),
             id="dhara.W116",
         )

@@ -8,12 +8,13 @@ from io import StringIO
 from pathlib import Path
 
 import pytest
+from django.core.checks import run_checks
 from django.core.management import call_command
 from django.db import connections
 
 from django_dhara.contrib import celery
-from django_dhara.contrib.celery._audit.report import check_file
-from django_dhara.contrib.celery._checks import check_celery
+from django_dhara.contrib.celery._audit.report import check_file, check_settings
+from django_dhara.contrib.celery._checks import check_celery, check_source
 from django_dhara.contrib.celery._missing import ATTRIBUTE_HINTS, MODULE_HINTS
 from django_dhara.signals import child_started
 
@@ -23,7 +24,7 @@ import dataclasses, datetime, os, pathlib, typing
 from django.db import transaction
 from django.utils.functional import SimpleLazyObject
 from {LAYER} import Task, chain, chord, current_app as app, current_task, group
-from {LAYER} import schedules, shared_task, signals, states
+from {LAYER} import Celery, schedules, shared_task, signals, states
 from {LAYER}.result import AsyncResult, GroupResult, ResultSet
 from tests.app.models import Parcel
 from tests.app.typed import Color, Level
@@ -63,6 +64,12 @@ SOURCES = {
     find(1).backend  # W141
     app.tasks["a"].backend  # W141
     return lambda app: app.backend
+made = (lambda: Celery[Task]("made"))()
+@made.task(bind=True)
+def of_made(self):
+    self.backend  # W141
+    made.amqp  # W141
+    Celery[Task]().amqp  # W141
 def find(id) -> AsyncResult: ...
 @signals.worker_ready.connect
 def ready(sender, **named):
@@ -119,7 +126,8 @@ shared_task(base=Base, log=None)(lambda: 1)
 """,
     "control": """
     app.control.revoke(other, terminate=True, signal="SIGINT")  # W143
-    AsyncResult(other).revoke(terminate=True)
+    AsyncResult(other).revoke()
+    other.revoke(terminate=True)  # W147
     app.send_task("elsewhere")  # W146
     app.send_task("audited.add")
     os.chdir("/")  # W147
@@ -349,6 +357,25 @@ def test_a_child_process_imports_the_views(installed_site):
 
 
 def test_a_line_that_cannot_be_checked_does_not_hide_the_others(audit):
-    source = "odd = shared_task(ignore_result=lazy)(lambda: 1)\nimport audited\n"
-    source += "def wait():\n    audited.odd.delay().get()  # W148\n    app.amqp  # W141"
+    source = "odd = shared_task(ignore_result=lazy)(lambda: 1)\n"
+    source += "def wait():\n    odd.delay().get()  # W148\n    app.amqp  # W141"
     assert_marked_lines_are_reported(audit, source)
+
+
+def test_the_source_is_not_read_in_a_view(installed_site, monkeypatch):
+    monkeypatch.delitem(sys.modules, "django.core.management.commands.check", raising=False)
+    assert check_source() == []
+
+
+def test_the_tag_includes_the_checks_of_the_settings(app, settings):
+    settings.DHARA = {"REDUCT": "a.b"}
+    assert "REDUCT" in str(run_checks(tags=["celery"]))
+
+
+def test_the_project_has_to_decide_on_sizes_and_loggers(app, settings):
+    backend = {"BACKEND": "django_dhara.backend.DharaBackend"}
+    settings.TASKS, settings.LOGGING = {"default": backend}, {"loggers": {"celery": {"handlers": ["file"]}}}
+    assert [message.id for message in check_settings()] == ["dhara.W149"] * 3
+    settings.TASKS = {"default": backend | {"OPTIONS": {"MAX_PAYLOAD_BYTES": 10**7, "MAX_RESULT_BYTES": 1000}}}
+    settings.LOGGING["loggers"]["django_dhara"] = {}
+    assert [*check_settings()] == []

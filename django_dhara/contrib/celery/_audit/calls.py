@@ -67,8 +67,10 @@ def check_control(module: Module, node: ast.Call) -> Iterator[Finding]:
     if method in ("revoke", "terminate") and "signal" in keywords_of(node) and layer_classes(module.owner(node)):
         remedy = f"{_USE_PROCESSES} A function that has to clean up can check self.request.dhara.canceled."
         yield Finding("W143", f"{method}() cancels the task, but sends it no signal.", remedy)
+    elif method == "revoke" and module.value(keywords_of(node).get("terminate")) is True:
+        yield Finding("W147", "A function in a thread cannot be terminated, so it goes on.", _USE_PROCESSES)
     if method in _INSPECTIONS and is_a(module.owner(node), Inspect):
-        remedy = "Query django_dhara.models.Task. To avoid duplicates, use dhara={'unique': Unique()}."
+        remedy = "Query django_dhara.models.Task. To avoid duplicates, use dhara={'unique': Unique(...)}."
         yield Finding("W143", f"{method}() {_INSPECTIONS[method]}.", remedy)
     if method == "update_state" and is_a(module.owner(node), Task):
         task_id = module.origin(_argument(node, 0, "task_id"))

@@ -168,16 +168,15 @@ class Module:
         value: Any = node.value if isinstance(node, ast.Constant) else None
         match node:
             case ast.Name(_, ast.Load()):
-                origin = self.origin(node)
-                value = self._imported(origin) if isinstance(origin, str) else self.value(origin)
+                value = self._variable(node.id, self.origin(node))
             case ast.Attribute():
                 value = attribute_of(self.value(node.value), node.attr)
             case ast.Call():
                 value = self._returned_by(node)
             case ast.BinOp(op=ast.BitOr()) if is_a(self.value(node.right), canvas.Signature):
                 value = _sample(canvas.chain)
-            case ast.Subscript() if is_a(self.value(node.value), _state.Tasks):
-                value = Task()
+            case ast.Subscript() if layer_classes(owner := self.value(node.value)):
+                value = Task() if is_a(owner, _state.Tasks) else owner if is_a(owner, type) else None
             case ast.arg():
                 value = self._parameter(node)
             case ast.FunctionDef() | ast.ClassDef():
@@ -231,8 +230,16 @@ class Module:
         return _annotated(ast.unparse(node.annotation), self._global) if node.annotation else None
 
     def _global(self, name: str) -> Any:
-        origin = self._bindings.get((self._tree, name), [None])[0]
-        return self._imported(origin) if isinstance(origin, str) else self.value(origin)
+        return self._variable(name, self._bindings.get((self._tree, name), [None])[0])
+
+    def _variable(self, name: str, origin: Any) -> Any:
+        """A global variable of a loaded module is known however it was made, as by a factory or `import *`."""
+        if isinstance(origin, str):
+            return self._imported(origin)
+        is_global = getattr(origin, "id", None) == name and isinstance(origin.ctx, ast.Load)
+        is_global = is_global or origin in self._bindings.get((self._tree, name), ())
+        value = attribute_of(sys.modules.get(self.name), name) if is_global else None
+        return value if layer_classes(value) or value is shared_task else self.value(origin)
 
 
 def _annotated(annotation: Any, look_up: Callable[[str], Any]) -> Any:

@@ -22,7 +22,22 @@ _RULES: tuple[Any, ...] = (*names.RULES, *calls.RULES, *pickled.RULES)
 def find_differences() -> list[CheckMessage]:
     _relay.import_views()
     files = _find_files()
-    return [*(message for name, path in files.items() for message in check_file(name, path)), _summary(files)]
+    messages = (message for name, path in files.items() for message in check_file(name, path))
+    return [*messages, *check_settings(), _summary(files)]
+
+
+def check_settings() -> Iterator[CheckMessage]:
+    """Report the settings that the project did not need with Celery."""
+    backend = _lookup.get_backend()
+    for name, consequence in ("MAX_PAYLOAD_BYTES", "arguments are refused"), ("MAX_RESULT_BYTES", "results are lost"):
+        if name not in backend.options and (limit := getattr(backend.settings, name.lower())) <= 1_000_000:
+            message = f"Celery has no limit such as {name}. Above {limit:,} bytes of JSON, {consequence}."
+            hint = f"Set OPTIONS[{name!r}] in TASKS. If tasks pass files, mail or long lists, set it to 50_000_000."
+            yield Warning(message, hint=hint, id="dhara.W149")
+    loggers = settings.LOGGING.get("loggers", {})
+    if loggers.get("celery", {}).get("handlers") and "django_dhara" not in loggers:
+        hint = "Give its handlers to the loggers 'django_dhara' and 'django.tasks' ('django_tasks' before Django 6)."
+        yield Warning("Workers do not write to the logger 'celery'.", hint=hint, id="dhara.W149")
 
 
 def check_file(name: str, path: Path) -> Iterator[CheckMessage]:
@@ -67,10 +82,8 @@ def _summary(files: dict[str, Path]) -> CheckMessage:
     differences = (
         "A task that is enqueued in a transaction starts after the commit, and is lost in a rollback.",
         "Workers use threads. Start them with --processes if tasks are not thread-safe, or must be killed.",
-        f"A run without a time_limit is stopped after {options.timeout_seconds:g} s (TIMEOUT_SECONDS).",
+        f"A run that has no time limit in Celery is stopped after {options.timeout_seconds:g} s (TIMEOUT_SECONDS).",
         "A stopping worker waits only for its --drain-timeout. A task without acks_late is then DEAD.",
-        f"Arguments are limited to {options.max_payload_bytes:,} bytes (MAX_PAYLOAD_BYTES). Mind files and mail.",
-        f"A result is limited to {options.max_result_bytes:,} bytes (MAX_RESULT_BYTES).",
         "Arguments and results are stored in the database, and the admin shows them (see REDACT).",
         "The queue 'celery' is called 'default'. Code that reads the broker's own keys finds nothing.",
     )

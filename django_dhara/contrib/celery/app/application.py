@@ -83,6 +83,9 @@ class Celery:
         if set_as_current:
             self.set_current()
 
+    def __class_getitem__(cls, types: Any) -> type[Celery]:
+        return cls
+
     def __repr__(self) -> str:
         return f"<Celery {self.main} on django_dhara>"
 
