@@ -18,8 +18,8 @@ from django_dhara.enqueue.general import AliasWarning
 from django_dhara.run import announcements
 from django_dhara.testing import run_all
 from tests.app import tasks
-from tests.support.observers import report_to
 from tests.support.rows import a_task
+from tests.support.sentry import listening
 
 pytestmark = pytest.mark.fast
 
@@ -40,18 +40,6 @@ def events_of_attempts(settings):
 def events_with_arguments(settings):
     settings.DHARA = {"SENTRY_ARGUMENTS": True}
     yield from listening(settings)
-
-
-def listening(settings, **options):
-    found = []
-    report_to(tell=found.append, **options)
-    sentry_sdk.get_isolation_scope().clear()  # drop the breadcrumbs of other tests
-    listener.install()
-    yield found
-    signals.task_dead.disconnect(dispatch_uid=listener._UID)
-    signals.attempt_failed.disconnect(dispatch_uid=listener._UID)
-    sentry_sdk.get_client().close()
-    sentry_sdk.get_global_scope().set_client(None)
 
 
 def places(text, found, path="event"):

@@ -372,9 +372,10 @@ def test_the_tag_includes_the_checks_of_the_settings(app, settings):
     assert "REDUCT" in str(run_checks(tags=["celery"]))
 
 
-def test_the_project_has_to_decide_on_sizes_and_loggers(app, settings):
+def test_the_project_has_to_decide_on_sizes_and_loggers(app, settings, monkeypatch):
     backend = {"BACKEND": "django_dhara.backend.DharaBackend"}
-    settings.TASKS, settings.LOGGING = {"default": backend}, {"loggers": {"celery": {"handlers": ["file"]}}}
+    settings.TASKS = {"default": backend}
+    monkeypatch.setitem(settings.LOGGING, "loggers", {"celery": {"handlers": ["file"]}})
     assert [message.id for message in check_settings()] == ["dhara.W149"] * 3
     settings.TASKS = {"default": backend | {"OPTIONS": {"MAX_PAYLOAD_BYTES": 10**7, "MAX_RESULT_BYTES": 1000}}}
     settings.LOGGING["loggers"]["django_dhara"] = {}

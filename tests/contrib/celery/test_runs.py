@@ -20,8 +20,8 @@ from django_dhara.models import Attempt
 from django_dhara.models import Task as Row
 from django_dhara.telemetry import log_lines
 from django_dhara.testing import run_all, run_one
-from tests.contrib.test_sentry import listening
 from tests.support.admin import page_of
+from tests.support.sentry import listening
 
 pytestmark = pytest.mark.django_db
 
