@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
@@ -154,6 +154,16 @@ current_log_fields: ContextVar[Mapping[str, Any]] = ContextVar("dhara_facts", de
 def is_failure_expected() -> bool:
     """Whether a signal is being sent for a run that has ended with an expected error, which is not reported."""
     return str(current_log_fields.get().get("fingerprint")).startswith(EXPECTED)
+
+
+def call_while_handling(error: BaseException, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
+    """Call a function in an `except` block, so that `logger.exception()` in it sees the error."""
+    traceback = error.__traceback__
+    try:
+        raise error
+    except type(error):
+        BaseException.with_traceback(error, traceback)  # leave out this frame, even if the error is frozen
+        function(*args, **kwargs)
 
 
 def send_signal(signal: Signal, sender: type | None, **kwargs: Any) -> None:

@@ -29,7 +29,7 @@ from django_dhara.run.context import build_run_result
 from django_dhara.run.state import Run
 from django_dhara.run.steps import FOREVER
 from django_dhara.schedules.tick import StartedTask
-from django_dhara.signals import calls_user_code, has_active_receivers, send_signal
+from django_dhara.signals import call_while_handling, calls_user_code, has_active_receivers, send_signal
 from django_dhara.states import QUEUED, Discarded, Failed, Outcome, Snoozed, State, TimedOut
 
 Call = Callable[[], Any]
@@ -196,13 +196,8 @@ def _send_with_exception(signal: Signal, run: Run, source: Run | HeldException, 
     exception = source.exception
     if exception is None:
         send_signal(signal, run.backend, **kwargs)
-        return
-    traceback = exception.__traceback__
-    try:
-        raise exception
-    except BaseException as error:
-        error.__traceback__ = traceback  # keep this frame out of the traceback; each signal would add it again
-        send_signal(signal, run.backend, **kwargs)
+    else:
+        call_while_handling(exception, send_signal, signal, run.backend, **kwargs)
 
 
 def _build_final_result(run: Run, outcome: Outcome, state: State) -> Any:

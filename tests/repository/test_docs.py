@@ -10,6 +10,7 @@ from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
 import pytest
+from django.core.exceptions import ObjectDoesNotExist
 from django.core.management import get_commands, load_command_class
 from django.core.management.base import DjangoHelpFormatter
 from django.db import transaction
@@ -308,3 +309,20 @@ def test_the_examples_of_flows_run(run_page):
     run_all()
     assert [result.wait() for result in last] == [1, 2, 3, 7, None]
     assert [result.flow.counts()["COMPLETED"] for result in last] == [3, 2, 2, 2, 4]
+
+
+def test_the_hook_for_wagtail_lets_only_its_tasks_skip_a_deleted_row(run_page, settings, monkeypatch):
+    monkeypatch.setattr("django_dhara.command", lambda name, schedule: None)  # Wagtail is not installed
+    page = run_page("moving/wagtail.md", more={"INSTALLED_APPS": []})
+    settings.TASKS = {"default": page.TASKS["default"] | {"OPTIONS": {"HOOKS": ["shop.more.SkipDeleted"]}}}
+    for name in "wagtail.index", "shop.index":
+
+        def index():
+            raise ObjectDoesNotExist
+
+        index.__qualname__ = index.__name__ = name.replace(".", "_")
+        task(name=name, max_attempts=1)(index).enqueue()
+    assert {each.task.module_path: each.state for each in run_all()} == {
+        "wagtail.index": "COMPLETED",
+        "shop.index": "DEAD",
+    }

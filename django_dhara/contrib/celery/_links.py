@@ -16,11 +16,12 @@ from typing import TYPE_CHECKING, Any
 from django_dhara.compat import signature as signature_of
 from django_dhara.contrib.celery import _arguments, _graph, _loading, _lookup, _metadata, _options, _sending, _status
 from django_dhara.contrib.celery._blocking import blocking
-from django_dhara.contrib.celery._request import Context, ExceptionInfo, call_while_handling
+from django_dhara.contrib.celery._request import Context, ExceptionInfo
 from django_dhara.contrib.celery.canvas import Signature, chain, group, signature
 from django_dhara.contrib.celery.exceptions import ChordError, TaskError
 from django_dhara.contrib.celery.result import AsyncResult, native_result_of
 from django_dhara.errors import Snooze
+from django_dhara.signals import call_while_handling
 from django_dhara.tasks.after import to_after
 from django_dhara.telemetry import log_lines
 
@@ -96,7 +97,8 @@ def _build_failure(dead_task: TaskResult | None, *, header_failed: bool) -> tupl
     if dead_task is None or not dead_task.errors:
         return TaskError("The task failed, but has since been retried or deleted."), None
     cause = _status.rebuild_exception(dead_task)
-    cause.__cause__ = TaskError(dead_task.errors[-1].traceback)  # the frames themselves are gone
+    # The frames are gone, so their text becomes the cause. A frozen dataclass would refuse a plain assignment.
+    BaseException.__setattr__(cause, "__cause__", TaskError(dead_task.errors[-1].traceback))
     if not header_failed:
         return cause, dead_task.errors[-1].traceback
     error = ChordError(f"Dependency {_metadata.get_celery_id(dead_task)} raised {cause!r}")

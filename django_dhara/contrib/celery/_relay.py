@@ -23,8 +23,9 @@ from django_dhara.contrib.celery import (
     bootsteps,
     signals,
 )
-from django_dhara.contrib.celery._request import ExceptionInfo, call_while_handling
+from django_dhara.contrib.celery._request import ExceptionInfo
 from django_dhara.errors import ChildDied, WorkerLost
+from django_dhara.signals import call_while_handling
 from django_dhara.states import EXPIRED
 from django_dhara.telemetry import log_lines
 

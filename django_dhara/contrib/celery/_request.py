@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from traceback import format_exception
 from typing import TYPE_CHECKING, Any, Never
 
@@ -99,16 +98,6 @@ class FollowerPlaceholder(dict[str, Any]):
         raise NotSupported(self._message)
 
     __setitem__ = raise_read_only
-
-
-def call_while_handling(error: BaseException, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
-    """Call a function in an `except` block, as Celery does, so that `logger.exception()` in it sees the error."""
-    traceback = error.__traceback__
-    try:
-        raise error
-    except type(error):
-        error.__traceback__ = traceback
-        function(*args, **kwargs)
 
 
 class ExceptionInfo:

@@ -70,7 +70,7 @@ def of_made(self):
     self.backend  # W141
     made.amqp  # W141
     Celery[Task]().amqp  # W141
-def find(id) -> AsyncResult: ...
+def find(id) -> typing.Optional[AsyncResult]: ...
 @signals.worker_ready.connect
 def ready(sender, **named):
     sender.hostname
@@ -100,7 +100,7 @@ class Named(app.Task):
     "other forms of calls": """
     transaction.on_commit(partial(add.apply_async, routing_key="a"))  # W143
     group(other, routing_key="a")  # W143
-    group(other) | add.s()
+    group(other) | add.s(), add.s() | group(other) | add.si()
     chord(other)(add.s()).parent.save()  # W141
     chord(other)(brief.s())  # W143
     chord(brief.s(), add.s())
@@ -132,7 +132,10 @@ shared_task(base=Base, log=None)(lambda: 1)
     app.send_task("audited.add")
     os.chdir("/")  # W147
     AsyncResult(other).state == states.PENDING  # W143
-    AsyncResult(other).state in ("PENDING", "STARTED")
+    app.control.terminate(other)  # W147
+def poll(id):
+    AsyncResult(id).state == "PENDING"
+    AsyncResult(id).state == "STARTED"
 """,
     "transactions": """
     with transaction.atomic():
@@ -379,4 +382,6 @@ def test_the_project_has_to_decide_on_sizes_and_loggers(app, settings, monkeypat
     assert [message.id for message in check_settings()] == ["dhara.W149"] * 3
     settings.TASKS = {"default": backend | {"OPTIONS": {"MAX_PAYLOAD_BYTES": 10**7, "MAX_RESULT_BYTES": 1000}}}
     settings.LOGGING["loggers"]["django_dhara"] = {}
+    assert [*check_settings()] == []
+    monkeypatch.setattr("django.conf.settings.LOGGING", None)
     assert [*check_settings()] == []

@@ -1,6 +1,7 @@
 """A project that tracks its tasks with signals sees each task that runs, once, and how it has ended."""
 
 import sys
+from dataclasses import dataclass
 from traceback import format_exc
 
 import pytest
@@ -110,3 +111,19 @@ def test_a_receiver_sees_the_error_of_a_worker_as_the_current_exception(app, db)
     app.task(lambda: sys.exit(1)).delay()
     run_all()
     assert seen == [True]
+
+
+@dataclass(frozen=True)
+class FrozenError(Exception):
+    text: str
+
+
+def test_an_errback_gets_a_frozen_exception(app, db):
+    @app.task
+    def freeze():
+        raise FrozenError("cold")
+
+    seen = []
+    freeze.s().on_error(app.task(lambda request, error, traceback: seen.append(error)).s()).delay()
+    run_all()
+    assert seen == [FrozenError("cold")]

@@ -35,7 +35,7 @@ _TAKE_OPTIONS = ("apply_async", "apply_async_on_commit", "send_task", "retry", "
 _PARAMETERS = {*signature(Task.retry).parameters, "app", "body", "header", "immutable", "name", "producer", "task"}
 _BUILDERS = (canvas.signature, canvas.Signature, canvas.chain, canvas.chord, canvas.group)
 _PROCESS_WIDE = (os.chdir, signal.alarm, signal.setitimer, signal.signal)
-_INSPECTIONS = {"reserved": "is always empty", "stats": "has no counts of tasks, and nothing on a broker"}
+_INSPECTIONS = {"reserved": "is always empty", "stats": "includes no task counts or broker details"}
 _USE_PROCESSES = "Start workers with --processes."
 
 
@@ -67,8 +67,10 @@ def check_control(module: Module, node: ast.Call) -> Iterator[Finding]:
     if method in ("revoke", "terminate") and "signal" in keywords_of(node) and layer_classes(module.owner(node)):
         remedy = f"{_USE_PROCESSES} A function that has to clean up can check self.request.dhara.canceled."
         yield Finding("W143", f"{method}() cancels the task, but sends it no signal.", remedy)
-    elif method == "revoke" and module.value(keywords_of(node).get("terminate")) is True:
-        yield Finding("W147", "A function in a thread cannot be terminated, so it goes on.", _USE_PROCESSES)
+    elif (method == "terminate" and layer_classes(module.owner(node))) or (
+        method == "revoke" and module.value(keywords_of(node).get("terminate")) is True
+    ):
+        yield Finding("W147", "A function in a thread cannot be terminated, so it keeps running.", _USE_PROCESSES)
     if method in _INSPECTIONS and is_a(module.owner(node), Inspect):
         remedy = "Query django_dhara.models.Task. To avoid duplicates, use dhara={'unique': Unique(...)}."
         yield Finding("W143", f"{method}() {_INSPECTIONS[method]}.", remedy)
@@ -96,7 +98,7 @@ def check_expiry(module: Module, node: ast.Call | ast.BinOp) -> Iterator[Finding
 
 
 def check_group(module: Module, node: ast.Call | ast.BinOp) -> Iterator[Finding]:
-    steps: list[Any] = [*map(module.origin, _steps(module, node)), None]
+    steps: list[Any] = [*map(module.origin, _steps(module, node)), getattr(module.parent(node), "right", None)]
     for step, following in pairwise(steps[isinstance(node, ast.BinOp) :]):  # `group() | step` is a chord
         may_be_single = (
             method_of(step) == "group" and len(step.args) == 1 and len(getattr(step.args[0], "elts", ())) < 2
@@ -114,7 +116,8 @@ def _steps(module: Module, node: ast.Call | ast.BinOp) -> list[ast.expr]:
 
 def check_state(module: Module, node: Any) -> Iterator[Finding]:
     if getattr(node.left, "attr", "") in ("state", "status") and is_a(module.value(node.left.value), AsyncResult):
-        compared, nearby = ({_text(module, each) for each in ast.walk(tree)} for tree in (node, module.parent(node)))
+        function = next((each for each in module.ancestors(node) if isinstance(each, Function)), node)
+        compared, nearby = ({_text(module, each) for each in ast.walk(tree)} for tree in (node, function))
         if states.PENDING in compared and states.STARTED not in nearby and not is_track_started_enabled():
             difference = "A running task is STARTED. Without track_started, Celery reports it as PENDING."
             yield Finding("W143", difference, "Compare with both states, or use ready().")
@@ -135,7 +138,7 @@ def check_wait(module: Module, node: Any) -> Iterator[Finding]:
 
 
 def check_rollback(module: Module, node: ast.Raise | ast.Expr) -> Iterator[Finding]:
-    if isinstance(node, ast.Expr) and method_of(node.value) != "set_rollback":
+    if isinstance(node, ast.Expr) and (method_of(node.value) != "set_rollback" or "False" in ast.unparse(node)):
         return
     blocks = (getattr(module.parent(node), name, []) for name in ("body", "orelse", "finalbody"))
     statements = next(block for block in blocks if node in block)

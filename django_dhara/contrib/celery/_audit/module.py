@@ -16,7 +16,7 @@ from importlib.util import resolve_name
 from inspect import getattr_static
 from pathlib import Path
 from types import FunctionType, ModuleType, UnionType
-from typing import Any, NamedTuple, get_args
+from typing import Any, NamedTuple, Union, get_args, get_origin
 
 from django_dhara.compat import signature
 from django_dhara.contrib.celery import _relay, _state, canvas
@@ -242,12 +242,16 @@ class Module:
         return value if layer_classes(value) or value is shared_task else self.value(origin)
 
 
+def _is_union(annotation: Any) -> bool:
+    return type(annotation).__module__ in ("types", "typing") and get_origin(annotation) in (Union, UnionType)
+
+
 def _annotated(annotation: Any, look_up: Callable[[str], Any]) -> Any:
     """Return a sample for an annotation that is a class, or text such as "result.AsyncResult | None"."""
     if is_a(annotation, str):
         first, *names = re.sub(r"['\"\]]| \| None|(typing\.)?Optional\[", "", annotation).split(".")
         annotation = reduce(attribute_of, names, look_up(first))
-    return _sample(get_args(annotation)[0] if is_a(annotation, UnionType) else annotation)
+    return _sample(get_args(annotation)[0] if _is_union(annotation) else annotation)
 
 
 def _signal_argument(signal: str, name: str) -> Any:

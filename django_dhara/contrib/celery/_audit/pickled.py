@@ -72,7 +72,7 @@ def _differences(annotation: Annotation, outer: tuple[type, ...] = ()) -> Iterat
 
 
 def _of_hint(hint: Any, annotation: Annotation, outer: tuple[type, ...]) -> Iterator[tuple[str, str]]:
-    hint = annotation.evaluate(hint)
+    hint = annotation.evaluate(getattr(hint, "__supertype__", hint))
     cls, arguments = get_origin(hint) or hint, get_args(hint)
     is_kept = any(map(is_dataclass, outer))
     if cls in (Literal, None, NoneType, ..., str, int, float, bool, bytes, Path, *outer):

@@ -31,13 +31,13 @@ def check_settings() -> Iterator[CheckMessage]:
     backend = _lookup.get_backend()
     for name, consequence in ("MAX_PAYLOAD_BYTES", "arguments are refused"), ("MAX_RESULT_BYTES", "results are lost"):
         if name not in backend.options and (limit := getattr(backend.settings, name.lower())) <= 1_000_000:
-            message = f"Celery has no limit such as {name}. Above {limit:,} bytes of JSON, {consequence}."
+            message = f"Celery has no equivalent of {name}. Above {limit:,} bytes of JSON, {consequence}."
             hint = f"Set OPTIONS[{name!r}] in TASKS. If tasks pass files, mail or long lists, set it to 50_000_000."
             yield Warning(message, hint=hint, id="dhara.W149")
-    loggers = settings.LOGGING.get("loggers", {})
+    loggers: Any = (settings.LOGGING or {}).get("loggers", {})
     if loggers.get("celery", {}).get("handlers") and "django_dhara" not in loggers:
-        hint = "Give its handlers to the loggers 'django_dhara' and 'django.tasks' ('django_tasks' before Django 6)."
-        yield Warning("Workers do not write to the logger 'celery'.", hint=hint, id="dhara.W149")
+        hint = "Also add its handlers to 'django_dhara' and 'django.tasks' ('django_tasks' before Django 6)."
+        yield Warning("A worker's own messages do not go to the logger 'celery'.", hint=hint, id="dhara.W149")
 
 
 def check_file(name: str, path: Path) -> Iterator[CheckMessage]:
