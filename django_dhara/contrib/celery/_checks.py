@@ -155,7 +155,7 @@ def _check_settings(app: Celery) -> Iterator[CheckMessage]:
     if unused_settings:
         yield Warning(
             f"django_dhara does not read these settings: {', '.join(unused_settings)}.",
-            hint="Remove the settings that only Celery uses once you are sure that you will not switch back.",
+            hint="Once you are sure that you will not switch back, remove those that your own code does not read.",
             id="dhara.W104",
         )
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 _BROKER_HINT = (
     "It is part of Celery's broker. In django_dhara, the queue is a database table. "
     "Use delay() to enqueue tasks, and django_dhara.models.Task to query them. "
-    "The length of a queue is Task.objects.ready().filter(queue='default').count()."
+    "The length of a queue is Task.objects.ready().filter(queue='default').count(). "
+    "Do not query it in a system check, since those run before `migrate`."
 )
 _BACKEND_HINT = "It is part of Celery's result backend. Results are stored with the task. Use AsyncResult to read them."
 _WORKER_HINT = (

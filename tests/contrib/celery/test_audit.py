@@ -1,16 +1,19 @@
 """`check --deploy --tag celery` names the lines that would fail or differ after the switch, and no others."""
 
 import ast
+import logging
 import re
 import sys
 from importlib import import_module
 from io import StringIO
 from pathlib import Path
 
+import django
 import pytest
 from django.core.checks import run_checks
 from django.core.management import call_command
 from django.db import connections
+from django.utils.log import AdminEmailHandler
 
 from django_dhara.contrib import celery
 from django_dhara.contrib.celery._audit.report import check_file, check_settings
@@ -147,6 +150,10 @@ def poll(id):
     result.get()
     add.delay()
     raise ValueError
+def rolled_back():
+    with transaction.atomic():
+        yield
+        raise LookupError  # W144
 @transaction.atomic
 def pay():
     try:
@@ -385,3 +392,16 @@ def test_the_project_has_to_decide_on_sizes_and_loggers(app, settings, monkeypat
     assert [*check_settings()] == []
     monkeypatch.setattr("django.conf.settings.LOGGING", None)
     assert [*check_settings()] == []
+
+
+def test_eager_mode_and_mail_to_the_admins_are_announced(app, settings, monkeypatch):
+    def mentions(text):
+        return any(text in message.msg for message in check_settings())
+
+    monkeypatch.setattr(logging.getLogger("django"), "handlers", [AdminEmailHandler()])
+    assert not mentions("ADMINS") | mentions("eager")
+    settings.ADMINS, app.conf.task_always_eager = ["admin@example.com"], True
+    assert mentions("eager")
+    for propagates in True, False:
+        monkeypatch.setattr(logging.getLogger("django.tasks"), "propagate", propagates)
+        assert mentions("ADMINS") == (propagates and django.VERSION >= (6, 0))

@@ -142,8 +142,9 @@ def check_rollback(module: Module, node: ast.Raise | ast.Expr) -> Iterator[Findi
         return
     blocks = (getattr(module.parent(node), name, []) for name in ("body", "orelse", "finalbody"))
     statements = next(block for block in blocks if node in block)
-    if any(_enqueues(module, getattr(each, "value", None)) for each in statements) and _transactions(module, node):
-        difference = "If this rolls back the transaction, the task that was just enqueued is lost. Celery would run it."
+    values = [getattr(each, "value", None) for each in statements]  # at a `yield`, the caller can enqueue
+    if any(isinstance(each, ast.Yield) or _enqueues(module, each) for each in values) and _transactions(module, node):
+        difference = "If this rolls back the transaction, a task that was enqueued in it is lost. Celery would run it."
         yield Finding("W144", difference, "Enqueue it after the transaction has ended.")
 
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import django
 from django.conf import settings
 from django.core.checks import CheckMessage, Info, Warning
+from django.utils.log import AdminEmailHandler
 
 from django_dhara.contrib.celery import _lookup, _relay, _state
 from django_dhara.contrib.celery._audit import calls, names, pickled
@@ -34,9 +37,21 @@ def check_settings() -> Iterator[CheckMessage]:
             message = f"Celery has no equivalent of {name}. Above {limit:,} bytes of JSON, {consequence}."
             hint = f"Set OPTIONS[{name!r}] in TASKS. If tasks pass files, mail or long lists, set it to 50_000_000."
             yield Warning(message, hint=hint, id="dhara.W149")
+    if any(app.conf.task_always_eager for app in _state.apps()):
+        hint = "Turn it off in production. Some projects turn it on whenever they have no broker URL."
+        yield Warning("With task_always_eager, tasks run in the caller, not in a worker.", hint=hint, id="dhara.W149")
+    yield from _check_logging()
+
+
+def _check_logging() -> Iterator[CheckMessage]:
+    name = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
+    has_mail = any(isinstance(handler, AdminEmailHandler) for handler in logging.getLogger("django").handlers)
+    if settings.ADMINS and has_mail and name == "django.tasks" and logging.getLogger(name).propagate:
+        hint = f"To prevent that, give the logger {name!r} its own handlers and 'propagate': False."
+        yield Warning("Django mails the ADMINS about each task that fails.", hint=hint, id="dhara.W149")
     loggers: Any = (settings.LOGGING or {}).get("loggers", {})
     if loggers.get("celery", {}).get("handlers") and "django_dhara" not in loggers:
-        hint = "Also add its handlers to 'django_dhara' and 'django.tasks' ('django_tasks' before Django 6)."
+        hint = f"Also add its handlers to 'django_dhara' and {name!r}."
         yield Warning("A worker's own messages do not go to the logger 'celery'.", hint=hint, id="dhara.W149")
 
 
