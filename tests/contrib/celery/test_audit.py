@@ -133,6 +133,10 @@ shared_task(base=Base, log=None)(lambda: 1)
     other.revoke(terminate=True)  # W147
     app.send_task("elsewhere")  # W146
     app.send_task("audited.add")
+    minute = str(random.randint(0, 59))
+    schedules.crontab(minute)  # W143
+    schedules.crontab(hour=randrange(24))  # W143
+    schedules.crontab(minute=int(other), nowfun=lambda: datetime.datetime.now())
     os.chdir("/")  # W147
     AsyncResult(other).state == states.PENDING  # W143
     app.control.terminate(other)  # W147

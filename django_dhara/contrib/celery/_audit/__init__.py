@@ -3,6 +3,6 @@
 report.py   chooses the files, applies the rules and builds the messages
 module.py   a source file, and what its expressions stand for
 names.py    rules for imports, attributes and overridden methods
-calls.py    rules for options, results, transactions and threads
+calls.py    rules for options, results, transactions, schedules and threads
 pickled.py  the parameters and results of tasks that used pickle
 """

@@ -1,4 +1,4 @@
-"""Rules for options, results, transactions and threads."""
+"""Rules for options, results, transactions, schedules and threads."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ from django_dhara.contrib.celery.app import Celery
 from django_dhara.contrib.celery.app.control import Inspect
 from django_dhara.contrib.celery.app.task import Task
 from django_dhara.contrib.celery.result import AsyncResult, ResultSet, is_track_started_enabled
+from django_dhara.contrib.celery.schedules import crontab
 from django_dhara.tasks import registry
 
 _TAKE_OPTIONS = ("apply_async", "apply_async_on_commit", "send_task", "retry", "set", "signature", "subtask")
@@ -36,6 +37,8 @@ _PARAMETERS = {*signature(Task.retry).parameters, "app", "body", "header", "immu
 _BUILDERS = (canvas.signature, canvas.Signature, canvas.chain, canvas.chord, canvas.group)
 _PROCESS_WIDE = (os.chdir, signal.alarm, signal.setitimer, signal.signal)
 _INSPECTIONS = {"reserved": "is always empty", "stats": "includes no task counts or broker details"}
+#: Functions whose results differ between workers.
+_VARYING = ("choice", "gethostname", "getpid", "hash", "now", "randbelow", "randint", "random", "randrange", "uniform")
 _USE_PROCESSES = "Start workers with --processes."
 
 
@@ -161,6 +164,18 @@ def check_override(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
         yield Finding("W142", difference, "Use at most one on_commit() here, and only for the queue's database.")
 
 
+def check_schedule(module: Module, node: ast.Call) -> Iterator[Finding]:
+    if module.value(node.func) is not crontab:
+        return
+    arguments = [*node.args, *(each.value for each in node.keywords if each.arg != "nowfun")]
+    origins = [module.origin(each) for argument in arguments for each in ast.walk(argument)]
+    if any(
+        method_of(each) in _VARYING for origin in origins if isinstance(origin, ast.expr) for each in ast.walk(origin)
+    ):
+        difference = "Each worker computes this time anew when it starts, so a run can be skipped or repeated."
+        yield Finding("W143", difference, "Use a fixed time, or derive it from a setting.")
+
+
 def check_threads(module: Module, node: ast.Attribute | ast.Call) -> Iterator[Finding]:
     if isinstance(node, ast.Call):
         is_shared = any(module.value(node.func) is function for function in _PROCESS_WIDE)
@@ -214,6 +229,7 @@ RULES = (
     (ast.Call | ast.BinOp, check_expiry),
     (ast.Call | ast.BinOp, check_group),
     (ast.Compare, check_state),
+    (ast.Call, check_schedule),
     (ast.Call, check_wait),
     (ast.Raise | ast.Expr, check_rollback),
     (ast.FunctionDef, check_override),

@@ -100,6 +100,7 @@ def _summary(files: dict[str, Path]) -> CheckMessage:
         f"A run that has no time limit in Celery is stopped after {options.timeout_seconds:g} s (TIMEOUT_SECONDS).",
         "A stopping worker waits only for its --drain-timeout. A task without acks_late is then DEAD.",
         "Arguments and results are stored in the database, and the admin shows them (see REDACT).",
+        "Every worker does the work of beat. Give it beat's settings and environment, or --no-schedule.",
         "The queue 'celery' is called 'default'. Code that reads the broker's own keys finds nothing.",
     )
     packages = ", ".join(sorted({name.partition(".")[0] for name in files if "." in name}))
