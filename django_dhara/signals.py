@@ -157,7 +157,7 @@ def is_failure_expected() -> bool:
 
 
 def call_while_handling(error: BaseException, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
-    """Call a function in an `except` block, so that `logger.exception()` in it sees the error."""
+    """Call a function in an `except` block, so that it can log the error as the current exception."""
     traceback = error.__traceback__
     try:
         raise error

@@ -61,7 +61,7 @@ DOCUMENTED_IMPORTS = r"""
     django\.urls\.(NoReverseMatch|include|path|re_path|reverse)
     django\.utils\.(dateparse|encoding|formats|html|safestring|timezone|translation)(\.\w+)?
     django\.utils\.(cache\.(add_never_cache_headers|patch_vary_headers)|functional\.cached_property)
-    django\.utils\.(log\.RequireDebug\w+|module_loading\.import_string)
+    django\.utils\.(log\.(AdminEmailHandler|RequireDebug\w+)|module_loading\.import_string)
     ninja\.(errors|parser|renderers|responses)\.\w+
     psycopg\.(adapt|conninfo|pq|rows|sql)\.\w+
     psycopg\.errors\.[A-Z]\w+
