@@ -148,7 +148,7 @@ def _check_settings(app: Celery) -> Iterator[CheckMessage]:
             continue
         remedy = REMEDIES.get(name) or REMEDIES.get(name.removeprefix("task_").removeprefix("worker_"))
         if hint := remedy or (name != "task_queues" and _suggest_name(name, SUPPORTED_SETTINGS)):
-            hint += _KEEP_SERIALIZER * (name == "task_serializer")
+            hint += _KEEP_SERIALIZER if name == "task_serializer" else ""
             yield Warning(f"The setting {spelling} has no effect.", hint=hint, id="dhara.W103")
         else:
             unused_settings.append(spelling)

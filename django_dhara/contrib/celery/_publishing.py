@@ -35,7 +35,7 @@ def has_receivers() -> bool:
 
 
 def possible_writers(task: Task) -> list[str]:
-    """Return the names of the receivers that have written to a message, or have not seen the steps of other tasks."""
+    """Return the names of the receivers that have written to a message, or are connected only for this task."""
     receivers = list(signals.before_task_publish.receivers.items())
     own = {_name_of(receiver) for (_, sender), receiver in receivers if sender == task.name}
     return sorted(_state.declared.header_writers | own)

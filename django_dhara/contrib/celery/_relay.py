@@ -91,7 +91,7 @@ def worker_instance(worker: str) -> SimpleNamespace:
 
 
 def import_views(**kwargs: Any) -> None:
-    """Celery forks its children after the system checks, so they have the receivers that the views have connected."""
+    """Import the views, which may connect receivers. Celery's children inherit them from the worker's checks."""
     if _loading.is_used() and getattr(settings, "ROOT_URLCONF", None) and not os.environ.get("CELERY_SKIP_CHECKS"):
         import_module(settings.ROOT_URLCONF)
 

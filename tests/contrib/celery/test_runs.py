@@ -9,6 +9,7 @@ from uuid import UUID
 import pytest
 from django.core.exceptions import ValidationError
 from django.db import transaction
+from django.urls import reverse
 
 from django_dhara import Limit, Rate, revive
 from django_dhara.contrib.celery import Task, exceptions, signals
@@ -389,6 +390,8 @@ def test_an_expected_error_is_a_failure_but_not_a_problem(app, caplog, admin_cli
     events = [getattr(record, "dhara_event", "") for record in caplog.records]
     assert (events.count("run.failed"), "task.dead" in events) == (1, not is_expected)
     assert Row.objects.dead_letters().exists() != is_expected
+    found = admin_client.get(reverse("admin:dhara_task_changelist"), {"q": "fingerprint:expected"})
+    assert (result.id in found.text) == is_expected
     page = admin_client.get(page_of(Row.objects.get())).text
     assert ("as expected" in page, "A copy of this" in page) == (is_expected, False)
     assert revive_all(sql.on("default"), [UUID(result.id)]).resolved == 0

@@ -30,7 +30,7 @@ def find_differences() -> list[CheckMessage]:
 
 
 def check_settings() -> Iterator[CheckMessage]:
-    """Report the settings that the project did not need with Celery."""
+    """Report the settings that need a decision before the switch."""
     backend = _lookup.get_backend()
     for name, consequence in ("MAX_PAYLOAD_BYTES", "arguments are refused"), ("MAX_RESULT_BYTES", "results are lost"):
         if name not in backend.options and (limit := getattr(backend.settings, name.lower())) <= 1_000_000:
@@ -100,7 +100,7 @@ def _summary(files: dict[str, Path]) -> CheckMessage:
         f"A run that has no time limit in Celery is stopped after {options.timeout_seconds:g} s (TIMEOUT_SECONDS).",
         "A stopping worker waits only for its --drain-timeout. A task without acks_late is then DEAD.",
         "Arguments and results are stored in the database, and the admin shows them (see REDACT).",
-        "Every worker does the work of beat. Give it beat's settings and environment, or --no-schedule.",
+        "Each worker replaces beat and needs its settings and environment, unless started with --no-schedule.",
         "The queue 'celery' is called 'default'. Code that reads the broker's own keys finds nothing.",
     )
     packages = ", ".join(sorted({name.partition(".")[0] for name in files if "." in name}))
