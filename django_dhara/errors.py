@@ -240,3 +240,9 @@ class TaskInterrupted(Recorded):
 
 class TaskCanceled(Recorded):
     """The task was canceled. Raise it when `context.canceled` is true to end the task as CANCELED."""
+
+
+def add_note(error: BaseException, note: str) -> None:
+    """Like `error.add_note()`, which fails for a frozen dataclass."""
+    if isinstance(notes := vars(error).setdefault("__notes__", []), list) and note not in notes:
+        notes.append(note)

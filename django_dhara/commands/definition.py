@@ -12,6 +12,7 @@ from django.core.management import CommandError, call_command
 from django_dhara.commands.arguments import Declaration
 from django_dhara.commands.streams import Output, redirect
 from django_dhara.compat import InvalidTask, TaskResult, get_annotations
+from django_dhara.errors import add_note
 from django_dhara.signals import current_run
 from django_dhara.tasks import Call, Task, registry, task
 from django_dhara.tasks.arguments import value_checks
@@ -125,7 +126,7 @@ def _run(declaration: Declaration, args: tuple[Any, ...], options: dict[str, Any
         # Attach the output to the exception as a note. Putting it in the message would stop the admin from grouping
         # identical errors.
         if text := output.text(MAX_ERROR_OUTPUT).rstrip():
-            error.add_note(f"The output of {declaration.name} ended with:\n{text}")
+            add_note(error, f"The output of {declaration.name} ended with:\n{text}")
         raise
     else:
         return output.text()
@@ -153,5 +154,5 @@ def _call(name: str, args: tuple[Any, ...], options: dict[str, Any], output: Out
         if error.code:
             raise CommandError(f"{name} exited with code {error.code:d}.", returncode=error.code) from error
     except EOFError as error:
-        error.add_note("A command that runs as a task cannot prompt for input, because its stdin is empty.")
+        add_note(error, "A command that runs as a task cannot prompt for input, because its stdin is empty.")
         raise

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from django_dhara.compat import DjangoTask
 from django_dhara.conf import Options
 from django_dhara.encoding import private
-from django_dhara.errors import PayloadError
+from django_dhara.errors import PayloadError, PayloadTooLarge
 from django_dhara.flows import inputs
 from django_dhara.tasks import Call
 from django_dhara.tasks.arguments import bind_arguments
@@ -46,6 +46,8 @@ def _encode_and_build(call: Call, builder: RowBuilder, options: Options) -> Row:
         encoded, input_ids = inputs.encode(call, options)
     except PayloadError as error:
         error.add_note(f"This call of {call.task.module_path} was not enqueued.")
+        if isinstance(error, PayloadTooLarge):
+            error.add_note("The option MAX_PAYLOAD_BYTES limits the size of arguments.")
         raise
     if encoded.types:
         check_instances(encoded.types, call.task.backend)

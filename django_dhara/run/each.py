@@ -23,8 +23,7 @@ from django.db.models.lookups import In
 from django.db.models.query import ModelIterable
 
 from django_dhara.encoding.jsonb import compact
-from django_dhara.errors import LeaseLost, Snooze, SoftTimeout, StepError
-from django_dhara.run.step_failures import add_note
+from django_dhara.errors import LeaseLost, Snooze, SoftTimeout, StepError, add_note
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps.path import QUERY
 from django_dhara.steps.records import Record

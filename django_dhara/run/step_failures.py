@@ -29,6 +29,7 @@ from django_dhara.errors import (
     TaskCanceled,
     TaskFailed,
     WaitTimeout,
+    add_note,
 )
 from django_dhara.run import backoff
 from django_dhara.run.state import Attempt
@@ -454,9 +455,3 @@ class Failures:
         handled = self._origin(snooze.__context__, self._latest)
         is_stored = handled is not None and handled.is_final and handled.attempt is not None
         return is_stored and not (self._steps.run.stopping or isinstance(snooze.__context__, WaitTimeout | TaskFailed))
-
-
-def add_note(error: BaseException, note: str) -> None:
-    """Like `error.add_note()`, which fails for a frozen dataclass."""
-    if isinstance(notes := vars(error).setdefault("__notes__", []), list) and note not in notes:
-        notes.append(note)

@@ -16,6 +16,7 @@ from django_dhara import hooks
 from django_dhara.compat import DjangoTask, InvalidTask
 from django_dhara.conf import Options
 from django_dhara.encoding import payload, rare_options
+from django_dhara.errors import add_note
 from django_dhara.states import State
 from django_dhara.tasks.after import MARK, After
 from django_dhara.tasks.definition import Task
@@ -164,7 +165,7 @@ def _compute_line(task: Task, row: Row) -> str:
     try:
         line = task.limits[0].line_of(task, *encoded.received, types=None if encoded.values else encoded.types)
     except Exception as error:
-        error.add_note(f"Raised while evaluating per=... for a limit on {row.function}. Nothing was enqueued.")
+        add_note(error, f"Raised while evaluating per=... for a limit on {row.function}. Nothing was enqueued.")
         raise
     if row.inputs and f'"{MARK}"' in line:
         raise InvalidTask(

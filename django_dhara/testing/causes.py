@@ -15,6 +15,8 @@ from inspect import currentframe
 from typing import TYPE_CHECKING, Any
 from unittest import TestResult, mock
 
+from django_dhara.errors import add_note
+
 if TYPE_CHECKING:
     from django.test import SimpleTestCase
 
@@ -78,7 +80,7 @@ def _with_note(add: Callable[..., None]) -> Callable[..., None]:
 
     def add_with_note(*arguments: Any) -> None:
         if arguments[-1] is not None:
-            arguments[-1][1].add_note(f"\nTasks that failed in this test:\n\n{format_failures()}")
+            add_note(arguments[-1][1], f"\nTasks that failed in this test:\n\n{format_failures()}")
         add(*arguments)
 
     return add_with_note

@@ -387,7 +387,18 @@ def an_errback_is_skipped(s, wrong):
 @breaks(celery.a_step_gets_the_dict_of_the_step_before_it)
 def a_dict_loses_its_order(s, wrong):
     s.add("b", celery.celery_step, after=["a"], when="succeeded")
-    s.event("celery input", id="b", got="a", is_typed=True, keys=sorted(celery.KEYS) if wrong else celery.KEYS)
+    s.event("celery input", id="b", lease=2, got="a", is_typed=True, keys=sorted(celery.KEYS) if wrong else celery.KEYS)
+
+
+@breaks(celery.a_later_step_is_published_before_its_first_run)
+def a_step_is_not_published(s, wrong):
+    s.add("b", celery.celery_step, after=["a"], when="succeeded").event("celery published", id="a" if wrong else "b")
+    s.event("celery input", id="b", lease=1, got="a", is_typed=True, keys=celery.KEYS)
+
+
+@breaks(celery.a_step_that_raises_sends_task_failure)
+def a_failure_is_not_sent(s, wrong):
+    s.add("a", celery.celery_step, does="dies").die("a").event("celery failure", id="b" if wrong else "a")
 
 
 @breaks(celery.a_stopped_chain_does_not_go_on)

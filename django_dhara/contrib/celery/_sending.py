@@ -160,9 +160,10 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], raw_options
     options = _options.without_none(_options.without_keys(raw_options, "dhara_place"))
     _warn_about_options(task, options, position)
     message = _build_message(task, args, kwargs, options, position) if _publishing.has_receivers() else None
+    is_deferred = _is_published_by_worker(task, position)
     if message:
         options["dhara_published_to"] = writers = _publishing.possible_writers(task)
-        options["headers"] = message.send_before(lambda name: not position.after or name in writers)
+        options["headers"] = message.send_before(lambda name: not is_deferred or name in writers)
     call = _build_call(task, args, kwargs, options, position)
     if "task_id" in options:
         _lookup.release_task_id(options["task_id"])
@@ -171,9 +172,14 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], raw_options
     result.enqueued, result.is_placed = enqueued, "dhara_place" in raw_options
     result.ignored = not result.is_placed and ignores_result(task, options)
     _get_step(task)[1].append(result)
-    if message and not position.after:
+    if message and not is_deferred:
         message.send_after(result.id)
     return result
+
+
+def _is_published_by_worker(task: Task, position: FlowPosition) -> bool:
+    """A task that is not one of this project's Celery tasks may run where no publish signal is sent."""
+    return bool(position.after) and not task.is_foreign
 
 
 def ignores_result(task: Task, options: Mapping[str, Any]) -> bool:
@@ -241,7 +247,9 @@ def _build_call(task: Task, args: Any, kwargs: Any, options: dict[str, Any], pos
         when=position.when,
         idempotency_key=custom_id and _lookup.make_idempotency_key(custom_id),
         metadata=_metadata.build_metadata(
-            attributes, _flow_metadata(options, position), _arguments.build_order_note(task, stored_args, stored_kwargs)
+            attributes,
+            _flow_metadata(task, options, position),
+            _arguments.build_order_note(task, stored_args, stored_kwargs),
         ),
     )
     if position.continues and options.get("retries") and isinstance(native, NativeTask):
@@ -264,10 +272,12 @@ def _request_attributes(options: Mapping[str, Any]) -> dict[str, Any]:
     return _options.without_none(attributes) | {"properties": properties}
 
 
-def _flow_metadata(options: Mapping[str, Any], position: FlowPosition) -> dict[str, Any]:
+def _flow_metadata(task: Task, options: Mapping[str, Any], position: FlowPosition) -> dict[str, Any]:
     flow = {"role": position.role, **position.followers}
     # The task that calls an errback does not exist in Celery, so it is never published.
-    flow["unpublished"] = bool(position.after) and position.role != "errbacks" and _publishing.has_receivers()
+    flow["unpublished"] = (
+        _is_published_by_worker(task, position) and position.role != "errbacks" and _publishing.has_receivers()
+    )
     flow["published_to"] = flow["unpublished"] and options.get("dhara_published_to")
     for name, option in (("callbacks", "link"), ("errbacks", "link_error")):
         flow[name] = position.followers.get(name, 0) + len(_options.as_list(options.get(option)))

@@ -127,3 +127,10 @@ def test_an_errback_gets_a_frozen_exception(app, db):
     freeze.s().on_error(app.task(lambda request, error, traceback: seen.append(error)).s()).delay()
     run_all()
     assert seen == [FrozenError("cold")]
+
+
+def test_a_later_step_of_another_project_is_published_at_the_call(app, db, echo):
+    senders = []
+    signals.after_task_publish.connect(lambda sender, **named: senders.append(sender))
+    (echo.s() | app.signature("billing.charge")).delay()
+    assert senders == ["echo", "billing.charge"]

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from django.db import transaction
 
-from django_dhara.contrib.celery import Celery, Task, chain
+from django_dhara.contrib.celery import Celery, Task, chain, signals
 from django_dhara.states import NOT_NEEDED
 from tests.chaos.checker.evidence import FINAL
 from tests.chaos.mixed import catalog
@@ -61,6 +61,8 @@ if catalog.IS_IN_A_RUN:
     app = Celery("chaos", task_cls=Recorded)
     app.task(celery_step, bind=True, base=AfterCommit, throws=(Planned,))
     app.task(errback)
+    signals.after_task_publish.connect(lambda headers, **named: event("celery published", id=headers["id"]))
+    signals.task_failure.connect(lambda task_id, **named: event("celery failure", id=task_id))
 
 
 @action("user", 3)
@@ -117,6 +119,25 @@ def a_stopped_chain_does_not_go_on(e):
             is_success = (running.state, end.state, end.lease) == ("RUNNING", "COMPLETED", each["lease"])
             if is_success and not any(version.n < end.n for version in following[life.kwargs["uid"]].ends):
                 yield f"task {life.id} has stopped its chain, and the next step still waits", life
+
+
+@rule("celery")
+def a_later_step_is_published_before_its_first_run(e):
+    published = {each["id"] for each in e.of("celery published")}
+    for each in e.of("celery input"):
+        if each["lease"] == 1 and each["id"] not in published:
+            yield f"task {each['id']} ran without after_task_publish", each
+
+
+@rule("celery")
+def a_step_that_raises_sends_task_failure(e):
+    reported = {each["id"] for each in e.of("celery failure")}
+    for life in e.lives_of(celery_step):
+        has_raised = life.kwargs.get("does") == "dies" and any(
+            (end.state, end.lease) == ("DEAD", 1) for end in life.ends
+        )
+        if has_raised and life.id not in reported:
+            yield f"task {life.id} has died without task_failure", life
 
 
 @occurrence("Celery errbacks called", 1)
