@@ -25,8 +25,8 @@ from django_dhara.conf.shards import all_shards
 from django_dhara.database import sql
 from django_dhara.encoding.payload import check_text
 from django_dhara.errors import PayloadError
-from django_dhara.worker import health
-from django_dhara.worker.health import CheckResult, WorkerFilter
+from django_dhara.health import checks as health
+from django_dhara.health.checks import CheckResult, WorkerFilter
 
 app_name = "dhara_probes"
 

@@ -42,7 +42,7 @@ from django_dhara.api import openapi, problems, urls  # noqa: F401 - the address
 from django_dhara.conf import project
 from django_dhara.enqueue import general
 from django_dhara.run import execution
-from django_dhara.run.step_methods import StepMethods
+from django_dhara.steps.running.step_methods import StepMethods
 from django_dhara.telemetry import log_lines
 
 

@@ -4,6 +4,12 @@ An old path gives the same module object as the new one, so whatever is patched 
 for the other. The exception is a module whose path now belongs to a package: that package forwards its names.
 
 A module that has kept its path but lost some of its names gets a `__getattr__` that finds them.
+
+    tables.py   the modules that have moved
+    names.py    the functions, classes and constants that have moved or were renamed
+    members.py  the members and parameters that were renamed; classes.py adds them
+
+The other modules hold released code that Dhara itself no longer uses. They are only imported by way of an old name.
 """
 
 from __future__ import annotations
@@ -17,6 +23,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any
 
+from django_dhara._moved import classes
 from django_dhara._moved.names import RENAMED
 from django_dhara._moved.tables import ARRIVED, MOVED_FROM_36ADD36, MOVED_FROM_85BFF0D5, MOVED_FROM_DC27481, REPLACED
 
@@ -25,11 +32,13 @@ __all__ = ["MOVED", "RENAMED", "REPLACED", "Finder", "install", "released_name"]
 MOVED = MOVED_FROM_36ADD36 | MOVED_FROM_DC27481 | MOVED_FROM_85BFF0D5
 _PREFIX = "django_dhara."
 #: The oldest path of each module: a later entry replaces an earlier one.
-_OLDEST = {new: old for paths in (MOVED_FROM_DC27481, REPLACED, MOVED_FROM_36ADD36) for old, new in paths.items()}
-#: The packages that have moved, and their modules, by new path. `from old_package import module` never asks for the
-#: module's old path, so these have their old names under the new one.
-_MOVED_PACKAGES = {old.rpartition(".")[0] for old in MOVED} & MOVED.keys()
-_WITH_PACKAGE = {new: old for old, new in MOVED.items() if {old, old.rpartition(".")[0]} & _MOVED_PACKAGES}
+_OLDEST = {
+    new: old
+    for paths in (MOVED_FROM_85BFF0D5, MOVED_FROM_DC27481, REPLACED, MOVED_FROM_36ADD36)
+    for old, new in paths.items()
+}
+#: The old paths of the packages that have moved, by new path. `from old_package import module` asks the new package.
+_OLD_PACKAGES = {MOVED[package]: package for old in MOVED if (package := old.rpartition(".")[0]) in MOVED}
 
 
 def released_name(module: str, function: str = "") -> str:
@@ -48,7 +57,7 @@ class Finder(MetaPathFinder, Loader):
         short = name.removeprefix(_PREFIX) if name.startswith(_PREFIX) else None
         if short in MOVED:
             return ModuleSpec(name, self)
-        if short not in RENAMED and short not in REPLACED and short not in _WITH_PACKAGE:
+        if not any(short in table for table in (RENAMED, REPLACED, _OLD_PACKAGES, classes.MODULES)):
             return None
         spec = PathFinder.find_spec(name, path, target)
         if spec and spec.loader:
@@ -63,13 +72,13 @@ class Finder(MetaPathFinder, Loader):
     def exec_module(self, module: ModuleType) -> None:
         """The module has run already. Add the names that it had under its old path."""
         assert module.__spec__ is not None
-        old, module.__spec__ = module.__spec__.name.removeprefix(_PREFIX), module.__spec__.loader_state
-        for name in RENAMED.get(old, {}):
-            setattr(module, name, _renamed(old, name))
+        short, module.__spec__ = module.__name__.removeprefix(_PREFIX), module.__spec__.loader_state
+        for name in RENAMED.get(short, {}):
+            setattr(module, name, _renamed(short, name))
 
 
 class _WithOldNames(Loader):
-    """Wraps the loader of a module, only to add `__getattr__` to it."""
+    """Wraps the loader of a module, to give it and its classes their old names."""
 
     def __init__(self, loader: Loader) -> None:
         self._loader = loader
@@ -82,19 +91,19 @@ class _WithOldNames(Loader):
         module.__loader__ = module.__spec__.loader = self._loader
         vars(module)["__getattr__"] = partial(_old_name, module.__name__)
         self._loader.exec_module(module)
+        classes.add_old_members(module, module.__name__.removeprefix(_PREFIX))
 
 
 def _renamed(module: str, name: str) -> Any:
     place, _, new = RENAMED[module][name].rpartition(".")
-    return getattr(import_module(_PREFIX + (place or MOVED.get(module, module))), new)
+    return getattr(import_module(_PREFIX + (place or module)), new)
 
 
 def _old_name(module: str, name: str) -> Any:
     short = module.removeprefix(_PREFIX)
     if name in RENAMED.get(short, ()):
         return _renamed(short, name)
-    if name in RENAMED.get(old := _WITH_PACKAGE.get(short, ""), ()):
-        return _renamed(old, name)
+    old = _OLD_PACKAGES.get(short, "")
     if f"{old}.{name}" in MOVED and not _is_submodule(module, name):
         return import_module(f"{_PREFIX}{old}.{name}")
     # `from package import submodule` asks here first. It must not import, or be given, anything else.
@@ -102,6 +111,8 @@ def _old_name(module: str, name: str) -> Any:
         names = vars(import_module(_PREFIX + REPLACED[short]))
         if name in names:
             return names[name]
+        if name in RENAMED.get(REPLACED[short], ()):
+            return _renamed(REPLACED[short], name)
     raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
 

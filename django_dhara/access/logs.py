@@ -21,8 +21,8 @@ from django_dhara.conf import project
 from django_dhara.database import sql
 from django_dhara.encoding.jsonb import storable
 from django_dhara.encoding.tracebacks import OUTPUT_HEADING
-from django_dhara.lifecycle.cleanup import LOGS
 from django_dhara.models import RunLog
+from django_dhara.pruning.cleanup import LOGS
 from django_dhara.telemetry import log_lines
 
 #: Why the lines of a log are hidden: `REDACT` is set without `REDACT_LOGS`, or `REDACT_LOGS` has failed.

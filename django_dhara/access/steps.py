@@ -19,7 +19,7 @@ from django.db.models.functions import Left, Length
 from django_dhara.access import logs, redaction
 from django_dhara.commands.definition import is_command
 from django_dhara.database import sql
-from django_dhara.lifecycle.waits import has_table
+from django_dhara.flows.waits import has_table
 from django_dhara.models import Step
 from django_dhara.states import StepKind, StepState
 

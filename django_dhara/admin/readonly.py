@@ -173,9 +173,9 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         """Return the URL of an object's detail page, or of another of its views."""
         return reverse(f"admin:dhara_{self.opts.model_name}_{view}", args=[key], current_app=self.admin_site.name)
 
-    def redirect_with_warning(self, request: HttpRequest, told: str, url: str = "") -> HttpResponse:
-        """Redirect to `url`, or else to the list page, and show the text `told` there as a warning."""
-        self.message_user(request, told, messages.WARNING)
+    def redirect_with_warning(self, request: HttpRequest, message: str, url: str = "") -> HttpResponse:
+        """Redirect to `url`, or else to the list page, and show the text `message` there as a warning."""
+        self.message_user(request, message, messages.WARNING)
         return HttpResponseRedirect(url or self.changelist_url)
 
     def handle_non_post(self, request: HttpRequest, page: str) -> HttpResponse:
@@ -220,14 +220,6 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
                 self.opts.pk.to_python(key)
         except ValidationError as error:
             raise BadRequest("Invalid id.") from error
-
-    # Old names, kept for backward compatibility.
-    trail = breadcrumbs
-    list_address = changelist_url
-    page_of = object_url
-    gone = redirect_with_warning
-    not_pressed = handle_non_post
-    shown = escape_object
 
 
 class DetailAdmin(ReadOnlyAdmin):

@@ -30,8 +30,6 @@ NAME_LENGTH = 60
 #: Short aliases for the functions that replace invisible characters with visible escape sequences.
 visible, visible_lines = humanize.escape_invisible, humanize.escape_invisible_multiline
 format_duration, format_number = humanize.format_duration, humanize.format_number
-# Old names, kept for backward compatibility.
-span, grouped = format_duration, format_number
 
 
 def first_line(text: str, length: int = 200) -> str:

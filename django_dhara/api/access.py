@@ -44,9 +44,6 @@ class Caller:
         """
         return not self.queues or queue in self.queues
 
-    # Old names, kept for backward compatibility.
-    may, has = has_access, can_use_queue
-
 
 @dataclass(frozen=True, slots=True)
 class Requirement:

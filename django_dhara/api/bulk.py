@@ -16,9 +16,9 @@ from django_dhara.api.access import CANCEL, CHANGE, RETRY, VIEW_TASKS, Caller, g
 from django_dhara.api.problems import Problem, unavailable_error
 from django_dhara.api.service import endpoint
 from django_dhara.api.warnings import retry_warnings
-from django_dhara.lifecycle import Tally
 from django_dhara.models import BulkChange
 from django_dhara.operate import bulk, tasks
+from django_dhara.operate.transitions import Tally
 from django_dhara.tasks import backends, shards
 from django_dhara.telemetry import log_lines
 

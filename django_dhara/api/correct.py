@@ -18,8 +18,8 @@ from django_dhara.api.tasks import find_task_database, log_changes, task_not_fou
 from django_dhara.api.warnings import later_step_warnings, retry_warnings
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.errors import UnknownFunction
-from django_dhara.lifecycle import Tally
 from django_dhara.operate.correct import LockedTask, correct, lock_task
+from django_dhara.operate.transitions import Tally
 
 
 @endpoint(

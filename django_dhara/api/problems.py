@@ -89,9 +89,6 @@ class Problem(Exception):
         field = f"{prefix}.{self.field}" if self.field else prefix
         return Problem(self.kind, self.detail, field=field, errors=errors, headers=self.headers, **self.more)
 
-    # Old names, kept for backward compatibility.
-    under = with_field_prefix
-
     def document(self) -> dict[str, Any]:
         kind = KINDS[self.kind]
         members = {"type": TYPE + self.kind, "title": kind.title, "status": kind.status, "detail": self.detail}

@@ -18,8 +18,8 @@ from django_dhara.api.guesses import key_conflict_error
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
 from django_dhara.api.warnings import retry_warnings
-from django_dhara.lifecycle import Tally
 from django_dhara.operate import tasks
+from django_dhara.operate.transitions import Tally
 from django_dhara.results import TaskResult
 from django_dhara.states import State
 from django_dhara.tasks import registry, shards

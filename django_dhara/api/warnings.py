@@ -10,7 +10,7 @@ from pydantic import BaseModel, Field
 from django_dhara.api import decision
 from django_dhara.api.access import VIEW_TASKS, Caller
 from django_dhara.database import sql
-from django_dhara.lifecycle.copies import find_new_repeats
+from django_dhara.flows.copies import find_new_repeats
 from django_dhara.models import Step
 from django_dhara.operate.handlers import Handler, failure_handlers
 from django_dhara.states import StepKind, StepState

@@ -165,6 +165,3 @@ class Listener:
         self._test_deadline = inf
         self.is_receiving = self.is_receiving or False
         return True
-
-    # Old names, kept for backward compatibility.
-    heard = read_notified_queues

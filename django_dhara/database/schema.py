@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import pkgutil
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
 import psycopg
 
+from django_dhara import migrations
 from django_dhara.database.sql import NOT_MIGRATED, Execute
 
 T = TypeVar("T")
@@ -52,3 +54,24 @@ def optional_column(table: str, column: str) -> str:
     run statements do not need a catalog lookup to check for the column.
     """
     return f"(SELECT (SELECT {column} FROM (SELECT {table}.*) AS own) FROM (SELECT NULL::text AS {column}) AS absent)"
+
+
+#: The newest migration that workers of this version need. It is never newer than the last one of the previous release.
+#: This lets a deploy start the new code either before or after it applies the new migrations. See the "Release" section
+#: of CONTRIBUTING.md.
+REQUIRED_MIGRATION = "0011_limits_and_links"
+
+
+_APPLIED_MIGRATIONS = "/* dhara:migrations */ SELECT name FROM django_migrations WHERE app = 'dhara'"
+
+
+def missing_migrations(execute: Execute) -> list[str]:
+    """Return the required migrations that are not applied yet, in order. Newer migrations are ignored."""
+    required_names = [
+        module.name for module in pkgutil.iter_modules(migrations.__path__) if module.name <= REQUIRED_MIGRATION
+    ]
+    try:
+        applied_names = {name for (name,) in execute(_APPLIED_MIGRATIONS, {})}
+    except psycopg.errors.UndefinedTable:
+        applied_names = set()
+    return sorted(set(required_names) - applied_names)

@@ -16,6 +16,7 @@ from traceback import walk_stack
 from typing import Any, TypeVar, cast
 from uuid import UUID
 
+import psycopg
 from django.db import DatabaseError, OperationalError, connections, models, transaction
 from django.db.models.expressions import Expression
 from psycopg import sql
@@ -231,3 +232,17 @@ CHUNK = 5000
 
 def chunks(items: Sequence[T], size: int = CHUNK) -> Iterator[Sequence[T]]:
     return (items[start : start + size] for start in range(0, len(items), size))
+
+
+#: Errors that a retry cannot fix: the server or psycopg rejects the data.
+UNSTORABLE_ERRORS = (
+    psycopg.DataError,
+    psycopg.IntegrityError,
+    psycopg.InternalError,
+    psycopg.NotSupportedError,
+    psycopg.ProgrammingError,
+    psycopg.errors.ProgramLimitExceeded,
+    psycopg.errors.StatementTooComplex,
+    psycopg.errors.RaiseException,
+    UnicodeError,
+)

@@ -145,9 +145,6 @@ class DatabaseContext:
         """Return a context for each backend in this database."""
         return [BackendContext(self, backend) for backend in self.backends]
 
-    # Old names, kept for backward compatibility.
-    of_backends = backend_contexts
-
 
 class BackendContext:
     """Gives checks access to one backend's waiting tasks and workers.
@@ -157,7 +154,6 @@ class BackendContext:
 
     def __init__(self, case: DatabaseContext, backend: DharaBackend) -> None:
         self.db, self.alias, self.limits = case, backend.alias, case.limits
-        self.case = self.db  # Old name, kept for backward compatibility.
         self.options: Options = backend.settings
 
     def rows(self, statement: str, **parameters: Any) -> list[Any]:

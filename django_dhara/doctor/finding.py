@@ -44,9 +44,6 @@ class ProblemType:
         """
         return Finding(self.id, self.severity, self.title, what, self.why, self.remedy.format(**details), details)
 
-    # Old names, kept for backward compatibility.
-    seen = finding
-
 
 @dataclass(frozen=True, slots=True)
 class Finding:

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from django_dhara.doctor.context import BackendContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_count, format_duration, format_list
 from django_dhara.lifecycle.suspicion import is_cleared_sql
+from django_dhara.maintenance.pruner import get_retention_periods
 from django_dhara.models import SUSPECTED
 from django_dhara.models.retention import KEEP_SECONDS
 from django_dhara.models.tasks import IS_UNRESOLVED
 from django_dhara.stats.rules import failure_level
-from django_dhara.worker.maintenance import get_retention_periods
 
 NOT_SERVED = ProblemType(
     "dhara.D081", Severity.ERROR,

@@ -12,9 +12,9 @@ from django.apps import apps
 from django.db import connections, models
 
 from django_dhara.database import citus
+from django_dhara.database.schema import REQUIRED_MIGRATION
 from django_dhara.doctor.context import DatabaseContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_list
-from django_dhara.worker.registration import REQUIRED_MIGRATION
 
 #: SQL for the OIDs of the models' tables. A missing table gives NULL.
 _TABLE_OIDS = "(SELECT to_regclass(quote_ident(name)) FROM unnest(%(tables)s::text[]) AS name)"

@@ -8,7 +8,7 @@ from typing import Any
 from django_dhara.database.link_sql import ANY_STATUS, OPEN
 from django_dhara.doctor.context import BackendContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_duration, format_list
-from django_dhara.lifecycle.waits import has_table, step_id_sql
+from django_dhara.flows.waits import has_table, step_id_sql
 from django_dhara.steps.waiting import IS_ASLEEP, IS_WAIT
 
 #: How long an answer may go unnoticed, and how long a wait may outlast its deadline.

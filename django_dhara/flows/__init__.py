@@ -9,6 +9,9 @@
     follow_up.py   advances flows after a new task or an operator's change has been committed
     sweep.py       periodically advances any flows that were not advanced when a task ended
     cycles.py      finds subtasks that wait for the task that added them
+    wait_again.py  makes a released task wait again when a task that it depends on is revived
+    copies.py      finds the copies and the original of a task, and gives a retried task their place in flows
+    waits.py       wakes the tasks whose message has arrived, or whose called tasks have ended
     wait.py        `result.wait()`
     explain.py     describes what a task waits for
     tally.py       counts the tasks that a task waits for, for a progress bar

@@ -11,8 +11,8 @@ from django_dhara.database.sql import Execute
 from django_dhara.flows import links
 from django_dhara.flows.cycles import parts_in_cycles
 from django_dhara.flows.release import break_cycles, release
+from django_dhara.flows.waits import wake_answered
 from django_dhara.lifecycle.expire import DecidedTask
-from django_dhara.lifecycle.waits import wake_answered
 
 #: The maximum number of tasks per statement.
 BATCH = 1000
@@ -34,7 +34,7 @@ class Advance:
         #: The parents (task sets or tasks) of members and subtasks that have just succeeded. A success changes the
         #: parent's status only if none of its other members or subtasks is unfinished.
         self.progressed: set[UUID] = set()
-        #: Suspended tasks whose wait may be over; see `lifecycle/waits.py`.
+        #: Suspended tasks whose wait may be over; see `flows/waits.py`.
         self.suspended: set[UUID] = set()
         #: Tasks that were released or canceled but have not been returned by `run()` yet, for example because a later
         #: statement failed.

@@ -16,7 +16,7 @@ from django_dhara.errors import LeaseLost, TaskCanceled
 from django_dhara.flows import links
 from django_dhara.flows.follow_up import follow_up
 from django_dhara.flows.links import NewLink
-from django_dhara.lifecycle.pins import pin
+from django_dhara.pruning.pins import pin
 from django_dhara.tasks.after import After, TaskSet
 
 if TYPE_CHECKING:

@@ -207,8 +207,8 @@ class Flow:
 
         Dependent tasks that have not run yet go back to waiting for the retried tasks.
         """
-        from django_dhara.lifecycle.copies import find_repeats
-        from django_dhara.lifecycle.wait_again import wait_again
+        from django_dhara.flows.copies import find_repeats
+        from django_dhara.flows.wait_again import wait_again
 
         with transaction.atomic(using=self._database):
             execute, states = sql.on(self._database), self._states()

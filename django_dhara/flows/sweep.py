@@ -14,8 +14,8 @@ from uuid import UUID
 
 from django_dhara.database.link_sql import COMPLETED
 from django_dhara.database.sql import Execute
+from django_dhara.flows import waits
 from django_dhara.flows.advance import Advance
-from django_dhara.lifecycle import waits
 from django_dhara.lifecycle.expire import DecidedTask
 from django_dhara.models import AWAITING
 

@@ -1,6 +1,7 @@
 """The statements that change a task. There is one function for each state transition in `states.py`.
 
-Only this package, `limits/claim.py` (held -> running) and `flows/release.py` (the end of a wait) change a task's state.
+These are the statements on a task's path. Elsewhere, only `limits/claim.py` (held -> running), `flows/release.py` and
+`flows/wait_again.py` (the end and the return of a wait) and `operate/transitions.py` (operators) change a task's state.
 
     insert.py      new -> pending or held
     claim.py       pending -> running
@@ -9,20 +10,10 @@ Only this package, `limits/claim.py` (held -> running) and `flows/release.py` (t
     running.py     writes a run's start, lease renewals and progress
     own_runs.py    locks the rows of a worker's runs
     settle.py      writes a run's outcome
-    checkpoint.py  writes a checkpoint in the task function's own transaction
-    rescue.py      the reaper's statements: rescue lost runs, and prune old tasks
+    rescue.py      the reaper's statements, which rescue lost runs
     expire.py      cancels the tasks that have not started in time
-    change.py      operator actions: cancel, revive, copy, run now, skip a sleep, snooze, move, delete
     wake.py        handles `run_now()` for a task that is already due or running
-    wait_again.py  makes a released task wait again when a task that it depends on is revived
-    waits.py       wakes the tasks whose message has arrived, or whose called tasks have ended
-    copies.py      finds the copies and the original of a task, and gives a retried task their place in flows
     resolve.py     marks the dead tasks whose copy has completed
-    remove.py      deletes finished tasks
-    cleanup.py     deletes the steps and logs of deleted and erased tasks
-    retention.py   erases and deletes the tasks that have `erase` or `keep`
-    prune_cursor.py  lets the pruner skip the tasks that have a long `keep`
-    pins.py        protects the dependencies of a new task from deletion until the new task is committed
     followers.py   enqueues the `@on` followers when any of the above ends a task
     held.py        shared definitions for HELD tasks
     contents.py    reads the large columns of claimed tasks
@@ -50,22 +41,6 @@ a subquery into a join.
 Each function takes `execute`, which runs a statement on the worker's own session or on Django's connection (`sql.on`).
 """
 
-from django_dhara.lifecycle.change import (
-    CancelAnswer,
-    Tally,
-    cancel,
-    cancel_all,
-    change_priority_all,
-    change_queue_all,
-    copy_all,
-    delete_all,
-    revive,
-    revive_all,
-    run_now,
-    run_now_all,
-    skip_sleep_all,
-    snooze_all,
-)
 from django_dhara.lifecycle.claim import (
     Claim,
     ClaimResult,
@@ -82,10 +57,8 @@ from django_dhara.lifecycle.rescue import (
     ReaperCheckIn,
     RescuedTask,
     check_in_reaper,
-    count_expired,
     extend_expired_leases,
     has_abandoned,
-    prune,
     rescue,
 )
 from django_dhara.lifecycle.running import (
@@ -100,7 +73,6 @@ from django_dhara.lifecycle.running import (
 from django_dhara.lifecycle.settle import Ending, SettleResult, settle, settle_in_transaction
 
 __all__ = [
-    "CancelAnswer",
     "Claim",
     "ClaimResult",
     "ClaimView",
@@ -113,34 +85,19 @@ __all__ = [
     "Report",
     "RescuedTask",
     "SettleResult",
-    "Tally",
     "WorkerCommand",
-    "cancel",
-    "cancel_all",
-    "change_priority_all",
-    "change_queue_all",
     "check_in_reaper",
     "claim",
-    "copy_all",
-    "count_expired",
-    "delete_all",
     "extend_expired_leases",
     "get_due_tasks",
     "get_owned_runs",
     "has_abandoned",
-    "prune",
     "read_contents",
     "record_starts",
     "renew",
     "rescue",
-    "revive",
-    "revive_all",
-    "run_now",
-    "run_now_all",
     "settle",
     "settle_in_transaction",
-    "skip_sleep_all",
-    "snooze_all",
     "store_reports",
     "write_heartbeat",
 ]

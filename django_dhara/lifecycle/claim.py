@@ -134,9 +134,6 @@ class QueueSelection:
     def includes(self, queue: str) -> bool:
         return (not self.queues or queue in self.queues) and queue not in self.exclude
 
-    # Old names, kept for backward compatibility.
-    takes = includes
-
 
 def claim(
     execute: Execute,
@@ -163,7 +160,7 @@ def claim(
         lease_seconds: the length of the new leases.
         unknown: paths of functions that this process does not have. Their tasks are left for other workers.
         view: the `view` of an earlier claim. It keeps the scan cheap while PostgreSQL cannot remove the index entries
-            of claimed tasks. `worker/claim_scope.py` decides when a full scan is due.
+            of claimed tasks. `worker/claim/claim_scope.py` decides when a full scan is due.
         with_contents: False omits the columns that `read_contents` reads. If the server cannot convert such a value to
             text, the whole statement fails.
         max_lost: the number of lost runs that makes a task DEAD. Pass None unless the worker calls `decide_starts`

@@ -1,4 +1,4 @@
-"""Claims a single task by id, for a worker that was notified of only that task; see `worker/claim_timing.py`.
+"""Claims a single task by id, for a worker that was notified of only that task; see `worker/claims.py`.
 
 When only one task is claimed, PostgreSQL spends more time initializing the plan of the general `claim` statement than
 executing it. This simpler statement needs just one index scan.

@@ -322,6 +322,3 @@ class Capacities(dict[str, KeyCapacity]):
     def _holders_to_store(self, key: str) -> str | None:
         rule, holders = self[key].rule, self._holders.get(key, ())
         return "".join(holders) if rule.counts_slots and len(holders) < MAX_HOLDERS else None
-
-    # Old names, kept for backward compatibility.
-    share_out = allocate

@@ -300,12 +300,6 @@ class LimitClaimer:
     def _read_capacities(self, execute: Execute, lane: Lane, keys: set[str]) -> Capacities:
         return Capacities(execute, self._selection.backend, self._rules, keys, lane.function, self._last_scan)
 
-    # Old names, kept for backward compatibility.
-    look_at = scan_at
-    goes_on = has_work_within
-    look = scan
-    take = claim
-
 
 def _lane_sort_key(rotation: RoundRobin) -> tuple[int, float]:
     """Return a sort key that puts the highest priority first, and then the tasks that were served least recently."""

@@ -227,10 +227,3 @@ class RoundRobin:
         for _ in range(random.randint(0, len(self._ready))):
             _, line = heappop(self._ready)
             heappush(self._ready, (self._assign_position(line), line))
-
-    # Old names, kept for backward compatibility.
-    look_again = rescan
-    walk = scan_lines
-    set_aside = block_line
-    close = block_lane
-    served = mark_served

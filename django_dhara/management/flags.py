@@ -205,10 +205,6 @@ def parse_bool(raw: str) -> bool:
     return raw.lower() in ("1", "true", "yes", "on")
 
 
-#: An alias of `one_of`.
-choice = one_of
-
-
 def parse_name(raw: str) -> str:
     """Parse a name, rejecting characters that a shell allows but PostgreSQL cannot store."""
     try:

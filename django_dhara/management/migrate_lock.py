@@ -135,25 +135,21 @@ class Lock:
             cursor.execute(statement, [LOCK_KEY])
             return list(cursor.fetchall())
 
-    # Old names, kept for backward compatibility.
-    take = try_acquire
-    must_be_held = ensure_held
-
 
 @contextmanager
-def hold_lock(connection: BaseDatabaseWrapper, wait_seconds: float, tell: Callable[[str], None]) -> Iterator[Lock]:
+def hold_lock(connection: BaseDatabaseWrapper, wait_seconds: float, report: Callable[[str], None]) -> Iterator[Lock]:
     """Hold the migration lock for the duration of the block, waiting first if another process holds it.
 
     Args:
         wait_seconds: how long to wait for another process.
-        tell: a callback that prints a message. It is called once if this process has to wait.
+        report: a callback that prints a message. It is called once if this process has to wait.
 
     Raises:
         CommandError: the connection cannot hold a lock, or another process still has it.
     """
     _name_session(connection)
     lock = Lock(connection)
-    _wait_for_lock(lock, wait_seconds, tell)
+    _wait_for_lock(lock, wait_seconds, report)
     try:
         yield lock
     finally:

@@ -149,10 +149,6 @@ class History:
             ):
                 yield row
 
-    # Old names, kept for backward compatibility.
-    troubles = find_problems
-    keep = save_digests
-
 
 def _stored_values(row: AppliedMigration) -> tuple[object, ...]:
     return row.digest, row.file_may_go, row.accepted_at

@@ -17,9 +17,9 @@ from time import monotonic
 
 from django.utils import autoreload
 
+from django_dhara.health.heartbeat_file import HeartbeatFile
 from django_dhara.telemetry import log_lines
 from django_dhara.worker import Worker
-from django_dhara.worker.heartbeat_file import HeartbeatFile
 
 #: How often the supervisor checks its workers.
 POLL_SECONDS = 0.1

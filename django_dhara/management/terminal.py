@@ -114,10 +114,6 @@ class Terminal:
         if self._is_suspend_pending:
             self._suspend(signal.SIGTSTP, None)
 
-    # Old names, kept for backward compatibility.
-    taken = full_screen
-    key = read_key
-
 
 def _exit_on_signal(number: int, frame: FrameType | None) -> None:
     raise SystemExit(128 + number)

@@ -16,10 +16,11 @@ from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
 from django_dhara import __version__, stats
+from django_dhara.health import checks
 from django_dhara.tasks import registry
 from django_dhara.telemetry import counters
-from django_dhara.worker import Worker, health
-from django_dhara.worker.summary import WorkerState
+from django_dhara.worker import Worker
+from django_dhara.worker.control.summary import WorkerState
 
 _FUNCTION_LABELS = ("backend", "queue", "function")
 #: The Prometheus histograms use every fourth bucket of Dhara's own statistics, from 1 ms to 19 hours. Each upper bound
@@ -129,7 +130,7 @@ class WorkerFamilies(Collector):
 
 def enqueueable_functions() -> set[tuple[str, str, str]]:
     """Return (backend, default queue, path) for each task function that this process can enqueue on a Dhara backend."""
-    aliases = {backend.alias for backend in health.get_valid_backends()}
+    aliases = {backend.alias for backend in checks.get_valid_backends()}
     return {labels for labels in registry.loaded() if labels[0] in aliases}
 
 

@@ -15,10 +15,10 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
 
 from django_dhara.access import gate
+from django_dhara.health import checks
 from django_dhara.metrics import shared
 from django_dhara.metrics.families import ProcessFamilies
 from django_dhara.metrics.queue import QueueFamilies
-from django_dhara.worker import health
 
 app_name = "dhara_metrics"
 
@@ -30,7 +30,7 @@ def registry() -> CollectorRegistry:
     """Return the registry with all metrics of the site."""
     collectors = CollectorRegistry(auto_describe=False)
     collectors.register(shared.SharedFamilies() if shared.is_enabled() else ProcessFamilies())
-    collectors.register(QueueFamilies(health.get_valid_backends))
+    collectors.register(QueueFamilies(checks.get_valid_backends))
     return collectors
 
 

@@ -45,7 +45,7 @@ class PostgresExpression(models.Func):
 class PruneCursor(models.Model):
     """A saved position that lets the pruner skip old tasks with a long `keep` period.
 
-    See `lifecycle/prune_cursor.py`.
+    See `pruning/prune_cursor.py`.
     """
 
     id = models.BigAutoField(primary_key=True)

@@ -21,10 +21,10 @@ from django_dhara import search
 from django_dhara.database import sql
 from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import TooSlow
-from django_dhara.lifecycle import Tally
-from django_dhara.lifecycle.wait_again import wait_for_revived
+from django_dhara.flows.wait_again import wait_for_revived
 from django_dhara.models import BulkChange, Task
 from django_dhara.operate import tasks
+from django_dhara.operate.transitions import Tally
 from django_dhara.search.sources import resolve_ids
 
 #: The number of tasks to fetch per search.

@@ -17,10 +17,10 @@ from django_dhara import search
 from django_dhara.database import sql
 from django_dhara.database.link_sql import COMPLETED, NEWEST_CHILD, is_child_of
 from django_dhara.database.schema import supports_held_tasks
-from django_dhara.lifecycle.change import COPY_KEY
+from django_dhara.flows.wait_again import RELEASED_WHEN
 from django_dhara.lifecycle.resolve import BY_HAND, COPY_OF
-from django_dhara.lifecycle.wait_again import RELEASED_WHEN
 from django_dhara.models import Task
+from django_dhara.operate.transitions import COPY_KEY
 from django_dhara.states import State
 from django_dhara.tasks import registry
 

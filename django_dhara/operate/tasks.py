@@ -22,6 +22,7 @@ from django_dhara.database.blocking import blocking
 from django_dhara.database.locking import lock_tasks
 from django_dhara.database.sql import chunks
 from django_dhara.encoding.ids import new_id
+from django_dhara.operate import transitions
 from django_dhara.signals import calls_user_code, has_active_receivers, task_committed
 from django_dhara.tasks import shards
 from django_dhara.tasks.backends import dhara_backends, get_dhara_backend, wake_at_commit
@@ -31,7 +32,7 @@ from django_dhara.tasks.options import check_queue
 if TYPE_CHECKING:
     from django_dhara import models
     from django_dhara.backend import DharaBackend
-    from django_dhara.lifecycle import CancelAnswer, Tally
+    from django_dhara.operate.transitions import CancelAnswer, Tally
 
 
 #: The operations that can be applied to tasks. `copy` reruns a task as a new one, and `snooze` delays a task.
@@ -229,22 +230,21 @@ def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False
     Raises:
         ValueError: an argument is missing, unknown or not valid; see `check_arguments`.
     """
-    from django_dhara import lifecycle
 
     cleaned_arguments = check_arguments(verb, arguments)
     if verb == "change_queue":
         cleaned_arguments["without"] = _backends_without_queue(str(cleaned_arguments["queue"]))
     verbs: Mapping[Verb, Callable[..., Tally]] = {
-        "cancel": lifecycle.cancel_all,
-        "revive": lifecycle.revive_all,
+        "cancel": transitions.cancel_all,
+        "revive": transitions.revive_all,
         "retry_from": partial(_retry_all_from, database),
-        "run_now": lifecycle.run_now_all,
-        "skip_sleep": lifecycle.skip_sleep_all,
+        "run_now": transitions.run_now_all,
+        "skip_sleep": transitions.skip_sleep_all,
         "copy": _copy_all,
-        "change_queue": lifecycle.change_queue_all,
-        "change_priority": lifecycle.change_priority_all,
-        "snooze": lifecycle.snooze_all,
-        "delete": lifecycle.delete_all,
+        "change_queue": transitions.change_queue_all,
+        "change_priority": transitions.change_priority_all,
+        "snooze": transitions.snooze_all,
+        "delete": transitions.delete_all,
     }
     # These two operations need a transaction to keep their locks from one statement to the next.
     with transaction.atomic(using=database, savepoint=False) if verb in ("delete", "revive") else nullcontext():
@@ -340,11 +340,10 @@ def _as_number(value: object) -> float:
 
 
 def _retry_all_from(database: str, execute: Any, ids: Sequence[UUID], *, step: str, wait: bool) -> Tally:
-    from django_dhara import lifecycle
     from django_dhara.steps.repair import forget_failure
 
     with transaction.atomic(using=database):
-        tally = lifecycle.revive_all(execute, ids, wait=wait)
+        tally = transitions.revive_all(execute, ids, wait=wait)
         for id_ in tally.changed.get("revived", ()):
             # The stronger lock waits for a run that has lost its lease while it was committing a later try of the step.
             with lock_tasks(database, [id_], "UPDATE"):
@@ -353,9 +352,8 @@ def _retry_all_from(database: str, execute: Any, ids: Sequence[UUID], *, step: s
 
 
 def _copy_all(execute: Any, ids: Sequence[UUID], *, wait: bool) -> Tally:
-    from django_dhara import lifecycle
 
-    return lifecycle.copy_all(execute, {id_: new_id() for id_ in ids}, wait=wait)
+    return transitions.copy_all(execute, {id_: new_id() for id_ in ids}, wait=wait)
 
 
 def _announce_copies(database: str, ids: Sequence[UUID]) -> None:

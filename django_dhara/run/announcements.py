@@ -27,10 +27,10 @@ from django_dhara.models import Task
 from django_dhara.results import append_canceled_error, read_results
 from django_dhara.run.context import build_run_result
 from django_dhara.run.state import Run
-from django_dhara.run.steps import FOREVER
 from django_dhara.schedules.tick import StartedTask
 from django_dhara.signals import call_while_handling, calls_user_code, has_active_receivers, send_signal
 from django_dhara.states import QUEUED, Discarded, Failed, Outcome, Snoozed, State, TimedOut
+from django_dhara.steps.running.steps import FOREVER
 
 Call = Callable[[], Any]
 

@@ -31,24 +31,15 @@ from uuid import UUID
 from django.conf import settings
 
 from django_dhara import __version__, signals
+from django_dhara.checkpoints import lease_lost_error
 from django_dhara.compat import task_backends
 from django_dhara.conf import Options
-from django_dhara.database import failover
+from django_dhara.database import failover, spare_connections
 from django_dhara.lifecycle import Claim
 from django_dhara.logs import capture
 from django_dhara.logs.lines import Line
-from django_dhara.run import (
-    announcements,
-    child_gate,
-    execution,
-    isolation,
-    query_interrupt,
-    soft_timeout,
-    spare_connections,
-    stacks,
-)
+from django_dhara.run import announcements, child_gate, execution, isolation, query_interrupt, soft_timeout, stacks
 from django_dhara.run.async_executor import call_coroutine
-from django_dhara.run.checkpoints import lease_lost_error
 from django_dhara.run.child_gate import PROTOCOL
 from django_dhara.run.state import Run
 from django_dhara.states import HandedBack, Outcome

@@ -340,16 +340,16 @@ class ChildProcess:
         else:
             self._connection.send(("answer", number, True))
 
-    def request_stack(self, run: Run, tell: stacks.AnswerCallback) -> bool:
+    def request_stack(self, run: Run, callback: stacks.AnswerCallback) -> bool:
         """Request the child's stack if it is executing `run`, and return whether it is.
 
-        The stack is passed to the `tell` callback. This method is safe to call from any thread, because the request is
+        The stack is passed to `callback`. This method is safe to call from any thread, because the request is
         sent by the thread that serves the child.
         """
         with self._lock:
             is_executing = bool(self._runs) and self._runs[0] is run
             if is_executing:
-                self._stack_requests.append(tell)
+                self._stack_requests.append(callback)
         return is_executing
 
     def _send_stack_requests(self) -> None:
@@ -396,9 +396,6 @@ class ChildProcess:
         if self.is_alive:
             with suppress(ProcessLookupError):
                 os.killpg(self._process.pid, signal.SIGKILL)
-
-    # Old names, kept for backward compatibility.
-    lives, problem, ask = is_alive, wait_until_ready, request_stack
 
 
 def _spawn(folder: str | None, gate: int) -> tuple[subprocess.Popen[bytes], Connection[Any, Any]]:

@@ -20,16 +20,17 @@ from django_dhara.encoding.calls import restore_call_if_possible
 from django_dhara.errors import TaskCanceled
 from django_dhara.results import to_django_datetime
 from django_dhara.run import soft_timeout
-from django_dhara.run.step_methods import StepMethods
 from django_dhara.schedules.slots import TaskSlot, parse_slot
 from django_dhara.states import State
+from django_dhara.steps.running.step_methods import StepMethods
 from django_dhara.tasks import Call, celery_hints
 from django_dhara.tasks.calls import validate_calls
 from django_dhara.tasks.routing import route
 from django_dhara.telemetry import tracing
 
 if TYPE_CHECKING:
-    from django_dhara.run.state import Attempt, Run
+    from django_dhara.run.state import Run
+    from django_dhara.steps.records import Attempt
 
 
 class Context(TaskContext, StepMethods):
@@ -126,7 +127,7 @@ class Context(TaskContext, StepMethods):
 
         A value that was rolled back does not count.
         """
-        from django_dhara.run import checkpoints
+        from django_dhara import checkpoints
 
         text = checkpoints.get_current_checkpoint(self._run)
         return json.loads(text) if text else None
@@ -149,7 +150,7 @@ class Context(TaskContext, StepMethods):
         soft_timeout.raise_if_due()
 
     def _store_checkpoint(self, text: str) -> None:
-        from django_dhara.run import checkpoints
+        from django_dhara import checkpoints
 
         checkpoints.save(self._run, text)
 

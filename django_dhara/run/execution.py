@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from asgiref.sync import sync_to_async
 from django.db import transaction
 
-from django_dhara import hooks, lifecycle
+from django_dhara import checkpoints, hooks, lifecycle
 from django_dhara.compat import task_backends, task_started
 from django_dhara.database import sql
 from django_dhara.encoding import calls, payload, rare_options
@@ -46,10 +46,9 @@ from django_dhara.lifecycle.resolve import COPY_OF
 from django_dhara.limits import keys
 from django_dhara.logs.scrubbing import scrub
 from django_dhara.results import has_typed_value
-from django_dhara.run import backoff, checkpoints, soft_timeout, unstarted
+from django_dhara.run import backoff, soft_timeout, unstarted
 from django_dhara.run.context import Context, build_run_result
 from django_dhara.run.state import Run
-from django_dhara.run.step_methods import may_have_skipped_steps, steps_of
 from django_dhara.signals import calls_user_code, current_run, current_task, has_active_receivers, send_signal
 from django_dhara.states import (
     EXPECTED,
@@ -68,11 +67,12 @@ from django_dhara.states import (
     TimedOut,
 )
 from django_dhara.steps import path
+from django_dhara.steps.running.step_methods import may_have_skipped_steps, steps_of
 from django_dhara.tasks import Task, registry
 from django_dhara.telemetry import log_lines, tracing
 
 if TYPE_CHECKING:
-    from django_dhara.run.steps import Steps
+    from django_dhara.steps.running.steps import Steps
 
 #: The return type of the `call` argument of `run_task`: an outcome, or a coroutine that returns an outcome.
 Ended = TypeVar("Ended")

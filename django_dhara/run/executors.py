@@ -83,9 +83,9 @@ class Executor:
         except IndexError:
             return None
 
-    def show_stack(self, run: Run, tell: stacks.AnswerCallback) -> None:
+    def show_stack(self, run: Run, callback: stacks.AnswerCallback) -> None:
         """Pass the current stack of the run's function to the given callback, possibly later and on another thread."""
-        stacks.request_stack(tell, lambda: self._describe_stack(run))
+        stacks.request_stack(callback, lambda: self._describe_stack(run))
 
     def place(self, run: Run) -> TracebackType | None:
         """Return a traceback that shows where the run's function currently is, or None if it is not running."""

@@ -28,8 +28,8 @@ from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
 from django_dhara.compat import task_backends
-from django_dhara.database import failover
-from django_dhara.run import commits, overdue, soft_timeout, spare_connections
+from django_dhara.database import commits, failover, spare_connections
+from django_dhara.run import overdue, soft_timeout
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.optimizations import expect, is_usable
 

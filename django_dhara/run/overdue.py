@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from django_dhara.database import commits
 from django_dhara.errors import TaskTimeout
-from django_dhara.run import commits, soft_timeout
+from django_dhara.run import soft_timeout
 from django_dhara.signals import current_run
 from django_dhara.states import Outcome, TimedOut
 

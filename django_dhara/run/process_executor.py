@@ -59,7 +59,7 @@ class ProcessExecutor(PlainExecutor):
     Args:
         size: the number of child processes.
         done, pass_on: see `PlainExecutor`.
-        ring: a callback that wakes the control loop when a child is ready.
+        wake: a callback that wakes the control loop when a child is ready.
         fail: called with a reason if child processes fail to start, or if a thread that serves one has crashed.
         max_tasks: a child is replaced after this many runs, or never if this is 0.
         is_too_large: called with a child's process id between runs. The child is replaced if this returns True.
@@ -74,7 +74,7 @@ class ProcessExecutor(PlainExecutor):
         done: DoneCallback,
         pass_on: DoneCallback | None,
         *,
-        ring: Callable[[], None],
+        wake: Callable[[], None],
         fail: FailCallback,
         max_tasks: int = 0,
         is_too_large: Callable[[int], bool] | None = None,
@@ -84,7 +84,7 @@ class ProcessExecutor(PlainExecutor):
                 "PROCESSES requires DJANGO_SETTINGS_MODULE, because child processes cannot use settings.configure()."
             )
         super().__init__(size, done, pass_on, fail)
-        self._on_ready = ring
+        self._on_ready = wake
         self._max_tasks, self._is_too_large = max_tasks, is_too_large
         #: The working directory for new child processes. It is saved at startup, because an async task function may
         #: later change the worker's directory.
@@ -146,15 +146,15 @@ class ProcessExecutor(PlainExecutor):
         for child in list(self._children):
             child.kill(run)
 
-    def show_stack(self, run: Run, tell: stacks.AnswerCallback) -> None:
+    def show_stack(self, run: Run, callback: stacks.AnswerCallback) -> None:
         """Request the stack of the run's child process, and pass it to the given callback.
 
         While the function is still being imported, the stack of the importing thread is used instead.
         """
         if run in self._importing:
-            super().show_stack(run, tell)
-        elif not any(child.request_stack(run, tell) for child in list(self._children)):
-            tell(stacks.ENDED)
+            super().show_stack(run, callback)
+        elif not any(child.request_stack(run, callback) for child in list(self._children)):
+            callback(stacks.ENDED)
 
     def place(self, run: Run) -> TracebackType | None:
         """Return a traceback only while the function is being imported.

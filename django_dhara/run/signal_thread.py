@@ -63,6 +63,3 @@ class SignalThread:
         except BaseException:
             with suppress(BaseException):  # logging may fail too, if the original error came from a broken log handler
                 log_lines.ANNOUNCEMENT_FAILED.log_throttled("", exc_info=True)
-
-    # Old names, kept for backward compatibility.
-    lives = is_alive

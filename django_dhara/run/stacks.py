@@ -29,9 +29,9 @@ ELSEWHERE, WAITS, ENDED, SILENT = (
 )
 
 
-def request_stack(tell: AnswerCallback, look: Callable[[], Any]) -> None:
-    """On a new thread, call `look()` to capture a stack, and pass the result to the `tell` callback."""
-    run_in_thread(lambda: tell(look()))
+def request_stack(callback: AnswerCallback, capture: Callable[[], Any]) -> None:
+    """On a new thread, call `capture()` to capture a stack, and pass the result to `callback`."""
+    run_in_thread(lambda: callback(capture()))
 
 
 def run_in_thread(call: Callable[[], Any]) -> None:

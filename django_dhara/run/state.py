@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from math import inf
 from time import monotonic
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 from uuid import UUID
 
 from django_dhara.compat import DjangoTask, TaskResult
@@ -16,10 +16,11 @@ from django_dhara.encoding import payload, rare_options
 from django_dhara.lifecycle import Claim
 from django_dhara.logs.lines import Line, LogBuffer
 from django_dhara.states import Outcome, State
+from django_dhara.steps.records import Attempt
 from django_dhara.tasks import Task, registry
 
 if TYPE_CHECKING:
-    from django_dhara.run.steps import Steps
+    from django_dhara.steps.running.steps import Steps
 
 
 class Reporter(Protocol):
@@ -42,14 +43,6 @@ class Reporter(Protocol):
         Raises:
             LeaseLost: the run has lost its lease.
         """
-
-
-class Attempt(NamedTuple):
-    """The values of `context.attempt`, `context.failures` and `context.is_last_attempt`."""
-
-    number: int
-    failures: int
-    is_last: bool
 
 
 @dataclass(slots=True, eq=False)

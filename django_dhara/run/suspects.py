@@ -35,13 +35,13 @@ class SuspectProcess:
 
     Args:
         done: called with each finished run, on the thread that ran it.
-        ring: a callback that wakes the control loop.
+        wake: a callback that wakes the control loop.
         fail: called when a thread has crashed.
         limits: `max_tasks` and `is_too_large`; see `ProcessExecutor`.
     """
 
-    def __init__(self, done: DoneCallback, *, ring: Callable[[], None], fail: FailCallback, **limits: Any) -> None:
-        self._done, self._wake_loop, self._fail, self._limits = done, ring, fail, limits
+    def __init__(self, done: DoneCallback, *, wake: Callable[[], None], fail: FailCallback, **limits: Any) -> None:
+        self._done, self._wake_loop, self._fail, self._limits = done, wake, fail, limits
         #: The executor that owns the child, or None if there is no child.
         self.ground: ProcessExecutor | None = None
         #: When this executor last ran a task.
@@ -60,7 +60,7 @@ class SuspectProcess:
         if self.ground is None and self._last_used >= self._fallback_until:
             try:
                 self.ground = ProcessExecutor(
-                    1, self._done, None, ring=self._wake_loop, fail=self._on_failure, **self._limits
+                    1, self._done, None, wake=self._wake_loop, fail=self._on_failure, **self._limits
                 )
             except ImproperlyConfigured as error:
                 self._give_up(str(error))

@@ -30,7 +30,7 @@ from django_dhara.access import redaction
 from django_dhara.database import sql
 from django_dhara.database.schema import supports_held_tasks
 from django_dhara.encoding.user_text import JSON_WORDS
-from django_dhara.lifecycle.waits import has_table
+from django_dhara.flows.waits import has_table
 from django_dhara.models import Worker
 from django_dhara.search import language
 from django_dhara.search.language import PAYLOAD, TEXT, Search, Term, is_id

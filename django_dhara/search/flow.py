@@ -16,7 +16,7 @@ from uuid import UUID
 from django_dhara.database import sql
 from django_dhara.database.link_sql import ANY_STATUS, CANCELED, COMPLETED, DEAD, OPEN
 from django_dhara.database.schema import supports_held_tasks
-from django_dhara.lifecycle.wait_again import RELEASED_WHEN
+from django_dhara.flows.wait_again import RELEASED_WHEN
 
 #: At most `MAX_READ` tasks are loaded. For a hub (a task or set with many links), at most `SAMPLE` links per status are
 #: followed, and at most `MAX_COUNTED` neighbors are counted.

@@ -12,7 +12,6 @@ still open, and snoozes again.
 - `messages.py` has `send()`, and `calls.py` links a task to the tasks that it calls.
 - `repair.py` forgets a stored failure, for an operator's retry, and `path.py` lists the steps before a correction.
 - `waiting.py` finds the wait at which a task is asleep, and `explain.py` describes it.
-- `run/steps.py` and `run/each.py` implement the methods of the context. `run/decision.py` keeps a function from
-  swallowing a refusal, and `run/step_failures.py` keeps a replay on the path that an exception has opened.
-- `lifecycle/waits.py` wakes tasks, and `lifecycle/cleanup.py` deletes the steps of deleted tasks.
+- `running/` implements the methods of the context.
+- `flows/waits.py` wakes tasks, and `pruning/cleanup.py` deletes the steps of deleted tasks.
 """

@@ -19,9 +19,9 @@ from django_dhara.errors import StepError
 from django_dhara.flows.follow_up import follow_up
 from django_dhara.flows.link_tasks import check_upstreams_on_commit, waits_for_task
 from django_dhara.flows.links import mark
-from django_dhara.lifecycle.pins import pin
-from django_dhara.lifecycle.waits import step_id_sql
+from django_dhara.flows.waits import step_id_sql
 from django_dhara.models import Task
+from django_dhara.pruning.pins import pin
 from django_dhara.results import describe_failure, read_results
 from django_dhara.states import ERASED, REPLACED, State
 from django_dhara.steps.records import CalledTask

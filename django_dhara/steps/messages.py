@@ -159,7 +159,7 @@ def no_room_error(task: UUID) -> PayloadTooLarge:
 
 
 def _wake(database: str, task: UUID) -> None:
-    from django_dhara.lifecycle import waits
+    from django_dhara.flows import waits
 
     for woken_task in waits.wake_answered(sql.on(database), [task]):
         wake(database, woken_task.backend, woken_task.queue)

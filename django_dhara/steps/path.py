@@ -34,8 +34,8 @@ from django_dhara.database import sql
 from django_dhara.encoding import private
 from django_dhara.encoding.jsonb import compact
 from django_dhara.errors import StepError
+from django_dhara.flows.waits import has_table
 from django_dhara.lifecycle import Claim
-from django_dhara.lifecycle.waits import has_table
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps.failures import BEFORE, step_name
 from django_dhara.steps.records import Record, display_name

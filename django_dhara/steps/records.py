@@ -110,3 +110,11 @@ def check_name(name: object) -> str:
 def display_name(row_name: str) -> str:
     """Return the name of a row as people read and type it. The names of some failures contain a no-break space."""
     return row_name.replace("\N{NO-BREAK SPACE}", " ")
+
+
+class Attempt(NamedTuple):
+    """The values of `context.attempt`, `context.failures` and `context.is_last_attempt`."""
+
+    number: int
+    failures: int
+    is_last: bool

@@ -9,7 +9,7 @@ from django.db.models import Q
 from django.db.models.functions import Length, Now
 
 from django_dhara.database import sql
-from django_dhara.lifecycle.waits import has_table
+from django_dhara.flows.waits import has_table
 from django_dhara.models import Step
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps import calls, path

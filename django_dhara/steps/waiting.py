@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, array
-from django_dhara.lifecycle.waits import has_table
+from django_dhara.flows.waits import has_table
 from django_dhara.states import QUEUED, StepKind, StepState
 from django_dhara.steps.explain import WAIT_KINDS
 from django_dhara.steps.records import Record

@@ -75,9 +75,6 @@ class LogThrottle:
             states, self._states = self._states, {}
         yield from ((key, state.suppressed) for key, state in states.items() if state.suppressed)
 
-    # Old names, kept for backward compatibility.
-    sum_up = flush
-
 
 @dataclass(slots=True)
 class _ThrottleState:
@@ -110,9 +107,6 @@ class Event:
     def is_enabled(self) -> bool:
         return self.logger.isEnabledFor(self.level)
 
-    # Old names, kept for backward compatibility.
-    is_heard = is_enabled
-
     def log(self, *, exc_info: Any = None, stacklevel: int = 1, **values: Any) -> None:
         """Log the event. Fields that are not in the message text become attributes of the record only."""
         if self.is_enabled:
@@ -133,9 +127,6 @@ class Event:
         elif suppressed is not None:
             self._write(self.text, values, exc_info, 1)
         return suppressed is not None
-
-    # Old names, kept for backward compatibility.
-    tell, murmur = log, log_throttled
 
     def _write(self, text: str, values: dict[str, Any], exc_info: Any, stacklevel: int) -> None:
         fields = {name: to_log_value(value) for name, value in values.items()}

@@ -15,6 +15,7 @@ from django.db import connections
 from django.utils import timezone
 
 from django_dhara import results
+from django_dhara.checkpoints import lease_lost_error
 from django_dhara.compat import DjangoTask
 from django_dhara.conf import Options
 from django_dhara.encoding import payload
@@ -23,15 +24,14 @@ from django_dhara.enqueue.rows import build_row
 from django_dhara.errors import Suspended, TaskFailed, WaitTimeout
 from django_dhara.lifecycle import Claim
 from django_dhara.limits.rate_tokens import throttle_seconds
-from django_dhara.run.checkpoints import lease_lost_error
 from django_dhara.run.context import Context
-from django_dhara.run.decision import Decision
 from django_dhara.run.execution import decode
 from django_dhara.run.state import Run
 from django_dhara.schedules.slots import TaskSlot, as_metadata
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps import values as step_values
 from django_dhara.steps.records import Record
+from django_dhara.steps.running.decision import Decision
 from django_dhara.tasks import Call
 from django_dhara.tasks.backends import backend_of
 from django_dhara.tasks.shards import any_backend_of

@@ -37,6 +37,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.db import DatabaseError
 from django.utils import timezone, translation
 
+from django_dhara import checkpoints
 from django_dhara.backend import DharaBackend, QueueBackend
 from django_dhara.compat import TaskResultDoesNotExist, task_backends
 from django_dhara.durations import parse_time_or_duration
@@ -44,7 +45,7 @@ from django_dhara.errors import Suspended
 from django_dhara.lifecycle import Claim
 from django_dhara.limits import rate_tokens
 from django_dhara.results import TaskResult
-from django_dhara.run import announcements, checkpoints, execution
+from django_dhara.run import announcements, execution
 from django_dhara.run.state import Run
 from django_dhara.states import Completed, Discarded, Failed, HandedBack, Outcome, Snoozed, State, StepKind, TimedOut
 from django_dhara.tasks.shards import expand

@@ -1,4 +1,4 @@
-"""Implements the `erase` option for the in-memory backends. The rules are the same as in `lifecycle/retention.py`."""
+"""Implements the `erase` option for the in-memory backends. The rules are the same as in `pruning/retention.py`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stores steps and messages in memory. The rules are the same as in `steps/store.py` and `lifecycle/waits.py`."""
+"""Stores steps and messages in memory. The rules are the same as in `steps/store.py` and `flows/waits.py`."""
 
 from __future__ import annotations
 

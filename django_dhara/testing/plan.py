@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any, NamedTuple
 
-from django_dhara.run.steps import FOREVER
+from django_dhara.steps.running.steps import FOREVER
 
 #: A task is *parked* if it is in a wait without a timeout, and so is not due within this time. With `leave_waiting`, a
 #: task in any wait is parked. Simulated time does not pass for a parked task.

@@ -14,18 +14,19 @@ from django.db.models.functions import Least, Now
 from django_dhara import lifecycle
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
+from django_dhara.flows import waits
 from django_dhara.flows.advance import Advance
 from django_dhara.flows.follow_up import announce_decided
 from django_dhara.flows.sweep import sweep_all
-from django_dhara.lifecycle import Claim, Ending, QueueSelection, Report, waits
+from django_dhara.lifecycle import Claim, Ending, QueueSelection, Report
 from django_dhara.lifecycle.claim_one import ClaimSettings
 from django_dhara.lifecycle.expire import expire
 from django_dhara.lifecycle.held import ClaimNotes
-from django_dhara.lifecycle.retention import erase_all
 from django_dhara.limits.capacity import Capacities
 from django_dhara.limits.claim_planner import LimitClaimer
 from django_dhara.limits.keys import Lane
 from django_dhara.models import MAX_COUNT, Queue, Step, Task, TaskQuerySet
+from django_dhara.pruning.retention import erase_all
 from django_dhara.results import TaskResult
 from django_dhara.run import execution
 from django_dhara.run.state import Run

@@ -1,4 +1,4 @@
-"""Simulates a worker shutdown or a cancellation during a run. See `worker/claimed_runs.py` for the real behavior."""
+"""Simulates a worker shutdown or a cancellation during a run. See `worker/runs.py` for the real behavior."""
 
 from __future__ import annotations
 

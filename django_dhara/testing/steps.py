@@ -11,17 +11,17 @@ from django_dhara.compat import task_backends
 from django_dhara.errors import LeaseLost, StepError, TaskFailed, WaitTimeout
 from django_dhara.models import Step
 from django_dhara.results import TaskResult
-from django_dhara.run.steps import Steps
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps.failures import is_failure, step_name
 from django_dhara.steps.messages import send
 from django_dhara.steps.records import Record, check_name
+from django_dhara.steps.running.steps import Steps
 from django_dhara.testing.backends import MemoryBackend
 
 if TYPE_CHECKING:
-    from django_dhara.run.decision import Block
     from django_dhara.run.state import Run
     from django_dhara.steps.records import StepStore
+    from django_dhara.steps.running.decision import Block
     from django_dhara.testing.drain import Store
 
 

@@ -33,6 +33,3 @@ class Endings(dict[Run, Ending]):
     def backdate(self, since: float) -> None:
         """Move `waiting_since` back to when the last write began, in case that write skipped some outcomes."""
         self.waiting_since = since
-
-    # Old names, kept for backward compatibility.
-    remain = backdate

@@ -12,12 +12,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 
+from django_dhara.health import memory
 from django_dhara.lifecycle.suspicion import CLEARED, FIRST, REPEATED
 from django_dhara.run.executors import Executor
 from django_dhara.run.state import Run
 from django_dhara.run.suspects import SuspectProcess
-from django_dhara.worker import memory
-from django_dhara.worker.prefetch import Demand
+from django_dhara.worker.claim.prefetch import Demand
 
 #: The memory that a new child process is expected to need, as a multiple of the worker's own memory.
 CHILD_MEMORY_FACTOR = 1.5

@@ -19,33 +19,34 @@ from django.dispatch import Signal
 
 from django_dhara import signals, stats
 from django_dhara.conf import Options
+from django_dhara.database import spare_connections
 from django_dhara.database.session import BUSY_SECONDS, Busy, Disconnected, Session
+from django_dhara.health.heartbeat_file import HeartbeatFile
 from django_dhara.lifecycle import QueueSelection, RescuedTask, SettleResult
 from django_dhara.logs import capture
-from django_dhara.run import announcements, isolation, spare_connections
+from django_dhara.run import announcements, isolation
 from django_dhara.states import State
 from django_dhara.telemetry import counters, log_lines
-from django_dhara.worker import log_queue, registration
-from django_dhara.worker.burst import LOCK_POLL_SECONDS, Burst
-from django_dhara.worker.burst import MAX_WAIT_SECONDS as BURST_WAIT_SECONDS
-from django_dhara.worker.claim_timing import ClaimCoordinator
-from django_dhara.worker.claimed_runs import ClaimedRuns
-from django_dhara.worker.commands import Commands
-from django_dhara.worker.drain import FINAL_WRITE_SECONDS, Drain
-from django_dhara.worker.heartbeat_file import HeartbeatFile
-from django_dhara.worker.held_tasks import Releaser
-from django_dhara.worker.leases import Leases
-from django_dhara.worker.listening import ListeningSession
-from django_dhara.worker.reconnect import Connector, UnsupportedDatabase
-from django_dhara.worker.reports import Reports
-from django_dhara.worker.settle_thread import SettleThread
+from django_dhara.worker.claim.listening import ListeningSession
+from django_dhara.worker.claims import ClaimCoordinator
+from django_dhara.worker.control import log_queue, registration
+from django_dhara.worker.control.burst import LOCK_POLL_SECONDS, Burst
+from django_dhara.worker.control.burst import MAX_WAIT_SECONDS as BURST_WAIT_SECONDS
+from django_dhara.worker.control.commands import Commands
+from django_dhara.worker.control.drain import FINAL_WRITE_SECONDS, Drain
+from django_dhara.worker.control.reconnect import Connector, UnsupportedDatabase
+from django_dhara.worker.control.summary import Summary, WorkerState
+from django_dhara.worker.control.waker import Waker
+from django_dhara.worker.lease.leases import Leases
+from django_dhara.worker.runs import ClaimedRuns
+from django_dhara.worker.settle.held_tasks import Releaser
+from django_dhara.worker.settle.reports import Reports
+from django_dhara.worker.settle.settle_thread import SettleThread
 from django_dhara.worker.settling import Settler
-from django_dhara.worker.summary import Summary, WorkerState
-from django_dhara.worker.waker import Waker
 
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
-    from django_dhara.worker.maintenance import Service
+    from django_dhara.maintenance.services import Service
 
 #: How often to check for timeouts, a blocked event loop, and tasks that have waited too long to start.
 CHECK_SECONDS = 0.1
@@ -76,9 +77,8 @@ class Worker:
         self.id: UUID = uuid4()
         self.backend, self.options, self.wanted = backend, options, wanted
         self.registration = registration.Registration(self.id, name, options, wanted)
-        self.presence = self.registration  # old name, kept for backward compatibility
         #: The heartbeat file, which lets health probes check that the control loop is alive.
-        self.pulse = HeartbeatFile()
+        self.heartbeat_file = HeartbeatFile()
         #: The maintenance services, such as the reaper, that the loop runs between claims.
         self.services: list[Service] = []
         self.exit_code = 0
@@ -95,7 +95,7 @@ class Worker:
         self._listening = ListeningSession(options, backend.alias, str(self.id))
         self._reports = Reports(self._waker.wake)
         self._recorder = stats.Recorder(self.id)
-        self._claimed = ClaimedRuns(self.id, backend, options, self._reports, alarm=self._waker, fail=self.fail)
+        self._claimed = ClaimedRuns(self.id, backend, options, self._reports, waker=self._waker, fail=self.fail)
         self._commands = Commands(self._claimed, self.stop, self._waker.wake)
         self._settler = Settler(self.id, self._claimed, self._reports, self._recorder, self._settle_thread, options)
         self._leases = Leases(
@@ -130,7 +130,7 @@ class Worker:
                 self._serve()
         finally:
             signals.summaries_enabled.clear()
-            self.pulse.end()
+            self.heartbeat_file.end()
             self._waker.close()
             self._send_signal(signals.worker_stopped)
         return self.exit_code
@@ -196,7 +196,7 @@ class Worker:
             self.stop()
 
     def _iterate(self) -> None:
-        self.pulse.beat()
+        self.heartbeat_file.beat()
         self._claimed.collect_ended_runs()
         self._reports.logs.collect()
         self._check_runs()
@@ -257,7 +257,11 @@ class Worker:
             )
 
     def _next_due_at(self) -> float:
-        due_times = [self.pulse.due_at, self._reports.logs.due_at, *([self._check_at] if self._claimed.is_busy else [])]
+        due_times = [
+            self.heartbeat_file.due_at,
+            self._reports.logs.due_at,
+            *([self._check_at] if self._claimed.is_busy else []),
+        ]
         if not self._session.is_open:
             return min([self._connector.due_at, *due_times])
         due_times.append(self._leases.due_at)
@@ -359,7 +363,7 @@ class Worker:
         return WorkerState(
             totals=self._recorder.totals(),
             load=self._claimed.load(),
-            silent_seconds=max(monotonic() - self.pulse.last_iteration_at, 0.0),
+            silent_seconds=max(monotonic() - self.heartbeat_file.last_iteration_at, 0.0),
             has_database=self._session.is_open,
             is_draining=self._drain.is_requested,
         )
@@ -446,7 +450,3 @@ class Worker:
         if self._drain.signals < 2:
             for service in self.services:
                 service.finish(self._session.execute)
-
-    # Old names, kept for backward compatibility.
-    glance = get_state
-    run_aside = run_on_signal_thread

@@ -20,19 +20,19 @@ from django_dhara import lifecycle, stats
 from django_dhara.compat import task_finished
 from django_dhara.conf import Options
 from django_dhara.database.session import Busy, Disconnected
-from django_dhara.database.sql import Execute
+from django_dhara.database.sql import UNSTORABLE_ERRORS, Execute
 from django_dhara.lifecycle import Claim, Ending, SettleResult
 from django_dhara.run import announcements
 from django_dhara.run.state import Run
 from django_dhara.signals import has_active_receivers
 from django_dhara.states import FINAL, Completed, Error, HandedBack, Snoozed, State
 from django_dhara.telemetry import counters, log_lines
-from django_dhara.worker.batch_size import BatchSize
-from django_dhara.worker.settle_thread import Job, SettleThread
+from django_dhara.worker.settle.batch_size import BatchSize
+from django_dhara.worker.settle.settle_thread import Job, SettleThread
 
 if TYPE_CHECKING:
-    from django_dhara.worker.claimed_runs import ClaimedRuns
-    from django_dhara.worker.reports import Reports
+    from django_dhara.worker.runs import ClaimedRuns
+    from django_dhara.worker.settle.reports import Reports
 
 WriteResult = SettleResult | Exception
 _COMPLETED = SettleResult(State.COMPLETED)
@@ -52,40 +52,27 @@ MAX_TIMEOUTS = 5
 #: passing the batch to the thread.
 MIN_RUNS_FOR_THREAD = 100
 
-#: Errors that a retry cannot fix: the server or psycopg rejects the data.
-UNSTORABLE_ERRORS = (
-    psycopg.DataError,
-    psycopg.IntegrityError,
-    psycopg.InternalError,
-    psycopg.NotSupportedError,
-    psycopg.ProgrammingError,
-    psycopg.errors.ProgramLimitExceeded,
-    psycopg.errors.StatementTooComplex,
-    psycopg.errors.RaiseException,
-    UnicodeError,
-)
-
 
 class Settler:
     """Settles the ended runs of a worker.
 
     Args:
-        hand: the runs that the worker has claimed.
+        runs: the runs that the worker has claimed.
         reports: the runs' progress reports, which are written before their outcomes.
-        clerk: the settle thread, which writes outcomes while the control loop claims.
+        settle_thread: the settle thread, which writes outcomes while the control loop claims.
     """
 
     def __init__(
         self,
         worker: UUID,
-        hand: ClaimedRuns,
+        runs: ClaimedRuns,
         reports: Reports,
         recorder: stats.Recorder,
-        clerk: SettleThread[SettleResult | Exception],
+        settle_thread: SettleThread[SettleResult | Exception],
         options: Options,
     ) -> None:
-        self._worker, self._claimed, self._reports, self._recorder = worker, hand, reports, recorder
-        self._settle_thread = clerk
+        self._worker, self._claimed, self._reports, self._recorder = worker, runs, reports, recorder
+        self._settle_thread = settle_thread
         self._max_interrupted = options.max_interrupted
         #: The start time and the runs of each job on the settle thread, oldest first.
         self._jobs: deque[tuple[float, list[Run]]] = deque()
@@ -284,11 +271,6 @@ class Settler:
         self._claimed.run_on_signal_thread(*announcements.lost_lease_signals(run))
         if exception := self._claimed.pop_exception(run):
             self._claimed.run_on_signal_thread(exception.forget)
-
-    # Old names, kept for backward compatibility.
-    has_news = has_finished_job
-    take_in = process_finished_job
-    hand_back_strays = requeue_unconfirmed_claims
 
 
 def select_batch(

@@ -12,8 +12,8 @@ from django_dhara import probes
 from django_dhara.access import tokens
 from django_dhara.conf import project
 from django_dhara.database import sql
-from django_dhara.worker import health
-from django_dhara.worker.health import WorkerFilter
+from django_dhara.health import checks as health
+from django_dhara.health.checks import WorkerFilter
 from tests.support.rows import a_task
 from tests.support.worker_rows import worker_row
 

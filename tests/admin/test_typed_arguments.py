@@ -11,8 +11,8 @@ from django_dhara import Topic, cancel, cron, on, publish, revive, schedules
 from django_dhara.database import sql
 from django_dhara.encoding.payload import NEEDS_NEWER_WORKER
 from django_dhara.events import topics
-from django_dhara.lifecycle.change import copy_all
 from django_dhara.models import Task
+from django_dhara.operate.transitions import copy_all
 from django_dhara.testing import run_all
 from tests.app.models import Parcel
 from tests.app.typed import Color, Line, describe, echo, untyped

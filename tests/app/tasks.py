@@ -140,11 +140,11 @@ def nap_in_database(name, seconds):
 @task
 def seem_fast(hands_back=True):
     """Make this worker prefetch from now on, however slow the machine makes its functions."""
-    from django_dhara.worker import claimed_runs
-    from django_dhara.worker.prefetch import Prefetch
+    from django_dhara.worker import runs
+    from django_dhara.worker.claim.prefetch import Prefetch
 
     if not hands_back:
-        claimed_runs.STALE_SECONDS = 600
+        runs.STALE_SECONDS = 600
     Prefetch.record_duration = lambda prefetch, seconds: setattr(prefetch, "_mean_seconds", 0.0001)
 
 

@@ -7,9 +7,9 @@ from django.apps import AppConfig
 
 #: For each part, a method that it calls either continuously or for the next task.
 PLACES = {
-    "control loop": ("django_dhara.worker.claimed_runs", "ClaimedRuns", "check"),
+    "control loop": ("django_dhara.worker.runs", "ClaimedRuns", "check"),
     "settling": ("django_dhara.worker.settling", "Settler", "settle"),
-    "ears": ("django_dhara.worker.listening", "ListeningSession", "read_notified_queues"),
+    "ears": ("django_dhara.worker.claim.listening", "ListeningSession", "read_notified_queues"),
     "herald": ("django_dhara.run.signal_thread", "SignalThread", "_call"),
     "run thread": ("django_dhara.run.executors", "ThreadExecutor", "_work"),
     "event loop": ("asyncio.base_events", "BaseEventLoop", "_run_once"),

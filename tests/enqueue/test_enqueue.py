@@ -46,6 +46,8 @@ from django_dhara.errors import (
     PayloadTypeError,
 )
 from django_dhara.models import Task
+from django_dhara.operate import transitions
+from django_dhara.pruning import old_tasks
 from django_dhara.signals import task_committed
 from django_dhara.states import State
 from django_dhara.tasks import task
@@ -551,10 +553,10 @@ def test_a_key_belongs_to_its_function(db):
 
 def test_a_key_is_free_again_once_its_task_is_pruned(db):
     first = keyed("k").enqueue(1)
-    lifecycle.cancel(sql.on("default"), UUID(first.id))
+    transitions.cancel(sql.on("default"), UUID(first.id))
     assert keyed("k").enqueue(1).id == first.id
     Task.objects.update(finished_at=ago(100))
-    lifecycle.prune(sql.on("default"), "default", "default", State.CANCELED, older_than=1, keyed_older_than=1)
+    old_tasks.prune(sql.on("default"), "default", "default", State.CANCELED, older_than=1, keyed_older_than=1)
     again = keyed("k").enqueue(1)
     assert (again.id == first.id, again.duplicate) == (False, False)
 
@@ -678,7 +680,7 @@ def test_a_racer_learns_the_state_that_was_committed_while_it_waited(callers, se
         first = keyed("k").enqueue(1)
         future = second.start(keyed("k").enqueue, 1)
         assert not wait(future, second, watcher)
-        assert lifecycle.cancel(sql.on("default"), UUID(first.id)) == "canceled"
+        assert transitions.cancel(sql.on("default"), UUID(first.id)) == "canceled"
     assert (future.result(20).id, future.result().state) == (first.id, State.CANCELED)
 
 

@@ -18,11 +18,11 @@ from django_dhara.events import topics
 from django_dhara.events.topics import Topic, replay
 from django_dhara.hooks import Locale
 from django_dhara.lifecycle import Ending, settle_in_transaction
+from django_dhara.maintenance.pruner import prune_events
 from django_dhara.models import Event, Task
 from django_dhara.states import Completed, State
 from django_dhara.tasks import registry
 from django_dhara.testing import run_all
-from django_dhara.worker.maintenance import prune_events
 from tests.app.tasks import add, fail
 from tests.support.rows import WORKER, a_task, ago
 from tests.support.verbs import rescue, settle

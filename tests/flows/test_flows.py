@@ -7,7 +7,7 @@ import pytest
 from django.db import IntegrityError, transaction
 from django.db.models import F
 
-from django_dhara import Flow, Unique, batch, cancel, chain, enqueue_many, lifecycle, revive, task
+from django_dhara import Flow, Unique, batch, cancel, chain, enqueue_many, revive, task
 from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backends
 from django_dhara.errors import LeaseLost, NotCommitted, TaskCanceled, TaskFailed
 from django_dhara.flows import advance, links, sweep
@@ -15,6 +15,7 @@ from django_dhara.flows.advance import Advance
 from django_dhara.flows.release import _RELEASE, release
 from django_dhara.models import Link, Task
 from django_dhara.operate.tasks import change
+from django_dhara.pruning import old_tasks
 from django_dhara.states import EXPIRED, NOT_NEEDED
 from django_dhara.testing import run_all, run_one
 from tests.app.limited import sync
@@ -244,7 +245,7 @@ def test_nothing_that_an_open_transaction_waits_for_is_deleted(sessions):
     cancel(earlier), do("delete", earlier)
     with transaction.atomic():
         last = echo.using(after=members).enqueue()
-        assert lifecycle.prune(other.execute, "default", "default", "COMPLETED", older_than=0, keyed_older_than=0) == 0
+        assert old_tasks.prune(other.execute, "default", "default", "COMPLETED", older_than=0, keyed_older_than=0) == 0
         sweep.sweep_all(other.execute)
     assert last.waits_for() == "1 of 12 done"
 

@@ -24,6 +24,7 @@ from django_dhara.flows.advance import Advance
 from django_dhara.limits import claim as take
 from django_dhara.models import Link, Task
 from django_dhara.operate.tasks import change
+from django_dhara.pruning import old_tasks
 from django_dhara.states import DISCARDED, CalledOff, Failed, State
 from tests.app.limited import sync
 from tests.app.steps import echo
@@ -315,7 +316,7 @@ class World:
     def prune(self, state=None, limit=3):
         state = State(state or self.draw.choice(sorted(ENDED)))
         ages = {"older_than": 0, "keyed_older_than": 0}
-        self.seen["prune"] += lifecycle.prune(here, "default", "default", state, limit=limit, **ages)
+        self.seen["prune"] += old_tasks.prune(here, "default", "default", state, limit=limit, **ages)
         self.forget()
 
     def forget(self):

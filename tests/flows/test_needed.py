@@ -7,15 +7,17 @@ from uuid import UUID
 import pytest
 from django.db import connection, transaction
 
-from django_dhara import Flow, batch, cancel, chain, enqueue_many, lifecycle, revive
+from django_dhara import Flow, batch, cancel, chain, enqueue_many, revive
 from django_dhara.compat import task_backends
 from django_dhara.flows import links, sweep
+from django_dhara.maintenance.pruner import Pruner
 from django_dhara.models import Link, Task
+from django_dhara.operate import transitions
 from django_dhara.operate.tasks import change
+from django_dhara.pruning import old_tasks
 from django_dhara.states import DISCARDED, FINAL
 from django_dhara.tasks import registry
 from django_dhara.testing import run_all, run_one
-from django_dhara.worker.maintenance import Pruner
 from tests.app.steps import charge, echo, report
 from tests.support.flows import claim, do, end, here, now, prune, settle, states
 from tests.support.needed import WAYS, by_command, every_way, exists
@@ -25,11 +27,11 @@ pytestmark = [pytest.mark.fast, pytest.mark.django_db]
 
 
 def prune_by(session, state="COMPLETED"):
-    return lifecycle.prune(session.execute, "default", "default", state, older_than=0, keyed_older_than=0)
+    return old_tasks.prune(session.execute, "default", "default", state, older_than=0, keyed_older_than=0)
 
 
 def prune_completed(result):
-    lifecycle.prune(here, "default", "default", "COMPLETED", older_than=0, keyed_older_than=0)
+    old_tasks.prune(here, "default", "default", "COMPLETED", older_than=0, keyed_older_than=0)
 
 
 @pytest.fixture
@@ -141,7 +143,7 @@ def test_a_delete_that_has_waited_for_an_enqueue_sees_the_new_task(sessions):
     run_all()
     with transaction.atomic():
         shipped = echo.enqueue(label)
-        deletion = operator.start(lambda execute: lifecycle.delete_all(execute, [UUID(label.id)], wait=True))
+        deletion = operator.start(lambda execute: transitions.delete_all(execute, [UUID(label.id)], wait=True))
         assert not wait(deletion, operator, watcher)
     assert deletion.result().refused == 1
     assert run_one().id == shipped.id
@@ -160,7 +162,7 @@ def test_the_pruner_sees_an_enqueue_that_commits_after_its_snapshot(sessions, st
 
     ages = {"older_than": 0, "keyed_older_than": 0}
     with watcher.gate():
-        pruning = pruner.start(lambda _: lifecycle.prune(execute, "default", "default", "COMPLETED", **ages))
+        pruning = pruner.start(lambda _: old_tasks.prune(execute, "default", "default", "COMPLETED", **ages))
         assert not wait(pruning, pruner, watcher)
         echo.enqueue(label)
     assert (pruning.result(), run_one().return_value) == (0, "label")
@@ -205,7 +207,7 @@ def test_an_upstream_that_ends_before_its_waiter_commits_is_kept(sessions, calle
         waiter = echo.using(after=members).enqueue()
         assert len(worker.start(run_all).result()) == size, "the open transaction does not delay them"
         assert prune_by(pruner) == 0
-        assert lifecycle.delete_all(pruner.execute, [UUID(members[0].id)]).busy == 1
+        assert transitions.delete_all(pruner.execute, [UUID(members[0].id)]).busy == 1
     assert states(waiter) == ["PENDING"]
     assert prune_by(pruner) == size
 

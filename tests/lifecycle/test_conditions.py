@@ -17,10 +17,11 @@ import psycopg
 import pytest
 
 from django_dhara import lifecycle
+from django_dhara.checkpoints import write_checkpoint
 from django_dhara.database import sql
 from django_dhara.errors import LeaseLost
-from django_dhara.lifecycle import ClaimView, QueueSelection, SettleResult, claim_one, waits
-from django_dhara.lifecycle.checkpoint import write_checkpoint
+from django_dhara.flows import waits
+from django_dhara.lifecycle import ClaimView, QueueSelection, SettleResult, claim_one
 from django_dhara.lifecycle.reclaim import reclaim
 from django_dhara.lifecycle.rescue import extend_expired_leases
 from django_dhara.lifecycle.running import get_owned_runs

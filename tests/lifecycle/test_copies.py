@@ -2,7 +2,7 @@
 
 import pytest
 
-from django_dhara.lifecycle.copies import take_places
+from django_dhara.flows.copies import take_places
 from django_dhara.operate.tasks import change
 from django_dhara.states import State
 from tests.support.flows import claim, here, settle

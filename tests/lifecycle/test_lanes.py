@@ -15,8 +15,9 @@ from django_dhara.lifecycle import ClaimResult, ClaimView, QueueSelection
 from django_dhara.lifecycle.claim import FULL_SCAN, LATE_SECONDS, MAX_LANES
 from django_dhara.models import Queue, Task
 from django_dhara.tasks import registry
-from django_dhara.worker import Worker, claim_scope
-from django_dhara.worker.claimed_runs import Demand
+from django_dhara.worker import Worker
+from django_dhara.worker.claim import claim_scope
+from django_dhara.worker.runs import Demand
 from tests.support.plans import fill
 from tests.support.polling import until
 from tests.support.rows import WORKER, a_task, ago, ahead, fresh

@@ -16,6 +16,8 @@ from django_dhara import lifecycle
 from django_dhara.database.sql import array, on
 from django_dhara.lifecycle import Ending, QueueSelection, Report, SettleResult
 from django_dhara.models import Attempt, Command, Queue, ReaperContact, Task, Worker
+from django_dhara.operate import transitions
+from django_dhara.pruning import old_tasks
 from django_dhara.states import FINAL, REVIVABLE, TRANSITIONS, Completed, Failed, HandedBack, State
 from tests.support.rows import (
     BOOM,
@@ -349,7 +351,7 @@ def test_a_checkpoint_is_kept_across_attempts(run, verb):
 @pytest.mark.fast
 def test_a_pending_task_is_canceled_and_never_claimed(run):
     task = a_task()
-    assert lifecycle.cancel(run, task.id) == "canceled"
+    assert transitions.cancel(run, task.id) == "canceled"
     assert claim(run).claims == []
     assert fresh(task).cancel_requested_at is not None
     assert not Command.objects.exists()
@@ -357,7 +359,7 @@ def test_a_pending_task_is_canceled_and_never_claimed(run):
 
 def test_a_running_task_is_asked_to_stop_through_its_worker(run):
     task = a_task(State.RUNNING, lease=6)
-    assert lifecycle.cancel(run, task.id) == "requested"
+    assert transitions.cancel(run, task.id) == "requested"
     assert (fresh(task).state, fresh(task).lease) == (State.RUNNING, 6)
     command = Command.objects.get()
     assert (command.worker_id, command.verb) == (WORKER, "CANCEL")
@@ -367,14 +369,14 @@ def test_a_running_task_is_asked_to_stop_through_its_worker(run):
 def test_a_second_cancel_does_not_move_the_time_of_the_first(run):
     task = a_task(State.RUNNING, cancel_requested_at=ago(50))
     before = fresh(task).cancel_requested_at
-    assert lifecycle.cancel(run, task.id) == "requested"
+    assert transitions.cancel(run, task.id) == "requested"
     assert fresh(task).cancel_requested_at == before
 
 
 @pytest.mark.parametrize("state", FINAL)
 def test_cancel_of_a_finished_task_returns_finished(run, state):
     task = a_task(state)
-    assert lifecycle.cancel(run, task.id) == "finished"
+    assert transitions.cancel(run, task.id) == "finished"
 
 
 @pytest.mark.fast
@@ -384,7 +386,7 @@ def test_a_revived_task_has_new_budgets_and_its_old_history(run, state):
     task = a_task(state, lease=5, started_at=ago(90), checkpoint="here", progress=0.5, **spent)
     an_attempt(task)
     before = fresh(task)
-    assert lifecycle.revive(run, task.id) is True
+    assert transitions.revive(run, task.id) is True
     after = fresh(task)
     assert [after.failures, after.lost, after.interrupted, after.snoozed] == [0, 0, 0, 0]
     assert (after.cancel_requested_at, after.finished_at, after.progress) == (None, None, None)
@@ -397,7 +399,7 @@ def test_a_revived_task_has_new_budgets_and_its_old_history(run, state):
 def test_a_revived_task_counts_its_attempts_from_one_and_appends_to_its_history(run):
     task = a_task(State.DEAD, failures=3, max_attempts=3)
     an_attempt(task, number=3)
-    lifecycle.revive(run, task.id)
+    transitions.revive(run, task.id)
     [claimed] = claim(run).claims
     assert claimed.attempt == 1
     lifecycle.settle(run, WORKER, [Ending(task.id, claimed.lease, OUTCOMES["fail"], 1.0)], max_interrupted=3)
@@ -406,14 +408,14 @@ def test_a_revived_task_counts_its_attempts_from_one_and_appends_to_its_history(
 
 @pytest.mark.parametrize("state", [State.PENDING, State.RUNNING, State.COMPLETED])
 def test_only_dead_or_canceled_tasks_can_be_revived(run, state):
-    assert lifecycle.revive(run, a_task(state).id) is False
+    assert transitions.revive(run, a_task(state).id) is False
 
 
 def test_a_scheduled_task_can_be_run_now(run):
     task = a_task(run_at=ahead(500))
-    assert lifecycle.run_now(run, task.id) is True
+    assert transitions.run_now(run, task.id) is True
     assert ids(claim(run).claims) == [task.id]
-    assert lifecycle.run_now(run, task.id) is False
+    assert transitions.run_now(run, task.id) is False
 
 
 def counts(tally):
@@ -425,9 +427,9 @@ def test_a_bulk_action_changes_what_it_can_and_counts_the_rest(run):
     made = {state: [a_task(state) for _ in range(2)] for state in State}
     every = [task.id for tasks in made.values() for task in tasks] + [uuid4()]
     scheduled = a_task(run_at=ahead(500))
-    assert counts(lifecycle.run_now_all(run, [*every, scheduled.id])) == ({"hastened": 1}, 12, 0, 1)
-    assert counts(lifecycle.revive_all(run, every)) == ({"revived": 4}, 8, 0, 1)
-    assert counts(lifecycle.cancel_all(run, every)) == ({"canceled": 8, "requested": 2}, 2, 0, 1)
+    assert counts(transitions.run_now_all(run, [*every, scheduled.id])) == ({"hastened": 1}, 12, 0, 1)
+    assert counts(transitions.revive_all(run, every)) == ({"revived": 4}, 8, 0, 1)
+    assert counts(transitions.cancel_all(run, every)) == ({"canceled": 8, "requested": 2}, 2, 0, 1)
 
 
 def test_a_bulk_action_counts_rows_that_somebody_has_locked_as_busy(sessions):
@@ -436,9 +438,9 @@ def test_a_bulk_action_counts_rows_that_somebody_has_locked_as_busy(sessions):
     holder.begin()
     holder.execute("SELECT FROM dhara_task FOR UPDATE", {})
     both = [scheduled.id, dead.id]
-    assert counts(lifecycle.run_now_all(operator.execute, both)) == ({}, 1, 1, 0)
-    assert counts(lifecycle.revive_all(operator.execute, both)) == ({}, 1, 1, 0)
-    assert counts(lifecycle.cancel_all(operator.execute, both)) == ({}, 1, 1, 0)
+    assert counts(transitions.run_now_all(operator.execute, both)) == ({}, 1, 1, 0)
+    assert counts(transitions.revive_all(operator.execute, both)) == ({}, 1, 1, 0)
+    assert counts(transitions.cancel_all(operator.execute, both)) == ({}, 1, 1, 0)
 
 
 # ------------------------------------------------------------------------------------------------------- the claim
@@ -993,7 +995,7 @@ def test_pruning_deletes_old_tasks_of_one_state_with_their_attempts(run, state):
     for task in (old, young, *others):
         an_attempt(task)
         an_attempt(task, number=2)
-    assert lifecycle.prune(run, "default", "default", state, older_than=50, keyed_older_than=0) == 1
+    assert old_tasks.prune(run, "default", "default", state, older_than=50, keyed_older_than=0) == 1
     left = {young.id, *(task.id for task in others)}
     assert set(Task.objects.values_list("id", flat=True)) == left
     assert set(Attempt.objects.values_list("task_id", flat=True)) == left
@@ -1002,21 +1004,21 @@ def test_pruning_deletes_old_tasks_of_one_state_with_their_attempts(run, state):
 def test_tasks_with_an_idempotency_key_use_the_longer_retention(run):
     keyed = a_task(State.COMPLETED, finished_at=ago(100), idempotency_key="k")
     a_task(State.COMPLETED, finished_at=ago(100))
-    assert lifecycle.prune(run, "default", "default", State.COMPLETED, older_than=50, keyed_older_than=200) == 1
+    assert old_tasks.prune(run, "default", "default", State.COMPLETED, older_than=50, keyed_older_than=200) == 1
     assert fresh(keyed)
-    assert lifecycle.prune(run, "default", "default", State.COMPLETED, older_than=150, keyed_older_than=0) == 0
-    assert lifecycle.prune(run, "default", "default", State.COMPLETED, older_than=50, keyed_older_than=60) == 1
+    assert old_tasks.prune(run, "default", "default", State.COMPLETED, older_than=150, keyed_older_than=0) == 0
+    assert old_tasks.prune(run, "default", "default", State.COMPLETED, older_than=50, keyed_older_than=60) == 1
 
 
 def test_pruning_takes_the_oldest_first_and_at_most_its_limit(run):
     tasks = [a_task(State.DEAD, finished_at=ago(100 - n)) for n in range(10)]
-    assert lifecycle.prune(run, "default", "default", State.DEAD, older_than=1, keyed_older_than=1, limit=4) == 4
+    assert old_tasks.prune(run, "default", "default", State.DEAD, older_than=1, keyed_older_than=1, limit=4) == 4
     assert set(Task.objects.values_list("id", flat=True)) == {task.id for task in tasks[4:]}
 
 
 def test_pruning_leaves_other_backends_alone(run):
     a_task(State.DEAD, finished_at=ago(100), backend="other")
-    assert lifecycle.prune(run, "default", "default", State.DEAD, older_than=1, keyed_older_than=1) == 0
+    assert old_tasks.prune(run, "default", "default", State.DEAD, older_than=1, keyed_older_than=1) == 0
 
 
 # ------------------------------------------------------------------------------------------------------- the whole
@@ -1038,13 +1040,13 @@ def test_full_lifecycle_works_on_a_worker_session(sessions):
     assert rescue(run, task)[0].state == State.PENDING
     claim(run)
     assert settle("fail", run, fresh(task)) == SettleResult(State.DEAD)
-    assert lifecycle.revive(run, task.id) is True
+    assert transitions.revive(run, task.id) is True
     claim(run)
-    assert lifecycle.cancel(run, task.id) == "requested"
+    assert transitions.cancel(run, task.id) == "requested"
     assert [order.verb for order in claim(run, limit=0).orders] == ["CANCEL"]
     assert settle("fail", run, fresh(task)) == SettleResult(State.CANCELED)
     assert Attempt.objects.filter(task_id=task.id).count() == 4
-    assert lifecycle.prune(run, "default", "default", State.CANCELED, older_than=0, keyed_older_than=0) == 1
+    assert old_tasks.prune(run, "default", "default", State.CANCELED, older_than=0, keyed_older_than=0) == 1
     assert everything()[:2] == [[], []]
 
 
@@ -1058,7 +1060,7 @@ def test_interruption_within_the_limit_records_no_error(run):
 def test_a_running_task_that_is_canceled_twice_gets_one_command(run):
     task = a_task()
     claim(run)
-    assert [lifecycle.cancel(run, task.id) for _ in range(2)] == ["requested", "requested"]
+    assert [transitions.cancel(run, task.id) for _ in range(2)] == ["requested", "requested"]
     assert Command.objects.count() == 1
 
 

@@ -30,6 +30,7 @@ from django_dhara.lifecycle.own_runs import lock_runs_sql
 from django_dhara.lifecycle.wake import IS_FLAGGED
 from django_dhara.models import Task as Row
 from django_dhara.operate import tasks as operations
+from django_dhara.pruning import old_tasks
 from django_dhara.states import FINAL, State
 from tests.app.tasks import add
 from tests.support import model
@@ -293,7 +294,7 @@ class Stories(RuleBasedStateMachine):
     def prune(self, state, age, keyed_age):
         answers, expected = self.tell(model.prune, self.tasks, state, age=age, keyed_age=keyed_age)
         options = {"older_than": age, "keyed_older_than": keyed_age}
-        assert lifecycle.prune(self.session.execute, "default", "default", state, **options) == sum(answers)
+        assert old_tasks.prune(self.session.execute, "default", "default", state, **options) == sum(answers)
         self.expect(expected)
 
     # ------------------------------------------------------------------------------------------------ what people do

@@ -18,15 +18,16 @@ from psycopg import sql
 
 from django_dhara import lifecycle, stats
 from django_dhara.database.sql import on
-from django_dhara.flows import links
-from django_dhara.lifecycle import Ending, QueueSelection, copies
+from django_dhara.flows import copies, links
+from django_dhara.lifecycle import Ending, QueueSelection
 from django_dhara.lifecycle.claim import FULL_SCAN
 from django_dhara.lifecycle.claim_one import ClaimSettings, claim_one
 from django_dhara.lifecycle.held import ClaimNotes
 from django_dhara.lifecycle.reclaim import reclaim
 from django_dhara.lifecycle.running import record_starts
 from django_dhara.models import Queue, Task
-from django_dhara.operate import fleet
+from django_dhara.operate import fleet, transitions
+from django_dhara.pruning import old_tasks
 from django_dhara.states import Completed, HandedBack, State
 from django_dhara.tasks import registry
 from tests.app.tasks import add
@@ -144,18 +145,18 @@ def meet(execute):
 
 
 def prune(execute):
-    lifecycle.prune(execute, "default", "default", State.COMPLETED, older_than=60.0, keyed_older_than=60.0, limit=500)
+    old_tasks.prune(execute, "default", "default", State.COMPLETED, older_than=60.0, keyed_older_than=60.0, limit=500)
 
 
 def in_bulk(verb, state, execute):
     verb(execute, ids(state, 500))
 
 
-to_another_queue = partial(lifecycle.change_queue_all, queue="mail", without=["x"])
+to_another_queue = partial(transitions.change_queue_all, queue="mail", without=["x"])
 
 
 def copy(execute):
-    lifecycle.copy_all(execute, {id_: uuid4() for id_ in ids(State.DEAD, 500)})
+    transitions.copy_all(execute, {id_: uuid4() for id_ in ids(State.DEAD, 500)})
 
 
 def ids(state, number):
@@ -194,15 +195,15 @@ STATEMENTS = {
     "meet": (RUNNING, meet),
     "sweep": (RUNNING, sweep),
     "prune": (500, prune),
-    "cancel pending": (500, partial(in_bulk, lifecycle.cancel_all, State.PENDING)),
-    "cancel running": (500, partial(in_bulk, lifecycle.cancel_all, State.RUNNING)),
-    "revive": (500, partial(in_bulk, lifecycle.revive_all, State.DEAD)),
-    "run now": (500, partial(in_bulk, lifecycle.run_now_all, State.PENDING)),
+    "cancel pending": (500, partial(in_bulk, transitions.cancel_all, State.PENDING)),
+    "cancel running": (500, partial(in_bulk, transitions.cancel_all, State.RUNNING)),
+    "revive": (500, partial(in_bulk, transitions.revive_all, State.DEAD)),
+    "run now": (500, partial(in_bulk, transitions.run_now_all, State.PENDING)),
     "copy": (500, copy),
     "find relatives": (500, partial(in_bulk, copies.find_repeats, State.PENDING)),
     "change queue": (500, partial(in_bulk, to_another_queue, State.PENDING)),
-    "put off": (500, partial(in_bulk, partial(lifecycle.snooze_all, seconds=9.0), State.PENDING)),
-    "delete": (500, partial(in_bulk, lifecycle.delete_all, State.DEAD)),
+    "put off": (500, partial(in_bulk, partial(transitions.snooze_all, seconds=9.0), State.PENDING)),
+    "delete": (500, partial(in_bulk, transitions.delete_all, State.DEAD)),
     "know a queue": (RUNNING, know),
 }
 

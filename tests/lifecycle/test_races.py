@@ -15,6 +15,7 @@ import pytest
 from django_dhara import lifecycle
 from django_dhara.lifecycle import Report, SettleResult
 from django_dhara.models import Attempt, Task
+from django_dhara.operate import transitions
 from django_dhara.states import TRANSITIONS, State
 from tests.support.rows import MAX_INTERRUPTED, OUTCOMES, WORKER, a_task, ago, an_attempt, an_ending, fresh, row
 from tests.support.sessions import at_once, wait
@@ -81,7 +82,7 @@ def test_failure_after_a_cancel_is_not_retried(sessions):
     operator, worker, watcher = sessions(3)
     task = a_task(State.RUNNING)
     operator.begin()
-    assert lifecycle.cancel(operator.execute, task.id) == "requested"
+    assert transitions.cancel(operator.execute, task.id) == "requested"
     assert at_once(worker, watcher, lambda execute: settle("fail", execute, task)) == SettleResult(None, refused=False)
     operator.end()
     assert settle("fail", worker.execute, task) == SettleResult(State.CANCELED)
@@ -93,7 +94,7 @@ def test_cancel_waits_for_a_concurrent_settle_and_reports_the_result(sessions):
         task = a_task(State.RUNNING)
         worker.begin()
         settle("complete", worker.execute, task)
-        future = operator.start(lambda execute, id_=task.id: lifecycle.cancel(execute, id_))
+        future = operator.start(lambda execute, id_=task.id: transitions.cancel(execute, id_))
         assert not wait(future, operator, watcher)
         worker.end(how)
         assert (future.result(), fresh(task).state) == (answer, state)
@@ -248,7 +249,7 @@ def test_a_double_click_on_many_tasks_revives_each_once(sessions):
     one, two = sessions(2)
     ids = [a_task(State.DEAD).id for _ in range(200)]
     futures = [
-        session.start(lifecycle.revive_all, order) for session, order in ((one, ids), (two, list(reversed(ids))))
+        session.start(transitions.revive_all, order) for session, order in ((one, ids), (two, list(reversed(ids))))
     ]
     tallies = [future.result(20) for future in futures]
     assert sorted(id_ for tally in tallies for id_ in tally.changed.get("revived", ())) == sorted(ids)
@@ -266,7 +267,7 @@ def test_copy_is_a_new_task_and_leaves_the_original_unchanged(sessions):
     options = {"queue": "mail", "priority": 3, "max_attempts": 2, "timeout": 9.0, "metadata": {"tenant": 1}}
     task = a_task(State.DEAD, idempotency_key="k", lease=4, failures=2, checkpoint="here", **options)
     before, new = row(task), UUID(int=77)
-    tally = lifecycle.copy_all(one.execute, {task.id: new})
+    tally = transitions.copy_all(one.execute, {task.id: new})
     assert (tally.changed, tally.copies) == ({"copied": [task.id]}, {task.id: new})
     assert tally.wake == {("default", "mail")}
     assert row(task) == before
@@ -282,7 +283,7 @@ def test_a_double_click_copies_once_in_fifty_rounds(sessions):
     for n in range(50):
         task = a_task(State.DEAD, lease=3)
         futures = [
-            session.start(partial(lifecycle.copy_all, wait=True), {task.id: UUID(int=2 * n + place)})
+            session.start(partial(transitions.copy_all, wait=True), {task.id: UUID(int=2 * n + place)})
             for place, session in enumerate((one, two))
         ]
         tallies = [future.result(20) for future in futures]
@@ -295,7 +296,7 @@ def test_a_task_is_copied_again_after_another_run_or_when_its_copy_is_gone(sessi
     task = a_task(State.DEAD, lease=3)
 
     def copy(number):
-        tally = lifecycle.copy_all(one.execute, {task.id: UUID(int=number)})
+        tally = transitions.copy_all(one.execute, {task.id: UUID(int=number)})
         return len(tally.copies), tally.refused, tally.busy
 
     assert [copy(1), copy(2)] == [(1, 0, 0), (0, 1, 0)]
@@ -309,7 +310,7 @@ def test_a_task_is_copied_again_after_another_run_or_when_its_copy_is_gone(sessi
 def test_only_dead_or_canceled_tasks_are_copied(sessions, state):
     [one] = sessions(1)
     task = a_task(state)
-    tally = lifecycle.copy_all(one.execute, {task.id: UUID(int=1), UUID(int=5): UUID(int=2)})
+    tally = transitions.copy_all(one.execute, {task.id: UUID(int=1), UUID(int=5): UUID(int=2)})
     assert (tally.changed, tally.refused, tally.missing) == ({}, 1, 1)
     assert not copies_of(task)
 
@@ -319,9 +320,9 @@ def test_task_that_is_being_revived_is_not_copied(sessions):
     task = a_task(State.DEAD)
     operator.begin()
     assert VERBS["revive"](operator.execute, task) is True
-    tally = at_once(other, watcher, lifecycle.copy_all, {task.id: UUID(int=1)})
+    tally = at_once(other, watcher, transitions.copy_all, {task.id: UUID(int=1)})
     assert (tally.busy, copies_of(task)) == (1, [])
-    future = other.start(partial(lifecycle.copy_all, wait=True), {task.id: UUID(int=1)})
+    future = other.start(partial(transitions.copy_all, wait=True), {task.id: UUID(int=1)})
     assert not wait(future, other, watcher)
     operator.end()
     assert (future.result().refused, copies_of(task)) == (1, [])
@@ -330,7 +331,7 @@ def test_task_that_is_being_revived_is_not_copied(sessions):
 def test_a_task_whose_backend_has_no_such_queue_stays_where_it_is(sessions):
     [one] = sessions(1)
     here, there = a_task(), a_task(backend="other")
-    tally = lifecycle.change_queue_all(one.execute, [here.id, there.id], queue="mail", without=["other"])
+    tally = transitions.change_queue_all(one.execute, [here.id, there.id], queue="mail", without=["other"])
     assert (tally.changed, tally.refused, tally.wake) == ({"moved": [here.id]}, 1, {("default", "mail")})
     assert (fresh(here).queue, fresh(there).queue) == ("mail", "default")
 
@@ -378,12 +379,12 @@ def changes(commits, sessions):
 
 
 MANY = (
-    lifecycle.cancel_all,
-    lifecycle.revive_all,
-    lifecycle.run_now_all,
-    partial(lifecycle.change_queue_all, queue="q1"),
-    partial(lifecycle.change_priority_all, priority=2),
-    partial(lifecycle.snooze_all, seconds=0.01),
+    transitions.cancel_all,
+    transitions.revive_all,
+    transitions.run_now_all,
+    partial(transitions.change_queue_all, queue="q1"),
+    partial(transitions.change_priority_all, priority=2),
+    partial(transitions.snooze_all, seconds=0.01),
 )
 
 
@@ -430,7 +431,7 @@ class Player:
     def operate(self):
         some = self.dice.sample(self.ids, 5)
         self.dice.choice(MANY)(self.execute, some)
-        self.dice.choice((lifecycle.cancel, lifecycle.revive, lifecycle.run_now))(self.execute, some[0])
+        self.dice.choice((transitions.cancel, transitions.revive, transitions.run_now))(self.execute, some[0])
 
 
 def test_random_concurrent_operations_make_only_valid_transitions_and_never_deadlock(sessions, changes):

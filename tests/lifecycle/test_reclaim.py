@@ -14,10 +14,10 @@ from django_dhara.lifecycle import SettleResult
 from django_dhara.lifecycle.reclaim import reclaim
 from django_dhara.models import UniqueKey
 from django_dhara.states import State
-from django_dhara.worker.claimed_runs import ClaimedRuns
-from django_dhara.worker.leases import Leases
-from django_dhara.worker.reports import Reports
-from django_dhara.worker.waker import Waker
+from django_dhara.worker.control.waker import Waker
+from django_dhara.worker.lease.leases import Leases
+from django_dhara.worker.runs import ClaimedRuns
+from django_dhara.worker.settle.reports import Reports
 from tests.support.polling import until
 from tests.support.rows import MAX_LOST, OTHER_WORKER, WORKER, a_task, ahead, an_ending, fresh, row
 from tests.support.sessions import at_once, wait

@@ -14,14 +14,14 @@ from django.urls import reverse
 from django_dhara import Discard, Unique, cancel, revive, run_now, task
 from django_dhara.compat import InvalidTask, task_backends
 from django_dhara.errors import ResultErased
-from django_dhara.lifecycle import prune_cursor, retention
-from django_dhara.lifecycle.change import copy_all
+from django_dhara.maintenance.pruner import Pruner, TaskPruningJob
+from django_dhara.maintenance.retention import Eraser
 from django_dhara.models import Attempt, PruneCursor, Task, UniqueStart
+from django_dhara.operate.transitions import copy_all
+from django_dhara.pruning import prune_cursor, retention
 from django_dhara.states import FINAL, State
 from django_dhara.tasks import registry
 from django_dhara.testing import run_all, run_one
-from django_dhara.worker.maintenance import Pruner, TaskPruningJob
-from django_dhara.worker.retention import Eraser
 from tests.support.api import Api, a_secret
 from tests.support.flows import here
 from tests.support.rows import a_task, ago
@@ -185,7 +185,7 @@ def test_a_worker_leaves_time_for_wait_except_when_it_exits():
 
 def test_a_worker_erases_once_in_each_sweep_interval(monkeypatch):
     now = 100.0
-    monkeypatch.setattr("django_dhara.worker.retention.monotonic", lambda: now)
+    monkeypatch.setattr("django_dhara.maintenance.retention.monotonic", lambda: now)
     eraser = Eraser("default", settings_with(sweep_seconds=7))
     for now in (107, 114, 121):
         assert eraser.due_at == now

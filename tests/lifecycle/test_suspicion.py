@@ -9,10 +9,10 @@ import pytest
 
 from django_dhara import lifecycle, revive
 from django_dhara.database import sql
+from django_dhara.health import memory
 from django_dhara.lifecycle.suspicion import CLEARED, FIRST, REPEATED
 from django_dhara.models import Task
 from django_dhara.states import Failed, State
-from django_dhara.worker import memory
 from django_dhara.worker.held_suspects import HeldSuspects
 from tests.support import verbs
 from tests.support.rows import BOOM, OUTCOMES, WORKER, a_task, ago, an_ending, fresh

@@ -11,19 +11,19 @@ from uuid import uuid4
 import psycopg
 import pytest
 
-from django_dhara import conf, lifecycle
+from django_dhara import conf
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
 from django_dhara.database.session import Disconnected
-from django_dhara.lifecycle import retention
-from django_dhara.logs import capture, store
+from django_dhara.logs import capture, store, writer
 from django_dhara.mail.tasks import send_email
+from django_dhara.maintenance import pruner
 from django_dhara.models import RunLog, Task
+from django_dhara.pruning import old_tasks, retention
 from django_dhara.run.state import Run
 from django_dhara.signals import current_run
 from django_dhara.states import Completed, Error, Failed, Snoozed, State
-from django_dhara.worker import log_writer, maintenance
-from django_dhara.worker.reports import Reports
+from django_dhara.worker.settle.reports import Reports
 from tests.app.listed_commands import rehearse
 from tests.support.logs import a_log, logged, without_logs
 from tests.support.rows import WORKER, a_task, ago
@@ -207,8 +207,8 @@ def test_a_line_after_the_end_of_the_run_is_ignored(worker):
 
 
 def test_a_running_log_is_rewritten_only_if_it_has_new_lines(worker, monkeypatch):
-    monkeypatch.setattr(log_writer, "MIN_LIVE_SECONDS", 0)
-    monkeypatch.setattr(log_writer, "MAX_LIVE_SECONDS", 0)
+    monkeypatch.setattr(writer, "MIN_LIVE_SECONDS", 0)
+    monkeypatch.setattr(writer, "MAX_LIVE_SECONDS", 0)
     run = worker.start(keep_logs="always")
     for lines in (1, 0, 1, 0):
         for _ in range(lines):
@@ -221,7 +221,7 @@ def test_an_outage_keeps_only_the_newest_logs_in_memory(worker, monkeypatch, cap
     def down(statement, parameters):
         raise Disconnected
 
-    monkeypatch.setattr(log_writer, "MAX_BACKLOG_SIZE", 2500)
+    monkeypatch.setattr(writer, "MAX_BACKLOG_SIZE", 2500)
     runs = [worker.start() for _ in range(4)]
     for run in runs:
         within(run, logger.warning, "x" * 1000)
@@ -304,7 +304,7 @@ def test_a_write_does_not_wait_for_a_transaction_that_is_deleting_the_log(sessio
 
 
 def prune(task):
-    lifecycle.prune(here, "default", "default", State.COMPLETED, older_than=60, keyed_older_than=60, limit=10)
+    old_tasks.prune(here, "default", "default", State.COMPLETED, older_than=60, keyed_older_than=60, limit=10)
 
 
 def erase(task):
@@ -314,7 +314,7 @@ def erase(task):
 
 def delete_as_the_previous_release_does(task):
     Task.objects.filter(id=task.id).delete()
-    for job in maintenance.get_record_pruning_jobs(conf.Options()):
+    for job in pruner.get_record_pruning_jobs(conf.Options()):
         job(here)
 
 

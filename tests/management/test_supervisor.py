@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from django_dhara.health.heartbeat_file import HeartbeatFile
 from django_dhara.management import supervisor
-from django_dhara.worker.heartbeat_file import HeartbeatFile
 
 pytestmark = pytest.mark.fast
 

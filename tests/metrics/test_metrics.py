@@ -14,13 +14,13 @@ from prometheus_client.parser import text_string_to_metric_families
 from django_dhara import enqueue_many, publish, stats
 from django_dhara.access import tokens
 from django_dhara.database import sql
+from django_dhara.health import checks
 from django_dhara.metrics import queue, urls
 from django_dhara.metrics.families import ProcessFamilies, counts_to_metric
 from django_dhara.metrics.queue import QueueFamilies
 from django_dhara.models import Queue
 from django_dhara.stats import Event, Recorder
 from django_dhara.telemetry import counters
-from django_dhara.worker import health
 from tests.app import tasks
 from tests.support.rows import WORKER, a_task, ago
 from tests.support.schedules import a_schedule, without_tables
@@ -104,7 +104,7 @@ def test_a_failing_part_is_omitted_and_flagged(db, monkeypatch, caplog):
 
 @pytest.fixture
 def look(db):
-    return QueueFamilies(health.get_valid_backends)
+    return QueueFamilies(checks.get_valid_backends)
 
 
 def test_queues_tasks_and_workers(look):
@@ -218,7 +218,7 @@ def a_silent_database(db, settings):
 
 def test_an_unresponsive_database_costs_one_timeout_and_the_others_are_reported(a_silent_database):
     a_task()
-    found = told(QueueFamilies(health.get_valid_backends))
+    found = told(QueueFamilies(checks.get_valid_backends))
     assert a_silent_database == [], "after the probe has timed out, no part may try again"
     assert found["dhara_tasks", "default", "ready"] == 1
     failed = {key[1:]: value for key, value in found.items() if key[0] == "dhara_look_failed"}
@@ -242,7 +242,7 @@ def test_the_database_is_read_at_most_every_five_seconds(db, django_assert_num_q
             return self.now
 
     clock = Clock()
-    look = QueueFamilies(health.get_valid_backends, clock)
+    look = QueueFamilies(checks.get_valid_backends, clock)
     list(look.collect())
     with django_assert_num_queries(0):
         clock.now = 4.9
@@ -261,7 +261,7 @@ def test_a_scrape_runs_a_bounded_number_of_statements(look):
     few, counter.statements = counter.statements, 0
     for number in range(50):
         a_task(queue=f"more {number}")
-    again = QueueFamilies(health.get_valid_backends)
+    again = QueueFamilies(checks.get_valid_backends)
     with connection.execute_wrapper(counter):
         list(again.collect())
     assert counter.statements == few < 60
@@ -280,7 +280,7 @@ def test_queues_beyond_the_series_limit_are_merged(db, monkeypatch):
     monkeypatch.setattr(counters, "max_series", 2)
     for number in range(5):
         a_task(queue=f"tenant {number}")
-    found = told(QueueFamilies(health.get_valid_backends))
+    found = told(QueueFamilies(checks.get_valid_backends))
     assert found["dhara_queue_tasks", "default", counters.OTHER, "ready"] == 3
     assert sum(value for key, value in found.items() if key[0] == "dhara_queue_tasks" and key[-1] == "ready") == 5
 

@@ -9,9 +9,9 @@ from django_dhara.database import sql
 from django_dhara.formatters import LineFormatter
 from django_dhara.metrics.queue import Scrape
 from django_dhara.run.announcements import _step_fields
-from django_dhara.run.steps import FOREVER
 from django_dhara.states import Snoozed
 from django_dhara.steps import waiting
+from django_dhara.steps.running.steps import FOREVER
 from django_dhara.telemetry import log_lines
 from tests.support.rows import ahead
 from tests.support.waits import a_step, a_waiting_task, without_steps

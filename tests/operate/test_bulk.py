@@ -12,11 +12,11 @@ from django.db import connections
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
 from django_dhara.database.session import Session
+from django_dhara.maintenance import pruner as maintenance
 from django_dhara.models import Attempt, BulkChange, Task
 from django_dhara.operate import bulk
 from django_dhara.search import parse, results, sources
 from django_dhara.states import State
-from django_dhara.worker import maintenance
 from tests.support.rows import ago, an_attempt, everything, fresh
 from tests.support.search import put
 

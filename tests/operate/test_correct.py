@@ -27,9 +27,9 @@ from django_dhara.errors import (
     TaskCanceled,
     UnknownFunction,
 )
-from django_dhara.lifecycle.retention import erase_all
 from django_dhara.models import Attempt, Link, Step, Task
 from django_dhara.operate.tasks import change
+from django_dhara.pruning.retention import erase_all
 from django_dhara.states import ERASED, State
 from django_dhara.tasks import registry
 from django_dhara.testing import run_all, run_one

@@ -7,11 +7,11 @@ from django.core.management import CommandError, call_command
 
 from django_dhara import stats
 from django_dhara.compat import task_backends
+from django_dhara.maintenance import pruner
 from django_dhara.models import Command, Queue, Worker
 from django_dhara.operate import fleet, tasks
 from django_dhara.operate.fleet import Status
 from django_dhara.states import State
-from django_dhara.worker import maintenance
 from tests.support.minutes import a_minute
 from tests.support.rows import a_task, ago, ahead
 
@@ -55,7 +55,7 @@ def test_dead_workers_and_unanswered_commands_are_pruned_after_a_day(execute):
         a_worker(heartbeat_at=ago(age * 86_400))
         Command.objects.create(worker_id=uuid4(), verb="DRAIN", created_at=ago(age * 86_400))
         Command.objects.create(worker_id=uuid4(), verb="CANCEL", created_at=ago(age * 86_400), answered_at=ago(0))
-    maintenance.prune_records(execute)
+    pruner.prune_records(execute)
     assert (Worker.objects.count(), Command.objects.count()) == (1, 3)
 
 

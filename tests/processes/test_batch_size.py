@@ -3,7 +3,7 @@
 import pytest
 
 from django_dhara.database.session import Busy
-from django_dhara.worker.batch_size import BatchSize
+from django_dhara.worker.settle.batch_size import BatchSize
 
 pytestmark = pytest.mark.fast
 

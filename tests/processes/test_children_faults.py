@@ -13,8 +13,8 @@ from types import SimpleNamespace
 import pytest
 
 from django_dhara.database.sql import on
+from django_dhara.health import checks
 from django_dhara.run.child_main import Child
-from django_dhara.worker import health
 from example_project.localdb.place import PROJECT
 from tests.support.children import cancel, children_of, lives, where
 from tests.support.polling import for_as_long_as, until
@@ -123,11 +123,11 @@ def test_children_that_hang_on_startup_are_reported(crew, database, tmp_path):
     try:
         worker.says("of 2 child processes ready", seconds=20)  # the line appears once, when the first child is late
         until(lambda: database.value("SELECT concurrency FROM dhara_worker") == 0)
-        wanted = health.WorkerFilter(f"{database.value('SELECT name FROM dhara_worker')}")
-        until(lambda: not health.check_worker(on("default"), ["default"], wanted).is_good, 5)
+        wanted = checks.WorkerFilter(f"{database.value('SELECT name FROM dhara_worker')}")
+        until(lambda: not checks.check_worker(on("default"), ["default"], wanted).is_good, 5)
     finally:
         go.touch()  # or the children would outlive the test
-    until(lambda: health.check_worker(on("default"), ["default"], wanted).is_good, 30)
+    until(lambda: checks.check_worker(on("default"), ["default"], wanted).is_good, 30)
     until(lambda: database.value("SELECT concurrency FROM dhara_worker") == 2)
 
 

@@ -13,8 +13,8 @@ from django_dhara.database.sql import on
 from django_dhara.lifecycle import ClaimView, QueueSelection
 from django_dhara.models import Task
 from django_dhara.states import State
-from django_dhara.worker.claimed_runs import Demand
-from django_dhara.worker.safe_claim import SafeClaimer
+from django_dhara.worker.claim.safe_claim import SafeClaimer
+from django_dhara.worker.runs import Demand
 from tests.support.rows import WORKER, a_task, fresh
 
 ARGUMENTS = '{"args": [1], "kwargs": {}}'

@@ -10,11 +10,12 @@ from django.utils import timezone
 
 from django_dhara import conf, pause, resume
 from django_dhara.database import sql
+from django_dhara.health import memory
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.models import Command, Worker
 from django_dhara.operate import fleet
 from django_dhara.operate.fleet import Status
-from django_dhara.worker import memory, registration
+from django_dhara.worker.control import registration
 from tests.support.polling import for_as_long_as, until
 
 WAYS = {"threads": ("--concurrency", "4"), "processes": ("--processes", "2")}

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from django_dhara.worker import memory, memory_limits
+from django_dhara.health import memory, memory_limits
 from tests.support.children import lives
 from tests.support.polling import until
 

@@ -7,6 +7,7 @@ import psycopg
 import pytest
 
 from django_dhara import lifecycle
+from django_dhara.pruning import old_tasks
 from django_dhara.states import State
 from tests.support.polling import for_as_long_as, until
 from tests.support.processes import Database
@@ -42,7 +43,7 @@ def test_concurrent_prunes_and_rescues_do_not_deadlock(database):  # I11
 
         done = 0
         for _ in range(number // 50):
-            done += lifecycle.prune(
+            done += old_tasks.prune(
                 execute, "default", "default", State.COMPLETED, older_than=0.0, keyed_older_than=0.0, limit=50
             )
             done += len(lifecycle.rescue(execute, "default", "default", max_lost=9, grace_seconds=0.0, limit=50))

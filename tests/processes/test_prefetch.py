@@ -2,7 +2,7 @@
 
 import pytest
 
-from django_dhara.worker.prefetch import MixedClaimSizer, Prefetch
+from django_dhara.worker.claim.prefetch import MixedClaimSizer, Prefetch
 from tests.support.polling import until
 
 _FILL = """

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from django_dhara.health.heartbeat_file import HeartbeatFile
 from django_dhara.management.reload import Reloader
-from django_dhara.worker.heartbeat_file import HeartbeatFile
 from example_project.localdb.place import PROJECT
 from tests.support.polling import for_as_long_as, until
 

@@ -18,7 +18,7 @@ from django.db import connection, transaction
 from django_dhara.compat import task_backends
 from django_dhara.database.session import Disconnected, Session
 from django_dhara.run import isolation
-from django_dhara.worker.listening import ListeningSession
+from django_dhara.worker.claim.listening import ListeningSession
 from tests.app.faults import LEAVES
 from tests.support.polling import until
 

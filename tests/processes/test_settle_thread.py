@@ -3,7 +3,7 @@
 import pytest
 
 from django_dhara.database.session import Disconnected
-from django_dhara.worker.settle_thread import SettleThread
+from django_dhara.worker.settle.settle_thread import SettleThread
 from tests.support.polling import until
 
 BACKLOG = 6000

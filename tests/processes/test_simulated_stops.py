@@ -4,7 +4,7 @@ import json
 import signal
 from uuid import uuid4
 
-from django_dhara import lifecycle
+from django_dhara.operate import transitions
 from tests.support.polling import until
 from tests.support.stops import ENDINGS, ending
 
@@ -27,7 +27,7 @@ def test_a_worker_ends_its_runs_as_the_simulations_do(crew, database):
 
     worker = crew.start("--concurrency", "16", "--drain-timeout", "60")
     until(lambda: not database.value("SELECT count(*) FROM dhara_task WHERE checkpoint IS NULL"))
-    lifecycle.cancel_all(lambda *query: database.connection.execute(*query).fetchall(), ids["cancel"], wait=True)
+    transitions.cancel_all(lambda *query: database.connection.execute(*query).fetchall(), ids["cancel"], wait=True)
     until(lambda: not running("cancel"))
     worker.signal(signal.SIGTERM)
     until(lambda: not running("shutdown"))

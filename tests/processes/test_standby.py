@@ -7,7 +7,7 @@ from uuid import UUID
 import psycopg
 from django.utils.timezone import now
 
-from django_dhara.worker.standby import MIN_WORKERS
+from django_dhara.worker.claim.standby import MIN_WORKERS
 from tests.app.limited import mail
 from tests.support.polling import until
 

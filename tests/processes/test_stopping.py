@@ -309,7 +309,7 @@ def test_a_burst_worker_waits_for_a_briefly_locked_task(crew, database):
 
 def test_a_burst_fails_where_a_task_stays_locked(database, monkeypatch, caplog):
     task = database.add("count", "locked")
-    monkeypatch.setattr("django_dhara.worker.burst.MAX_WAIT_SECONDS", 0.3)
+    monkeypatch.setattr("django_dhara.worker.control.burst.MAX_WAIT_SECONDS", 0.3)
     with psycopg.connect(**database.parameters) as other:
         other.execute("SELECT FROM dhara_task WHERE id = %s FOR UPDATE", [task])
         backend = task_backends["default"]

@@ -125,7 +125,7 @@ def test_a_connection_knows_whether_it_is_in_a_transaction(own):
 @relies_on(
     "Django",
     "atomic_blocks _from_testcase",
-    "limits/rate_tokens.py run/isolation.py run/steps.py steps/store.py tasks/routing.py testing/*",
+    "limits/rate_tokens.py run/isolation.py steps/running/steps.py steps/store.py tasks/routing.py testing/*",
 )
 def test_the_atomic_blocks_of_a_test_case_are_marked(db):
     """The transaction around a test must not count as the caller's own."""
@@ -137,7 +137,7 @@ def test_the_atomic_blocks_of_a_test_case_are_marked(db):
     "Django",
     "needs_rollback closed_in_transaction savepoint_ids savepoint savepoint_rollback rollback "
     "validate_no_broken_transaction",
-    "database/direct.py run/checkpoints.py run/commits.py run/isolation.py testing/*",
+    "database/direct.py checkpoints.py database/commits.py run/isolation.py testing/*",
 )
 def test_the_state_of_a_transaction_can_be_read_and_reset(own):
     """A run must not leave a transaction to the next run, or break that of a test."""
@@ -162,8 +162,8 @@ def test_the_state_of_a_transaction_can_be_read_and_reset(own):
 @relies_on(
     "Django",
     "on_commit run_on_commit savepoint_state",
-    "contrib/celery/_locks.py contrib/celery/_sending.py enqueue/general.py lifecycle/pins.py "
-    "run/checkpoints.py run/isolation.py testing/*",
+    "contrib/celery/_locks.py contrib/celery/_sending.py enqueue/general.py pruning/pins.py "
+    "checkpoints.py run/isolation.py testing/*",
 )
 def test_commit_callbacks_are_a_list_of_triples(own):
     """Checkpoints replace and drop their own callbacks, and the test backends run those of a task."""
@@ -181,7 +181,7 @@ def test_commit_callbacks_are_a_list_of_triples(own):
 @relies_on(
     "Django",
     "commit= savepoint_rollback= savepoint_commit= on_commit= close= *=",
-    "run/checkpoints.py run/commits.py run/isolation.py testing/shield.py",
+    "checkpoints.py database/commits.py run/isolation.py testing/shield.py",
 )
 def test_atomic_calls_the_methods_of_the_connection_object(own):
     """Django has no hook before a commit, where a checkpoint is stored and a superseded run is stopped."""
@@ -242,7 +242,8 @@ def test_a_connection_converts_errors_and_is_closed_when_it_is_broken(own):
 @relies_on(
     "Django",
     "get_connection_params get_connection_params=",
-    "database/session.py doctor/server.py management/migrate_lock.py run/isolation.py worker/lease_backup_process.py",
+    "database/session.py doctor/server.py management/migrate_lock.py run/isolation.py "
+    "worker/lease/lease_backup_process.py",
 )
 def test_connection_parameters_are_the_arguments_of_psycopg(own):
     """The worker opens its own sessions with Django's settings. A failover and `--dsn` change where Django connects."""
@@ -268,7 +269,7 @@ def test_a_thread_gets_its_connection_from_create_connection():
 @relies_on(
     "Django",
     "django.db.backends.postgresql.base.DatabaseWrapper get_new_connection get_new_connection= _close timezone_name",
-    "run/spare_connections.py",
+    "database/spare_connections.py",
     optimization="reused connections",
 )
 def test_django_takes_its_session_from_get_new_connection(own):
@@ -348,7 +349,7 @@ def test_a_queryset_can_be_compiled_without_a_transaction():
     "Django",
     "django.db.models.query.ModelIterable _iterable_class is_sliced combinator distinct_fields contains_over_clause "
     "order_by standard_ordering select_for_update annotation_select extra_select combined_queries",
-    "run/each.py",
+    "steps/running/each.py",
 )
 def test_a_queryset_can_be_inspected():
     """`each()` pages by primary key, so it rejects querysets for which that would return other rows."""
@@ -379,7 +380,7 @@ def test_a_queryset_can_be_inspected():
     assert (name.rhs, others.negated, others.children[0].rhs.is_sliced) == ("a", True, True)
 
 
-@relies_on("Django", "_prefetch_related_lookups", "run/each.py")
+@relies_on("Django", "_prefetch_related_lookups", "steps/running/each.py")
 def test_a_queryset_lists_its_prefetches():
     """`each()` compares them across a correction of its task's arguments."""
     from django.db.models import Prefetch
@@ -397,7 +398,7 @@ def test_an_instance_lists_its_prefetched_rows(db):
     ]
 
 
-@relies_on("Django", "is_usable", "run/steps.py")
+@relies_on("Django", "is_usable", "steps/running/steps.py")
 def test_a_connection_knows_whether_it_still_works(other_session):
     """A lost connection is replaced before the return of a function is compared with its steps."""
     other_session.ensure_connection()
@@ -406,7 +407,7 @@ def test_a_connection_knows_whether_it_still_works(other_session):
     assert not other_session.is_usable()
 
 
-@relies_on("Django", "_db", "admin/model_actions/selection.py run/each.py")
+@relies_on("Django", "_db", "admin/model_actions/selection.py steps/running/each.py")
 def test_a_queryset_knows_whether_its_database_was_chosen():
     """Without `using()`, the router is asked where to write. The public `db` would ask it where to read."""
     assert (Group.objects.all()._db, Group.objects.using("other")._db) == (None, "other")
@@ -949,12 +950,12 @@ def test_a_result_of_libpq_can_be_turned_into_an_error(own):
 @relies_on(
     "psycopg",
     "_adapters _notice_handlers _notify_handlers _notifies_backlog",
-    "run/spare_connections.py",
+    "database/spare_connections.py",
     optimization="reused connections",
 )
 def test_the_client_state_of_a_connection_is_known(own):
     """A session is passed on only without handlers and notifications, and its adapters are reset."""
-    from django_dhara.run.spare_connections import _CLIENT_STATE
+    from django_dhara.database.spare_connections import _CLIENT_STATE
 
     raw = own.connection
     assert not any(getattr(raw, name) for name in _CLIENT_STATE)
@@ -1133,7 +1134,7 @@ def test_a_parser_can_be_inspected_and_its_actions_skipped():
     get_values.assert_called_once_with(option, ["a"])
 
 
-@relies_on("Python", "callHandlers callHandlers=", "logs/capture.py worker/log_queue.py")
+@relies_on("Python", "callHandlers callHandlers=", "logs/capture.py worker/control/log_queue.py")
 def test_every_log_record_passes_call_handlers():
     """The log of a run also gets the lines of loggers that do not propagate, which a handler would miss."""
     logger = logging.Logger("private")  # noqa: LOG001
@@ -1199,7 +1200,7 @@ def test_a_process_can_ask_to_be_killed_with_its_parent():
     assert subprocess.check_output([sys.executable, "-ISc", code], text=True) == "0 0 9\n"
 
 
-@relies_on("Python", "getrefcount", "run/spare_connections.py")
+@relies_on("Python", "getrefcount", "database/spare_connections.py")
 def test_a_cursor_adds_to_the_reference_count_of_its_connection(own):
     """A session is not passed on while a cursor of the previous run could still use it."""
     before = sys.getrefcount(own.connection)
@@ -1210,7 +1211,7 @@ def test_a_cursor_adds_to_the_reference_count_of_its_connection(own):
     assert before == after < during
 
 
-@relies_on("Python", "dis.get_instructions", "run/unwinding.py")
+@relies_on("Python", "dis.get_instructions", "steps/running/unwinding.py")
 def test_the_string_literals_of_a_function_can_be_listed_with_their_lines():
     """They show whether an exception skips a step that is already stored."""
     instructions = dis.get_instructions(compile("step(1)\nstep('ship')", "<task>", "exec"))

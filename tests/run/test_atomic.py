@@ -6,12 +6,12 @@ from importlib import import_module
 import pytest
 from django.db import connections, transaction
 
-from django_dhara import lifecycle
 from django_dhara.compat import InvalidTask, task_backends
 from django_dhara.database import sql
 from django_dhara.errors import Discard, Retry, Snooze
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.models import Attempt, Task
+from django_dhara.operate import transitions
 from django_dhara.states import State
 from django_dhara.tasks import task
 from django_dhara.worker import Worker
@@ -152,7 +152,7 @@ def test_a_success_after_a_cancel_request_is_completed(set_hook):
 
     def cancel_elsewhere():
         def cancel():
-            answers.append(lifecycle.cancel(sql.on("default"), Task.objects.get().id))
+            answers.append(transitions.cancel(sql.on("default"), Task.objects.get().id))
             connections.close_all()
 
         thread = threading.Thread(target=cancel)

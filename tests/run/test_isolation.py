@@ -3,7 +3,8 @@
 import pytest
 from django.db import close_old_connections
 
-from django_dhara.run import isolation, spare_connections
+from django_dhara.database import spare_connections
+from django_dhara.run import isolation
 
 STATE = "SELECT pg_backend_pid(), coalesce(current_setting('app.tenant', true), '') || current_setting('search_path')"
 

@@ -12,8 +12,7 @@ from django.db.backends.postgresql.base import DatabaseWrapper
 from django.db.backends.signals import connection_created
 from psycopg.types.string import TextLoader
 
-from django_dhara.database import prepared
-from django_dhara.run import spare_connections
+from django_dhara.database import prepared, spare_connections
 from tests.support import servers
 from tests.support.polling import until
 

@@ -11,12 +11,12 @@ from django_dhara import Call, Unique, cancel, cron, every, schedules, task
 from django_dhara.compat import InvalidTask
 from django_dhara.database import sql
 from django_dhara.errors import ArgumentsError, PayloadError, ScheduleError
+from django_dhara.maintenance.scheduler import Scheduler
 from django_dhara.models import Schedule, Slot, Task
 from django_dhara.schedules import change, define, tick
 from django_dhara.tasks import registry
 from django_dhara.tasks.backends import backend_of
 from django_dhara.testing import run_all
-from django_dhara.worker.scheduler import Scheduler
 from tests.app.tasks import add, by_django
 from tests.support.rows import ago
 from tests.support.schedules import a_schedule, without_tables
@@ -414,7 +414,7 @@ def test_detects_that_the_schedule_tables_are_missing(db):
 @pytest.fixture
 def scheduler(db, monkeypatch):
     """A worker's scheduler, whose clock stands at 100."""
-    monkeypatch.setattr("django_dhara.worker.scheduler.monotonic", lambda: 100.0)
+    monkeypatch.setattr("django_dhara.maintenance.scheduler.monotonic", lambda: 100.0)
     monkeypatch.setattr(registry, "with_schedules", lambda backend: [])
     return Scheduler(backend_of(add), backend_of(add).settings, lambda *calls: None)
 

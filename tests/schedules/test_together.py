@@ -12,14 +12,14 @@ from django.urls import reverse
 from django_dhara import Limit, Unique, cancel, every, schedules, task
 from django_dhara.database import sql
 from django_dhara.errors import ScheduleError
+from django_dhara.maintenance import scheduler
+from django_dhara.maintenance.scheduler import Scheduler
 from django_dhara.models import Schedule, Slot, Task
 from django_dhara.schedules import change, define, owners, renames, tick
 from django_dhara.stats import schedules as statistics
 from django_dhara.tasks import registry
 from django_dhara.tasks.backends import backend_of
 from django_dhara.testing import run_one
-from django_dhara.worker import scheduler
-from django_dhara.worker.scheduler import Scheduler
 from tests.app.tasks import add
 from tests.support.api import Api, a_secret
 from tests.support.polling import until

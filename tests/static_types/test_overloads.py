@@ -5,7 +5,7 @@ from typing import get_overloads
 
 import pytest
 
-from django_dhara.run.step_methods import StepMethods
+from django_dhara.steps.running.step_methods import StepMethods
 
 
 @pytest.mark.parametrize("name", ["receive", "run"])

@@ -9,9 +9,9 @@ from django.db.models.functions import Now
 from django_dhara import stats
 from django_dhara.admin.queue_pages import queue_data
 from django_dhara.database import sql
+from django_dhara.health import checks
 from django_dhara.models import Queue, Task, Worker
 from django_dhara.operate import fleet
-from django_dhara.worker import health
 from tests.support.rows import a_task, ago
 
 pytestmark = pytest.mark.fast
@@ -50,7 +50,7 @@ def test_more_than_1000_live_workers_are_listed(db):
 def test_health_judges_each_worker_by_its_own_lease(db):
     workers(1, name="late", silent=40)
     workers(1, name="patient", silent=50, lease_seconds=600.0)
-    finding = health.check_worker(sql.on("default"), ["default"], health.WorkerFilter())
+    finding = checks.check_worker(sql.on("default"), ["default"], checks.WorkerFilter())
     assert (finding.is_good, "patient" in finding.reason) == (True, True)
 
 

@@ -15,10 +15,10 @@ from django.utils import timezone
 from django_dhara import stats
 from django_dhara.database import sql
 from django_dhara.humanize import strip_isolates
+from django_dhara.maintenance import pruner
 from django_dhara.models import Command, Minute, Quarter, Queue, Task, Worker
 from django_dhara.stats import COUNTED, Event, Recorder, aggregates, bucket, percentile, rollup, upper_bound
 from django_dhara.stats import current as present
-from django_dhara.worker import maintenance
 from tests.support.minutes import a_crew, a_minute, an_afternoon, server_minute
 from tests.support.rows import a_task, ago, ahead
 from tests.support.sessions import wait
@@ -116,9 +116,9 @@ def test_old_statistics_workers_and_commands_are_pruned_and_new_ones_stay(execut
         worker = {"backend": "default", "name": "w", "host": "h", "pid": 1, "version": "0", "concurrency": 1}
         Worker.objects.create(heartbeat_at=when, lease_seconds=30, **worker)
         Command.objects.create(worker_id=uuid4(), verb="DRAIN", created_at=when)
-    assert maintenance.prune_records(execute) == 1
+    assert pruner.prune_records(execute) == 1
     assert [model.objects.count() for model in (Minute, Worker, Command)] == [1, 1, 1]
-    assert maintenance.prune_records(execute) == 0
+    assert pruner.prune_records(execute) == 0
 
 
 # ------------------------------------------------------------------------------------------------------ rolling up

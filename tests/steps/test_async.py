@@ -8,7 +8,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 
 from django_dhara import asend
 from django_dhara.errors import SoftTimeout
-from django_dhara.run.step_methods import _as_sync
+from django_dhara.steps.running.step_methods import _as_sync
 from tests.app.models import Book, Note
 from tests.app.tasks import add
 from tests.support.durable_runs import ascripted, enqueue, finish, note, notes, outcome, pass_deadlines, steps, work

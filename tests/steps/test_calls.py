@@ -14,7 +14,6 @@ from django_dhara import (
     Limit,
     Unique,
     cancel,
-    lifecycle,
     on,
     publish,
     revive,
@@ -26,9 +25,9 @@ from django_dhara import (
 )
 from django_dhara.errors import TaskFailed, WaitTimeout
 from django_dhara.flows import sweep
-from django_dhara.lifecycle import cleanup, retention
 from django_dhara.lifecycle.expire import expire
 from django_dhara.models import Link, Step, Task
+from django_dhara.pruning import cleanup, old_tasks, retention
 from django_dhara.tasks import registry
 from django_dhara.testing import run_all
 from tests.app.tasks import add
@@ -128,7 +127,7 @@ def test_reviving_the_flow_repairs_a_failure_that_ended_the_caller(depth):
 
 
 def prune_completed():
-    return lifecycle.prune(here, "default", "default", "COMPLETED", older_than=0, keyed_older_than=0)
+    return old_tasks.prune(here, "default", "default", "COMPLETED", older_than=0, keyed_older_than=0)
 
 
 def test_the_caller_waits_for_subtasks():

@@ -16,7 +16,7 @@ from django.test.utils import CaptureQueriesContext
 from django_dhara import cancel, revive, task
 from django_dhara.errors import Snooze
 from django_dhara.models import Step
-from django_dhara.run import each as each_module
+from django_dhara.steps.running import each as each_module
 from django_dhara.testing import run_all
 from tests.app.models import Book, Novel, Parcel, Seat, Shelf
 from tests.support.durable_runs import call, claim, enqueue, finish, note, notes, outcome, row, settle, work

@@ -33,7 +33,7 @@ from django_dhara.errors import (
 )
 from django_dhara.models import Link, Step
 from django_dhara.run import soft_timeout
-from django_dhara.run.steps import Steps
+from django_dhara.steps.running.steps import Steps
 from django_dhara.testing import run_all, steps_of
 from tests.app.models import Book, Parcel
 from tests.app.tasks import add

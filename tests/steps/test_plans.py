@@ -6,9 +6,9 @@ import pytest
 from django.db import connection, transaction
 
 from django_dhara import send
-from django_dhara.lifecycle import waits
-from django_dhara.lifecycle.cleanup import STEPS, Orphans
+from django_dhara.flows import waits
 from django_dhara.models import Task
+from django_dhara.pruning.cleanup import STEPS, Orphans
 from tests.app.tasks import add
 from tests.support import plans
 from tests.support.durable_runs import bind, enqueue, fail, here, id_of, work

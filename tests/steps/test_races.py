@@ -10,13 +10,13 @@ from django.db import OperationalError, connection, transaction
 from django_dhara import Unique, lifecycle, revive, run_now, send, skip_sleep, task
 from django_dhara.database import sql
 from django_dhara.errors import LeaseLost, WaitTimeout
+from django_dhara.flows import waits
 from django_dhara.flows.sweep import sweep_all
-from django_dhara.lifecycle import waits
-from django_dhara.lifecycle.cleanup import STEPS, Orphans
 from django_dhara.models import Step
-from django_dhara.run.decision import Decision
-from django_dhara.run.step_failures import Failures
-from django_dhara.run.steps import Steps
+from django_dhara.pruning.cleanup import STEPS, Orphans
+from django_dhara.steps.running.decision import Decision
+from django_dhara.steps.running.step_failures import Failures
+from django_dhara.steps.running.steps import Steps
 from tests.app.models import Book
 from tests.app.tasks import add
 from tests.support import durable_runs as runs

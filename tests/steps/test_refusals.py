@@ -11,7 +11,7 @@ from django.db import OperationalError, transaction
 from django_dhara import cancel, revive, task
 from django_dhara.errors import Discard, SoftTimeout
 from django_dhara.run import soft_timeout
-from django_dhara.run.step_methods import StepMethods
+from django_dhara.steps.running.step_methods import StepMethods
 from tests.app.models import Book
 from tests.app.tasks import add
 from tests.support.durable_runs import (

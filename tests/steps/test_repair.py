@@ -9,8 +9,8 @@ from django.utils import timezone
 
 from django_dhara import Discard, cancel, revive, run_now, send, skip_sleep
 from django_dhara.errors import IdempotencyConflict, TaskFailed, WaitTimeout
-from django_dhara.lifecycle.retention import erase_all
 from django_dhara.models import Step, Task
+from django_dhara.pruning.retention import erase_all
 from tests.app.models import Book
 from tests.app.tasks import add
 from tests.support.durable_runs import (

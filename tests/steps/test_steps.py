@@ -19,10 +19,10 @@ from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.errors import Discard, PayloadError, PayloadTooLarge, WaitTimeout
 from django_dhara.models import Step, Task
 from django_dhara.results import describe_failure
-from django_dhara.run import steps as steps_module
 from django_dhara.run.state import Run
 from django_dhara.states import StepKind
 from django_dhara.steps.records import MAX_STEPS
+from django_dhara.steps.running import steps as steps_module
 from tests.app.models import Note, Parcel, Seat
 from tests.app.tasks import add, count
 from tests.app.typed import Access, Basket, Color, Invoice, Level, Line, Point, Value, echo

@@ -4,7 +4,7 @@ import json
 import sys
 from pathlib import Path
 
-CORE = ("lifecycle", "worker", "run", "steps", "flows", "limits", "access")
+CORE = ("lifecycle", "worker", "run", "maintenance", "pruning", "steps", "flows", "limits", "access")
 #: The percentage of its lines and branches that the tests must reach in each folder.
 FLOORS = {f"django_dhara/{folder}/": 95 for folder in CORE} | {"django_dhara/": 90}
 

@@ -6,6 +6,7 @@ from django_dhara import lifecycle
 from django_dhara.database import sql
 from django_dhara.flows.advance import Advance
 from django_dhara.operate.tasks import change
+from django_dhara.pruning import old_tasks
 from django_dhara.states import FINAL
 from tests.support.rows import WORKER, an_ending
 
@@ -41,4 +42,4 @@ def do(verb, *results):
 
 
 def prune():
-    return sum(lifecycle.prune(here, "default", "default", state, older_than=0, keyed_older_than=0) for state in FINAL)
+    return sum(old_tasks.prune(here, "default", "default", state, older_than=0, keyed_older_than=0) for state in FINAL)

@@ -16,6 +16,8 @@ from django_dhara.lifecycle import insert as insert_module
 from django_dhara.lifecycle.expire import expire
 from django_dhara.limits import claim as take
 from django_dhara.limits.claim_planner import LimitClaimer
+from django_dhara.operate import transitions
+from django_dhara.pruning import old_tasks
 from django_dhara.states import FINAL, QUEUED, TRANSITIONS, CalledOff, State
 from tests.app.tasks import add
 from tests.support import model
@@ -45,7 +47,7 @@ def report(execute, task):
 
 
 def prune(execute, task):
-    return lifecycle.prune(execute, "default", task.backend, _pruned(task), older_than=0.0, keyed_older_than=0.0)
+    return old_tasks.prune(execute, "default", task.backend, _pruned(task), older_than=0.0, keyed_older_than=0.0)
 
 
 def _pruned(task):
@@ -87,11 +89,11 @@ VERBS = {
     "claim": claim,
     **{verb: partial(settle, verb) for verb in OUTCOMES},
     "rescue": rescue,
-    "cancel": lambda execute, task: lifecycle.cancel(execute, task.id),
-    "revive": lambda execute, task: lifecycle.revive(execute, task.id),
+    "cancel": lambda execute, task: transitions.cancel(execute, task.id),
+    "revive": lambda execute, task: transitions.revive(execute, task.id),
     "renew": renew,
     "report": report,
-    "run now": lambda execute, task: lifecycle.run_now(execute, task.id),
+    "run now": lambda execute, task: transitions.run_now(execute, task.id),
     **{name: partial(_one, f"{name.replace(' ', '_')}_all", **place) for name, place in PLACES.items()},
     "delete": partial(_one, "delete_all"),
     "prune": prune,

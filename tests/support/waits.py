@@ -3,7 +3,7 @@
 from django.db import connection
 
 from django_dhara.models import Step
-from django_dhara.run.steps import FOREVER
+from django_dhara.steps.running.steps import FOREVER
 from tests.support.rows import a_task, ago, ahead
 
 

@@ -9,12 +9,12 @@ from django.utils import timezone
 from django_dhara import Limit, Retry, Unique, cancel, enqueue_many, revive, task
 from django_dhara.database import sql
 from django_dhara.errors import Discard, IsolationError
+from django_dhara.maintenance import pruner
 from django_dhara.models import Task, UniqueKey, UniqueStart
 from django_dhara.operate.tasks import change
 from django_dhara.states import REPLACED
 from django_dhara.tasks.calls import to_task_id
 from django_dhara.testing import run_all, run_one
-from django_dhara.worker import maintenance
 from tests.app.tasks import add
 from tests.support.rows import ago
 
@@ -80,9 +80,9 @@ def test_a_key_lives_as_long_as_its_task_waits(db):
     waiting = index.using(run_after=timezone.now() + 30 * DAY).enqueue(7)
     cancel(index.enqueue(8))
     UniqueKey.objects.update(expires_at=ago(1))
-    assert maintenance.prune_keys(sql.on("default")) == 2
+    assert pruner.prune_keys(sql.on("default")) == 2
     assert [str(key.task_id) for key in UniqueKey.objects.all()] == [waiting.id]
-    assert maintenance.prune_keys(sql.on("default")) == 0
+    assert pruner.prune_keys(sql.on("default")) == 0
     assert index.enqueue(7).id == waiting.id
 
 
@@ -144,9 +144,9 @@ def test_the_calls_of_a_bulk_do_not_replace_those_with_other_keys(db):
 def test_recorded_starts_are_pruned(db):
     export.enqueue(7)
     run_one()
-    assert maintenance.prune_keys(sql.on("default")) == 0
+    assert pruner.prune_keys(sql.on("default")) == 0
     UniqueStart.objects.update(kept_until=ago(1))
-    assert (maintenance.prune_keys(sql.on("default")), UniqueStart.objects.count()) == (1, 0)
+    assert (pruner.prune_keys(sql.on("default")), UniqueStart.objects.count()) == (1, 0)
 
 
 def test_a_replacing_task_runs_on_the_tables_of_the_previous_release(db):

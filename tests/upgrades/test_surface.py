@@ -40,6 +40,7 @@ def takes(function, arguments):
     parameters = inspect.signature(function).parameters
     kinds = {parameter.kind for parameter in parameters.values()}
     names = [name.rstrip("=") for name in arguments if not name.startswith("*")]
+    names = [getattr(function, "old_keywords", {}).get(name, name) for name in names]
     known = all(name in parameters for name in names) or inspect.Parameter.VAR_KEYWORD in kinds
     new = [
         name for name, parameter in parameters.items()
@@ -133,6 +134,7 @@ def test_the_fingerprint_of_an_error_does_not_change_when_its_function_moves():
         f"django_dhara.{new}": f"django_dhara.{old}" for old, new in _moved.tables.MOVED_FROM_36ADD36.items()
     }
     first_paths["django_dhara.telemetry.log_lines"] = "django_dhara.events"
+    first_paths["django_dhara.health.checks"] = "django_dhara.health"
     changed = {}
     for path, thing in functions_of("dc27481"):
         now = _moved.released_name(thing.__module__, thing.__qualname__)
@@ -150,7 +152,7 @@ for old in MOVED:
     if package in MOVED:
         exec(f"from django_dhara.{package} import {name} as module")
         assert module.__name__ == f"django_dhara.{MOVED[old]}", old
-        assert all(hasattr(module, each) for each in RENAMED.get(old, ())), old
+        assert all(hasattr(module, each) for each in RENAMED.get(MOVED[old], ())), old
 """
 
 

@@ -9,7 +9,7 @@ from psycopg.types.json import Json
 from django_dhara.encoding import payload
 from django_dhara.encoding.calls import encode_call
 from django_dhara.models import Task as Row
-from django_dhara.worker import registration
+from django_dhara.worker.control import registration
 from tests.app.listed_commands import rehearse
 from tests.app.typed import echo, untyped
 from tests.support.polling import until

@@ -2,7 +2,7 @@
 
 import pytest
 
-from django_dhara.worker import memory
+from django_dhara.health import memory
 
 
 @pytest.mark.parametrize("limited", ["", "system.slice", "system.slice/shop.service"])

@@ -16,11 +16,11 @@ from django_dhara.run import overdue, suspects
 from django_dhara.run.process_executor import ProcessExecutor
 from django_dhara.run.signal_thread import SignalThread
 from django_dhara.states import HandedBack
-from django_dhara.worker import claimed_runs
-from django_dhara.worker.claimed_runs import MAX_ENDINGS, ClaimedRuns
-from django_dhara.worker.lease_backup_process import Renewer
-from django_dhara.worker.reports import Reports
-from django_dhara.worker.waker import Waker
+from django_dhara.worker import runs as claimed_runs
+from django_dhara.worker.control.waker import Waker
+from django_dhara.worker.lease.lease_backup_process import Renewer
+from django_dhara.worker.runs import MAX_ENDINGS, ClaimedRuns
+from django_dhara.worker.settle.reports import Reports
 from tests.support.polling import until
 from tests.support.rows import WORKER, a_task
 from tests.support.verbs import claim

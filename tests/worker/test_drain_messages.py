@@ -6,8 +6,8 @@ import pytest
 
 from django_dhara.database import sql
 from django_dhara.formatters import LineFormatter
-from django_dhara.worker import health
-from django_dhara.worker.drain import Drain
+from django_dhara.health import checks
+from django_dhara.worker.control.drain import Drain
 from tests.support.rows import ago
 from tests.support.worker_rows import worker_row
 
@@ -25,5 +25,5 @@ def test_the_log_mentions_a_second_signal_only_after_a_first_one(caplog, signals
 @pytest.mark.parametrize(("draining_at", "state"), [(None, "alive"), (ago(1), "draining")])
 def test_the_health_check_passes_and_says_whether_the_worker_is_draining(db, draining_at, state):
     worker_row(draining_at=draining_at, lease_seconds=3600)
-    _, is_good, text = health.check_worker(sql.on("default"), ["default"], health.WorkerFilter())
+    _, is_good, text = checks.check_worker(sql.on("default"), ["default"], checks.WorkerFilter())
     assert (is_good, text.partition(",")[0]) == (True, f"worker w is {state}")

@@ -9,7 +9,7 @@ import pytest
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
 from django_dhara.states import State
-from django_dhara.worker import lease_backup_process, leases
+from django_dhara.worker.lease import lease_backup_process, leases
 from tests.support.rows import WORKER, a_task
 
 

@@ -12,8 +12,9 @@ from django_dhara.lifecycle import QueueSelection
 from django_dhara.lifecycle.claim_one import ClaimSettings, claim_one
 from django_dhara.models import Queue
 from django_dhara.states import State
-from django_dhara.worker import claim_scope, claim_timing
-from django_dhara.worker.prefetch import Demand
+from django_dhara.worker import claims as claim_timing
+from django_dhara.worker.claim import claim_scope
+from django_dhara.worker.claim.prefetch import Demand
 from tests.app.tasks import add
 from tests.support.rows import MAX_LOST, WORKER, a_task, ago, ahead, fresh
 

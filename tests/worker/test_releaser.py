@@ -8,7 +8,7 @@ from django_dhara.compat import task_backends
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.models import Task
 from django_dhara.states import State
-from django_dhara.worker.held_tasks import Releaser
+from django_dhara.worker.settle.held_tasks import Releaser
 from tests.app.limited import render
 from tests.app.tasks import add
 from tests.support.flows import claim, here, settle, states

@@ -9,10 +9,10 @@ import pytest
 
 from django_dhara.compat import task_backends
 from django_dhara.errors import LeaseLost
-from django_dhara.worker.claimed_runs import ClaimedRuns
-from django_dhara.worker.reports import Reports
+from django_dhara.worker.control.waker import Waker
+from django_dhara.worker.runs import ClaimedRuns
+from django_dhara.worker.settle.reports import Reports
 from django_dhara.worker.settling import Settler
-from django_dhara.worker.waker import Waker
 from tests.support.polling import until
 from tests.support.rows import WORKER, a_task
 from tests.support.verbs import claim

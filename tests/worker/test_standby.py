@@ -10,8 +10,9 @@ from django_dhara.compat import task_backends
 from django_dhara.database import notify, sql
 from django_dhara.database.session import Busy, Session
 from django_dhara.lifecycle import QueueSelection
-from django_dhara.worker import claim_scope, claim_timing, listening, standby
-from django_dhara.worker.prefetch import Demand
+from django_dhara.worker import claims
+from django_dhara.worker.claim import claim_scope, listening, standby
+from django_dhara.worker.claim.prefetch import Demand
 from tests.support.polling import until
 from tests.support.rows import WORKER, a_task, ago, ahead
 from tests.support.worker_rows import worker_row
@@ -30,7 +31,7 @@ class SteppedWorker:
         options = replace(task_backends["default"].settings, poll_seconds=60)
         self.session.open()
         self.listening = listening.ListeningSession(options, "default", "test")
-        self.coordinator = claim_timing.ClaimCoordinator(
+        self.coordinator = claims.ClaimCoordinator(
             worker_row().id, QueueSelection("default"), options, self.runs, self.listening, Mock()
         )
         until(lambda: self.step(0) or self.listening.is_receiving)
@@ -59,7 +60,7 @@ class SteppedWorker:
 @pytest.fixture
 def worker(transactional_db, monkeypatch):
     worker = SteppedWorker()
-    for module in (notify, claim_timing, claim_scope, listening, standby):
+    for module in (notify, claims, claim_scope, listening, standby):
         monkeypatch.setattr(module, "monotonic", lambda: worker.now)
     monkeypatch.setattr(standby, "process_time", lambda: worker.cpu_seconds)
     worker.start()

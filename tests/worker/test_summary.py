@@ -7,11 +7,11 @@ from unittest.mock import Mock
 import pytest
 
 from django_dhara.compat import task_backends
-from django_dhara.worker.claimed_runs import ClaimedRuns
-from django_dhara.worker.reports import Reports
+from django_dhara.worker.control.summary import Summary
+from django_dhara.worker.control.waker import Waker
+from django_dhara.worker.runs import ClaimedRuns
+from django_dhara.worker.settle.reports import Reports
 from django_dhara.worker.settling import Settler
-from django_dhara.worker.summary import Summary
-from django_dhara.worker.waker import Waker
 from tests.support.polling import until
 from tests.support.rows import WORKER, a_task, ago
 from tests.support.verbs import claim

@@ -36,7 +36,7 @@ def test_worker_gives_up_on_a_child_that_never_becomes_ready():
 
 @pytest.mark.parametrize("order", [("end", "drop"), ("drop", "end")], ids=["settled", "lease lost"])
 def test_with_memory_for_one_child_a_suspect_counts_until_its_function_and_its_lease_have_ended(order, monkeypatch):
-    monkeypatch.setattr("django_dhara.worker.memory.available", lambda: 0)
+    monkeypatch.setattr("django_dhara.health.memory.available", lambda: 0)
     suspects, run = HeldSuspects(1, lambda: Mock(children=[])), Mock(claim=Mock(suspicion=REPEATED))
     suspects.add(run, needs_child=True)
     for method in order:
@@ -47,7 +47,7 @@ def test_with_memory_for_one_child_a_suspect_counts_until_its_function_and_its_l
 
 @pytest.mark.parametrize(("free_bytes", "takes_another"), [(0, False), (10**15, True)])
 def test_a_second_suspect_is_claimed_only_if_its_child_fits_in_memory(monkeypatch, free_bytes, takes_another):
-    monkeypatch.setattr("django_dhara.worker.memory.available", lambda: free_bytes)
+    monkeypatch.setattr("django_dhara.health.memory.available", lambda: free_bytes)
     suspects = HeldSuspects(2, lambda: Mock(children=[]))
     suspects.add(Mock(claim=Mock(suspicion=REPEATED)), needs_child=True)
     assert ("suspect" in suspects.demand(5, [], frozenset()).kinds) == takes_another

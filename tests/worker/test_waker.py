@@ -7,7 +7,7 @@ from unittest.mock import call, patch
 
 import pytest
 
-from django_dhara.worker.waker import Waker
+from django_dhara.worker.control.waker import Waker
 
 
 @pytest.fixture

@@ -27,8 +27,8 @@ from django_dhara.admin.lists import MemoryList
 from django_dhara.admin.queue_pages import history, queue_data
 from django_dhara.admin.queue_pages.queue_data import RECENT_POINTS, QueueData, QueueRow
 from django_dhara.admin.readonly import DetailAdmin
-from django_dhara.admin.text import NAME_LENGTH, colored_label, exact_time, format_name, span, visible, worker_name
-from django_dhara.humanize import NO_BREAK, format_number, format_rate, format_short_time
+from django_dhara.admin.text import NAME_LENGTH, colored_label, exact_time, format_name, visible, worker_name
+from django_dhara.humanize import NO_BREAK, format_duration, format_number, format_rate, format_short_time
 from django_dhara.models import Queue
 from django_dhara.operate import tasks as operations
 from django_dhara.states import State
@@ -345,7 +345,7 @@ class FormattedQueue:
             '<time datetime="{}" title="{}">{}</time>',
             ready_since.isoformat(),
             exact_time(ready_since),
-            span(round(seconds)),
+            format_duration(round(seconds)),
         )
 
     @cached_property
@@ -359,14 +359,6 @@ class FormattedQueue:
     @property
     def sparkline(self) -> SafeString:
         return history.hourly_sparkline(self.row.points)
-
-    # Old names, kept for backward compatibility.
-    trouble = row_css_class
-    pause = pause_summary
-    standing = status_sentences
-    servers = workers
-    may_see = may_view_tasks
-    spark = sparkline
 
 
 def _nonbreaking_duration(seconds: float | None) -> str:

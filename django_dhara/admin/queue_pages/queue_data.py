@@ -108,9 +108,6 @@ class QueueRow:
             total.add(point.tally)
         return total, sum(point.seconds for point in points)
 
-    # Old names, kept for backward compatibility.
-    past = recent_totals
-
 
 @dataclass(slots=True)
 class QueueData:

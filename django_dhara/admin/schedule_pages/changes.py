@@ -12,8 +12,9 @@ from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
 
 from django_dhara.admin import audit, databases
 from django_dhara.admin.run_pages.functions import find_backend
-from django_dhara.admin.text import grouped, visible
+from django_dhara.admin.text import visible
 from django_dhara.database import sql
+from django_dhara.humanize import format_number
 from django_dhara.models import Schedule
 from django_dhara.schedules import change as changes
 from django_dhara.tasks.backends import wake_at_commit
@@ -136,7 +137,7 @@ def apply_action(user: Any, verb: ScheduleAction, rows: Iterable[Any]) -> Iterat
         yield messages.SUCCESS, str(plural % len(changed_rows))
     if unchanged_rows:
         message = ngettext("%s schedule was not changed.", "%s schedules were not changed.", len(unchanged_rows))
-        yield messages.WARNING, message % grouped(len(unchanged_rows))
+        yield messages.WARNING, message % format_number(len(unchanged_rows))
 
 
 def _apply_and_log(user: Any, action: ScheduleAction, row: Any) -> bool:

@@ -117,10 +117,6 @@ class EditingAdmin(DetailAdmin):
         """Return the URL of the view named by `verb` for the schedule with this key."""
         return self.object_url(quote(key), verb)
 
-    # Old names, kept for backward compatibility.
-    answer = render_schedule_page
-    address = schedule_url
-
 
 def missing_schedule_message(key: object) -> str:
     return _("Schedule %s does not exist.") % visible(key)

@@ -21,11 +21,10 @@ from django_dhara.admin.text import (
     format_name,
     indent_json,
     relative_time_html,
-    span,
     state_badge,
     visible,
 )
-from django_dhara.humanize import format_short_time
+from django_dhara.humanize import format_duration, format_short_time
 from django_dhara.models import Schedule, Slot
 from django_dhara.schedules.define import decode_task_options
 
@@ -91,9 +90,9 @@ def detail_rows(row: Any, site: str | None) -> Iterator[tuple[str, Any]]:
     yield _("If the previous task has not finished"), _("run anyway") if row.may_overlap else _("skip this run")
     yield _("Missed runs to catch up on"), row.makes_up
     if row.jitter_seconds:
-        yield _("Jitter"), _("up to %s") % span(row.jitter_seconds)
+        yield _("Jitter"), _("up to %s") % format_duration(row.jitter_seconds)
     for option, value in decode_task_options(row.options).items():
-        yield _option_label(option), span(value) if option in ("expires", "keep") else visible(value)
+        yield _option_label(option), format_duration(value) if option in ("expires", "keep") else visible(value)
     yield _("Source"), row.get_source_display()
     yield _("Created"), relative_time_html(row.created_at, row.now)
     yield _("Changed"), relative_time_html(row.changed_at, row.now)
@@ -144,4 +143,4 @@ def _format_lateness(delay: timedelta | None) -> str:
     if delay is None:
         return "–"
     seconds = delay.total_seconds()
-    return format_short_time(seconds) if seconds < 60 else span(seconds)
+    return format_short_time(seconds) if seconds < 60 else format_duration(seconds)

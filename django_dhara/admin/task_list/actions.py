@@ -206,10 +206,6 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         }
         return self.render_page(request, "admin/dhara/task/confirm.html", full_context)
 
-    # Old names, kept for backward compatibility.
-    allowed = allowed_actions
-    posted = handle_list_action
-
 
 def _retry_warnings(alias: str, action: TaskAction, states: Mapping[UUID, str]) -> dict[str, Any]:
     """Return the context of the warnings before these tasks run again. A value is false if its warning is not due."""

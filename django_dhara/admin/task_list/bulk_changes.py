@@ -30,9 +30,9 @@ from django_dhara.admin.task_list import operations
 from django_dhara.admin.task_list.operations import VERBS, RequestedChange, TaskAction
 from django_dhara.admin.text import colored_label, exact_time, format_name, format_number, relative_time_html, visible
 from django_dhara.database.times import to_utc
-from django_dhara.lifecycle import Tally
 from django_dhara.models import BulkChange
 from django_dhara.operate import bulk
+from django_dhara.operate.transitions import Tally
 
 #: The timeout for counting the tasks that match a search.
 TIMEOUT_SECONDS = 2.0

@@ -12,9 +12,9 @@ from django_dhara.access.stored_call import InvalidEdit
 from django_dhara.admin.text import visible
 from django_dhara.database import sql
 from django_dhara.database.schema import supports_held_tasks
-from django_dhara.lifecycle.copies import find_new_repeats, find_repeats
+from django_dhara.flows.copies import find_new_repeats, find_repeats
+from django_dhara.flows.waits import has_table
 from django_dhara.lifecycle.resolve import BY_HAND, COPY_OF
-from django_dhara.lifecycle.waits import has_table
 from django_dhara.models import Link, Step, Task
 from django_dhara.states import EXPECTED, RESOLVED, StepKind, StepState
 from django_dhara.steps.failures import step_name

@@ -16,10 +16,10 @@ from django.utils.translation import ngettext, ngettext_lazy
 from django_dhara.admin.task_list.copies import refuse_repeats
 from django_dhara.admin.text import format_number, visible
 from django_dhara.database import sql
-from django_dhara.lifecycle import Tally
 from django_dhara.models import Task
 from django_dhara.operate import bulk
 from django_dhara.operate import tasks as operations
+from django_dhara.operate.transitions import Tally
 from django_dhara.states import StepState
 from django_dhara.steps.records import display_name
 from django_dhara.steps.waiting import current_waits

@@ -14,7 +14,7 @@ from django.utils.translation import gettext as _
 from django_dhara.admin.task_page import tracebacks
 from django_dhara.admin.text import first_line, format_number, visible
 from django_dhara.database import sql
-from django_dhara.lifecycle.waits import has_table
+from django_dhara.flows.waits import has_table
 from django_dhara.models import Command, Task
 from django_dhara.progress.values import MAX_PROGRESS_LENGTH, parse_value
 from django_dhara.states import QUEUED, State

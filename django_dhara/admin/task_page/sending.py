@@ -23,7 +23,7 @@ from django_dhara.admin.text import missing_task_message, visible
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import sql
 from django_dhara.errors import PayloadError
-from django_dhara.lifecycle.waits import has_table
+from django_dhara.flows.waits import has_table
 from django_dhara.states import REVIVABLE, StepKind
 from django_dhara.steps import waiting
 from django_dhara.steps.messages import SendResult, send

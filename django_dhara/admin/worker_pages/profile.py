@@ -11,15 +11,8 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_dhara.admin.text import (
-    age_html,
-    colored_label,
-    format_name,
-    grouped,
-    host_and_pid,
-    relative_time_html,
-    visible,
-)
+from django_dhara.admin.text import age_html, colored_label, format_name, host_and_pid, relative_time_html, visible
+from django_dhara.humanize import format_number
 from django_dhara.operate.fleet import Status
 from django_dhara.stats import Tally
 
@@ -126,16 +119,16 @@ def format_slots(worker: Any) -> SafeString | str:
     if task_count <= worker.concurrency:
         return text
     title = _("Async tasks and prefetched tasks, which do not occupy a slot")
-    overflow_text = f"+{grouped(task_count - worker.concurrency)}"
+    overflow_text = f"+{format_number(task_count - worker.concurrency)}"
     return format_html('{} <span class="dhara-quiet" title="{}">{}</span>', text, title, overflow_text)
 
 
 def format_run_counts(tally: Tally) -> SafeString | str:
     """Format the number of finished runs, and how many of them failed."""
-    text = ngettext("%s run", "%s runs", tally.runs) % grouped(tally.runs)
+    text = ngettext("%s run", "%s runs", tally.runs) % format_number(tally.runs)
     if not tally.failed:
         return text
-    failed_text = _("%s failed") % grouped(tally.failed)
+    failed_text = _("%s failed") % format_number(tally.failed)
     return format_html('{} <span class="dhara-quiet">{}</span>', text, failed_text)
 
 

@@ -27,7 +27,7 @@ from django_dhara.admin.drawing.charts import HATCH
 from django_dhara.admin.lists import MAX_ROWS, BoundedChangeList, DatabaseFilter, Filter
 from django_dhara.admin.queue_pages import history
 from django_dhara.admin.readonly import DetailAdmin
-from django_dhara.admin.text import age_html, grouped, relative_time_html, visible, worker_name
+from django_dhara.admin.text import age_html, relative_time_html, visible, worker_name
 from django_dhara.admin.worker_pages import worker_data
 from django_dhara.admin.worker_pages.profile import (
     badge,
@@ -40,6 +40,7 @@ from django_dhara.admin.worker_pages.profile import (
     format_uptime,
 )
 from django_dhara.admin.worker_pages.worker_data import MAX_TASKS_IN_LIST, MAX_TASKS_ON_PAGE
+from django_dhara.humanize import format_number
 from django_dhara.models import Command, Worker
 from django_dhara.operate import fleet
 from django_dhara.operate.fleet import PRESENT, Status
@@ -220,7 +221,7 @@ class WorkerAdmin(DetailAdmin):
         count = len(workers)
         return self.confirm(
             request,
-            ngettext("Drain %s worker?", "Drain %s workers?", count) % grouped(count),
+            ngettext("Drain %s worker?", "Drain %s workers?", count) % format_number(count),
             workers,
             description=_(
                 "These workers will claim no more tasks, let running tasks finish within the drain timeout, and exit. "
@@ -332,12 +333,12 @@ def _command_result_message(verb: Command.Verb, sent_count: int, skipped_count: 
         if sent_count:
             return _("The request was sent. The stack traces will appear below.")
         return _("A request is already pending, or the worker is no longer running.")
-    message = ngettext("%s worker asked to drain", "%s workers asked to drain", sent_count) % grouped(sent_count)
+    message = ngettext("%s worker asked to drain", "%s workers asked to drain", sent_count) % format_number(sent_count)
     if not skipped_count:
         return f"{message}."
     skipped_message = ngettext(
         "%s is already draining or no longer running", "%s are already draining or no longer running", skipped_count
-    ) % grouped(skipped_count)
+    ) % format_number(skipped_count)
     return f"{message}, {skipped_message}."
 
 

@@ -91,15 +91,6 @@ class Stack(NamedTuple):
     def display_text(self) -> str:
         return visible_lines(self.text)
 
-    # Old names, kept for backward compatibility.
-    @property
-    def where(self) -> str:
-        return self.location
-
-    @property
-    def shown(self) -> str:
-        return self.display_text
-
 
 # A worker's response (the `answer` column) can be megabytes long, so only the part that is displayed is fetched.
 _STACKS = f"""/* dhara:stacks */

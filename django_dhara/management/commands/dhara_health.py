@@ -12,9 +12,9 @@ from django.core.management.base import CommandParser
 from django_dhara.backend import DharaBackend
 from django_dhara.database.session import Session
 from django_dhara.database.sql import Execute
+from django_dhara.health import checks as health
+from django_dhara.health.checks import CheckResult, WorkerFilter
 from django_dhara.management import flags
-from django_dhara.worker import health
-from django_dhara.worker.health import CheckResult, WorkerFilter
 
 
 class Command(flags.Command):

@@ -6,14 +6,13 @@ from typing import Any
 from django.core.management.base import CommandParser
 from django.db import transaction
 
-from django_dhara import lifecycle
 from django_dhara.backend import DharaBackend
 from django_dhara.conf import Options
 from django_dhara.database import sql
-from django_dhara.lifecycle import retention
+from django_dhara.maintenance import pruner
 from django_dhara.management import flags
+from django_dhara.pruning import old_tasks, retention
 from django_dhara.states import State
-from django_dhara.worker import maintenance
 
 _RETENTION = ("completed", "canceled", "dead", "keyed")
 
@@ -45,7 +44,7 @@ class Command(flags.Command):
         backend_options = _with_retention(backend.settings, options)
         execute = sql.on(backend_options.database)
         if options["dry_run"]:
-            for state, seconds in maintenance.get_retention_periods(backend_options):
+            for state, seconds in pruner.get_retention_periods(backend_options):
                 count = _count_expired(execute, backend_options, backend.alias, state, seconds)
                 self.stdout.write(f"{state}: {count} would be deleted")
             if count := retention.count_unneeded(execute, retention.Section(backend.alias, State.COMPLETED, "erase")):
@@ -57,7 +56,7 @@ class Command(flags.Command):
         erased_count += retention.erase_all(execute, backend.alias)  # deleting tasks may have made more tasks erasable
         if erased_count:
             self.stdout.write(f"{erased_count} erased")
-        for prune_job in maintenance.get_record_pruning_jobs(backend_options, is_thorough=True):
+        for prune_job in pruner.get_record_pruning_jobs(backend_options, is_thorough=True):
             while prune_job(execute):
                 pass
 
@@ -70,7 +69,7 @@ def _with_retention(backend_options: Options, options: dict[str, Any]) -> Option
 
 def _count_expired(execute: sql.Execute, options: Options, backend: str, state: State, seconds: float) -> int:
     keyed_seconds = options.retain_keyed_seconds
-    return lifecycle.count_expired(
+    return old_tasks.count_expired(
         execute, options.database, backend, state, older_than=seconds, keyed_older_than=keyed_seconds
     )
 
@@ -81,8 +80,8 @@ def _delete_expired(execute: sql.Execute, options: Options, backend: str) -> dic
     Several passes may be needed, because deleting a task can allow its dependencies to be deleted.
     """
     jobs = {
-        state: maintenance.TaskPruningJob(options.database, backend, options, state, seconds)
-        for state, seconds in maintenance.get_retention_periods(options)
+        state: pruner.TaskPruningJob(options.database, backend, options, state, seconds)
+        for state, seconds in pruner.get_retention_periods(options)
     }
     previous_total = None
     while (total := sum(job.deleted + job.discarded for job in jobs.values())) != previous_total:

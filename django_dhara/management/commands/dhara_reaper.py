@@ -10,9 +10,10 @@ from django.core.management.base import CommandParser
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
 from django_dhara.lifecycle import RescuedTask
+from django_dhara.maintenance.reaper import Reaper
+from django_dhara.maintenance.services import run_services
 from django_dhara.management import flags
 from django_dhara.run import announcements
-from django_dhara.worker.maintenance import Reaper, run_services
 
 
 class Command(flags.Command):

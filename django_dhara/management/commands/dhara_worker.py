@@ -18,18 +18,19 @@ from django.db import connections
 
 from django_dhara.compat import task_backends
 from django_dhara.conf import Options
+from django_dhara.health.heartbeat_file import HeartbeatFile
+from django_dhara.health.memory_limits import MemoryLimit
 from django_dhara.lifecycle import QueueSelection
+from django_dhara.maintenance.pruner import Pruner
+from django_dhara.maintenance.reaper import Reaper
+from django_dhara.maintenance.retention import Eraser
+from django_dhara.maintenance.scheduler import Scheduler
 from django_dhara.management import console, flags, reload, worker_flags
 from django_dhara.management.supervisor import INTERRUPT, SupervisedWorker, Supervisor, stop_with
 from django_dhara.tasks import registry, shards
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.log_lines import Event
 from django_dhara.worker import Worker
-from django_dhara.worker.heartbeat_file import HeartbeatFile
-from django_dhara.worker.maintenance import Pruner, Reaper
-from django_dhara.worker.memory_limits import MemoryLimit
-from django_dhara.worker.retention import Eraser
-from django_dhara.worker.scheduler import Scheduler
 
 
 class Command(flags.Command):
@@ -184,7 +185,7 @@ class Command(flags.Command):
             )
         except ImproperlyConfigured as error:
             raise CommandError(str(error)) from None
-        worker.pulse = self._open_heartbeat_file(options["heartbeat_file"])
+        worker.heartbeat_file = self._open_heartbeat_file(options["heartbeat_file"])
         if backend_options.max_memory_mb:
             worker.services.append(MemoryLimit(worker))
         if options["reap"]:

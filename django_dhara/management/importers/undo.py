@@ -10,11 +10,11 @@ from typing import Any
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
 from django_dhara.database.times import to_utc
-from django_dhara.lifecycle.change import cancel_all
 from django_dhara.management.importers.django_q2 import MAX_REPEATS
 from django_dhara.management.importers.move import ORIGIN_KEY
 from django_dhara.management.importers.report import Report
 from django_dhara.management.importers.tables import Table, fetch_batches
+from django_dhara.operate.transitions import cancel_all
 from django_dhara.schedules import change
 from django_dhara.schedules.define import load_recurrence
 

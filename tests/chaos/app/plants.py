@@ -109,7 +109,7 @@ def _language_stays():
 
 
 def _no_look_after_listen():
-    from django_dhara.worker.listening import ListeningSession
+    from django_dhara.worker.claim.listening import ListeningSession
 
     opens = ListeningSession.open
     ListeningSession.open = wraps(opens)(lambda self, other: opens(self, other) and False)

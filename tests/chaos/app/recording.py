@@ -12,8 +12,8 @@ from django.utils import translation
 from django_dhara import lifecycle
 from django_dhara.run import child_main, process_executor
 from django_dhara.signals import lease_lost
-from django_dhara.worker import safe_claim
-from django_dhara.worker.settle_thread import SettleThread
+from django_dhara.worker.claim import safe_claim
+from django_dhara.worker.settle.settle_thread import SettleThread
 from tests.chaos.history import Ledger
 from tests.chaos.plan import Plan
 

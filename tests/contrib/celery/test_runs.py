@@ -16,9 +16,9 @@ from django_dhara.contrib.celery import Task, exceptions, signals
 from django_dhara.contrib.celery.result import AsyncResult
 from django_dhara.database import sql
 from django_dhara.errors import NotCommitted
-from django_dhara.lifecycle.change import revive_all
 from django_dhara.models import Attempt
 from django_dhara.models import Task as Row
+from django_dhara.operate.transitions import revive_all
 from django_dhara.telemetry import log_lines
 from django_dhara.testing import run_all, run_one
 from tests.support.admin import page_of

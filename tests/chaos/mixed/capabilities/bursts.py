@@ -78,7 +78,7 @@ def _record_batches():
 
 def _assume_short_functions(seconds):
     """A new or stalled worker would otherwise need about 70 runs until it prefetches, and faults rarely allow that."""
-    from django_dhara.worker import prefetch
+    from django_dhara.worker.claim import prefetch
 
     assert seconds < prefetch._UNKNOWN_MEAN
     prefetch._UNKNOWN_MEAN = seconds

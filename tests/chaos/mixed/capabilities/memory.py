@@ -52,7 +52,7 @@ def _record_limits(record):
 
 def _record_children():
     """The worker logs only some of the children that it replaces."""
-    from django_dhara.worker import memory_limits
+    from django_dhara.health import memory_limits
 
     is_too_large = memory_limits.is_child_too_large
 

@@ -24,7 +24,7 @@ END $$;
 """
 
 if IS_IN_A_RUN:
-    from django_dhara.run import spare_connections
+    from django_dhara.database import spare_connections
 
     assert spare_connections.IDLE_SECONDS < 2
     spare_connections.IDLE_SECONDS = 2.0  # on a busy machine, the next run rarely follows within half a second

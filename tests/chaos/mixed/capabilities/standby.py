@@ -9,8 +9,8 @@ BEGUN, FOUND = "workers put on standby", "tasks found on standby"
 
 
 def _record_standby():
-    from django_dhara.worker import standby
-    from django_dhara.worker.standby import Standby
+    from django_dhara.worker.claim import standby
+    from django_dhara.worker.claim.standby import Standby
 
     standby.EMPTY_CLAIMS = 3  # under this load, a worker rarely finds nothing a dozen times in a row
     begin, should_end = Standby.begin, Standby.should_end

@@ -1,0 +1,7 @@
+"""Finds out whether a process is healthy.
+
+checks.py          the checks of `dhara_health` and of the health endpoint
+heartbeat_file.py  a file that shows probes that the control loop is alive
+memory.py          measures the memory of a worker and its children
+memory_limits.py   drains a worker, or replaces a child, that uses too much memory
+"""

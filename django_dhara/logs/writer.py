@@ -1,0 +1,181 @@
+"""Collects the logs of a worker's runs, decides which of them to keep, and writes them from the control loop.
+
+A log is written by its own statement, after the outcomes that are due. If that statement fails, only the log is
+affected. Runs that log nothing never reach this module.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import islice
+from math import inf
+from time import monotonic
+from typing import TYPE_CHECKING
+from uuid import UUID
+
+import psycopg
+
+from django_dhara.database.session import Busy
+from django_dhara.database.sql import UNSTORABLE_ERRORS, Execute
+from django_dhara.logs import store
+from django_dhara.logs.lines import Line, LogBuffer
+from django_dhara.pruning.cleanup import LOGS
+from django_dhara.states import Completed, HandedBack, Snoozed
+from django_dhara.telemetry import log_lines
+
+if TYPE_CHECKING:
+    from django_dhara.run.state import Run
+
+#: How often to check for logs that are due, and how long to wait after a write has failed.
+CHECK_SECONDS, RETRY_SECONDS = 0.1, 2.0
+#: The time between two writes of a running function's log. Each write replaces the whole log, so the time grows with
+#: the log's size, from the minimum for an empty log to the maximum for a full one.
+MIN_LIVE_SECONDS, MAX_LIVE_SECONDS = 1.0, 3.0
+#: The maximum time that a stopping worker spends on writing logs.
+FINISH_SECONDS = 2.0
+#: One statement writes about this many characters and logs of ended runs at most, so that it does not take long.
+MAX_BATCH_SIZE, MAX_BATCH_RUNS = 500_000, 500
+#: The logs of ended runs may take this many characters while they wait for the database. Then the oldest are dropped.
+MAX_BACKLOG_SIZE = 16_000_000
+
+
+@dataclass(slots=True)
+class _Written:
+    """How many lines of a running function's log have been written, and when the log may be written again."""
+
+    total: int = 0
+    due_at: float = 0.0
+
+
+class LogWriter:
+    """The logs that have not been written completely. Any thread may call `add()`; the control loop does the rest."""
+
+    def __init__(self) -> None:
+        self._running: dict[Run, _Written] = {}
+        self._ended: deque[store.Entry] = deque()
+        self._backlog_size = 0
+        self._lock = threading.RLock()
+        self._collect_at = self._write_at = 0.0
+
+    def add(self, run: Run, line: Line) -> None:
+        if run.log is None:
+            with self._lock:
+                if run.log is None:
+                    run.log = LogBuffer(run.options.max_log_bytes)
+                    self._running[run] = _Written()
+        run.log.add(line)
+
+    @property
+    def due_at(self) -> float:
+        return self._collect_at if self._running or self._ended else inf
+
+    def collect(self) -> None:
+        """Queue or drop the logs of the runs that have ended. This needs no database."""
+        if (now := monotonic()) < self.due_at:
+            return
+        self._collect_at = now + CHECK_SECONDS
+        for run in list(self._running):
+            if run.outcome is not None:
+                self._close(run)
+
+    def _close(self, run: Run) -> None:
+        was_written = self._running.pop(run).total > 0
+        if was_written or _should_keep(run):
+            self._ended.append(_to_entry(run, is_complete=True))
+            self._backlog_size += len(self._ended[-1].lines)
+        while self._backlog_size > MAX_BACKLOG_SIZE:
+            self._forget_ended(1)
+            log_lines.LOGS_DROPPED.log_throttled("backlog", reason="too many logs are waiting for the database")
+
+    def _forget_ended(self, count: int) -> None:
+        for _ in range(count):
+            self._backlog_size -= len(self._ended.popleft().lines)
+
+    def write(self, execute: Execute, worker: UUID) -> None:
+        """Write one batch of the logs that are due. If the database is unavailable or busy, they are kept."""
+        if not (self._running or self._ended) or (now := monotonic()) < self._write_at:
+            return
+        self._write_at = now + RETRY_SECONDS
+        is_full = self._write_batch(execute, worker, now)
+        self._write_at = 0.0 if is_full else now + CHECK_SECONDS / 2
+
+    def finish(self, execute: Execute, worker: UUID) -> None:
+        """Write the remaining logs of a stopping worker, including those of the functions that it has interrupted."""
+        for run in list(self._running):
+            self._close(run)
+        deadline = monotonic() + FINISH_SECONDS
+        with suppress(Busy):
+            while self._ended and monotonic() < deadline:
+                self._write_batch(execute, worker, monotonic())
+        if self._ended:
+            log_lines.LOGS_DROPPED.log(reason="the worker is stopping, and the database is busy")
+
+    def _write_batch(self, execute: Execute, worker: UUID, now: float) -> bool:
+        """Write the logs of ended runs, followed by those of running functions. Return whether more may be due."""
+        ended: list[store.Entry] = []
+        live: dict[Run, store.Entry] = {}
+        size = 0
+        for entry in islice(self._ended, MAX_BATCH_RUNS):
+            if size < MAX_BATCH_SIZE:
+                ended.append(entry)
+                size += len(entry.lines)
+        for run in self._due_runs(now):
+            if size < MAX_BATCH_SIZE:
+                live[run] = _to_entry(run, is_complete=False)
+                size += len(live[run].lines)
+        if ended or live:
+            _store(execute, worker, [*ended, *live.values()])
+        self._forget_ended(len(ended))
+        for run, entry in live.items():
+            fullness = min(len(entry.lines) / run.options.max_log_bytes, 1.0)
+            pause = MIN_LIVE_SECONDS + (MAX_LIVE_SECONDS - MIN_LIVE_SECONDS) * fullness
+            self._running[run] = _Written(entry.total, now + pause)
+        return size >= MAX_BATCH_SIZE or len(ended) == MAX_BATCH_RUNS
+
+    def _due_runs(self, now: float) -> list[Run]:
+        """Return the running functions whose logs are due, starting with the log that has waited the longest."""
+        due_runs = [
+            run
+            for run, written in self._running.copy().items()
+            if written.due_at <= now and run.log and run.log.total > written.total and _should_keep(run)
+        ]
+        return sorted(due_runs, key=lambda run: self._running[run].due_at)
+
+
+def _should_keep(run: Run) -> bool:
+    is_long = (run.seconds or 0.0) >= run.options.long_run_seconds
+    return is_long or run.options.keep_logs == "always" or _has_failed(run)
+
+
+def _has_failed(run: Run) -> bool:
+    is_successful = run.outcome is None or isinstance(run.outcome, (Completed, Snoozed, HandedBack))
+    return run.abandoned or run.lost or not is_successful
+
+
+def _to_entry(run: Run, *, is_complete: bool) -> store.Entry:
+    assert run.log is not None
+    claim = run.claim
+    return store.Entry(*run.key, claim.attempt, claim.attempted_at, is_complete, _has_failed(run), *run.log.snapshot())
+
+
+def _store(execute: Execute, worker: UUID, entries: list[store.Entry]) -> None:
+    """Write the entries, or drop them if a retry cannot help."""
+    if not LOGS.exists(execute):
+        log_lines.LOGS_DROPPED.log_throttled("table", reason="their table does not exist yet; run `manage.py migrate`")
+        return
+    try:
+        store.store(execute, worker, entries)
+    except UNSTORABLE_ERRORS as error:
+        if len(entries) == 1 or not isinstance(error, (psycopg.DataError, UnicodeError)):
+            log_lines.LOGS_DROPPED.log_throttled(type(error).__name__, reason=_describe(error))
+            return
+        for half in (entries[: len(entries) // 2], entries[len(entries) // 2 :]):
+            _store(execute, worker, half)
+
+
+def _describe(error: Exception) -> str:
+    """Describe an error without its details, which may quote the log."""
+    return (isinstance(error, psycopg.Error) and error.diag.message_primary) or type(error).__name__

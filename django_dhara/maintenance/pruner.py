@@ -1,0 +1,242 @@
+"""The pruner, which deletes old tasks and records."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterable
+from functools import partial
+from time import monotonic
+
+from django_dhara import stats
+from django_dhara.conf import Options
+from django_dhara.database.schema import KnownTables
+from django_dhara.database.sql import Execute
+from django_dhara.maintenance.retention import Scan, ScanPlanner
+from django_dhara.pruning import old_tasks
+from django_dhara.pruning.cleanup import LOGS, STEPS, Orphans
+from django_dhara.states import State
+from django_dhara.unique import keys as unique_keys
+
+
+class Pruner:
+    """Deletes old finished tasks, bulk changes and worker records, and rolls up statistics.
+
+    The work is done in batches that take only milliseconds each.
+    """
+
+    #: The maximum number of rows that one statement deletes.
+    BATCH = 1000
+    #: The maximum time that an exiting process spends on the pruning jobs that it has never completed.
+    FINISH_SECONDS = 1.0
+    #: Always False, because a `--burst` worker does not wait for pruning. The next process deletes any remaining rows.
+    is_waiting = False
+
+    def __init__(self, alias: str, backend: str, options: Options) -> None:
+        self.due_at = monotonic() + options.prune_seconds
+        self._task_jobs = [
+            TaskPruningJob(alias, backend, options, state, seconds, is_worker=True)
+            for state, seconds in get_retention_periods(options)
+        ]
+        self._jobs: list[Callable[[Execute], int]] = [*self._task_jobs, *get_record_pruning_jobs(options)]
+        #: The pruning jobs that this process has not completed yet. They are run at exit, because a burst worker may
+        #: stop before any of them is due.
+        self._unfinished = list(self._jobs)
+        self._pause = options.prune_seconds / len(self._jobs)
+        self._tables = KnownTables()
+
+    def tick(self, execute: Execute) -> None:
+        """Delete one batch. If more rows remain, schedule the next batch soon."""
+        if self._tables.run(self._jobs[0], execute) < self.BATCH:
+            self._unfinished = [job for job in self._unfinished if job is not self._jobs[0]]
+            self._jobs.append(self._jobs.pop(0))
+            self.due_at = monotonic() + self._pause
+        else:
+            self.due_at = monotonic() + 0.05
+
+    def on_shortage(self) -> None:
+        """Do nothing. Pruning continues when the server has recovered."""
+
+    def finish(self, execute: Execute) -> None:
+        """Run the jobs that were never completed, in random order and one batch at a time, until time runs out."""
+        deadline = monotonic() + self.FINISH_SECONDS
+        for task_job in self._task_jobs:
+            task_job.planner.grace_seconds = 0.0
+        random.shuffle(self._unfinished)
+        while self._unfinished:
+            self._unfinished = [
+                job for job in self._unfinished if monotonic() < deadline and job(execute) >= self.BATCH
+            ]
+
+
+class TaskPruningJob:
+    """Prunes tasks that reached the given final state more than `seconds` seconds ago.
+
+    Tasks that other tasks still need cannot be deleted, and stay at the front of the index. To avoid rereading them in
+    every batch, each batch begins where the previous one ended.
+    """
+
+    def __init__(
+        self, alias: str, backend: str, options: Options, state: State, seconds: float, *, is_worker: bool = False
+    ) -> None:
+        self.planner = ScanPlanner(alias, backend, options, state, seconds, is_worker=is_worker)
+        #: The scans that have not finished yet in this round of pruning.
+        self._scans: list[Scan] = []
+        #: How many tasks have been deleted and discarded so far.
+        self.deleted = self.discarded = 0
+
+    def __call__(self, execute: Execute) -> int:
+        """Prune one batch. Returns `Pruner.BATCH` if there may be more, and 0 at the end of a round."""
+        self._scans = self._scans or self.planner.plan(execute)
+        if not self._scans:
+            return Pruner.BATCH
+        prune_next, since = self._scans[0]
+        result = prune_next(execute, limit=Pruner.BATCH, since=since)
+        self.deleted += len(result.deleted)
+        self.discarded += len(result.discarded)
+        has_advanced = result.deleted or result.discarded or result.last_ended > since
+        has_more = result.found >= Pruner.BATCH and has_advanced
+        self._scans[:1] = [(prune_next, result.last_ended)] if has_more else []
+        return Pruner.BATCH if self._scans else 0
+
+
+def get_retention_periods(options: Options) -> Iterable[tuple[State, float]]:
+    """Yield each final state with the number of seconds for which tasks in that state are kept."""
+    yield State.COMPLETED, options.retain_completed_seconds
+    yield State.CANCELED, options.retain_canceled_seconds
+    yield State.DEAD, options.retain_dead_seconds
+
+
+def get_record_pruning_jobs(options: Options, *, is_thorough: bool = False) -> list[Callable[[Execute], int]]:
+    """Return the jobs that prune everything except tasks. Each job deletes one batch per call and returns the count."""
+    bulk_changes = partial(prune_bulk_changes, options=options)
+    orphans = [Orphans(table, Pruner.BATCH, is_thorough=is_thorough) for table in (STEPS, LOGS)]
+    return [stats.roll_up, prune_records, bulk_changes, prune_events, prune_keys, prune_limits, *orphans]
+
+
+def prune(execute: Execute, *, alias: str, backend: str, options: Options, state: State, seconds: float) -> int:
+    """Delete one batch of tasks and return the count."""
+    return old_tasks.prune(
+        execute,
+        alias,
+        backend,
+        state,
+        older_than=seconds,
+        keyed_older_than=options.retain_keyed_seconds,
+        limit=Pruner.BATCH,
+    )
+
+
+#: How many days to keep two kinds of rows: per-minute statistics that were not rolled up (they are displayed for at
+#: most a week), and commands that have a response.
+STATISTICS_DAYS, COMMANDS_DAYS = 8, 7
+#: How many days to keep commands that have no response, and the rows of stopped or lost workers. A lost worker that
+#: reconnects later recreates its row. Its old commands are deleted so that it does not execute a drain command that is
+#: days old.
+STALE_RECORD_DAYS = 1
+
+_PRUNE_RECORDS = f"""/* dhara:prune_records */
+WITH minute AS (
+    DELETE FROM dhara_minute WHERE id = ANY (ARRAY(
+        SELECT id FROM dhara_minute WHERE minute < statement_timestamp() - interval '{STATISTICS_DAYS} days'
+        ORDER BY minute LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
+    RETURNING 1
+),
+worker AS (
+    DELETE FROM dhara_worker WHERE id = ANY (ARRAY(
+        SELECT id FROM dhara_worker WHERE heartbeat_at < statement_timestamp() - interval '{STALE_RECORD_DAYS} days'
+        LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
+    RETURNING 1
+),
+command AS (
+    DELETE FROM dhara_command WHERE id = ANY (ARRAY(
+        SELECT id FROM dhara_command
+        WHERE created_at < statement_timestamp() - interval '{COMMANDS_DAYS} days'
+              OR (answered_at IS NULL AND created_at < statement_timestamp() - interval '{STALE_RECORD_DAYS} days')
+        ORDER BY id LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
+    RETURNING 1
+)
+SELECT greatest((SELECT count(*) FROM minute), (SELECT count(*) FROM worker), (SELECT count(*) FROM command))
+"""
+
+
+def prune_records(execute: Execute) -> int:
+    """Delete old statistics, worker rows and commands, one batch per table. Return the largest count."""
+    [[count]] = execute(_PRUNE_RECORDS, {"limit": Pruner.BATCH})
+    return int(count)
+
+
+_HAS_BULK_CHANGES = "/* dhara:has_bulk_changes */ SELECT to_regclass('dhara_bulk_change') IS NOT NULL"
+_PRUNE_BULK_CHANGES = f"""/* dhara:prune_bulk_changes */
+WITH gone AS (
+    DELETE FROM dhara_bulk_change WHERE id = ANY (ARRAY(
+        SELECT id FROM dhara_bulk_change
+        WHERE changed_at < statement_timestamp()
+                           - greatest(make_interval(secs => %(seconds)s), interval '{STALE_RECORD_DAYS} days')
+        LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
+    RETURNING 1
+)
+SELECT count(*) FROM gone
+"""
+
+
+def prune_bulk_changes(execute: Execute, *, options: Options) -> int:
+    """Delete one batch of bulk changes and return the count.
+
+    After its last step, a bulk change is kept for the longest retention period of finished tasks, and for at least a
+    day. This protects a change that is still running, or whose result is about to be read. Does nothing until migration
+    0003 has created the table.
+    """
+    [[exists]] = execute(_HAS_BULK_CHANGES, {})
+    if not exists:
+        return 0
+    max_retention = max(seconds for _state, seconds in get_retention_periods(options))
+    [[count]] = execute(_PRUNE_BULK_CHANGES, {"seconds": max_retention, "limit": Pruner.BATCH})
+    return int(count)
+
+
+_PRUNE_BY_TIME = """/* dhara:prune_{table} */
+WITH gone AS (
+    DELETE FROM {table} WHERE {key} = ANY (ARRAY(
+        SELECT {key} FROM {table} WHERE {time} < statement_timestamp()
+        ORDER BY {time} LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
+    RETURNING 1
+)
+SELECT count(*) FROM gone
+"""
+
+
+def _has_table(execute: Execute, table: str) -> bool:
+    """Return whether the table exists. Its migration may not be applied yet."""
+    return bool(execute(f"/* dhara:has_{table} */ SELECT to_regclass('{table}') IS NOT NULL", {})[0][0])
+
+
+def _prune_by_time(execute: Execute, table: str, key: str, time: str) -> int:
+    if not _has_table(execute, table):
+        return 0
+    [[count]] = execute(_PRUNE_BY_TIME.format(table=table, key=key, time=time), {"limit": Pruner.BATCH})
+    return int(count)
+
+
+def prune_events(execute: Execute) -> int:
+    """Delete one batch of expired events and return the count."""
+    return _prune_by_time(execute, "dhara_event", "id", "kept_until")
+
+
+def prune_keys(execute: Execute) -> int:
+    """Delete a batch of unique-task keys and a batch of their start records. Return the larger count."""
+    keys = unique_keys.prune(execute, limit=Pruner.BATCH) if _has_table(execute, "dhara_unique") else 0
+    return max(keys, _prune_by_time(execute, "dhara_unique_start", "key", "kept_until"))
+
+
+#: An SQL expression for when an override stops having any effect. It is NULL if the override sets a maximum or is an
+#: indefinite pause.
+_OBSOLETE_SINCE = "CASE WHEN number IS NOT NULL THEN NULL WHEN paused_at IS NULL THEN '-infinity' ELSE paused_until END"
+
+
+def prune_limits(execute: Execute) -> int:
+    """Delete one batch each of unused limit keys, limits that were removed from the code, and obsolete overrides.
+
+    Return the largest of the three counts.
+    """
+    tables = {"dhara_limit_key": "kept_until", "dhara_limit": "kept_until", "dhara_override": _OBSOLETE_SINCE}
+    return max(_prune_by_time(execute, table, "ctid", time_sql) for table, time_sql in tables.items())

@@ -1,0 +1,137 @@
+"""The reaper, which rescues the tasks of lost workers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from time import monotonic
+
+from django_dhara import lifecycle
+from django_dhara.conf import Options
+from django_dhara.database.sql import Execute
+from django_dhara.lifecycle import ReaperCheckIn, RescuedTask
+
+_CHECK_REAPER_TABLE = """/* dhara:reaper */
+SELECT extract(epoch FROM statement_timestamp())::float8, to_regclass('dhara_reaper') IS NOT NULL
+"""
+
+
+class Reaper:
+    """Rescues running tasks whose leases have expired.
+
+    An outage does not mean that workers are dead. If no reaper could reach the database for a while, workers probably
+    could not reach it either. So no task is rescued for one lease period after an outage, which gives workers time to
+    reconnect and renew. The database stores when a reaper last reached it, so a reaper that starts after the outage
+    waits, too. Reapers also wait after a restart of the server, and when only their own process was disconnected.
+
+    After a network outage, a delayed rescue statement may reach the server before any worker has been able to renew. To
+    guard against that, each rescue statement has an expiry time, after which it does nothing. The expiry time is the
+    reaper's last contact with the database plus the longest gap that does not count as an outage.
+
+    While the disk is full, reads and some writes succeed. So for one lease period after the server has run out of
+    space, the reaper renews the expired leases of all workers instead of rescuing their tasks. This gives the workers
+    time to renew their leases themselves once writes succeed again.
+
+    Args:
+        on_rescued: a callback that receives each batch of rescued tasks.
+    """
+
+    def __init__(
+        self,
+        alias: str,
+        backend: str,
+        options: Options,
+        on_rescued: Callable[[list[RescuedTask]], None] = lambda _: None,
+    ) -> None:
+        self.due_at, self.is_waiting = 0.0, False
+        self._alias, self._backend, self._options, self._on_rescued = alias, backend, options, on_rescued
+        #: When the database was last reached. This starts at the current time, so that failing to reach the database at
+        #: startup also counts as an outage.
+        self._last_contact = monotonic()
+        self._grace_ends = self._sweep_at = 0.0
+        self._has_table = False
+        #: The time at which a rescue statement expires, by the database's clock, as a Unix timestamp.
+        self._rescue_expires_at = 0.0
+        #: Set when the server runs out of disk space, memory or connections. The reaper then renews expired leases
+        #: instead of rescuing their tasks, until it completes a pass that began after this time. If 0, tasks are
+        #: rescued as usual.
+        self._extend_leases_until = 0.0
+        #: The longest time without contact that does not count as an outage: a third of a lease. Workers renew a lease
+        #: before half of it has elapsed, so after a gap of this length at least a sixth of the lease remains for
+        #: reconnecting and renewing. The reaper contacts the database at least twice in this interval, even if it
+        #: sweeps less often.
+        self._longest_gap = options.lease_seconds / 3
+
+    def tick(self, execute: Execute) -> None:
+        """Rescue all tasks whose lease has expired, unless workers still have time to renew after an outage."""
+        has_abandoned = self._record_contact(execute)
+        now = monotonic()
+        if now >= max(self._sweep_at, self._grace_ends):
+            self._sweep_at = now + self._options.sweep_seconds
+            if self._extend_leases_until:
+                self._renew_expired(execute)
+            elif has_abandoned:
+                self._sweep(execute)
+        now = monotonic()
+        self.due_at = now + min(self._options.sweep_seconds, self._longest_gap / 2)
+        self.is_waiting = now < self._grace_ends and has_abandoned
+        if self.is_waiting:
+            self.due_at = min(self.due_at, self._grace_ends)
+
+    def _record_contact(self, execute: Execute) -> bool:
+        """Record that the database is reachable, and return whether any lease has expired."""
+        gap = monotonic() - self._last_contact
+        contact = self._check_in(execute)
+        self._rescue_expires_at = contact.now + self._longest_gap
+        grace = self._options.lease_seconds if gap > self._longest_gap else contact.grace_seconds
+        self._last_contact = monotonic()
+        self._grace_ends = max(self._grace_ends, self._last_contact + grace)
+        return contact.has_abandoned
+
+    def _check_in(self, execute: Execute) -> ReaperCheckIn:
+        """Store the time at which a reaper last contacted the database.
+
+        Until migration 0005 is applied, there is no table to store this in. Even so, `rescue` waits for a grace period
+        after a server restart.
+        """
+        if not self._has_table:
+            [[now, has_table]] = execute(_CHECK_REAPER_TABLE, {})
+            if not has_table:
+                return ReaperCheckIn(now, 0.0, lifecycle.has_abandoned(execute, self._alias, self._backend))
+        lease, gap = self._options.lease_seconds, self._longest_gap
+        # Clear the flag during the call. If the call fails, the table is checked again next time, since its migration
+        # may have been reversed.
+        self._has_table = False
+        contact = lifecycle.check_in_reaper(execute, self._alias, self._backend, lease_seconds=lease, longest_gap=gap)
+        self._has_table = True
+        return contact
+
+    def on_shortage(self) -> None:
+        self._extend_leases_until = monotonic() + self._options.lease_seconds
+
+    def finish(self, execute: Execute) -> None:
+        """Do nothing. Reapers in other processes will continue the work."""
+
+    def _renew_expired(self, execute: Execute) -> None:
+        started_at = monotonic()
+        while lifecycle.extend_expired_leases(
+            execute, self._alias, self._backend, lease_seconds=self._options.lease_seconds
+        ):
+            self._last_contact = monotonic()
+        if started_at >= self._extend_leases_until:
+            self._extend_leases_until = 0.0
+
+    def _sweep(self, execute: Execute) -> None:
+        while monotonic() >= self._grace_ends:
+            rescued = lifecycle.rescue(
+                execute,
+                self._alias,
+                self._backend,
+                max_lost=self._options.max_lost,
+                grace_seconds=self._options.lease_seconds,
+                until=self._rescue_expires_at,
+            )
+            self._last_contact = monotonic()
+            if not rescued:
+                return
+            self._on_rescued(rescued)
+            self._record_contact(execute)  # record contact again, so that a long sweep is not mistaken for an outage

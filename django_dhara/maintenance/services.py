@@ -1,0 +1,70 @@
+"""The interface of a service, and a loop for a process that runs only services."""
+
+from __future__ import annotations
+
+from time import monotonic
+from typing import Protocol
+
+import psycopg
+
+from django_dhara.conf import Options
+from django_dhara.database.session import Busy, Disconnected, Session
+from django_dhara.database.sql import Execute
+from django_dhara.telemetry import log_lines
+from django_dhara.worker.control.waker import Waker
+
+
+class Service(Protocol):
+    """Maintenance that a process runs periodically."""
+
+    #: When to call `tick` next, by the monotonic clock.
+    due_at: float
+    #: Whether the service has upcoming work that a `--burst` worker must wait for before it exits.
+    is_waiting: bool
+
+    def tick(self, execute: Execute) -> None:
+        """Do one step of the work and set `due_at`. Database errors are raised to the caller."""
+
+    def on_shortage(self) -> None:
+        """Called when the server refuses a statement for lack of disk space, memory or connections.
+
+        Other processes are probably affected too.
+        """
+
+    def finish(self, execute: Execute) -> None:
+        """Called before the process ends. Database errors are raised to the caller."""
+
+
+def run_services(services: list[Service], options: Options, name: str) -> int:
+    """Run the services in a process that has no worker, on their own session, until SIGTERM or SIGINT.
+
+    Returns:
+        The exit code.
+    """
+    session = Session(options.database, name, deadline_seconds=options.deadline_seconds)
+    waker, is_stopping = Waker(), [False]
+
+    def stop() -> None:
+        is_stopping[0] = True
+        session.hurry()
+
+    with waker.on_signals(stop):
+        while not is_stopping[0]:
+            for service in services:
+                _tick_if_due(service, session)
+            waker.wait(min(s.due_at for s in services) - monotonic(), None, lambda: is_stopping[0])
+    session.close()
+    return 0
+
+
+def _tick_if_due(service: Service, session: Session) -> None:
+    if service.due_at > monotonic():
+        return
+    service.due_at = monotonic() + 1.0
+    try:
+        session.open()
+        service.tick(session.execute)
+    except (Disconnected, Busy, psycopg.Error) as error:
+        if isinstance(error, Disconnected) and error.is_shortage:
+            service.on_shortage()
+        log_lines.SERVICE_WAITS.log_throttled(type(error).__name__, service=session.name, reason=error)

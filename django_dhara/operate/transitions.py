@@ -1,0 +1,370 @@
+"""Operator actions on tasks: cancel, revive, copy, run now, skip a sleep, snooze, move and delete.
+
+Each function changes only tasks in a state that allows it, and returns what it has changed. If two callers request the
+same change concurrently, only one request succeeds, and the other is refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal
+from uuid import UUID
+
+from django_dhara.database.link_sql import RELINK, REOPEN
+from django_dhara.database.schema import supports_held_tasks
+from django_dhara.database.sql import Execute
+from django_dhara.encoding.rare_options import RUN_NOW, with_option_sql
+from django_dhara.flows.copies import take_places
+from django_dhara.flows.wait_again import wait_for_revived
+from django_dhara.flows.waits import has_table
+from django_dhara.lifecycle.followers import FOLLOWERS_PLACEHOLDER, with_followers
+from django_dhara.lifecycle.insert import stall_mark_sql
+from django_dhara.lifecycle.resolve import COPY_OF
+from django_dhara.models.tasks import IS_UNRESOLVED
+from django_dhara.pruning.remove import IS_REMOVABLE, remove
+from django_dhara.states import EXPECTED, RESOLVED
+
+#: The result of `cancel()`. "canceled" means that the task was waiting and will not start. "requested" means that the
+#: task is running; its worker will signal it to stop, and it will not be retried. "finished" means that the task had
+#: already finished, so nothing was changed.
+CancelAnswer = Literal["canceled", "requested", "finished"]
+
+
+@dataclass(slots=True)
+class Tally:
+    """The result of a bulk change."""
+
+    #: The ids of the changed tasks, keyed by the action that was taken, such as "canceled".
+    changed: dict[str, list[UUID]]
+    #: The backends and queues whose workers should be woken, because a task has become ready or a run should stop.
+    wake: set[tuple[str, str]] = field(default_factory=set)
+    #: The number of tasks to which the change does not apply. For example, finished tasks cannot be canceled.
+    refused: int = 0
+    #: Number of tasks that another transaction had locked. The caller should try these again.
+    busy: int = 0
+    #: Number of ids that match no task.
+    missing: int = 0
+    #: For `copy_all`: maps the id of each copied task to the id of its copy.
+    copies: dict[UUID, UUID] = field(default_factory=dict)
+    #: For `revive_all`: the number of revived tasks whose copy had already completed.
+    resolved: int = 0
+
+
+#: Canceling does not change the state of a running task. Instead, a row is inserted into `dhara_command`, which
+#: instructs the task's worker to stop it.
+_CANCEL = """/* dhara:cancel */
+WITH held AS MATERIALIZED (
+    SELECT id, state, worker_id, cancel_requested_at IS NULL AS is_new FROM dhara_task
+    WHERE id = ANY (%(id)s::uuid[]) AND state IN ('PENDING', 'HELD', 'RUNNING')
+    ORDER BY id FOR NO KEY UPDATE {skip_locked}
+),
+changed AS (
+    UPDATE dhara_task AS task
+    SET state = CASE held.state WHEN 'RUNNING' THEN task.state ELSE 'CANCELED' END,
+        finished_at = CASE WHEN held.state <> 'RUNNING' THEN statement_timestamp() END,
+        cancel_requested_at = coalesce(task.cancel_requested_at, statement_timestamp())
+    FROM held WHERE task.id = ANY (ARRAY[held.id])
+    RETURNING task.id, task.lease, task.backend, task.queue, held.state, held.worker_id, held.is_new
+),
+command AS (
+    INSERT INTO dhara_command (worker_id, verb, argument, created_at)
+    SELECT worker_id, 'CANCEL', jsonb_build_object('task', id, 'lease', lease), statement_timestamp()
+    FROM changed WHERE state = 'RUNNING' AND is_new
+)
+{followers_cte}
+SELECT id, CASE state WHEN 'RUNNING' THEN 'requested' ELSE 'canceled' END, backend,
+       CASE state WHEN 'RUNNING' THEN queue END
+FROM changed
+"""
+
+#: Selects the tasks that `_CANCEL` has canceled immediately, which excludes running tasks.
+_CANCELED = "SELECT id, 'CANCELED' AS state FROM changed WHERE state IN ('PENDING', 'HELD')"
+
+#: Reviving a task resets its counters and removes its expiry time, but keeps the rows of earlier attempts.
+_REVIVE = f"""/* dhara:revive */
+WITH held AS MATERIALIZED (
+    SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND state IN ('DEAD', 'CANCELED')
+    ORDER BY id FOR NO KEY UPDATE {{skip_locked}}
+){{reopen}}
+UPDATE dhara_task AS task
+SET state = {{waiting_state}}, run_at = statement_timestamp(), finished_at = NULL, cancel_requested_at = NULL,
+    worker_id = NULL, lease_until = NULL, failures = 0, lost = 0, interrupted = 0, snoozed = 0, progress = NULL,
+    error_fingerprint = nullif(regexp_replace(error_fingerprint, '{EXPECTED}|{RESOLVED}', ''), ''){{reset}}
+FROM held WHERE task.id = ANY (ARRAY[held.id]) AND task.state IN ('DEAD', 'CANCELED')
+RETURNING task.id, 'revived', task.backend, task.queue
+"""
+
+_RESOLVED = f"""/* dhara:find_resolved */
+SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND NOT ({IS_UNRESOLVED})
+  AND NOT starts_with(error_fingerprint, '{EXPECTED}')"""
+
+_RUN_NOW = """/* dhara:run_now */
+WITH held AS MATERIALIZED (
+    SELECT id FROM dhara_task
+    WHERE id = ANY (%(id)s::uuid[]) AND state IN ('PENDING', 'HELD') AND run_at > statement_timestamp()
+    ORDER BY id FOR NO KEY UPDATE {skip_locked}
+)
+UPDATE dhara_task AS task SET run_at = statement_timestamp()
+FROM held WHERE task.id = ANY (ARRAY[held.id]) AND task.state IN ('PENDING', 'HELD')
+RETURNING task.id, 'hastened', task.backend, task.queue
+"""
+
+_IS_SLEEP = "kind = 'SLEEP' AND name = %(step)s AND step.state = 'OPEN' AND deadline > statement_timestamp()"
+_SLEEPS = f"""finished_at IS NULL
+    AND EXISTS (SELECT FROM dhara_step AS step WHERE task_id = dhara_task.id AND {_IS_SLEEP})"""
+_WITH_FLAG = with_option_sql("task.metadata", RUN_NOW, "true").replace("{}", "{{}}")
+#: Moves the deadline of a sleep to the present. A running task may have read the old deadline, so it gets the flag that
+#: cancels the delay of its next snooze; see `wake.py`. Claims and the settling of a run wait for the row's lock.
+_SKIP_SLEEP = f"""/* dhara:skip_sleep */
+WITH held AS MATERIALIZED (
+    SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND {_SLEEPS}
+    ORDER BY id FOR NO KEY UPDATE {{skip_locked}}
+),
+skipped AS (
+    UPDATE dhara_step AS step SET deadline = statement_timestamp()
+    FROM held WHERE task_id = held.id AND {_IS_SLEEP} RETURNING task_id
+)
+UPDATE dhara_task AS task
+SET run_at = least(run_at, statement_timestamp()),
+    metadata = CASE task.state WHEN 'RUNNING' THEN {_WITH_FLAG} ELSE task.metadata END
+FROM skipped WHERE task.id = ANY (ARRAY[skipped.task_id])
+RETURNING task.id, 'skipped', task.backend, task.queue
+"""
+
+#: The SQL template for changing a pending or held task. The placeholder `applies` is a condition that excludes tasks
+#: that already have the new value.
+_MOVE = """/* dhara:{verb} */
+WITH held AS MATERIALIZED (
+    SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND {applies}
+    ORDER BY id FOR NO KEY UPDATE {{skip_locked}}
+)
+UPDATE dhara_task AS task SET {change}
+FROM held WHERE task.id = ANY (ARRAY[held.id]) AND task.state IN ('PENDING', 'HELD')
+RETURNING task.id, '{action}', task.backend, CASE WHEN task.run_at <= statement_timestamp() THEN task.queue END
+"""
+
+_IS_IN_ANOTHER_QUEUE = "state IN ('PENDING', 'HELD') AND queue <> %(queue)s AND backend <> ALL (%(without)s::text[])"
+_HAS_ANOTHER_PRIORITY = "state IN ('PENDING', 'HELD') AND priority <> %(priority)s"
+_IS_DUE_SOONER = "state IN ('PENDING', 'HELD') AND run_at < statement_timestamp() + make_interval(secs => %(seconds)s)"
+
+_CHANGE_QUEUE = _MOVE.format(
+    verb="change_queue", applies=_IS_IN_ANOTHER_QUEUE, change="queue = %(queue)s", action="moved"
+)
+_CHANGE_PRIORITY = _MOVE.format(
+    verb="change_priority", applies=_HAS_ANOTHER_PRIORITY, change="priority = %(priority)s", action="moved"
+)
+_SNOOZE = _MOVE.format(
+    verb="put_off",
+    applies=_IS_DUE_SOONER,
+    change="run_at = statement_timestamp() + make_interval(secs => %(seconds)s)",
+    action="snoozed",
+)
+
+_IS_FINISHED = "state IN ('COMPLETED', 'DEAD', 'CANCELED')"
+_TO_DELETE = """SELECT id, finished_at FROM dhara_task
+WHERE id = ANY (%(id)s::uuid[]) AND {applies} ORDER BY id FOR UPDATE {skip_locked}"""
+
+#: The idempotency key of a copy. It ensures that a task is copied only once, even by concurrent requests, unless the
+#: task has run again since.
+COPY_KEY = f"'{COPY_OF}' || {{task}}.id || ' after run ' || {{task}}.lease"
+
+#: A copy has no attempts, errors or checkpoint. The original keeps its state and its idempotency key.
+_COPY = f"""/* dhara:copy */
+WITH held AS MATERIALIZED (
+    SELECT * FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND state IN ('DEAD', 'CANCELED')
+    ORDER BY id FOR NO KEY UPDATE {{skip_locked}}
+),
+copied AS (
+INSERT INTO dhara_task (id, backend, function, queue, priority, payload, payload_hash, idempotency_key, max_attempts,
+                        timeout, metadata, parent_id, enqueued_at, run_at, state{{waits_for}})
+SELECT pair.copy, backend, function, queue, priority, payload, payload_hash, {COPY_KEY.format(task="held")},
+       max_attempts, timeout, metadata, held.id, statement_timestamp(), statement_timestamp(){{stall_mark}},
+       {{waiting_state}}{{waits_for}}
+FROM held JOIN unnest(%(id)s::uuid[], %(copy)s::uuid[]) AS pair (id, copy) ON pair.id = held.id
+ON CONFLICT (function, idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING
+RETURNING id, parent_id, backend, queue
+){{relink}}
+SELECT parent_id, 'copied', backend, queue FROM copied
+"""
+HAS_NO_COPY = f"""state IN ('DEAD', 'CANCELED') AND NOT EXISTS (
+    SELECT FROM dhara_task AS copy
+    WHERE copy.function = dhara_task.function AND copy.idempotency_key = {COPY_KEY.format(task="dhara_task")})"""
+
+#: The SQL fragments for schemas that support held tasks. `_WITHOUT_HELD` has the equivalents for older schemas.
+_WITH_HELD = {
+    "waiting_state": "CASE WHEN line IS NULL AND awaits IS NULL THEN 'PENDING' ELSE 'HELD' END",
+    "waits_for": ", line, awaits",
+    "reset": ", expires_at = NULL, reason = NULL",
+    "stall_mark": f" + {stall_mark_sql('statement_timestamp()')}",
+    "relink": RELINK,
+    "reopen": REOPEN,
+}
+_WITHOUT_HELD = {**dict.fromkeys(_WITH_HELD, ""), "waiting_state": "'PENDING'"}
+
+
+def cancel(execute: Execute, id_: UUID) -> CancelAnswer | None:
+    """Cancel a pending or held task, or ask a running one to stop. Return None if the task does not exist."""
+    tally = cancel_all(execute, [id_], wait=True)
+    result: Any = next(iter(tally.changed), "finished")
+    return None if tally.missing else result
+
+
+def revive(execute: Execute, id_: UUID) -> bool | None:
+    """Make a dead or canceled task pending or held again, and reset its counters.
+
+    Return False if the task is in another state, and None if it does not exist.
+    """
+    tally = revive_all(execute, [id_], wait=True)
+    return None if tally.missing else bool(tally.changed)
+
+
+def run_now(execute: Execute, id_: UUID) -> bool | None:
+    """Make a waiting task due now. Return False if it was not scheduled for later, and None if it does not exist."""
+    tally = run_now_all(execute, [id_], wait=True)
+    return None if tally.missing else bool(tally.changed)
+
+
+def cancel_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
+    """Like `cancel`, but for many tasks.
+
+    Args:
+        wait: whether to wait for rows that another transaction has locked; workers lock rows only for a moment.
+            If False, locked rows are skipped and counted as `busy`. Only pass True with a single id, because two calls
+            that wait for several rows could deadlock.
+    """
+    return _apply_change(execute, _CANCEL, list(ids), "state IN ('PENDING', 'HELD', 'RUNNING')", wait=wait)
+
+
+def revive_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
+    """Like `revive`, but for many tasks. See `cancel_all` for `wait`.
+
+    If a task is revived together with one of its dependencies, it goes back to waiting on that dependency. Call this in
+    a transaction, so that no worker can claim the task before it is put back on hold.
+    """
+    ids = list(ids)
+    resolved_ids = {id_ for (id_,) in execute(_RESOLVED, {"id": ids})}
+    tally = _apply_change(execute, _REVIVE, ids, "state IN ('DEAD', 'CANCELED')", wait=wait)
+    tally.resolved = len(resolved_ids.intersection(revived_ids := tally.changed.get("revived", ())))
+    take_places(execute, revived_ids)
+    if len(revived_ids) > 1 and supports_held_tasks(execute):
+        wait_for_revived(execute, revived_ids)
+    return tally
+
+
+def run_now_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
+    """Like `run_now`, but for many tasks. See `cancel_all` for `wait`."""
+    return _apply_change(
+        execute, _RUN_NOW, list(ids), "state IN ('PENDING', 'HELD') AND run_at > statement_timestamp()", wait=wait
+    )
+
+
+def skip_sleep_all(execute: Execute, ids: Sequence[UUID], *, step: str, wait: bool = False) -> Tally:
+    """End the sleep named `step` of unfinished tasks, and make them due. See `cancel_all` for `wait`."""
+    if not has_table(execute):
+        return Tally({}, refused=len(ids))
+    return _apply_change(execute, _SKIP_SLEEP, ids, _SLEEPS, wait=wait, step=step)
+
+
+def change_queue_all(
+    execute: Execute, ids: Iterable[UUID], *, queue: str, without: Sequence[str] = (), wait: bool = False
+) -> Tally:
+    """Move pending and held tasks to the queue `queue`.
+
+    Args:
+        without: backends that do not have this queue. Their tasks are not changed.
+        wait: see `cancel_all`.
+    """
+    parameters = {"queue": queue, "without": list(without)}
+    return _apply_change(execute, _CHANGE_QUEUE, list(ids), _IS_IN_ANOTHER_QUEUE, wait=wait, **parameters)
+
+
+def change_priority_all(execute: Execute, ids: Iterable[UUID], *, priority: int, wait: bool = False) -> Tally:
+    """Change the priority of pending and held tasks. See `cancel_all` for `wait`."""
+    return _apply_change(execute, _CHANGE_PRIORITY, list(ids), _HAS_ANOTHER_PRIORITY, wait=wait, priority=priority)
+
+
+def snooze_all(execute: Execute, ids: Iterable[UUID], *, seconds: float, wait: bool = False) -> Tally:
+    """Postpone waiting tasks until `seconds` from now, unless they are due even later. See `cancel_all` for `wait`."""
+    return _apply_change(execute, _SNOOZE, list(ids), _IS_DUE_SOONER, wait=wait, seconds=seconds)
+
+
+def delete_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
+    """Delete finished tasks with their attempts, unless other tasks still need them. See `cancel_all` for `wait`.
+
+    A DEAD task that is still needed is "discarded": its row is kept, but other tasks stop waiting for it to succeed.
+    """
+    has_links, candidate_ids = supports_held_tasks(execute), set(ids)
+    deletable_condition = f"{_IS_FINISHED} AND {IS_REMOVABLE}" if has_links else _IS_FINISHED
+    lock_query = _TO_DELETE.format(applies=deletable_condition, skip_locked="" if wait else "SKIP LOCKED")
+    deleted_ids, discarded_ids, *_ = remove(
+        execute, "delete", lock_query, {"id": list(candidate_ids)}, has_links=has_links
+    )
+    # Try the remaining tasks again, since they may have been needed only by tasks that were just deleted.
+    if deleted_ids and (kept_ids := candidate_ids.difference(deleted_ids)):
+        second_pass = remove(execute, "delete", lock_query, {"id": list(kept_ids)}, has_links=has_links)
+        deleted_ids, discarded_ids = (
+            deleted_ids + second_pass.deleted,
+            list({*discarded_ids, *second_pass.discarded}.difference(second_pass.deleted)),
+        )
+    tally = Tally(
+        {
+            action: changed_ids
+            for action, changed_ids in (("deleted", deleted_ids), ("discarded", discarded_ids))
+            if changed_ids
+        }
+    )
+    if candidate_ids := candidate_ids.difference(deleted_ids, discarded_ids):
+        _count_unchanged(execute, tally, deletable_condition, {"id": list(candidate_ids)})
+    return tally
+
+
+def copy_all(execute: Execute, copies: Mapping[UUID, UUID], *, wait: bool = False) -> Tally:
+    """Enqueue copies of dead or canceled tasks. The original task becomes the parent of its copy.
+
+    The copy's idempotency key is built from the original task's id and last lease number, so concurrent requests create
+    only one copy. While that copy exists, the original cannot be copied again unless it has run again.
+
+    Args:
+        copies: maps the id of each task to the id to use for its copy.
+        wait: see `cancel_all`.
+    """
+    ids = list(copies)
+    tally = _apply_change(execute, _COPY, ids, HAS_NO_COPY, wait=wait, copy=[copies[id_] for id_ in ids])
+    tally.copies = {id_: copies[id_] for id_ in tally.changed.get("copied", ())}
+    take_places(execute, [*tally.copies.values()])
+    return tally
+
+
+def _apply_change(
+    execute: Execute, statement: str, ids: Sequence[UUID], applies: str, *, wait: bool, **extra_parameters: object
+) -> Tally:
+    tally = Tally({})
+    changed_ids = set()
+    parameters = {"id": ids, **extra_parameters}
+    fragments = _WITH_HELD if statement in (_REVIVE, _COPY) and supports_held_tasks(execute) else _WITHOUT_HELD
+    statement = statement.format(
+        skip_locked="" if wait else "SKIP LOCKED", followers_cte=FOLLOWERS_PLACEHOLDER, **fragments
+    )
+    statement, followers = with_followers(statement, _CANCELED)
+    rows = execute(statement, parameters | followers)
+    for id_, action, backend, queue in rows:
+        tally.changed.setdefault(action, []).append(id_)
+        changed_ids.add(id_)
+        if queue is not None:
+            tally.wake.add((backend, queue))
+    if unchanged_ids := [id_ for id_ in ids if id_ not in changed_ids]:
+        _count_unchanged(execute, tally, applies.format(**fragments), {**parameters, "id": unchanged_ids})
+    return tally
+
+
+def _count_unchanged(execute: Execute, tally: Tally, applies: str, parameters: Mapping[str, Any]) -> None:
+    """Count the tasks that were not changed as missing, busy or refused.
+
+    A task counts as busy if it was eligible for the change but was skipped, which means that its row was locked.
+    """
+    statement = f"SELECT id, {applies} FROM dhara_task WHERE id = ANY (%(id)s::uuid[])"
+    is_locked: dict[UUID, bool] = dict(execute(statement, parameters))
+    tally.missing = len(set(parameters["id"]) - set(is_locked))
+    tally.busy = sum(is_locked.values())
+    tally.refused = len(is_locked) - tally.busy

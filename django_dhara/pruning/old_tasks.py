@@ -1,0 +1,109 @@
+"""Finds and deletes the finished tasks that are older than the backend's retention."""
+
+from __future__ import annotations
+
+from functools import cache
+from math import inf
+from typing import Any
+
+from django_dhara.database.link_sql import IS_NEEDED
+from django_dhara.database.schema import supports_held_tasks
+from django_dhara.database.sql import Execute, compile_queryset, condition, text
+from django_dhara.models import Task, TaskQuerySet
+from django_dhara.models.retention import KEEP_SECONDS
+from django_dhara.pruning.pins import IS_PINNED
+from django_dhara.pruning.remove import IS_REMOVABLE, RemovalResult, remove
+from django_dhara.pruning.retention import IS_PAST_KEEP, count_unneeded, keep_sections
+from django_dhara.states import State
+
+
+def prune(
+    execute: Execute,
+    alias: str,
+    backend: str,
+    state: State,
+    *,
+    older_than: float,
+    keyed_older_than: float,
+    limit: int = 1000,
+) -> int:
+    """Delete at most `limit` tasks that ended in `state` at least `older_than` seconds ago, and return the count.
+
+    Tasks that other tasks still need are kept, and are discarded if they are DEAD, as in `delete_all`. If a task has
+    the `keep` option, that period must have passed too. Tasks with a shorter `keep` are deleted by `retention.py`.
+
+    Args:
+        keyed_older_than: replaces `older_than` for tasks with an idempotency key, if it is longer.
+    """
+    ages: dict[str, Any] = {"older_than": older_than, "keyed_older_than": keyed_older_than}
+    return len(prune_batch(execute, alias, backend, state, **ages, limit=limit).deleted)
+
+
+def prune_batch(
+    execute: Execute,
+    alias: str,
+    backend: str,
+    state: State,
+    *,
+    older_than: float,
+    keyed_older_than: float,
+    limit: int,
+    since: float = -inf,
+    among: list[str] | None = None,
+) -> RemovalResult:
+    """Like `prune`, but return the full result instead of a count. The oldest tasks are pruned first.
+
+    Args:
+        since: Unix time in seconds. Tasks that ended before it are left out.
+        among: consider only the tasks with these ids.
+    """
+    parameters = {**_retention_parameters(backend, older_than, keyed_older_than), "limit": limit, "since": since}
+    has_links = supports_held_tasks(execute)
+    lock_query = _lock_prunable_sql(alias, state, has_links=has_links, by_id=among is not None)
+    return remove(execute, "prune", lock_query, {**parameters, "id": among}, has_links=has_links)
+
+
+def count_expired(
+    execute: Execute, alias: str, backend: str, state: State, *, older_than: float, keyed_older_than: float
+) -> int:
+    """Count the tasks that pruning would delete now, including tasks with the `keep` option."""
+    is_unneeded = f"NOT {IS_NEEDED}" if supports_held_tasks(execute) else "true"
+    expired_tasks = _tasks_past_retention(state, f"{KEEP_SECONDS} IS NULL AND {is_unneeded}")
+    statement = f"SELECT count(*) FROM ({compile_queryset(expired_tasks.values_list('id'), alias)}) AS expired"
+    [[count]] = execute(statement, _retention_parameters(backend, older_than, keyed_older_than))
+    sections = keep_sections(backend, state, older_than=older_than, keyed_older_than=keyed_older_than)
+    return int(count) + sum(count_unneeded(execute, section) for section in sections)
+
+
+def _retention_parameters(backend: str, older_than: float, keyed_older_than: float) -> dict[str, Any]:
+    return {"backend": backend, "age": older_than, "keyed_age": max(older_than, keyed_older_than)}
+
+
+@cache
+def _lock_prunable_sql(alias: str, state: State, *, has_links: bool = True, by_id: bool = False) -> str:
+    """Return SQL that locks the tasks to prune.
+
+    Tasks protected from deletion by `pins.py` are filtered out before the LIMIT. Otherwise they could fill every batch,
+    and nothing would be pruned.
+    """
+    expired_tasks = _tasks_past_retention(state, f"NOT {IS_PINNED} AND {IS_REMOVABLE}" if has_links else "true")
+    if by_id:  # adding 0 stops the planner from sorting with the index of finished tasks
+        expired_tasks = expired_tasks.filter(condition("id = ANY (%(id)s::uuid[])")).order_by(
+            text("finished_at + interval '0'")
+        )
+    rows = expired_tasks.filter(condition("finished_at >= to_timestamp(%(since)s::float8)")).values_list(
+        "id", "finished_at"
+    )
+    return compile_queryset(rows.select_for_update(skip_locked=True), alias, limit="%(limit)s")
+
+
+def _tasks_past_retention(state: State, extra_condition: str) -> TaskQuerySet:
+    """Select a backend's tasks in `state` that are past their retention. Parameters: `backend`, `age`, `keyed_age`."""
+    age_condition = condition("finished_at < statement_timestamp() - make_interval(secs => %(age)s)")
+    keyed_age_condition = condition(
+        "(idempotency_key IS NULL OR finished_at < statement_timestamp() - make_interval(secs => %(keyed_age)s))"
+    )
+    finished_tasks = Task.objects.finished().filter(
+        age_condition, keyed_age_condition, state=state, backend=text("%(backend)s")
+    )
+    return finished_tasks.filter(condition(IS_PAST_KEEP), condition(extra_condition)).order_by("finished_at")

@@ -1,0 +1,110 @@
+"""Deletes finished tasks, for both the pruner and operators. `link_sql.IS_NEEDED` defines which ones must stay.
+
+Deleting takes two statements. A single statement would use a snapshot from before it got its locks, and miss the links
+of a task that was enqueued in between. So the first statement locks the rows, and the second one checks and deletes
+them.
+
+An operator's transaction holds the locks across both statements. A worker cannot do the same, because it might freeze
+in the middle of a transaction and block others. Instead, the first statement also returns each row's `xmax`, which
+identifies the last transaction that locked it. Enqueuing a task locks the finished tasks that it depends on, and the
+second statement skips rows whose `xmax` has changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django_dhara.database.link_sql import IS_NEEDED, OWN_LINKS, UNLINK
+from django_dhara.database.sql import Execute, array
+from django_dhara.lifecycle.resolve import resolve_originals
+from django_dhara.pruning.cleanup import delete_steps_and_logs
+from django_dhara.pruning.pins import IS_PINNED
+from django_dhara.states import DISCARDED
+
+#: SQL condition: this finished task can be deleted or discarded. A DEAD task that is still needed is discarded instead
+#: of deleted, but only once.
+IS_REMOVABLE = f"((dhara_task.state = 'DEAD' AND dhara_task.reason IS NULL) OR NOT {IS_NEEDED})"
+
+
+class RemovalResult(NamedTuple):
+    """The ids of the deleted tasks, and of the DEAD tasks that were discarded instead because they are still needed."""
+
+    deleted: list[UUID]
+    discarded: list[UUID]
+    #: How many candidates were locked and not protected by `pins.py`, including those that were left unchanged.
+    found: int = 0
+    #: The latest `finished_at` of the tasks counted in `found`, as a Unix timestamp.
+    last_ended: float = -inf
+
+
+_LOCK = f"""/* dhara:{{verb}} */
+WITH held(id, finished_at) AS MATERIALIZED ({{locked}})
+SELECT id, (SELECT xmax::text FROM dhara_task WHERE id = held.id), date_part('epoch', finished_at)
+FROM held WHERE NOT {IS_PINNED}
+"""
+#: The opening part of the statement that deletes or erases tasks. It relocks the tasks that `lock()` selected, and
+#: skips any that another transaction has locked since. `lock()` returns its parameters.
+LOCK_IF_UNCHANGED = """/* dhara:{verb} */
+WITH held AS MATERIALIZED (
+    SELECT task.* FROM unnest(%(id)s::uuid[], %(locker)s::text[]) AS given(id, locker) CROSS JOIN LATERAL (
+        SELECT id, state FROM dhara_task WHERE id = given.id AND xmax::text = given.locker
+        FOR UPDATE SKIP LOCKED) AS task
+)"""
+_LOCK_IF_UNCHANGED = LOCK_IF_UNCHANGED.format(verb="remove")
+#: Attempts are deleted explicitly, because they have no foreign key that would cascade.
+_DELETE = """deleted AS (DELETE FROM dhara_task WHERE id = ANY (ARRAY({})) RETURNING id),
+history AS (DELETE FROM dhara_attempt WHERE task_id = ANY (ARRAY(SELECT id FROM deleted)))"""
+
+#: A task is only deleted together with all its links, since nothing would delete leftover links later. If a link is
+#: locked or has changed since the snapshot, the task is kept for now.
+_REMOVE = f"""{_LOCK_IF_UNCHANGED},
+unneeded AS MATERIALIZED (SELECT id FROM held AS dhara_task WHERE NOT {IS_NEEDED}),
+own AS MATERIALIZED (SELECT id, link.* FROM unneeded AS dhara_task CROSS JOIN LATERAL ({OWN_LINKS}) AS link(place)),
+locked AS MATERIALIZED (
+    SELECT ctid AS place FROM dhara_link WHERE ctid = ANY (ARRAY(SELECT place FROM own)) FOR UPDATE SKIP LOCKED
+),
+{_DELETE.format("SELECT id FROM unneeded EXCEPT SELECT id FROM own WHERE place NOT IN (SELECT place FROM locked)")}
+{UNLINK},
+discarded AS (
+    UPDATE dhara_task SET reason = '{DISCARDED}'
+    WHERE id = ANY (ARRAY(SELECT id FROM held WHERE state = 'DEAD' EXCEPT SELECT id FROM unneeded)) AND reason IS NULL
+    RETURNING id
+)
+SELECT id, true FROM deleted UNION ALL SELECT id, false FROM discarded
+"""
+_REMOVE_WITHOUT_LINKS = f"{_LOCK_IF_UNCHANGED}, {_DELETE.format('SELECT id FROM held')} SELECT id, true FROM deleted"
+
+
+def remove(
+    execute: Execute, verb: str, locked: str, parameters: Mapping[str, Any], *, has_links: bool
+) -> RemovalResult:
+    """Delete finished tasks with their attempts, links, steps and logs, unless other tasks need them.
+
+    Args:
+        verb: the name of the statement in the server's log.
+        locked: a query that returns the `id` and `finished_at` of finished tasks, and locks their rows FOR UPDATE.
+        has_links: whether the table `dhara_link` exists. The first release's schema does not have it.
+    """
+    lock_parameters, finish_times = lock(execute, verb, locked, parameters)
+    if not finish_times:
+        return RemovalResult([], [])
+    resolve_originals(execute, lock_parameters["id"])
+    rows = execute(_REMOVE if has_links else _REMOVE_WITHOUT_LINKS, lock_parameters)
+    deleted_ids, discarded_ids = (
+        [id_ for id_, is_deleted in rows if is_deleted],
+        [id_ for id_, is_deleted in rows if not is_deleted],
+    )
+    delete_steps_and_logs(execute, deleted_ids)
+    return RemovalResult(deleted_ids, discarded_ids, len(finish_times), max(finish_times))
+
+
+def lock(execute: Execute, verb: str, locked: str, parameters: Mapping[str, Any]) -> tuple[dict[str, str], list[float]]:
+    """Lock the tasks selected by the query `locked`.
+
+    Return the parameters for `LOCK_IF_UNCHANGED`, and the timestamp that the query returned for each task.
+    """
+    rows = execute(_LOCK.format(verb=verb, locked=locked), parameters)
+    return {"id": array([row[0] for row in rows]), "locker": array([row[1] for row in rows])}, [row[2] for row in rows]

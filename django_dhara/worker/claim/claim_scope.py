@@ -1,0 +1,107 @@
+"""Decides where a worker's next claim starts to scan: usually at a saved position, sometimes at the beginning.
+
+While a transaction holds an old snapshot (a dump, a report, a forgotten session), PostgreSQL cannot remove the index
+entries of claimed tasks. A claim that started at the beginning of the index would have to scan all of these dead
+entries. To avoid that, a claim starts at a saved position in each part of the index. A saved position always points to
+a `run_at` that is at least `lifecycle.claim.LATE_SECONDS` old.
+
+A task can still appear before the saved position, if its transaction was slow to commit or it was requeued. The next
+full scan finds such tasks. The pause between full scans is proportional to their cost. It is usually a few
+milliseconds, and grows to a second when dead entries make a scan take a hundred milliseconds.
+
+When the worker has no capacity for one kind of function (plain or async), a claim excludes those functions and has to
+scan past all of their waiting tasks. If it finds nothing, the next such claim is also delayed in proportion to its
+cost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from math import inf
+from time import monotonic
+from typing import TYPE_CHECKING
+
+from django_dhara.lifecycle import Claim, ClaimResult, ClaimView
+from django_dhara.tasks import registry
+
+if TYPE_CHECKING:
+    from django_dhara.worker.claim.prefetch import Demand
+
+#: The pause before an expensive claim is repeated, as a multiple of the time that it took. This applies to full scans,
+#: and to claims that excluded some functions and found nothing.
+PAUSE_RATIO = 10.0
+#: The maximum pause between scans. Without this cap, a worker that was frozen during a claim would pause for a very
+#: long time afterward.
+MAX_PAUSE_SECONDS = 10.0
+
+
+class ClaimScope:
+    """The index positions and scan pauses that a worker keeps between claims."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        """Discard the saved positions and pauses, so that the next claim is a full scan."""
+        self._view, self._claimed_at = ClaimView(), 0.0
+        #: The earliest times for the next full scan, and for the next claim that excludes functions.
+        self.full_scan_at = self.exclusions_paused_until = 0.0
+        #: Whether the last claim was a full scan.
+        self._was_full_scan = False
+        #: When to check again for each kind of task (see `Demand`) that a claim did not find. After a partial scan,
+        #: this is the time of the next full scan. After a full scan it is infinity, so the worker waits for a
+        #: notification or the next poll.
+        self._empty_until: dict[str, float] = {}
+        #: The kinds of tasks that the last claim requested, if it was a full scan and found nothing.
+        self.exhausted_kinds: frozenset[str] = frozenset()
+
+    def next_view(self) -> ClaimView:
+        """Return the part of the index that the next claim should scan."""
+        self._claimed_at = monotonic()
+        self._was_full_scan = self._view.is_whole or self._claimed_at >= self.full_scan_at
+        return ClaimView(places=self._view.places) if self._was_full_scan else self._view
+
+    def record_claim(self, demand: Demand, result: ClaimResult, *, has_left_some: bool = False) -> None:
+        """Record the result of a claim.
+
+        Args:
+            result: the claim's result.
+            has_left_some: whether the claim skipped pending tasks because held tasks take precedence.
+        """
+        self._view = result.view
+        now = monotonic()
+        paused_until = now + min((now - self._claimed_at) * PAUSE_RATIO, MAX_PAUSE_SECONDS)
+        if self._was_full_scan:
+            self.full_scan_at = paused_until
+        for kind in _get_claimed_kinds(result.claims):
+            self._empty_until.pop(kind, None)
+        self.exhausted_kinds = frozenset()
+        if has_left_some:
+            self._empty_until.clear()
+        elif not result.claims:
+            self._empty_until |= dict.fromkeys(demand.kinds, inf if self._was_full_scan else self.full_scan_at)
+            if self._was_full_scan:
+                self.exhausted_kinds = demand.kinds
+            if demand.left_out:
+                self.exclusions_paused_until = paused_until
+
+    def must_wait(self, demand: Demand) -> bool:
+        """Return whether to delay a claim that excludes functions, because the previous one found nothing."""
+        return bool(demand.left_out) and monotonic() < self.exclusions_paused_until
+
+    def may_find_tasks(self, demand: Demand) -> bool:
+        """Return whether a claim for `demand` might find a task, judging by earlier claims."""
+        now = monotonic()
+        return not self.must_wait(demand) and any(self._empty_until.get(kind, 0.0) <= now for kind in demand.kinds)
+
+    @property
+    def retry_at(self) -> float:
+        """When to claim again after a partial scan that found nothing."""
+        return min(
+            (retry_time for retry_time in self._empty_until.values() if retry_time > self._claimed_at), default=inf
+        )
+
+
+def _get_claimed_kinds(claims: Iterable[Claim]) -> set[str]:
+    kinds = {"async" if claim.function in registry.async_paths else "plain" for claim in claims}
+    return kinds | {kind for claim in claims if claim.is_suspect for kind in ("suspect", "repeated suspect")}

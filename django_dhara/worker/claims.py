@@ -1,0 +1,305 @@
+"""Decides when a worker claims tasks, and divides its capacity between pending tasks and tasks held by limits.
+
+As long as claims find tasks, the next claim follows immediately. The worker waits for the poll interval only when the
+queue is empty. Higher-priority tasks are claimed first, whether they are pending or held. At equal priority, pending
+and held tasks alternate.
+
+If a worker has emptied the queue and is then notified of a single task, it claims that task by id, which is faster.
+Other tasks may have become ready without a notification, so the worker only takes this shortcut if a slot stays free
+for the next regular claim.
+
+In a large group of workers, most are on standby and poll instead of listening; see `standby.py`.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from math import inf
+from time import monotonic
+from typing import TYPE_CHECKING
+from uuid import UUID
+
+from django_dhara.conf import Options
+from django_dhara.database import notify
+from django_dhara.database.schema import supports_held_tasks
+from django_dhara.database.session import BUSY_SECONDS, Busy, Disconnected, Session
+from django_dhara.database.sql import NOT_MIGRATED, Execute
+from django_dhara.lifecycle import Claim, QueueSelection
+from django_dhara.lifecycle.held import ClaimNotes
+from django_dhara.limits.claim_planner import SEARCH_SECONDS, LimitClaimer
+from django_dhara.models import MIN_PRIORITY
+from django_dhara.telemetry import counters
+from django_dhara.worker.claim.claim_scope import ClaimScope
+from django_dhara.worker.claim.safe_claim import SafeClaimer
+from django_dhara.worker.claim.standby import Standby
+
+if TYPE_CHECKING:
+    from django_dhara.worker.claim.listening import ListeningSession
+    from django_dhara.worker.control.commands import Commands
+    from django_dhara.worker.runs import ClaimedRuns
+
+#: How long to pause after a claim fails with an unexpected error.
+ERROR_PAUSE_SECONDS = 1.0
+#: The longest time that a busy worker goes without a claim if it receives no notifications. Commands are fetched as
+#: part of a claim, so this ensures that a cancel command reaches a running function within a second.
+COMMAND_SECONDS = 0.8
+#: If a claim after a wake-up returns fewer tasks than requested, the next claim waits this long. Claiming again
+#: immediately would delay the start of the functions.
+START_SECONDS = 0.001
+
+
+class ClaimCoordinator:
+    """Decides when a worker claims, and makes the claims. All times use the monotonic clock.
+
+    Args:
+        wanted: the queues that the worker serves.
+    """
+
+    def __init__(
+        self,
+        worker: UUID,
+        wanted: QueueSelection,
+        options: Options,
+        runs: ClaimedRuns,
+        listening: ListeningSession,
+        commands: Commands,
+    ) -> None:
+        self.wanted, self._options = wanted, options
+        self._runs, self._listening, self._commands = runs, listening, commands
+        self.scope, self.limit_claimer = ClaimScope(), LimitClaimer(wanted, options.poll_seconds)
+        self._safe_claimer = SafeClaimer(worker, wanted, options)
+        self._standby = Standby(worker, options.poll_seconds)
+        #: How many more tasks the worker may claim, or None if there is no limit.
+        self.tasks_left: int | None = None
+        self.is_draining = False
+        #: `has_settled` is set when a run is settled. `may_have_unconfirmed_claims` is set when a claim of held tasks
+        #: fails, since the failed statement may still have assigned tasks to this worker. Each flag is reset by the
+        #: code that handles it.
+        self.has_settled = self.may_have_unconfirmed_claims = False
+        #: A wake-up triggers several claims in quick succession. This counts how many of them are left.
+        self.rechecks_left = 0
+        #: The state of HELD tasks, which each claim reads and updates. It is None until the migration that adds
+        #: held tasks has been applied.
+        self.notes: ClaimNotes | None = None
+        #: The ids of the tasks that have ended in this worker. The `Releaser` releases the tasks that depend on them.
+        #: The list is cleared when a claim reports that no task is waiting for a dependency.
+        self.ended: list[UUID] = []
+        self._claim_at = self._paused_until = self._held_paused_until = self._check_tables_at = 0.0
+        #: Two flags: whether the most recently claimed tasks were pending rather than held, and whether the last search
+        #: for held tasks was slow and found nothing.
+        self._last_claimed_pending = self._was_slow_and_empty = False
+        #: The end of the current throttling period for notifications. Until then, the process that sent the last
+        #: notification may enqueue more tasks without sending another.
+        self._quiet_period_ends = 0.0
+        #: True if a claim after `_quiet_period_ends` found the queue empty, and the worker has not been woken since.
+        self._has_caught_up = False
+
+    @property
+    def due_at(self) -> float:
+        """When to call `claim` next."""
+        return 0.0 if self._may_claim_more() else min(self._claim_at, self._next_held_claim_at())
+
+    def wake(self) -> None:
+        """Claim as soon as possible, because there may be new tasks."""
+        self._claim_at, self.scope.exhausted_kinds, self._has_caught_up = 0.0, frozenset(), False
+        self.limit_claimer.expect_new_tasks()
+
+    def expect_held_tasks(self) -> None:
+        """Start scanning for held tasks. Call this when a task is known to be blocked by a limit or a pause."""
+        self.limit_claimer.has_waiting_tasks = True
+        self.limit_claimer.wake()
+
+    def pause(self, seconds: float) -> None:
+        """Delay the next claim by `seconds`."""
+        self._claim_at = self._paused_until = monotonic() + seconds
+        self._has_caught_up = False
+
+    def reset(self) -> None:
+        """Reset the saved state after a reconnect, which may have reached a different server."""
+        self.scope.reset()
+        self.limit_claimer.keep_rules(self._options.lease_seconds)
+        self._paused_until = 0.0
+        self.wake()
+
+    def check_tables(self, execute: Execute) -> None:
+        """Check whether the schema supports held tasks. The check is repeated until it does."""
+        if self.notes is None and monotonic() >= self._check_tables_at:
+            self._check_tables_at = monotonic() + self._options.poll_seconds
+            self.notes = ClaimNotes() if supports_held_tasks(execute) else None
+
+    def claim(self, session: Session) -> None:
+        """If a claim is due, claim as many tasks as the worker has capacity for."""
+        only_task = self._read_notifications(session)
+        # A database crash can undo a claim that is not durable. Behind a connection pooler, the worker might not notice
+        # the crash, and so would not restore the claim. Claims through a pooler are therefore always durable.
+        self._safe_claimer.is_durable = self._options.durable_claims or session.is_pooled or not self.notes
+        priority = None
+        if monotonic() >= self._next_held_claim_at():
+            with self._pause_on_error(self._pause_held_claims):
+                priority = self._find_held_priority(session.execute)
+        if only_task and priority is None and self.notes:
+            with self._pause_on_error(self.pause):
+                self._claim_one(session.execute, only_task)
+        elif monotonic() >= self._claim_at or self._may_claim_more():
+            with self._pause_on_error(self.pause):
+                self._claim_pending(session.execute, priority)
+        if priority is not None:
+            with self._pause_on_error(self._pause_held_claims):
+                self._claim_held(session.execute)
+
+    @contextmanager
+    def _pause_on_error(self, pause: Callable[[float], None]) -> Iterator[None]:
+        """Pause claiming after an error. Pending and held tasks are paused separately, so one can't block the other."""
+        try:
+            yield
+        except Exception as error:
+            if getattr(error, "sqlstate", None) in NOT_MIGRATED:  # migrations were reversed
+                self.notes = None
+            pause(BUSY_SECONDS if isinstance(error, (Busy, Disconnected)) else ERROR_PAUSE_SECONDS)
+            raise
+
+    def _read_notifications(self, session: Session) -> UUID | None:
+        """Read notifications. If they report exactly one new task since the queue was last empty, return its id."""
+        only_task = None
+        if self._listening.open(session):
+            self.wake()  # notifications sent before LISTEN are lost
+        is_notified = any(self.wanted.includes(queue) for queue in self._listening.read_notified_queues())
+        if self._listening.is_paused:
+            self._end_standby_if_due()
+        elif not self._begin_standby_if_due(session.execute, is_notified=is_notified) and is_notified:
+            if self._has_caught_up and monotonic() < self._claim_at:
+                only_task = self._listening.only_task
+            self._wake_and_recheck()
+        if (self.rechecks_left or self._listening.is_paused) and monotonic() >= self._claim_at:
+            self.limit_claimer.expect_new_tasks()
+        return only_task
+
+    def _wake_and_recheck(self) -> None:
+        self.wake()
+        self._quiet_period_ends = monotonic() + notify.QUIET_SECONDS
+        self.rechecks_left = len(notify.FOLLOW_UP_CLAIM_SECONDS) + 1
+
+    def _begin_standby_if_due(self, execute: Execute, *, is_notified: bool) -> bool:
+        """Go on standby if other workers are better placed to take new tasks. Return whether the worker did so."""
+        if not self._listening.is_receiving:
+            return False
+        is_overbooked = is_notified and self._standby.uses_cpu() and self._runs.is_busy
+        try:
+            if not self._standby.should_begin(execute, is_overbooked=is_overbooked):
+                return False
+        except Exception:
+            self._wake_and_recheck()  # the caller has read notifications that it can no longer handle
+            raise
+        self._listening.pause()
+        self._claim_at = min(self._claim_at, self._standby.begin())
+        self.rechecks_left, self._has_caught_up = 0, False
+        return True
+
+    def _end_standby_if_due(self) -> None:
+        if self._standby.should_end(is_busy=self._runs.is_busy):
+            self._listening.resume()
+            self._wake_and_recheck()
+
+    @property
+    def _claim_limit(self) -> int | None:
+        return 0 if self.is_draining else self.tasks_left
+
+    def _start_runs(self, claims: list[Claim], sent_at: float) -> None:
+        self._standby.record_claim(len(claims))
+        if self.tasks_left is not None:
+            self.tasks_left -= len(claims)
+        self._runs.take(claims, sent_at + self._options.lease_seconds)
+
+    # ---------------------------------------------------------------------------------------------------- pending tasks
+
+    def _may_claim_more(self) -> bool:
+        if monotonic() < self._paused_until:
+            return False
+        demand = self._runs.demand(self._claim_limit)
+        return demand.limit > 0 and self.scope.may_find_tasks(demand)
+
+    def _claim_one(self, execute: Execute, task: UUID) -> None:
+        sent_at, demand = monotonic(), self._runs.demand(self._claim_limit)
+        if min(demand.limit, self._runs.free_slots) < 2 or self.scope.may_find_tasks(demand):
+            return  # leave the task to a regular claim
+        claims = self._safe_claimer.claim_one(execute, task, demand)
+        counters.CLAIM_SECONDS.observe(monotonic() - sent_at)
+        counters.CLAIM_TASKS.observe(len(claims))
+        self._start_runs(claims, sent_at)
+        self._claim_at = self._next_poll_at(None)
+
+    def _claim_pending(self, execute: Execute, held_priority: int | None) -> None:
+        sent_at, demand = monotonic(), self._runs.demand(self._claim_limit)
+        if must_wait := self.scope.must_wait(demand):
+            demand = demand._replace(limit=0)
+        if self.notes:
+            self.notes.lowest_priority = self._lowest_priority(held_priority)
+        result = self._safe_claimer.claim(execute, demand, self.scope.next_view(), self.notes)
+        counters.CLAIM_SECONDS.observe(monotonic() - sent_at)
+        if demand.limit:
+            counters.CLAIM_TASKS.observe(len(result.claims))
+            self.scope.record_claim(demand, result, has_left_some=bool(self.notes and self.notes.has_lower))
+        if not (self.notes and self.notes.has_links):
+            self.ended.clear()
+        self._start_runs(result.claims, sent_at)
+        self._last_claimed_pending |= bool(result.claims)
+        self._was_slow_and_empty = False
+        self._has_caught_up = bool(demand.limit and not result.claims) and sent_at > self._quiet_period_ends
+        is_partial_batch = self.rechecks_left and 0 < len(result.claims) < demand.limit
+        self._paused_until = monotonic() + START_SECONDS if is_partial_batch else 0.0
+        retry_at = self.scope.exclusions_paused_until if must_wait else self.scope.retry_at
+        self._claim_at = min(self._next_poll_at(result.due_in), retry_at, self._paused_until or inf)
+        self._commands.execute_commands(execute, result.orders)
+
+    def _lowest_priority(self, held_priority: int | None) -> int:
+        """Return the lowest priority at which to claim pending tasks.
+
+        Held tasks take precedence over pending tasks below this priority, unless the last search for held tasks was
+        slow and found that every limit had been reached.
+        """
+        if held_priority is None or self._was_slow_and_empty:
+            return MIN_PRIORITY
+        return held_priority + 1 if self._last_claimed_pending else held_priority
+
+    def _next_poll_at(self, due_in: float | None) -> float:
+        """Return when to claim next: soon after a wake-up, when the next task is due, or after the poll interval."""
+        if self._listening.is_paused:  # `due_in` is ignored, or the whole group would wake up for the same task
+            return monotonic() + self._standby.poll_seconds * random.uniform(0.9, 1.1)
+        pause = self._options.poll_seconds * random.uniform(0.9, 1.1)
+        if self._runs.is_busy and not self._listening.is_receiving:
+            pause = min(pause, COMMAND_SECONDS)
+        if due_in is not None:
+            pause = min(pause, due_in + 0.001)
+        self.rechecks_left = max(self.rechecks_left - 1, 0)
+        if self.rechecks_left:
+            pause = min(pause, notify.FOLLOW_UP_CLAIM_SECONDS[-self.rechecks_left])
+        return monotonic() + pause
+
+    # ------------------------------------------------------------------------------------------------------- held tasks
+
+    def _pause_held_claims(self, seconds: float) -> None:
+        self._held_paused_until, self.may_have_unconfirmed_claims = monotonic() + seconds, True
+        # Scan again, because the failed claim removed its tasks from the list of candidates.
+        self.limit_claimer.wake()
+
+    def _next_held_claim_at(self) -> float:
+        if not (self.limit_claimer.is_needed and self.notes and (demand := self._runs.demand(self._claim_limit)).limit):
+            return inf
+        return max(self._held_paused_until, min(self.limit_claimer.scan_at, self.limit_claimer.due_at(demand.left_out)))
+
+    def _find_held_priority(self, execute: Execute) -> int | None:
+        """Return the highest priority at which a held task may be able to start."""
+        if monotonic() >= self.limit_claimer.scan_at:
+            self.limit_claimer.scan(execute)
+        lane = self.limit_claimer.next_lane(self._runs.demand(self._claim_limit).left_out)
+        return None if lane is None else lane.priority
+
+    def _claim_held(self, execute: Execute) -> None:
+        sent_at, demand = monotonic(), self._runs.demand(self._claim_limit)
+        if demand.limit:
+            claims = self._safe_claimer.claim_held(execute, self.limit_claimer, demand)
+            self._start_runs(claims, sent_at)
+            self._last_claimed_pending &= not claims
+            self._was_slow_and_empty = not claims and monotonic() - sent_at > SEARCH_SECONDS

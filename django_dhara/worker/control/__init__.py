@@ -1,0 +1,11 @@
+"""The life of the worker process itself; see `worker/loop.py`.
+
+reconnect.py     connects and reconnects
+registration.py  the worker's row in the database
+waker.py         wakes the control loop
+commands.py      commands to this worker, such as cancel and drain
+drain.py         how the worker stops
+burst.py         when a `--burst` worker exits
+summary.py       statistics, and the summary in the log
+log_queue.py     passes log records to the signal thread
+"""

@@ -1,0 +1,86 @@
+"""Decides when a `--burst` worker exits. It exits as soon as no more tasks are ready to run."""
+
+from __future__ import annotations
+
+from math import inf
+from time import monotonic
+from typing import TYPE_CHECKING
+
+from django_dhara import lifecycle
+from django_dhara.conf import Options
+from django_dhara.database.sql import Execute
+from django_dhara.lifecycle import DueTask, QueueSelection
+
+if TYPE_CHECKING:
+    from django_dhara.run.executors import FailCallback
+    from django_dhara.worker.claims import ClaimCoordinator
+    from django_dhara.worker.runs import ClaimedRuns
+
+#: How long a burst worker waits for an unavailable or unmigrated database, or for locked tasks, before it fails. It
+#: also waits at most this long for a rate limit token. Burst workers run unattended, so they must not wait forever.
+MAX_WAIT_SECONDS = 10.0
+#: The pause between two checks for locked tasks.
+LOCK_POLL_SECONDS = 0.05
+#: The maximum number of locked tasks that the error message lists.
+MAX_LISTED_TASKS = 5
+
+
+class Burst:
+    """Decides whether a `--burst` worker has run out of tasks.
+
+    An empty claim does not prove that the queue is empty, because claims skip tasks that other transactions have
+    locked.
+
+    Args:
+        wanted: the queues that the worker serves.
+        coordinator: the object that makes the worker's claims.
+        fail: called with an error message if due tasks stay locked for too long.
+    """
+
+    def __init__(
+        self,
+        options: Options,
+        wanted: QueueSelection,
+        claimed: ClaimedRuns,
+        coordinator: ClaimCoordinator,
+        fail: FailCallback,
+    ) -> None:
+        self._alias, self._queues, self._fail = options.database, wanted, fail
+        self._claimed, self._claim_scope, self._coordinator = claimed, coordinator.scope, coordinator
+        self.is_over = False
+        self._deadline = inf
+
+    def has_skipped_tasks(self, execute: Execute) -> bool:
+        """Return whether the last claim skipped a due task.
+
+        This is only checked when the worker is idle and the last claim found nothing.
+        """
+        demand = self._claimed.demand(None)
+        if self._claimed.is_busy or self._claimed.endings:
+            self._deadline = inf
+            return False
+        if self._coordinator.has_settled:  # recent runs may have enqueued or unblocked held tasks
+            self._coordinator.has_settled = False
+            self._coordinator.wake()
+        if not self._claimed.is_ready or not demand.kinds <= self._claim_scope.exhausted_kinds:
+            return False
+        limit_claimer = self._coordinator.limit_claimer
+        if self._coordinator.notes and limit_claimer.has_work_within(demand.left_out, MAX_WAIT_SECONDS):
+            return False
+        due_tasks = lifecycle.get_due_tasks(
+            execute, self._alias, self._queues, limit=MAX_LISTED_TASKS, unknown=demand.left_out
+        )
+        self.is_over = not due_tasks
+        self._deadline = min(self._deadline, monotonic() + MAX_WAIT_SECONDS)
+        if due_tasks and monotonic() >= self._deadline:
+            self._fail(
+                f"ready tasks have been locked by other transactions for {MAX_WAIT_SECONDS:g} s: "
+                f"{_format_tasks(due_tasks)}"
+            )
+        self._claim_scope.reset()
+        return bool(due_tasks)
+
+
+def _format_tasks(due_tasks: list[DueTask]) -> str:
+    task_list = ", ".join(f"{task.id} ({task.function})" for task in due_tasks)
+    return f"{task_list} and possibly more" if len(due_tasks) == MAX_LISTED_TASKS else task_list

@@ -1,0 +1,129 @@
+"""Executes the commands sent to this worker. They are stored in `dhara_command` and fetched with each claim.
+
+Most commands get an immediate response. Stacks are collected on another thread, so that the control loop never waits,
+and that response is written later. Until then, each claim returns the same command again, and the worker ignores the
+repeats.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import partial
+from time import monotonic
+from typing import Any
+from uuid import UUID
+
+from django_dhara.database.sql import Execute
+from django_dhara.lifecycle import WorkerCommand
+from django_dhara.models import Command
+from django_dhara.run import stacks
+from django_dhara.worker.runs import ClaimedRuns
+
+#: If collecting a stack trace takes longer than this, the worker responds with the error code "silent" instead.
+STACK_TIMEOUT_SECONDS = 1.5
+
+_WRITE_RESPONSES = """/* dhara:answer */
+UPDATE dhara_command AS command SET answered_at = statement_timestamp(), answer = reply.answer
+FROM unnest(%(id)s::bigint[], %(answer)s::text[]::jsonb[]) AS reply(id, answer)
+WHERE command.id = reply.id AND command.answered_at IS NULL
+"""
+
+
+class Commands:
+    """Executes the commands sent to this worker and stores the responses.
+
+    Args:
+        runs: the runs that the worker has claimed.
+        stop: a callback that starts a graceful shutdown.
+        wake: a callback that wakes the control loop.
+    """
+
+    def __init__(self, runs: ClaimedRuns, stop: Callable[[], None], wake: Callable[[], None]) -> None:
+        self._claimed, self._stop, self._wake = runs, stop, wake
+        #: The deadline of each command that is still waiting for its response, by command id.
+        self._deadlines: dict[int, float] = {}
+        #: The (command id, response) pairs that other threads have produced.
+        self._incoming: deque[tuple[int, Any]] = deque()
+        self._responses: dict[int, str] = {}
+
+    @property
+    def has_responses(self) -> bool:
+        return bool(self._incoming)
+
+    def execute_commands(self, execute: Execute, commands: Iterable[WorkerCommand]) -> None:
+        """Execute the commands in `commands`, and write the responses that are already available."""
+        for command in commands:
+            if command.id not in self._deadlines and command.id not in self._responses:
+                self._handle(command)
+        self.write_responses(execute)
+
+    def write_responses(self, execute: Execute) -> None:
+        """Write new responses in one statement. If it fails, they are kept for the next attempt."""
+        while self._incoming:
+            id_, response = self._incoming.popleft()
+            if self._deadlines.pop(id_, None) is not None:
+                self._responses[id_] = json.dumps(response)
+        self._expire_unanswered()
+        if responses := dict(self._responses):
+            execute(_WRITE_RESPONSES, {"id": list(responses), "answer": list(responses.values())})
+            self._responses.clear()
+
+    def _expire_unanswered(self) -> None:
+        now = monotonic()
+        for id_ in [id_ for id_, deadline in self._deadlines.items() if deadline < now]:
+            del self._deadlines[id_]
+            self._responses[id_] = json.dumps(stacks.SILENT)
+
+    def _handle(self, command: WorkerCommand) -> None:
+        """Execute one command. The row may hold arbitrary data, so a malformed command must not crash the worker."""
+        try:
+            response = self._dispatch(command)
+        except (LookupError, TypeError, ValueError, AttributeError) as error:
+            response = f"the command has an invalid argument: {type(error).__name__}"
+        if command.id not in self._deadlines:
+            self._responses[command.id] = json.dumps(response)
+
+    def _dispatch(self, command: WorkerCommand) -> Any:
+        match command.verb:
+            case Command.Verb.CANCEL:
+                return self._cancel(command.argument)
+            case Command.Verb.DRAIN:
+                self._stop()
+                return "draining"
+            case Command.Verb.STACKS:
+                return self._collect_stacks(command)
+        return f"this worker does not support the command {command.verb}"
+
+    def _find_run(self, argument: Any) -> Any:
+        return self._claimed.find(UUID(argument["task"]), int(argument["lease"]))
+
+    def _cancel(self, argument: Any) -> str:
+        run = self._find_run(argument)
+        if run is None:
+            return "not running here"
+        self._claimed.cancel(run)
+        return "told"
+
+    def _collect_stacks(self, command: WorkerCommand) -> Any:
+        """Collect the stacks of all threads or, if the argument specifies a task and a lease, the stack of that run."""
+        if command.argument is not None:
+            run = self._find_run(command.argument)
+            if run is None:
+                return stacks.ELSEWHERE
+            self._request_stacks(command, lambda callback: self._claimed.show_stack(run, callback))
+        else:
+            self._request_stacks(command, lambda callback: stacks.request_stack(callback, stacks.format_all_stacks))
+        return None
+
+    def _request_stacks(self, command: WorkerCommand, request: Callable[[stacks.AnswerCallback], None]) -> None:
+        self._deadlines[command.id] = monotonic() + STACK_TIMEOUT_SECONDS
+        try:
+            request(partial(self._on_response, command.id))
+        except RuntimeError:  # the system cannot start a thread
+            self._on_response(command.id, stacks.SILENT)
+
+    def _on_response(self, id_: int, response: Any) -> None:
+        self._incoming.append((id_, response))
+        self._wake()

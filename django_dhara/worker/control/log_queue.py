@@ -1,0 +1,48 @@
+"""Passes the control loop's log records to the signal thread, which writes them.
+
+A project's log handler may block (on a mail server, for example) or raise an exception. On the control loop's thread,
+that could delay lease renewals or crash the loop.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+logger = logging.getLogger("django_dhara.worker")
+
+
+class _RedirectFilter(logging.Filter):
+    """A logging filter that forwards its creating thread's records to a second thread, as long as that one is alive."""
+
+    def __init__(self, submit: Callable[[Callable[[], Any]], None], is_alive: Callable[[], bool]) -> None:
+        super().__init__()
+        self._thread = threading.get_ident()
+        self._submit, self._is_alive = submit, is_alive
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if threading.get_ident() != self._thread or not self._is_alive():
+            return True
+        self._submit(partial(logger.callHandlers, record))
+        return False
+
+
+@contextmanager
+def redirect_records(callback: Callable[[Callable[[], Any]], None], is_alive: Callable[[], bool]) -> Iterator[None]:
+    """Within this context, pass the current thread's log records to another thread, which writes them.
+
+    Args:
+        callback: a callback that schedules a call on the other thread.
+        is_alive: a callback that returns whether that thread is alive. If it is not, the current thread writes its own
+            records.
+    """
+    redirect = _RedirectFilter(callback, is_alive)
+    logger.addFilter(redirect)
+    try:
+        yield
+    finally:
+        logger.removeFilter(redirect)

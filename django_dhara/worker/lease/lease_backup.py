@@ -1,0 +1,175 @@
+"""Starts a process that renews leases while a function blocks the interpreter.
+
+A single call into C code, such as matching a pathological regular expression, can hold the GIL for minutes. Meanwhile
+no thread of the worker runs, not even the control loop. If the loop has not run for a sixth of a lease, the backup
+process sends the worker a signal, to check that it is alive. A live worker can respond without the GIL. If it responds,
+the backup process keeps renewing the lease of each started run until that run times out. A frozen or dead process does
+not respond, and its tasks are rescued.
+
+The process (`lease_backup_process.py`) is a bare interpreter that connects to the database only when needed. It is
+started when the worker claims its first task.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from collections import deque
+from mmap import mmap
+from time import monotonic
+from typing import Any
+
+from django.conf import settings
+from django.db import connections
+
+from django_dhara.conf import Options
+from django_dhara.database.session import serializable_parameters
+from django_dhara.lifecycle.running import RENEW
+from django_dhara.run.state import Run
+from django_dhara.telemetry import log_lines
+from django_dhara.worker.control.waker import Waker
+from django_dhara.worker.lease import lease_backup_process
+from django_dhara.worker.lease.lease_backup_process import LOOP_TIMESTAMP, ROW
+
+#: The delay before the backup process is started again after it has died or failed to start.
+RESTART_SECONDS = 60.0
+
+
+class LeaseBackup:
+    """Shares the worker's started runs with the backup process, and keeps that process running.
+
+    Args:
+        options: the worker's options.
+        waker: the `Waker` whose pipe receives a byte for each OS signal. The backup process is only started if the
+            waker handles signals.
+        size: the maximum number of runs that have started and are not settled.
+    """
+
+    def __init__(self, options: Options, waker: Waker, size: int) -> None:
+        self._options, self._waker, self._size = options, waker, size
+        self._shared_runs: SharedRuns | None = None
+        self._process: subprocess.Popen[bytes] | None = None
+        self._start_at = 0.0
+
+    def add(self, run: Run) -> None:
+        """Share a run with the backup process when its function starts. Safe to call from any thread."""
+        if self._shared_runs is not None:
+            self._shared_runs.add(run)
+
+    def drop(self, run: Run) -> None:
+        """Remove a run that is settled, or whose lease is lost."""
+        if self._shared_runs is not None:
+            self._shared_runs.drop(run)
+
+    def record_iteration(self) -> None:
+        """Record that the control loop is running."""
+        if self._shared_runs is not None:
+            self._shared_runs.record_iteration(monotonic())
+
+    def start(self) -> None:
+        """Start the backup process unless it is running. This is checked at most once every `RESTART_SECONDS`."""
+        now = monotonic()
+        if now >= self._start_at and self._waker.handles_signals:
+            self._start_at = now + RESTART_SECONDS
+            if self._process is None or self._process.poll() is not None:
+                self._start_process()
+
+    def close(self) -> None:
+        """Stop the backup process."""
+        self._stop_process()
+        self._start_at = float("inf")
+        if self._shared_runs is not None:
+            self._shared_runs.close()
+
+    def _start_process(self) -> None:
+        self._stop_process()
+        try:
+            if self._shared_runs is None:
+                self._shared_runs = SharedRuns(self._size)
+            self._process = self._spawn_process(self._shared_runs.file)
+        except OSError as error:  # out of memory, file descriptors or processes
+            log_lines.STANDIN_FAILED.log_throttled("", reason=error)
+
+    def _spawn_process(self, file: int) -> subprocess.Popen[bytes]:
+        process = subprocess.Popen(  # noqa: S603 - runs the current Python interpreter
+            [sys.executable, "-I", "-S", lease_backup_process.__file__],
+            env=os.environ | {"DJANGO_SETTINGS_MODULE": settings.SETTINGS_MODULE or ""},
+            pass_fds=[self._waker.reader, file],
+            stdin=subprocess.PIPE,
+        )
+        assert process.stdin is not None
+        process.stdin.write(json.dumps(self._get_process_settings(file)).encode() + b"\n")
+        process.stdin.flush()
+        return process
+
+    def _stop_process(self) -> None:
+        process, self._process = self._process, None
+        if process is not None:
+            assert process.stdin is not None
+            process.kill()
+            process.wait()
+            process.stdin.close()
+
+    def _get_process_settings(self, file: int) -> dict[str, Any]:
+        """Return the backup process's settings. They are sent through a pipe, because they contain a password."""
+        options = self._options
+        return {
+            "memory": file,
+            "answers": self._waker.reader,
+            "worker": os.getpid(),
+            "path": [*map(str, sys.path)],
+            "silence": options.lease_seconds / 6,
+            "database": options.database,
+            "parameters": serializable_parameters(options.database, options.deadline_seconds),
+            "role": connections[options.database].settings_dict.get("OPTIONS", {}).get("assume_role"),
+            "statement": RENEW,
+            "lease": options.lease_seconds,
+            "deadline": options.deadline_seconds,
+        }
+
+
+class SharedRuns:
+    """Memory shared with the backup process. It holds the time of the last loop iteration and the runs in progress.
+
+    Args:
+        size: the maximum number of runs. Any further runs are not shared with the backup process.
+    """
+
+    def __init__(self, size: int) -> None:
+        self.file = _create_memory_file()
+        os.ftruncate(self.file, LOOP_TIMESTAMP.size + size * ROW.size)
+        self._memory = mmap(self.file, 0)
+        self._free = deque(range(LOOP_TIMESTAMP.size, LOOP_TIMESTAMP.size + size * ROW.size, ROW.size))
+        self._offsets: dict[Run, int] = {}
+        self.record_iteration(monotonic())
+
+    def record_iteration(self, now: float) -> None:
+        LOOP_TIMESTAMP.pack_into(self._memory, 0, now)
+
+    def add(self, run: Run) -> None:
+        try:
+            offset = self._offsets[run] = self._free.popleft()
+        except IndexError:
+            return
+        timeout_at = (run.started or monotonic()) + run.timeout
+        ROW.pack_into(self._memory, offset, run.claim.id.bytes, run.claim.lease, timeout_at)
+
+    def drop(self, run: Run) -> None:
+        offset = self._offsets.pop(run, None)
+        if offset is not None:
+            ROW.pack_into(self._memory, offset, b"", 0, 0.0)
+            self._free.append(offset)
+
+    def close(self) -> None:
+        """Close the file. The memory stays mapped, because threads that are still running may write to it."""
+        os.close(self.file)
+
+
+def _create_memory_file() -> int:
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create("dhara")
+    with tempfile.TemporaryFile() as file:
+        return os.dup(file.fileno())
