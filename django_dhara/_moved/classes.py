@@ -3,17 +3,35 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import reduce, wraps
+from functools import partial, reduce, wraps
 from inspect import getattr_static
+from time import monotonic
 from types import ModuleType
 from typing import Any
 
 from django_dhara._moved.members import KEYWORDS, MEMBERS
 
-MODULES = {key.partition(":")[0] for key in (*KEYWORDS, *MEMBERS)}
+
+def _wait(self: Any, seconds: float, socket: int | None, anything: Callable[[], bool]) -> None:
+    self.sleep_until(lambda: float("-inf") if anything() else monotonic() + seconds, socket)
+
+
+#: Methods that have no new name.
+_METHODS = {
+    "worker.claims:ClaimCoordinator.check_tables": lambda self, execute: None,
+    "worker.control.waker:Waker.wait": _wait,
+    "worker.runs:ClaimedRuns.is_signal_thread_alive": lambda self: self.dispatcher.signal_thread.is_alive,
+}
+#: The flags of `Run` that are now read-only, with the reason to stop that each of them stands for.
+_RUN_FLAGS = {"abandoned": "timed out", "canceled": "canceled", "lost": "lease lost", "stopping": "draining"}
+MODULES = {key.partition(":")[0] for key in (*KEYWORDS, *MEMBERS, *_METHODS, "run.state")}
 
 
 def add_old_members(module: ModuleType, path: str) -> None:
+    if path == "run.state":
+        _make_flags_writable(module.Run)
+    for name, method in _entries(_METHODS, path):
+        setattr(*_locate(module, name), method)
     for name, keywords in _entries(KEYWORDS, path):
         owner, function = _locate(module, name)
         setattr(owner, function, _with_old_keywords(getattr(owner, function), keywords))
@@ -28,13 +46,11 @@ def _entries(table: dict[str, Any], path: str) -> list[tuple[str, Any]]:
 
 
 def _locate(start: object, path: str) -> tuple[Any, str]:
-    *parents, name = path.removesuffix("()").split(".")
+    *parents, name = path.split(".")
     return reduce(getattr, parents, start), name
 
 
 def _forward(path: str) -> Any:
-    if path.endswith("()"):
-        return lambda self, *args, **kwargs: getattr(*_locate(self, path))(*args, **kwargs)
     return property(lambda self: getattr(*_locate(self, path)), lambda self, new: setattr(*_locate(self, path), new))
 
 
@@ -45,3 +61,18 @@ def _with_old_keywords(function: Callable[..., Any], keywords: dict[str, str]) -
 
     vars(wrapper)["old_keywords"] = keywords
     return wrapper
+
+
+def _make_flags_writable(cls: Any) -> None:
+    def set_flag(reason: str, run: Any, is_set: bool) -> None:
+        (run.stop_reasons.add if is_set else run.stop_reasons.discard)(reason)
+
+    @wraps(initialize := cls.__init__)
+    def with_flags(run: Any, *args: Any, **kwargs: Any) -> None:
+        if kwargs and (reasons := {reason for name, reason in _RUN_FLAGS.items() if kwargs.pop(name, False)}):
+            kwargs["stop_reasons"] = reasons
+        initialize(run, *args, **kwargs)
+
+    cls.__init__ = with_flags
+    for name, reason in _RUN_FLAGS.items():
+        setattr(cls, name, getattr(cls, name).setter(partial(set_flag, reason)))

@@ -1,7 +1,6 @@
 """The members and parameters of released classes and functions that were renamed. All paths are below the package."""
 
-#: For each class, the old names and their new names. A new name can be a path from the instance, which ends with `()`
-#: if it leads to a method.
+#: For each class, the old names and their new names. A new name can be a path from the instance.
 MEMBERS = {
     "admin.queue_pages.queue_admin:FormattedQueue": {
         "may_see": "may_view_tasks",
@@ -47,7 +46,10 @@ MEMBERS = {
     "management.migrate_lock:Lock": {"must_be_held": "ensure_held", "take": "try_acquire"},
     "management.migration_history:History": {"keep": "save_digests", "troubles": "find_problems"},
     "management.terminal:Terminal": {"key": "read_key", "taken": "full_screen"},
+    "run.async_executor:AsyncExecutor": {"ground": "location"},
     "run.child_process:ChildProcess": {"ask": "request_stack", "lives": "is_alive", "problem": "wait_until_ready"},
+    "run.executors:Executor": {"ground": "location", "place": "get_traceback"},
+    "run.process_executor:ProcessExecutor": {"place": "get_traceback"},
     "run.signal_thread:SignalThread": {"lives": "is_alive"},
     "telemetry.log_lines:Event": {"is_heard": "is_enabled", "murmur": "log_throttled", "tell": "log"},
     "telemetry.log_lines:LogThrottle": {"sum_up": "flush"},
@@ -69,7 +71,14 @@ MEMBERS = {
         "room": "free_capacity",
     },
     "worker.claim.safe_claim:SafeClaimer": {"take": "claim_held"},
-    "worker.claims:ClaimCoordinator": {"expect_lines": "expect_held_tasks", "forget": "reset", "rest": "pause"},
+    "worker.claims:ClaimCoordinator": {
+        "expect_lines": "expect_held_tasks",
+        "forget": "reset",
+        "has_settled": "_has_settled",
+        "is_draining": "_is_draining",
+        "may_have_unconfirmed_claims": "_may_have_unconfirmed_claims",
+        "rest": "pause",
+    },
     "worker.control.burst:Burst": {"goes_on": "has_skipped_tasks"},
     "worker.control.commands:Commands": {
         "answer": "write_responses",
@@ -87,7 +96,6 @@ MEMBERS = {
     },
     "worker.control.summary:Summary": {"sum_up": "log_summary"},
     "worker.control.waker:Waker": {"ring": "wake"},
-    "worker.endings:Endings": {"remain": "backdate"},
     "worker.lease.lease_backup:LeaseBackup": {"show": "add", "turn": "record_iteration"},
     "worker.lease.lease_backup:SharedRuns": {"show": "add", "turn": "record_iteration"},
     "worker.lease.lease_backup_process:Renewer": {"look": "check"},
@@ -98,12 +106,19 @@ MEMBERS = {
         "run_aside": "run_on_signal_thread",
     },
     "worker.runs:ClaimedRuns": {
+        "backlog_rate": "dispatcher.backlog_rate",
+        "children": "dispatcher.children",
+        "free_slots": "dispatcher.free_slots",
         "gather": "collect_ended_runs",
         "has_news": "has_ended_runs",
         "is_heard": "is_signal_thread_alive",
+        "is_ready": "dispatcher.is_ready",
+        "is_stuck": "dispatcher.is_stuck",
+        "slots": "dispatcher.slots",
         "take_raised": "pop_exception",
         "tell": "run_on_signal_thread",
     },
+    "worker.runs:Endings": {"remain": "backdate"},
     "worker.settle.batch_size:BatchSize": {"LEAST": "MIN_SIZE", "each": "for_each_batch"},
     "worker.settle.held_tasks:Releaser": {"follow_up_aside": "follow_up_in_thread"},
     "worker.settle.reports:Reports": {"concern": "has_progress_for"},
@@ -111,6 +126,10 @@ MEMBERS = {
     "worker.settling:Settler": {
         "hand_back_strays": "requeue_unconfirmed_claims",
         "has_news": "has_finished_job",
+        "on_ended_in_thread": "_listener.follow_up_in_thread",
+        "on_handed_back": "_listener.handed_back",
+        "on_settled": "_listener.settled",
+        "on_suspended": "_listener.suspended",
         "take_in": "process_finished_job",
     },
 }
@@ -125,7 +144,6 @@ KEYWORDS = {
     "run.process_executor:ProcessExecutor.__init__": {"ring": "wake"},
     "run.process_executor:ProcessExecutor.show_stack": {"tell": "callback"},
     "run.stacks:request_stack": {"look": "capture", "tell": "callback"},
-    "run.suspects:SuspectProcess.__init__": {"ring": "wake"},
     "worker.claim.claim_scope:ClaimScope.record_claim": {"haul": "result"},
     "worker.claim.safe_claim:SafeClaimer.claim_held": {"taker": "limit_claimer"},
     "worker.control.burst:Burst.__init__": {"intake": "coordinator"},
@@ -134,7 +152,6 @@ KEYWORDS = {
     "worker.control.log_queue:redirect_records": {"is_heard": "is_alive", "tell": "callback"},
     "worker.control.reconnect:Connector.__init__": {"on_back": "on_connected"},
     "worker.control.summary:Summary.__init__": {"hand": "runs"},
-    "worker.control.waker:Waker.wait": {"anything": "has_work"},
     "worker.lease.lease_backup:LeaseBackup.__init__": {"alarm": "waker"},
     "worker.lease.leases:Leases.__init__": {"hand": "runs"},
     "worker.runs:ClaimedRuns.__init__": {"alarm": "waker"},

@@ -4,6 +4,7 @@
 #: includes its path.
 RENAMED: dict[str, dict[str, str]] = {
     "_moved.transitions": {"WORDS": "CAUSES", "ways": "next_states"},
+    "_moved.worker": {"PATIENCE_SECONDS": "MAX_WAIT_SECONDS", "TOGETHER_SECONDS": "FALLBACK_SECONDS"},
     "access.gate": {
         "closed": "unauthenticated_response",
         "refused": "deny_unauthorized",
@@ -823,14 +824,22 @@ RENAMED: dict[str, dict[str, str]] = {
         "of_started": "scheduled_task_signals",
         "of_summary": "summary_signals",
     },
-    "run.child_main": {"LEAVE_SECONDS": "EXIT_GRACE_SECONDS"},
+    "run.child_main": {
+        "LEAVE_SECONDS": "EXIT_GRACE_SECONDS",
+        "MAX_POSTPONED_SECONDS": "run.interrupts.MAX_POSTPONED_SECONDS",
+    },
     "run.child_process": {
         "LEFTOVER_SECONDS": "EXIT_WAIT_SECONDS",
         "LOOK_SECONDS": "STACK_BEFORE_TIMEOUT_SECONDS",
         "how_it_ended": "describe_exit_code",
     },
     "run.context": {"result": "build_run_result"},
-    "run.execution": {"Reporter": "run.state.Reporter", "judge": "outcome_for_exception", "result": "build_run_result"},
+    "run.execution": {
+        "Reporter": "run.state.Reporter",
+        "judge": "outcome_for_exception",
+        "refuse": "refuse_if_unstarted",
+        "result": "build_run_result",
+    },
     "run.executors": {
         "AsyncExecutor": "run.async_executor.AsyncExecutor",
         "BLOCKED_SECONDS": "run.async_executor.BLOCKED_SECONDS",
@@ -844,6 +853,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "Waiting": "Executor",
         "call_coroutine": "run.async_executor.call_coroutine",
     },
+    "run.interrupts": {"acall": "acall_with_soft_timeout", "call": "call_with_soft_timeout"},
     "run.isolation": {
         "fresh_numbers": "reset_decimal_context",
         "own_context": "make_thread_context",
@@ -870,7 +880,6 @@ RENAMED: dict[str, dict[str, str]] = {
         "of_thread": "thread_frames",
         "text": "format_frames",
     },
-    "run.suspects": {"PATIENCE_SECONDS": "MAX_WAIT_SECONDS", "TOGETHER_SECONDS": "FALLBACK_SECONDS"},
     "schedules.define": {
         "declared": "declared_schedules",
         "definition": "build_definition",
@@ -1101,6 +1110,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "PUT_OFF_SECONDS": "POSTPONE_SECONDS",
         "UNREADABLE": "UNREADABLE_ERRORS",
     },
+    "worker.claim.suspects": {"HeldSuspects": "_moved.worker.HeldSuspects"},
     "worker.claims": {"BROKEN_SECONDS": "ERROR_PAUSE_SECONDS", "Intake": "ClaimCoordinator"},
     "worker.control.burst": {
         "LOOK_SECONDS": "LOCK_POLL_SECONDS",
@@ -1112,7 +1122,8 @@ RENAMED: dict[str, dict[str, str]] = {
     "worker.control.log_queue": {"handed_on": "redirect_records"},
     "worker.control.reconnect": {"Contact": "Connector"},
     "worker.control.registration": {
-        "LOOK_AGAIN_SECONDS": "COLUMN_CHECK_SECONDS",
+        "COLUMN_CHECK_SECONDS": "_moved.worker.COLUMN_CHECK_SECONDS",
+        "LOOK_AGAIN_SECONDS": "_moved.worker.COLUMN_CHECK_SECONDS",
         "NEEDED": "database.schema.REQUIRED_MIGRATION",
         "Presence": "Registration",
         "REQUIRED_MIGRATION": "database.schema.REQUIRED_MIGRATION",
@@ -1134,7 +1145,8 @@ RENAMED: dict[str, dict[str, str]] = {
         "Hand": "ClaimedRuns",
         "Load": "worker.claim.prefetch.Load",
         "MOST_ENDINGS": "MAX_ENDINGS",
-        "UNKNOWN_SECONDS": "worker.unknown_functions.UNKNOWN_SECONDS",
+        "STALE_SECONDS": "worker.dispatcher.STALE_SECONDS",
+        "UNKNOWN_SECONDS": "worker.claim.prefetch.UNKNOWN_SECONDS",
         "most_runs": "max_held_runs",
     },
     "worker.settle.batch_size": {"Portion": "BatchSize"},

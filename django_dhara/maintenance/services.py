@@ -52,7 +52,7 @@ def run_services(services: list[Service], options: Options, name: str) -> int:
         while not is_stopping[0]:
             for service in services:
                 _tick_if_due(service, session)
-            waker.wait(min(s.due_at for s in services) - monotonic(), None, lambda: is_stopping[0])
+            waker.sleep_until(lambda: 0.0 if is_stopping[0] else min(service.due_at for service in services))
     session.close()
     return 0
 

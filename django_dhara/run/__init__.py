@@ -1,0 +1,24 @@
+"""Runs task functions.
+
+One run:
+
+    execution.py         finds the function, calls it, and builds the outcome
+    state.py             `Run`, and its reasons to stop
+    context.py           the context that a function receives
+    backoff.py           the delay before a retry
+    interrupts.py        raises soft timeouts, timeouts and cancellations in a function
+    isolation.py         cleans up between two runs
+    stacks.py            shows where a function is
+
+Where it runs:
+
+    executors.py         threads
+    async_executor.py    the event loop; sync_threads.py and pace.py serve its `sync_to_async` calls
+    process_executor.py  the pool of children
+    child_process.py     the worker's side of a child; child_main.py is the other side, and child_gate.py joins them
+
+Afterward:
+
+    announcements.py     the signals about a run
+    signal_thread.py     the thread that calls their receivers
+"""

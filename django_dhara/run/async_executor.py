@@ -14,7 +14,7 @@ from typing import Any
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 
-from django_dhara.run import execution, isolation, overdue, pace, stacks, sync_threads
+from django_dhara.run import execution, interrupts, isolation, pace, stacks, sync_threads
 from django_dhara.run.executors import (
     DoneCallback,
     Executor,
@@ -43,7 +43,7 @@ class AsyncExecutor(Executor):
         fail: called when the event loop's thread has crashed.
     """
 
-    ground = "event loop"
+    location = "event loop"
 
     def __init__(self, size: int, done: DoneCallback, fail: FailCallback) -> None:
         super().__init__()
@@ -171,7 +171,7 @@ class AsyncExecutor(Executor):
     def _cancel(self, run: Run) -> None:
         if run in self._tasks:
             if run.abandoned:
-                overdue.allow_cleanup_queries(run)
+                interrupts.allow_cleanup_queries(run)
             self._tasks[run].cancel()
 
     async def _run(self, run: Run, thread: BorrowedThread) -> None:

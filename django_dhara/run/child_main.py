@@ -38,10 +38,10 @@ from django_dhara.database import failover, spare_connections
 from django_dhara.lifecycle import Claim
 from django_dhara.logs import capture
 from django_dhara.logs.lines import Line
-from django_dhara.run import announcements, child_gate, execution, isolation, query_interrupt, soft_timeout, stacks
+from django_dhara.run import announcements, child_gate, execution, interrupts, isolation, stacks
 from django_dhara.run.async_executor import call_coroutine
 from django_dhara.run.child_gate import PROTOCOL
-from django_dhara.run.state import Run
+from django_dhara.run.state import Run, Stop
 from django_dhara.states import HandedBack, Outcome
 from django_dhara.tasks import registry
 from django_dhara.telemetry import counters
@@ -50,8 +50,6 @@ from django_dhara.telemetry import counters
 IDLE_SECONDS = 60.0
 #: How long an idle child is given to exit normally after its parent has exited.
 EXIT_GRACE_SECONDS = 1.0
-#: A cancellation is postponed for at most this long while the function is in the middle of a database operation.
-MAX_POSTPONED_SECONDS = 1.0
 #: The parent is woken before this many bytes of messages are unread, so that sending never waits for a sleeping parent.
 MAX_UNREAD_BYTES = 7000
 _PR_SET_PDEATHSIG = 1
@@ -129,16 +127,13 @@ class Child:
         self._checkpoint_replies: SimpleQueue[tuple[int, bool]] = SimpleQueue()
         self._checkpoint_number = 0
         self._checkpoint_lock = threading.Lock()
-        #: The run that is currently executing, and the run that the parent has asked to stop.
+        #: The run that is currently executing.
         self._current: Run | None = None
-        self._run_to_stop: Run | None = None
+        self._canceler = interrupts.Canceler(lambda run: run is self._current)
         #: The asyncio task of the run, if its function is `async def`.
         self._coroutine: asyncio.Task[Any] | None = None
         #: True while the main thread sends a message. An exception at that point would corrupt all later messages.
         self._is_sending = False
-        #: True if the stop signal arrived during a database operation, and so has to be sent again.
-        self._is_postponed = False
-        self._stop_deadline = 0.0
         #: The latest run state received from the parent. It may arrive while the function is still being imported.
         self._run_state: tuple[bool, ...] = ()
         self._context = isolation.make_thread_context(contextvars.copy_context())
@@ -268,7 +263,7 @@ class Child:
         """
         if self._sender != threading.get_ident():
             self._send("log", run.claim.id.int, run.claim.lease, *line, is_urgent=False)
-            soft_timeout.raise_after_logging()
+            interrupts.raise_after_logging()
 
     def checkpoint(self, run: Run, text: str) -> None:
         """Send the checkpoint to the parent, and wait for the parent to report whether it was stored."""
@@ -304,7 +299,7 @@ class Child:
             os._exit(1)
         if is_main:
             self._is_sending = False
-            self._stop_here()
+            self._canceler.raise_if_canceled()
 
     def _write(self, data: bytes, is_urgent: bool) -> None:
         if self._gate is not None and self._quiet_bytes is not None:
@@ -338,22 +333,15 @@ class Child:
                 self._apply_run_state(self._current, *values)
 
     def _apply_run_state(self, run: Run, should_stop: bool, stopping: bool, at_risk: bool) -> None:
-        run.stopping, run.at_risk = stopping, at_risk
+        run.at_risk = at_risk
+        if stopping:
+            run.stop_reasons.add(Stop.DRAINING)
         if should_stop and not run.canceled:
-            run.canceled = True
+            run.stop_reasons.add(Stop.CANCELED)
             if run.is_async:
                 self._cancel_coroutine()
             else:
-                self._run_to_stop, self._stop_deadline = run, monotonic() + MAX_POSTPONED_SECONDS
-                threading.Thread(target=self._resend_stop_signal, args=(run,), name="dhara-stop", daemon=True).start()
-                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
-
-    def _resend_stop_signal(self, run: Run) -> None:
-        while self._run_to_stop is run and self._current is run:
-            if self._is_postponed:
-                self._is_postponed = False
-                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
-            sleep(0.005)
+                self._canceler.cancel(run)
 
     def _cancel_coroutine(self) -> None:
         coroutine = self._coroutine
@@ -368,22 +356,9 @@ class Child:
         return stacks.format_frames(stacks.thread_frames(threading.main_thread().ident))
 
     def _on_stop(self, signum: int, frame: Any) -> None:
-        """Handle SIGTERM by raising CancelledError in the function, the same exception that `async def` functions get.
-
-        Python calls this handler on the main thread, between two bytecode instructions.
-        """
-        if self._is_sending:
-            return
-        exception = query_interrupt.exception_for(frame)
-        if exception is None and monotonic() < self._stop_deadline:
-            self._is_postponed = self._run_to_stop is not None
-        else:
-            self._stop_here(exception or CancelledError)
-
-    def _stop_here(self, exception: type[CancelledError] = CancelledError) -> None:
-        run, self._run_to_stop = self._run_to_stop, None
-        if run is not None and run is self._current:
-            raise exception
+        """Handle SIGTERM. Python calls this on the main thread, between two bytecode instructions."""
+        if not self._is_sending:
+            self._canceler.on_signal(frame)
 
     def _exit(self) -> NoReturn:
         """Exit the process, because the parent has exited or has closed the connection."""

@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import fields
 from functools import partial
+from math import inf
 from multiprocessing.connection import Connection
 from operator import attrgetter
 from pathlib import Path
@@ -120,7 +121,7 @@ class ChildProcess:
         self._sent_requests: dict[int, stacks.AnswerCallback] = {}
         self._request_number = 0
         self._sent_state = (False, False, False)
-        self._kill_at = float("inf")
+        self._kill_at = inf
         self._has_requested_stack = False
 
     @property
@@ -131,18 +132,20 @@ class ChildProcess:
     def is_alive(self) -> bool:
         return self._process.poll() is None
 
-    def wait_until_ready(self) -> str:
-        """Wait until the child is ready, then return an empty string. If it fails to start, kill it and return the
-        reason."""
-        if self._wait_for_first_message() == ("ready", __version__, PROTOCOL):
+    def wait_until_ready(self, deadline: float = inf) -> str:
+        """Wait until the child is ready, and return "". If it fails to start, kill it and return the reason."""
+        deadline = min(deadline, monotonic() + START_SECONDS)
+        if self._wait_for_first_message(deadline) == ("ready", __version__, PROTOCOL):
             return ""
+        if monotonic() >= deadline:
+            self.end(0.0)
+            return "a child process was not ready in time"
         if self.is_alive:
             self.end(0.0)
             return f"the child is not running django_dhara {__version__}. Restart this worker if the code has changed."
         return f"{describe_exit_code(self.end(0.0))}. See their output above."
 
-    def _wait_for_first_message(self) -> Any:
-        deadline = monotonic() + START_SECONDS
+    def _wait_for_first_message(self, deadline: float) -> Any:
         try:
             while self.is_alive and monotonic() < deadline:
                 if self._connection.poll(TICK_SECONDS):
@@ -206,7 +209,7 @@ class ChildProcess:
             self._connection.send(("primaries", self._sent_primaries))
 
     def _reset_state(self) -> None:
-        self._sent_state, self._kill_at, self._has_requested_stack = (False, False, False), float("inf"), False
+        self._sent_state, self._kill_at, self._has_requested_stack = (False, False, False), inf, False
 
     def take_back(self) -> list[Run]:
         """Remove and return the runs of the batch that the child has not started. Safe to call from any thread."""
@@ -290,7 +293,7 @@ class ChildProcess:
             error = ChildDied(f"could not read a message from the child process: {error!r:.200}")
         elif not has_started:
             return HandedBack()
-        elif run.canceled or run.abandoned or run.lost:
+        elif run.canceled or run.abandoned:
             return execution.outcome_for_exception(run, CancelledError())
         else:
             error = ChildDied(f"the child process exited while running the task: {describe_exit_code(code)}")
@@ -298,7 +301,7 @@ class ChildProcess:
 
     def _send_state(self, run: Run) -> None:
         """Send changes of the run's state to the child. Kill the child if a canceled function does not stop in time."""
-        state = (run.canceled or run.lost, run.stopping, run.at_risk)
+        state = (run.canceled, run.stopping, run.at_risk)
         if state != self._sent_state:
             if state[0] and not self._sent_state[0]:
                 self._kill_at = monotonic() + run.options.cancel_seconds

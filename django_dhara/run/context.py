@@ -19,7 +19,7 @@ from django_dhara.encoding import payload, rare_options
 from django_dhara.encoding.calls import restore_call_if_possible
 from django_dhara.errors import TaskCanceled
 from django_dhara.results import to_django_datetime
-from django_dhara.run import soft_timeout
+from django_dhara.run import interrupts
 from django_dhara.schedules.slots import TaskSlot, parse_slot
 from django_dhara.states import State
 from django_dhara.steps.running.step_methods import StepMethods
@@ -147,7 +147,7 @@ class Context(TaskContext, StepMethods):
         """
         text = payload.encode_value(value, "checkpoint", max_bytes=self._run.options.max_result_bytes)
         self._store_checkpoint(text)
-        soft_timeout.raise_if_due()
+        interrupts.raise_if_due()
 
     def _store_checkpoint(self, text: str) -> None:
         from django_dhara import checkpoints
@@ -170,7 +170,7 @@ class Context(TaskContext, StepMethods):
         text = payload.encode_value(value, "progress", max_bytes=self._run.options.max_result_bytes)
         self._run.last_progress = text
         self._run.reporter.progress(self._run, text)
-        soft_timeout.raise_if_due()
+        interrupts.raise_if_due()
 
     @blocking("aadd")
     def add(self, calls: Call | Iterable[Call]) -> Sequence[results.TaskResult]:

@@ -53,7 +53,7 @@ class Executor:
     """Queues runs until a slot is free, and then executes them."""
 
     #: A label that says where this executor runs functions. It is shown next to a stack trace.
-    ground = "thread"
+    location = "thread"
 
     def __init__(self) -> None:
         self._waiting: deque[Run] = deque()
@@ -87,14 +87,14 @@ class Executor:
         """Pass the current stack of the run's function to the given callback, possibly later and on another thread."""
         stacks.request_stack(callback, lambda: self._describe_stack(run))
 
-    def place(self, run: Run) -> TracebackType | None:
+    def get_traceback(self, run: Run) -> TracebackType | None:
         """Return a traceback that shows where the run's function currently is, or None if it is not running."""
         traceback = stacks.as_traceback(self._stack(run))
         return None if _has_outcome(run) else traceback
 
     def _describe_stack(self, run: Run) -> dict[str, str]:
         stack = stacks.format_frames(self._stack(run))
-        return stacks.ENDED if _has_outcome(run) or not stack else {"where": self.ground, "stack": stack}
+        return stacks.ENDED if _has_outcome(run) or not stack else {"where": self.location, "stack": stack}
 
     def _stack(self, run: Run) -> stacks.Frames:
         return stacks.thread_frames(run.thread)
@@ -164,11 +164,10 @@ class PlainExecutor(Executor):
             self._done(run)
 
     def _start(self, call: Callable[[Run], Outcome], run: Run) -> Outcome | None:
-        """Call the function, unless the run is no longer allowed to start. Return None if it has to run on the event
-        loop."""
+        """Start the function, or return None if it has to run on the event loop."""
         if run.is_async and self._pass_on is not None:
             return None
-        return call(run) if record_start(run) and try_mark_started(run) else HandedBack()
+        return start_function(call, run)
 
 
 class ThreadExecutor(PlainExecutor):
@@ -260,6 +259,11 @@ def _call_on_this_thread(run: Run) -> Outcome:
     return outcome
 
 
+def start_function(call: Callable[[Run], Outcome], run: Run) -> Outcome:
+    """Call the function, unless the run is no longer allowed to start."""
+    return call(run) if record_start(run) and try_mark_started(run) else HandedBack()
+
+
 def should_start(run: Run, now: float) -> bool:
     """Whether the run should still start: its lease cannot have expired, and it is neither canceled nor abandoned."""
     return now <= run.lease_ends and not run.canceled and not run.abandoned
@@ -276,7 +280,7 @@ def record_start(run: Run) -> bool:
 def try_mark_started(run: Run) -> bool:
     """Mark the run as started, unless it was canceled, abandoned or lost its lease while its function was imported.
 
-    The control loop may abandon a run while its function is being imported. It sets `abandoned` before it reads
+    The control loop may abandon a run while its function is being imported. It abandons the run before it reads
     `started`, while this function sets `started` before it reads `abandoned`. So at least one of them sees the other's
     change, and no function starts after its task has returned to the queue.
     """

@@ -29,7 +29,7 @@ from psycopg.sql import Composable
 
 from django_dhara.compat import task_backends
 from django_dhara.database import commits, failover, spare_connections
-from django_dhara.run import overdue, soft_timeout
+from django_dhara.run import interrupts
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.optimizations import expect, is_usable
 
@@ -132,7 +132,7 @@ def _watch_connection(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
         connection.execute_wrappers.insert(0, _inspect_query)
     if (raw := _session(connection)) is not None:
         failover.watch(connection.alias, raw)
-    commits.intercept(connection, "commit", overdue.guard_commit)
+    commits.intercept(connection, "commit", interrupts.guard_commit)
     if connection.settings_dict["OPTIONS"].get("pool"):
         commits.intercept(connection, "close", _close_pooled)
         commits.intercept(connection, "close_if_unusable_or_obsolete", _close_routinely)
@@ -160,8 +160,8 @@ def _inspect_query(execute: Callable[..., Any], sql: Any, params: Any, many: boo
     if text.startswith("/* dhara:step_"):  # a step that has done its work is stored even if the run's time is up
         return execute(sql, params, many, context)
     if "SAVEPOINT" not in text:  # skip the check for savepoint statements, because `atomic()` must be able to clean up
-        overdue.raise_if_superseded()
-        soft_timeout.raise_if_due()
+        interrupts.raise_if_superseded()
+        interrupts.raise_if_due()
     return execute(sql, params, many, context)
 
 

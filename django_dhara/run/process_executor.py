@@ -1,4 +1,4 @@
-"""Runs synchronous functions in child processes, where they can be killed and cannot block the worker's interpreter.
+"""The pool of child processes, in which functions can be killed and cannot block the worker's interpreter.
 
 Each child is a fresh interpreter (see `child_main.py`), not a fork, because a fork would inherit connections, locks and
 threads in an arbitrary state. For each child, a thread in the worker sends it runs and waits for their
@@ -7,11 +7,16 @@ same way as with threads, and never waits for a child.
 
 A function that times out is killed along with its child. A canceled function gets a CancelledError, and is killed if it
 is still running after CANCEL_SECONDS. If a child crashes, only the task that it was running uses up an attempt.
+
+The pool has PROCESSES regular children, which run synchronous functions. It starts *extra* children for suspects (tasks
+that may have killed a worker) that would otherwise run in the worker's own process. These run coroutines too, and exit
+when they have been idle for a while.
 """
 
 from __future__ import annotations
 
 import threading
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -31,11 +36,13 @@ from django_dhara.run.executors import (
     FailCallback,
     PlainExecutor,
     should_start,
+    start_function,
     start_thread,
     try_mark_started,
 )
 from django_dhara.run.state import Run
 from django_dhara.states import HandedBack, Outcome
+from django_dhara.telemetry import log_lines
 
 #: How often a thread checks whether its idle child is alive.
 IDLE_TICK_SECONDS = 1.0
@@ -51,13 +58,19 @@ CLOSE_SECONDS = 2.0
 EXPECTED_BATCH_SECONDS, MAX_BATCH_RUNS = 0.04, 50
 #: Only runs with at least this timeout, in seconds, and with at most this many bytes of arguments are sent in batches.
 MIN_BATCH_TIMEOUT, MAX_BATCH_PAYLOAD = 1.0, 20_000
+#: An extra child has this many seconds to become ready, and exits after it has been idle for this many.
+EXTRA_START_SECONDS, EXTRA_IDLE_SECONDS = 20.0, 60.0
+#: After an extra child has failed to start, no other is started for this many seconds.
+FALLBACK_SECONDS = 60.0
+
+_NO_SETTINGS = "PROCESSES requires DJANGO_SETTINGS_MODULE, because child processes cannot use settings.configure()."
 
 
 class ProcessExecutor(PlainExecutor):
-    """Runs each synchronous function in one of a fixed number of child processes.
+    """Runs functions in child processes.
 
     Args:
-        size: the number of child processes.
+        size: the number of regular children.
         done, pass_on: see `PlainExecutor`.
         wake: a callback that wakes the control loop when a child is ready.
         fail: called with a reason if child processes fail to start, or if a thread that serves one has crashed.
@@ -79,10 +92,8 @@ class ProcessExecutor(PlainExecutor):
         max_tasks: int = 0,
         is_too_large: Callable[[int], bool] | None = None,
     ) -> None:
-        if not settings.SETTINGS_MODULE:
-            raise ImproperlyConfigured(
-                "PROCESSES requires DJANGO_SETTINGS_MODULE, because child processes cannot use settings.configure()."
-            )
+        if size and not settings.SETTINGS_MODULE:
+            raise ImproperlyConfigured(_NO_SETTINGS)
         super().__init__(size, done, pass_on, fail)
         self._on_ready = wake
         self._max_tasks, self._is_too_large = max_tasks, is_too_large
@@ -92,25 +103,33 @@ class ProcessExecutor(PlainExecutor):
         with suppress(OSError):  # the directory was deleted
             self._working_directory = str(Path.cwd())
         self._closed = False
-        self._children: set[ChildProcess] = set()
-        #: Maps each thread that is currently starting a child to the time at which it began.
+        #: Maps each child that is ready to whether it is an extra one.
+        self._children: dict[ChildProcess, bool] = {}
+        #: Maps each thread that is currently starting a regular child to the time at which it began.
         self._starting_since: dict[int, float] = {}
-        #: Runs whose functions are being imported, and runs that were abandoned because the import took too long.
-        self._importing: set[Run] = set()
+        #: Maps each run whose function is being imported to whether its child is an extra one.
+        self._importing: dict[Run, bool] = {}
+        #: The runs that were abandoned because the import took too long.
         self._abandoned_imports: set[Run] = set()
         self._lock = threading.Lock()
         #: The moving average of each function's duration in seconds.
         self._durations: dict[str, float] = {}
+        #: The suspects that wait for an extra child. The condition guards them and `extra_slots`.
+        self._suspects: deque[Run] = deque()
+        self._suspects_changed = threading.Condition()
+        #: How many extra children are running or starting.
+        self.extra_slots = 0
+        self._fallback_until = 0.0
         for _ in range(size):
-            self._start_thread()
+            self._start_thread(is_extra=False)
 
     @property
     def is_ready(self) -> bool:
-        return bool(self._children)
+        return not all(list(self._children.values()))
 
     @property
     def slots(self) -> int:
-        """The number of child processes. A child that is being replaced counts too, unless that is taking too long."""
+        """The number of regular children. A child that is being replaced counts too, unless that is taking too long."""
         cutoff = monotonic() - LATE_SECONDS
         return max(self.size - sum(started_at < cutoff for started_at in list(self._starting_since.values())), 0)
 
@@ -132,14 +151,12 @@ class ProcessExecutor(PlainExecutor):
         abandoned and replaced instead.
         """
         with self._lock:
-            is_importing = run in self._importing
-            if is_importing:
+            if (is_extra := self._importing.get(run)) is not None:
                 self._abandoned_imports.add(run)
-        if is_importing:
-            self._start_thread()
-        else:
-            self.stop(run)
-        return not is_importing
+                self._start_thread(is_extra=is_extra)
+                return False
+        self.stop(run)
+        return True
 
     def stop(self, run: Run) -> None:
         """Kill the child that is executing the run."""
@@ -156,13 +173,13 @@ class ProcessExecutor(PlainExecutor):
         elif not any(child.request_stack(run, callback) for child in list(self._children)):
             callback(stacks.ENDED)
 
-    def place(self, run: Run) -> TracebackType | None:
+    def get_traceback(self, run: Run) -> TracebackType | None:
         """Return a traceback only while the function is being imported.
 
         After that, the child sends its stack shortly before the timeout; see
         `ChildProcess._request_stack_near_timeout`.
         """
-        return super().place(run) if run in self._importing else None
+        return super().get_traceback(run) if run in self._importing else None
 
     def close(self) -> None:
         """Let idle children exit normally, and kill the busy ones."""
@@ -175,20 +192,16 @@ class ProcessExecutor(PlainExecutor):
         for child in children:
             child.end(max(deadline - monotonic(), 0.0))
 
-    def _start_thread(self) -> None:
-        start_thread("dhara-child", self._serve, self._fail)
+    def _start_thread(self, *, is_extra: bool) -> None:
+        start_thread("dhara-child", partial(self._serve, is_extra=is_extra), self._fail)
 
-    def _serve(self) -> None:
-        keep_running, thread_id = True, threading.get_ident()
-        while keep_running:
-            self._starting_since[thread_id] = monotonic()
-            if (child := self._new_child()) is None:
-                return
-            self._children.add(child)
-            del self._starting_since[thread_id]
+    def _serve(self, *, is_extra: bool) -> None:
+        keep_running = True
+        while keep_running and (child := self._new_extra_child() if is_extra else self._new_regular_child()):
+            self._children[child] = is_extra
             self._on_ready()
-            keep_running = self._serve_child(child)
-            self._children.discard(child)
+            keep_running = self._serve_suspects(child) if is_extra else self._serve_child(child)
+            del self._children[child]
             child.close()
             child.end(CLOSE_SECONDS)
 
@@ -217,17 +230,18 @@ class ProcessExecutor(PlainExecutor):
         return not (self._is_too_large and child.tasks and self._is_too_large(child.pid))
 
     def _serve_one(self, child: ChildProcess, run: Run) -> bool:
-        self._importing.add(run)
-        self._process_run(run, partial(self._start, partial(self._run_in_child, child)))
+        self._importing[run] = is_extra = self._children[child]
+        start: Callable[..., Outcome | None] = start_function if is_extra else self._start
+        self._process_run(run, partial(start, partial(self._run_in_child, child)))
         isolation.close_all()  # importing the function or calling its backoff policy may have opened connections
         with self._lock:
-            self._importing.discard(run)
+            self._importing.pop(run, None)
             was_abandoned = run in self._abandoned_imports
             self._abandoned_imports.discard(run)
         return not was_abandoned
 
     def _run_in_child(self, child: ChildProcess, run: Run) -> Outcome:
-        self._importing.discard(run)
+        self._importing.pop(run, None)
         outcome = child.perform(run)
         self._record_duration(run)
         return outcome
@@ -274,7 +288,13 @@ class ProcessExecutor(PlainExecutor):
                 self._waiting.appendleft(run)
                 self._wake_one()
 
-    def _new_child(self) -> ChildProcess | None:
+    def _new_regular_child(self) -> ChildProcess | None:
+        self._starting_since[threading.get_ident()] = monotonic()
+        if child := self._new_child(inf, self._fail):
+            del self._starting_since[threading.get_ident()]
+        return child
+
+    def _new_child(self, deadline: float, on_failure: FailCallback) -> ChildProcess | None:
         """Start a child. Returns None if the worker is stopping or no child can be started."""
         reason = ""
         for failures in range(MAX_FAILURES):
@@ -286,12 +306,67 @@ class ProcessExecutor(PlainExecutor):
             except OSError as error:  # out of memory, file descriptors or processes
                 reason = str(error)
                 continue
-            reason = child.wait_until_ready()
+            reason = child.wait_until_ready(deadline)
             if not reason:
                 return child
             child.close()
-        self._fail(f"child processes failed to start: {reason}")
+            if monotonic() >= deadline:
+                break
+        on_failure(f"child processes failed to start: {reason}")
         return None
+
+    # --------------------------------------------------------------------------------------------------- extra children
+
+    def submit_suspect(self, run: Run, children: int = 1) -> bool:
+        """Execute the run in one of at least this many extra children. Return False if they cannot be started."""
+        with self._suspects_changed:
+            if has_child := self.start_extra_children(children):
+                self._suspects.append(run)
+                self._suspects_changed.notify_all()
+            return has_child
+
+    def start_extra_children(self, count: int) -> bool:
+        if not settings.SETTINGS_MODULE:
+            self._give_up_on_extra_children(_NO_SETTINGS)
+        with self._suspects_changed:
+            while self.extra_slots < count and monotonic() >= self._fallback_until:
+                self._start_thread(is_extra=True)
+                self.extra_slots += 1
+            return self.extra_slots >= count
+
+    def take_back_suspects(self, at_most: int) -> list[Run]:
+        """Remove and return the suspects that were submitted last, if they have not started."""
+        with self._suspects_changed:
+            return [self._suspects.pop() for _ in range(min(at_most, len(self._suspects)))]
+
+    def _new_extra_child(self) -> ChildProcess | None:
+        child = self._new_child(monotonic() + EXTRA_START_SECONDS, self._give_up_on_extra_children)
+        if child is None:
+            with self._suspects_changed:
+                self.extra_slots -= 1
+        return child
+
+    def _give_up_on_extra_children(self, reason: str) -> None:
+        self._fallback_until = monotonic() + FALLBACK_SECONDS
+        log_lines.SUSPECTS_TOGETHER.log_throttled("", reason=reason)
+
+    def _serve_suspects(self, child: ChildProcess) -> bool:
+        """Like `_serve_child`, for an extra child."""
+        used_at = monotonic()
+        while self._can_take_run(child):
+            with self._suspects_changed:
+                if self._suspects:
+                    run = self._suspects.popleft()
+                elif monotonic() - used_at > EXTRA_IDLE_SECONDS:
+                    self.extra_slots -= 1
+                    return False
+                else:
+                    self._suspects_changed.wait(IDLE_TICK_SECONDS)
+                    continue
+            if not self._serve_one(child, run):
+                return False
+            used_at = monotonic()
+        return True
 
 
 def _prepare_for_batch(run: Run, now: float) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from enum import StrEnum
 from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Protocol
@@ -43,6 +44,22 @@ class Reporter(Protocol):
         Raises:
             LeaseLost: the run has lost its lease.
         """
+
+
+class Stop(StrEnum):
+    """A reason why a function should stop. A run can have several, and never loses one."""
+
+    CANCELED = "canceled"
+    #: The database has rejected a renewal or another write, so another worker may be running the task.
+    LEASE_LOST = "lease lost"
+    TIMED_OUT = "timed out"
+    #: The worker is about to stop, and gives the function time to finish.
+    DRAINING = "draining"
+    #: That time is up.
+    INTERRUPTED = "interrupted"
+
+
+_CANCELED, _ABANDONED = {Stop.CANCELED, Stop.LEASE_LOST}, {Stop.TIMED_OUT, Stop.INTERRUPTED}
 
 
 @dataclass(slots=True, eq=False)
@@ -97,22 +114,16 @@ class Run:
     #: True if the database rejected the outcome because of its data, rather than because of a missing table. The worker
     #: then stops renewing the lease.
     is_hopeless: bool = False
-    #: True if the function should stop, because the task was canceled or the run has lost its lease.
-    canceled: bool = False
+    #: Why the function should stop. In a worker, only `ClaimedRuns` adds a reason.
+    stop_reasons: set[Stop] = field(default_factory=set)
     #: True if the database is unreachable, which means that the lease may expire even though this worker is alive.
     at_risk: bool = False
-    #: True if the control loop has already decided the outcome (timeout or shutdown). The function's result is ignored.
-    abandoned: bool = False
     #: True if the run has exceeded its timeout and the task will be retried.
     is_superseded: bool = False
-    #: True once an exception has been raised in the function to stop a superseded run; see `overdue.py`.
+    #: True once an exception has been raised in the function to stop a superseded run; see `interrupts.py`.
     was_stopped: bool = False
     #: While an `async def` function runs: the `BorrowedThread` for its `sync_to_async` calls.
     sync_context: Any = None
-    #: True if the run has lost its lease: the database rejected a renewal or another write.
-    lost: bool = False
-    #: True if the worker is about to stop.
-    stopping: bool = False
     #: True if the function does not exist in this process.
     unknown: bool = False
     #: For a function in a child process: its stack trace, captured shortly before its timeout.
@@ -133,6 +144,24 @@ class Run:
     @property
     def key(self) -> tuple[UUID, int]:
         return self.claim.id, self.claim.lease
+
+    @property
+    def canceled(self) -> bool:
+        """Whether the function should stop, because the task was canceled or the run has lost its lease."""
+        return not self.stop_reasons.isdisjoint(_CANCELED)
+
+    @property
+    def abandoned(self) -> bool:
+        """Whether the control loop has already decided the outcome, so that the function's result is ignored."""
+        return not self.stop_reasons.isdisjoint(_ABANDONED)
+
+    @property
+    def lost(self) -> bool:
+        return Stop.LEASE_LOST in self.stop_reasons
+
+    @property
+    def stopping(self) -> bool:
+        return Stop.DRAINING in self.stop_reasons
 
     @property
     def attempt(self) -> Attempt:

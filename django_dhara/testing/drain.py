@@ -46,7 +46,7 @@ from django_dhara.lifecycle import Claim
 from django_dhara.limits import rate_tokens
 from django_dhara.results import TaskResult
 from django_dhara.run import announcements, execution
-from django_dhara.run.state import Run
+from django_dhara.run.state import Run, Stop
 from django_dhara.states import Completed, Discarded, Failed, HandedBack, Outcome, Snoozed, State, StepKind, TimedOut
 from django_dhara.tasks.shards import expand
 from django_dhara.testing import causes
@@ -429,7 +429,7 @@ async def _aexecute(run: SimulatedRun) -> Outcome:
     run.cancel_coroutine = partial(task.get_loop().call_soon_threadsafe, task.cancel)
     _, pending = await asyncio.wait({task}, timeout=run.timeout)
     if pending:
-        run.abandoned = True
+        run.stop_reasons.add(Stop.TIMED_OUT)
         task.cancel()
     try:
         return await task

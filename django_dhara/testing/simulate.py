@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from django_dhara.run.context import Context
-from django_dhara.run.state import Run
+from django_dhara.run.state import Run, Stop
 
 
 @dataclass(slots=True, eq=False)
@@ -41,9 +41,10 @@ def simulate_shutdown(context: Context | None = None, /, *, interrupt: bool = Fa
         RuntimeError: no task is running, and no context was given.
     """
     run = _find_run(context, "simulate_shutdown")
-    run.stopping = True
+    run.stop_reasons.add(Stop.DRAINING)
     if interrupt:
-        run.is_interrupted = run.abandoned = run.lost = True
+        run.is_interrupted = True
+        run.stop_reasons |= {Stop.INTERRUPTED, Stop.LEASE_LOST}
         if run.cancel_coroutine is None:
             raise CancelledError("simulate_shutdown() has interrupted this run")
         run.cancel_coroutine()
@@ -64,7 +65,8 @@ def simulate_cancel(context: Context | None = None, /) -> None:
     """
     run = _find_run(context, "simulate_cancel")
     if not run.claim.cancel_requested:  # a worker is notified only of the first cancellation request
-        run.canceled = run.claim.cancel_requested = True
+        run.claim.cancel_requested = True
+        run.stop_reasons.add(Stop.CANCELED)
         if run.cancel_coroutine is not None:
             run.cancel_coroutine()
 

@@ -8,7 +8,7 @@ If a worker has emptied the queue and is then notified of a single task, it clai
 Other tasks may have become ready without a notification, so the worker only takes this shortcut if a slot stays free
 for the next regular claim.
 
-In a large group of workers, most are on standby and poll instead of listening; see `standby.py`.
+In a large group of workers, most are on standby and poll instead of listening; see `claim/standby.py`.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from uuid import UUID
 
 from django_dhara.conf import Options
 from django_dhara.database import notify
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.session import BUSY_SECONDS, Busy, Disconnected, Session
-from django_dhara.database.sql import NOT_MIGRATED, Execute
+from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import Claim, QueueSelection
 from django_dhara.lifecycle.held import ClaimNotes
 from django_dhara.limits.claim_planner import SEARCH_SECONDS, LimitClaimer
 from django_dhara.models import MIN_PRIORITY
+from django_dhara.states import State
 from django_dhara.telemetry import counters
 from django_dhara.worker.claim.claim_scope import ClaimScope
 from django_dhara.worker.claim.safe_claim import SafeClaimer
@@ -65,6 +65,8 @@ class ClaimCoordinator:
         runs: ClaimedRuns,
         listening: ListeningSession,
         commands: Commands,
+        *,
+        max_tasks: int | None = None,
     ) -> None:
         self.wanted, self._options = wanted, options
         self._runs, self._listening, self._commands = runs, listening, commands
@@ -72,21 +74,20 @@ class ClaimCoordinator:
         self._safe_claimer = SafeClaimer(worker, wanted, options)
         self._standby = Standby(worker, options.poll_seconds)
         #: How many more tasks the worker may claim, or None if there is no limit.
-        self.tasks_left: int | None = None
-        self.is_draining = False
-        #: `has_settled` is set when a run is settled. `may_have_unconfirmed_claims` is set when a claim of held tasks
-        #: fails, since the failed statement may still have assigned tasks to this worker. Each flag is reset by the
-        #: code that handles it.
-        self.has_settled = self.may_have_unconfirmed_claims = False
+        self.tasks_left = max_tasks
+        self._is_draining = False
+        #: Whether a run has been settled since `is_exhausted()` was last called.
+        self._has_settled = False
+        #: Set when a claim of held tasks fails, since the statement may still have assigned tasks to this worker.
+        self._may_have_unconfirmed_claims = False
+        self._requeue_times: list[float] = []
         #: A wake-up triggers several claims in quick succession. This counts how many of them are left.
         self.rechecks_left = 0
-        #: The state of HELD tasks, which each claim reads and updates. It is None until the migration that adds
-        #: held tasks has been applied.
-        self.notes: ClaimNotes | None = None
-        #: The ids of the tasks that have ended in this worker. The `Releaser` releases the tasks that depend on them.
-        #: The list is cleared when a claim reports that no task is waiting for a dependency.
-        self.ended: list[UUID] = []
-        self._claim_at = self._paused_until = self._held_paused_until = self._check_tables_at = 0.0
+        #: The state of HELD tasks, which each claim reads and updates.
+        self.notes = ClaimNotes()
+        #: How many claims have reported that no task is waiting for another task.
+        self.claims_without_links = 0
+        self._claim_at = self._paused_until = self._held_paused_until = 0.0
         #: Two flags: whether the most recently claimed tasks were pending rather than held, and whether the last search
         #: for held tasks was slow and found nothing.
         self._last_claimed_pending = self._was_slow_and_empty = False
@@ -121,25 +122,64 @@ class ClaimCoordinator:
         self.scope.reset()
         self.limit_claimer.keep_rules(self._options.lease_seconds)
         self._paused_until = 0.0
+        self._requeue_times = [monotonic(), monotonic() + self._options.deadline_seconds]
         self.wake()
 
-    def check_tables(self, execute: Execute) -> None:
-        """Check whether the schema supports held tasks. The check is repeated until it does."""
-        if self.notes is None and monotonic() >= self._check_tables_at:
-            self._check_tables_at = monotonic() + self._options.poll_seconds
-            self.notes = ClaimNotes() if supports_held_tasks(execute) else None
+    def stop(self) -> None:
+        """Claim no more tasks. Claims go on fetching commands. Safe to call from any thread."""
+        self._is_draining = True
+
+    def settled(self, claim: Claim, state: State) -> None:
+        """Record that a run was settled, which frees its limits, and may have returned its task to the queue."""
+        self._has_settled = True
+        if claim.line:
+            self.limit_claimer.free(claim.line)
+        if state is State.HELD:
+            self.expect_held_tasks()
+        elif state is State.PENDING:  # it may be due before the next poll, and only a claim finds that out
+            self.wake()
+
+    def is_exhausted(self, seconds: float) -> bool:
+        """Return whether a full scan has found nothing, and no held task is expected to start within `seconds`."""
+        if self._has_settled:  # recent runs may have enqueued or unblocked held tasks
+            self._has_settled = False
+            self.wake()
+        demand = self._runs.demand(None)
+        is_empty = self._runs.dispatcher.is_ready and demand.kinds <= self.scope.exhausted_kinds
+        return is_empty and not self.limit_claimer.has_work_within(demand.left_out, seconds)
+
+    def rescan(self) -> None:
+        """Make the next claim a full scan."""
+        self.scope.reset()
+
+    @property
+    def requeue_at(self) -> float:
+        return self._requeue_times[0] if self._requeue_times else inf
+
+    def requeue_if_due(self, requeue: Callable[[], None]) -> None:
+        """Call `requeue` if a claim may have assigned tasks to this worker although it got no response.
+
+        That is done right after a reconnect, and again one statement timeout later. By then, any claim that was still
+        executing on the server has ended.
+        """
+        if self._may_have_unconfirmed_claims and not self._requeue_times:
+            self._may_have_unconfirmed_claims, self._requeue_times = False, [0.0]
+        if monotonic() >= self.requeue_at:
+            self._requeue_times[0] = monotonic() + BUSY_SECONDS
+            requeue()
+            self._requeue_times.pop(0)
 
     def claim(self, session: Session) -> None:
         """If a claim is due, claim as many tasks as the worker has capacity for."""
         only_task = self._read_notifications(session)
         # A database crash can undo a claim that is not durable. Behind a connection pooler, the worker might not notice
         # the crash, and so would not restore the claim. Claims through a pooler are therefore always durable.
-        self._safe_claimer.is_durable = self._options.durable_claims or session.is_pooled or not self.notes
+        self._safe_claimer.is_durable = self._options.durable_claims or session.is_pooled
         priority = None
         if monotonic() >= self._next_held_claim_at():
             with self._pause_on_error(self._pause_held_claims):
                 priority = self._find_held_priority(session.execute)
-        if only_task and priority is None and self.notes:
+        if only_task and priority is None:
             with self._pause_on_error(self.pause):
                 self._claim_one(session.execute, only_task)
         elif monotonic() >= self._claim_at or self._may_claim_more():
@@ -155,8 +195,6 @@ class ClaimCoordinator:
         try:
             yield
         except Exception as error:
-            if getattr(error, "sqlstate", None) in NOT_MIGRATED:  # migrations were reversed
-                self.notes = None
             pause(BUSY_SECONDS if isinstance(error, (Busy, Disconnected)) else ERROR_PAUSE_SECONDS)
             raise
 
@@ -204,7 +242,7 @@ class ClaimCoordinator:
 
     @property
     def _claim_limit(self) -> int | None:
-        return 0 if self.is_draining else self.tasks_left
+        return 0 if self._is_draining else self.tasks_left
 
     def _start_runs(self, claims: list[Claim], sent_at: float) -> None:
         self._standby.record_claim(len(claims))
@@ -222,7 +260,7 @@ class ClaimCoordinator:
 
     def _claim_one(self, execute: Execute, task: UUID) -> None:
         sent_at, demand = monotonic(), self._runs.demand(self._claim_limit)
-        if min(demand.limit, self._runs.free_slots) < 2 or self.scope.may_find_tasks(demand):
+        if min(demand.limit, self._runs.dispatcher.free_slots) < 2 or self.scope.may_find_tasks(demand):
             return  # leave the task to a regular claim
         claims = self._safe_claimer.claim_one(execute, task, demand)
         counters.CLAIM_SECONDS.observe(monotonic() - sent_at)
@@ -234,15 +272,13 @@ class ClaimCoordinator:
         sent_at, demand = monotonic(), self._runs.demand(self._claim_limit)
         if must_wait := self.scope.must_wait(demand):
             demand = demand._replace(limit=0)
-        if self.notes:
-            self.notes.lowest_priority = self._lowest_priority(held_priority)
+        self.notes.lowest_priority = self._lowest_priority(held_priority)
         result = self._safe_claimer.claim(execute, demand, self.scope.next_view(), self.notes)
         counters.CLAIM_SECONDS.observe(monotonic() - sent_at)
         if demand.limit:
             counters.CLAIM_TASKS.observe(len(result.claims))
-            self.scope.record_claim(demand, result, has_left_some=bool(self.notes and self.notes.has_lower))
-        if not (self.notes and self.notes.has_links):
-            self.ended.clear()
+            self.scope.record_claim(demand, result, has_left_some=self.notes.has_lower)
+        self.claims_without_links += not self.notes.has_links
         self._start_runs(result.claims, sent_at)
         self._last_claimed_pending |= bool(result.claims)
         self._was_slow_and_empty = False
@@ -280,12 +316,12 @@ class ClaimCoordinator:
     # ------------------------------------------------------------------------------------------------------- held tasks
 
     def _pause_held_claims(self, seconds: float) -> None:
-        self._held_paused_until, self.may_have_unconfirmed_claims = monotonic() + seconds, True
+        self._held_paused_until, self._may_have_unconfirmed_claims = monotonic() + seconds, True
         # Scan again, because the failed claim removed its tasks from the list of candidates.
         self.limit_claimer.wake()
 
     def _next_held_claim_at(self) -> float:
-        if not (self.limit_claimer.is_needed and self.notes and (demand := self._runs.demand(self._claim_limit)).limit):
+        if not (self.limit_claimer.is_needed and (demand := self._runs.demand(self._claim_limit)).limit):
             return inf
         return max(self._held_paused_until, min(self.limit_claimer.scan_at, self.limit_claimer.due_at(demand.left_out)))
 

@@ -1,12 +1,14 @@
-"""Tracks a worker's runs from the moment they are claimed until their outcomes are stored in the database.
+"""The table of a worker's runs, from their claims until their outcomes are stored.
 
-Only the control loop calls this module. Threads that run functions append ended runs to a queue and wake the loop.
+Each run has a `Phase`, and any number of reasons to stop (`Stop`). Only `ClaimedRuns` changes them, and only on the
+control loop. A thread whose function has ended appends the run to a queue, and wakes the loop.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable
+from enum import StrEnum
 from functools import partial
 from time import monotonic
 from types import TracebackType
@@ -14,44 +16,61 @@ from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django_dhara.conf import Options
-from django_dhara.health.memory_limits import child_limits
 from django_dhara.lifecycle import Claim, Ending
-from django_dhara.run import announcements, execution, overdue, stacks
-from django_dhara.run.async_executor import AsyncExecutor
-from django_dhara.run.executors import Executor, PlainExecutor, ThreadExecutor
-from django_dhara.run.signal_thread import SignalThread
-from django_dhara.run.state import Reporter, Run
-from django_dhara.run.suspects import SuspectProcess
+from django_dhara.run import execution, interrupts, stacks
+from django_dhara.run.announcements import HeldException
+from django_dhara.run.state import Reporter, Run, Stop
 from django_dhara.states import HandedBack, Outcome
-from django_dhara.tasks import Task, registry
-from django_dhara.telemetry import log_lines
-from django_dhara.worker.claim.prefetch import Demand, Load, MixedClaimSizer, Prefetch
+from django_dhara.tasks import Task
+from django_dhara.worker.claim.prefetch import Demand, Load, UnknownFunctions
 from django_dhara.worker.control.waker import Waker
-from django_dhara.worker.endings import Endings
-from django_dhara.worker.held_suspects import HeldSuspects
+from django_dhara.worker.dispatcher import Dispatcher
 from django_dhara.worker.lease.lease_backup import LeaseBackup
-from django_dhara.worker.unknown_functions import UnknownFunctions
 
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
 
-#: A claimed task that has not started after this many seconds is requeued, because another worker may be idle.
-STALE_SECONDS = 0.25
 #: The worker stops claiming while this many outcomes are waiting to be written.
 MAX_ENDINGS = 3000
 
 
-def max_held_runs(options: Options) -> int:
-    """Return the maximum number of runs that a worker can hold: slots, prefetched tasks and unwritten outcomes."""
-    return options.slots + options.async_concurrency + 2 * options.max_prefetch + MAX_ENDINGS
+class Phase(StrEnum):
+    #: An executor has the run. It waits for a slot until `run.picked` is set, and then its function runs.
+    ACTIVE = "active"
+    #: The run had not started when an outage began. It is handed back when the outage ends.
+    SUSPENDED = "suspended"
+    #: The function has exceeded its timeout, and another thread is building the outcome.
+    OVERDUE = "overdue"
+    #: The lease is lost, so nothing will be written. The function keeps its slot until it ends or times out.
+    LOST = "lost"
+    #: The run has an outcome, which waits to be written. The lease is still renewed.
+    ENDED = "ended"
+    #: The run has left the table.
+    DONE = "done"
+
+
+NEXT_PHASES = {
+    Phase.ACTIVE: {Phase.ENDED, Phase.SUSPENDED, Phase.OVERDUE, Phase.LOST},
+    Phase.SUSPENDED: {Phase.ENDED, Phase.DONE},
+    Phase.OVERDUE: {Phase.ENDED, Phase.LOST},
+    Phase.LOST: {Phase.DONE},
+    Phase.ENDED: {Phase.DONE},
+    Phase.DONE: set(),
+}
+#: The phases in which a run counts toward the worker's capacity, and those in which it holds its lease.
+WITH_SLOT = {Phase.ACTIVE, Phase.SUSPENDED, Phase.OVERDUE, Phase.LOST}
+WITH_LEASE = {Phase.ACTIVE, Phase.SUSPENDED, Phase.OVERDUE, Phase.ENDED}
+
+
+class IllegalTransition(RuntimeError):
+    """A bug in the worker. It exits, and hands back or interrupts its runs."""
 
 
 class ClaimedRuns:
-    """The runs of one worker and the executors that run them.
+    """The runs of one worker.
 
     Args:
         reporter: receives the progress, checkpoints and start reports of running functions.
-        waker: the `Waker` that wakes the control loop.
         fail: called with a reason when the worker cannot run functions, or a thread that it needs has died.
     """
 
@@ -65,84 +84,228 @@ class ClaimedRuns:
         waker: Waker,
         fail: Callable[[str], None],
     ) -> None:
-        self._worker, self._backend, self._options = worker, backend, options
-        self._reporter, self._waker, self._wake = reporter, waker, waker.wake
-        #: The outcomes that the database has not accepted yet.
+        self._run_arguments, self._waker = (worker, type(backend), backend.alias, options, reporter), waker
+        self._phases: dict[Run, Phase] = {}
+        #: The outcomes and exceptions of the ENDED runs.
         self.endings = Endings()
-
-        self._runs: dict[Run, None] = {}  # used as an ordered set; a Run is cheaper to hash than its UUID
-        self._active: set[Run] = set()
-        self._active_async: set[Run] = set()
+        self._exceptions: dict[Run, HeldException] = {}
+        #: The outcomes that other threads have reported. Each one counts only if its run is still in the given phase.
+        self._inbox: deque[tuple[Run, Phase, Outcome | None, HeldException | None]] = deque()
+        #: The runs whose functions have timed out and could not be stopped. They may have left the table.
         self._abandoned: set[Run] = set()
-        self._suspended: list[Run] = []
         self._unknown = UnknownFunctions()
-        self._logged_blocking_runs: set[Run] = set()
-        self._logged_slow_receivers = False
-        #: True if a timed-out function blocks the event loop, so that no other `async def` function can run here.
-        self.is_stuck = False
-        self._ended_runs: deque[tuple[Run, Outcome | None, announcements.HeldException | None, bool]] = deque()
-        #: The exceptions of runs that have ended and are not settled yet.
-        self._exceptions: dict[Run, announcements.HeldException] = {}
-
-        self._prefetch = Prefetch(options.slots, options.max_prefetch, in_children=options.processes > 0)
-        self._async_prefetch = Prefetch(options.async_concurrency, options.max_prefetch)
-        self._claim_sizer = MixedClaimSizer()
         self._lease_backup = LeaseBackup(options, waker, max_held_runs(options))
-        self._signal_thread = SignalThread(fail, reuse_connections=options.reuse_connections)
-        self._loop = AsyncExecutor(max(options.async_concurrency, 1), self._on_ended, fail)
-        self._plain = self._create_plain_executor(fail)
-        new_process = partial(SuspectProcess, self._on_ended, wake=self._wake, fail=fail, **child_limits(options))
-        self._suspects = HeldSuspects(options.max_suspects, new_process)
+        self.dispatcher = Dispatcher(options, self._on_ended, waker.wake, fail)
 
-    def _create_plain_executor(self, fail: Callable[[str], None]) -> PlainExecutor:
-        options, on_ended, submit_async = self._options, self._on_ended, self._loop.submit
-        if not options.processes:
-            return ThreadExecutor(options.concurrency, on_ended, submit_async, fail)
-        from django_dhara.run.process_executor import ProcessExecutor
+    def phase_of(self, run: Run) -> Phase:
+        return self._phases.get(run, Phase.DONE)
 
-        limits = child_limits(options)
-        return ProcessExecutor(options.processes, on_ended, submit_async, wake=self._wake, fail=fail, **limits)
+    def _in_phase(self, *phases: Phase) -> list[Run]:
+        return [run for run, phase in self._phases.copy().items() if phase in phases]
 
-    # -------------------------------------------------------------------------------------------------------- state
+    def _move(self, run: Run, new: Phase) -> None:
+        old = self.phase_of(run)
+        if new not in NEXT_PHASES[old]:
+            raise IllegalTransition(f"The run of task {run.claim.id} cannot go from {old} to {new}.")
+        if new is Phase.DONE:
+            del self._phases[run]
+        else:
+            self._phases[run] = new
+        if old in WITH_SLOT and new not in WITH_SLOT:
+            self.dispatcher.free_slot(run)
+        if new not in WITH_LEASE:  # after LOST too, since the function may have started just as the lease was lost
+            self.dispatcher.suspects.drop(run)
+            self._lease_backup.drop(run)
 
-    @property
-    def is_ready(self) -> bool:
-        """Whether plain (non-async) functions can run yet. Child processes need a moment to start."""
-        return self._plain.is_ready
+    # --------------------------------------------------------------------------------------------------- the usual path
 
-    @property
-    def slots(self) -> int:
-        """How many plain functions can run concurrently right now."""
-        return self._plain.slots
+    def demand(self, at_most: int | None) -> Demand:
+        """Return how many tasks to claim now, and of which kinds."""
+        return self.dispatcher.demand(0 if len(self.endings) >= MAX_ENDINGS else at_most, self._unknown.paths())
 
-    @property
-    def free_slots(self) -> int:
-        """How many more functions could start immediately, whether they are plain or async."""
-        coroutines = len(self._active_async)
-        return min(self.slots - len(self._active) + coroutines, self._options.async_concurrency - coroutines)
+    def take(self, claims: Iterable[Claim], lease_ends: float) -> None:
+        """new -> active. Start each claimed task as soon as an executor has a free slot."""
+        on_begin, now = self._lease_backup.add, monotonic()
+        runs = [Run(claim, *self._run_arguments, lease_ends, on_begin, now) for claim in claims]
+        self._phases |= dict.fromkeys(runs, Phase.ACTIVE)
+        self.dispatcher.add(runs)
+        if self.dispatcher.can_block_interpreter:
+            self._lease_backup.start()
+        self.dispatcher.start(runs)
 
-    @property
-    def children(self) -> list[int]:
-        """The ids of the worker's child processes."""
-        return [*self._plain.children, *self._suspects.children]
+    def _on_ended(self, run: Run) -> None:
+        """Called by an executor, on its own thread."""
+        exception = None if run.exception is None else HeldException(run.exception)
+        run.exception = None
+        self._inbox.append((run, Phase.ACTIVE, run.outcome, exception))
+        if self._waker.is_asleep and self.is_urgent:
+            self._waker.wake()
+
+    def collect_ended_runs(self) -> None:
+        """Process the outcomes that other threads have reported since the last call."""
+        self._lease_backup.record_iteration()
+        while self._inbox:
+            run, expected_phase, outcome, exception = self._inbox.popleft()
+            phase = self.phase_of(run)
+            if expected_phase is Phase.ACTIVE:
+                self._abandoned.discard(run)
+            if exception is not None:
+                self._keep_exception(run, exception, is_needed=phase is expected_phase)
+            if outcome is not None and phase in (expected_phase, Phase.LOST):
+                self._end(run, outcome)
+        self.dispatcher.share_estimates()
+
+    def _keep_exception(self, run: Run, exception: HeldException, *, is_needed: bool) -> None:
+        if not is_needed:
+            self.run_on_signal_thread(exception.forget)
+            return
+        self._exceptions[run] = exception
+        if run.unknown:
+            self._unknown.add(run.claim.function, exception.exception)
+
+    def _end(self, run: Run, outcome: Outcome) -> None:
+        """active, suspended or overdue -> ended; lost -> done."""
+        if run.lost:
+            self._move(run, Phase.DONE)
+            return
+        if (seconds := run.seconds) is not None:
+            self.dispatcher.record_duration(run, seconds)
+        self._move(run, Phase.ENDED)
+        seconds = None if isinstance(outcome, HandedBack) else seconds
+        self.endings.add(run, Ending(run.claim.id, run.claim.lease, outcome, seconds, monotonic()))
+
+    def _hand_back(self, runs: Iterable[Run]) -> None:
+        for run in runs:
+            if self.phase_of(run) in WITH_SLOT:  # a run that timed out during its import may have ended already
+                self._end(run, HandedBack())
+
+    def forget(self, run: Run) -> Ending:
+        """ended -> done. Return the outcome, which the database has accepted or rejected."""
+        self._move(run, Phase.DONE)
+        return self.endings.take(run)
+
+    def pop_exception(self, run: Run) -> HeldException | None:
+        """Remove and return the run's exception. The caller must then have the signal thread call `forget()` on it."""
+        return self._exceptions.pop(run, None)
+
+    def replace_ending(self, run: Run, ending: Ending) -> None:
+        self.endings[run] = ending
+
+    def postpone_write(self, run: Run, seconds: float, *, is_hopeless: bool) -> None:
+        """Delay an outcome that could not be written. If that is hopeless, its lease is allowed to expire."""
+        run.refused_until, run.is_hopeless = monotonic() + seconds, is_hopeless
+
+    # ------------------------------------------------------------------------------- cancellations, leases and timeouts
+
+    def cancel(self, run: Run) -> None:
+        """Ask the function of a canceled task to stop. The phase stays the same, and the outcome is written as usual.
+
+        A run that has not started is handed back. A coroutine or a child process gets CancelledError, and a function
+        on a thread sees `context.canceled`.
+        """
+        run.stop_reasons.add(Stop.CANCELED)
+        self.dispatcher.cancel(run)
+
+    def renewed(self, run: Run, lease_ends: float) -> None:
+        run.lease_ends, run.at_risk = lease_ends, False
+
+    def lose(self, run: Run) -> None:
+        """active or overdue -> lost; otherwise -> done. The function is asked to stop, as after a cancellation."""
+        self._move(run, Phase.LOST if self.phase_of(run) in (Phase.ACTIVE, Phase.OVERDUE) else Phase.DONE)
+        run.stop_reasons.add(Stop.LEASE_LOST)
+        self.endings.pop(run, None)
+        self.dispatcher.cancel(run)
+
+    def check(self, now: float) -> None:
+        """Check for timeouts, and hand back the tasks that have waited too long to start."""
+        for run in self._in_phase(Phase.ACTIVE, Phase.LOST):
+            started_at = run.picked if run.started is None else run.started
+            if started_at is not None and not run.abandoned and now - started_at > run.timeout:
+                self._time_out(run)
+        self._hand_back(self.dispatcher.take_back_stale(now))
+        self.dispatcher.check()
+        if self.dispatcher.can_block_interpreter:
+            self._lease_backup.start()
+
+    def _time_out(self, run: Run) -> None:
+        """active -> overdue; lost -> done. A child is killed, a coroutine is canceled, and a thread is replaced."""
+        run.stop_reasons.add(Stop.TIMED_OUT)
+        executor = self.dispatcher.executor_of(run)
+        build_outcome = partial(self._build_timeout_outcome, run, executor.get_traceback(run))
+        if not executor.replace(run):
+            self._abandoned.add(run)
+        self._move(run, Phase.DONE if run.lost else Phase.OVERDUE)
+        if run.lost:
+            interrupts.supersede_if_retried(run, None)
+        elif isinstance(run.task, Task) and run.task.backoff is not None:
+            self.run_on_signal_thread(build_outcome)  # a custom backoff runs user code
+        else:
+            stacks.run_in_thread(build_outcome)
+
+    def _build_timeout_outcome(self, run: Run, traceback: TracebackType | None) -> None:
+        outcome, error = execution.time_out(run, traceback)
+        interrupts.supersede_if_retried(run, outcome)
+        self._inbox.append((run, Phase.OVERDUE, outcome, HeldException(error)))
+        self._waker.wake()
+
+    # -------------------------------------------------------------------------------------------- outages and shutdowns
+
+    def suspend(self) -> None:
+        """active -> suspended, for the runs that have not started when an outage begins. All leases are at risk."""
+        for run in self.dispatcher.take_back():
+            if self.phase_of(run) is Phase.ACTIVE:
+                self._move(run, Phase.SUSPENDED)
+            else:
+                self._hand_back([run])
+        for run in self.runs:
+            run.at_risk = True
+
+    def resume(self) -> None:
+        """suspended -> ended. The tasks are handed back, since they may have been canceled or paused by now."""
+        self._hand_back(self._in_phase(Phase.SUSPENDED))
+
+    def drain(self) -> None:
+        """Hand back the tasks that have not started, and notify running functions that the worker is stopping."""
+        self._hand_back([*self._in_phase(Phase.SUSPENDED), *self.dispatcher.take_back()])
+        for run in self._in_phase(*WITH_SLOT):
+            run.stop_reasons.add(Stop.DRAINING)
+
+    def release(self) -> None:
+        """End all runs. Running functions are interrupted, and any outcome they return later is ignored."""
+        self.drain()
+        for run in self._in_phase(*WITH_SLOT):
+            executor = self.dispatcher.executor_of(run)
+            run.stop_reasons.add(Stop.INTERRUPTED)  # before `started` is read; see `executors.try_mark_started`
+            self._end(run, HandedBack() if run.started is None else execution.interrupt(run))
+            executor.stop(run)
+
+    def close(self) -> None:
+        self._lease_backup.close()
+        self.dispatcher.close()
+
+    # ---------------------------------------------------------------------------------------------------------- queries
 
     @property
     def runs(self) -> list[Run]:
         """The runs whose leases must be renewed. This includes runs that have ended but are not settled yet."""
-        return list(self._runs)
+        return self._in_phase(*WITH_LEASE)
+
+    @property
+    def running(self) -> int:
+        return self.dispatcher.count
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._active)
+        return self.dispatcher.count > 0
 
     @property
-    def _can_block_interpreter(self) -> bool:
-        """Whether any function is running in this process, where it could block the interpreter."""
-        return bool(self._active_async if self._options.processes else self._active)
+    def abandoned(self) -> int:
+        """The number of timed-out functions that are still running. Each occupies a thread until it returns."""
+        return len(self._abandoned)
 
     @property
     def has_ended_runs(self) -> bool:
-        return bool(self._ended_runs)
+        return bool(self._inbox)
 
     @property
     def is_urgent(self) -> bool:
@@ -151,180 +314,27 @@ class ClaimedRuns:
         This is true if no write is scheduled, or if there is capacity for another claim. If every ended run woke the
         loop, the loop and the executor threads would have to wait for each other after each task.
         """
-        ended_count = len(self._ended_runs)
-        threshold = self._prefetch.refill_threshold
-        threshold += self._async_prefetch.refill_threshold if self._active_async else 0
-        return ended_count > 0 and (not self.endings or len(self._active) - ended_count <= threshold)
-
-    @property
-    def backlog_rate(self) -> float:
-        """How many runs are expected to end each second, or 0 unless claimed runs are waiting for a slot."""
-        pairs = (self._plain, self._prefetch), (self._loop, self._async_prefetch)
-        return sum(prefetch.runs_per_second for executor, prefetch in pairs if executor.oldest() is not None)
-
-    @property
-    def running(self) -> int:
-        return len(self._active)
-
-    @property
-    def abandoned(self) -> int:
-        """The number of timed-out functions that are still running. Each occupies a thread until it returns."""
-        return len(self._abandoned)
+        ended_count = len(self._inbox)
+        threshold = self.dispatcher.refill_threshold
+        return ended_count > 0 and (not self.endings or self.dispatcher.count - ended_count <= threshold)
 
     def load(self) -> Load:
         """Return the worker's current run counts, for the metrics. Safe to call from any thread."""
-        active_runs = list(self._active)
+        active_runs = self._in_phase(*WITH_SLOT)
         return Load(
             running=sum(run.started is not None for run in active_runs),
             waiting=sum(run.started is None for run in active_runs),
             ended=len(self.endings),
             abandoned=len(self._abandoned),
-            receivers=self._signal_thread.waiting,
+            receivers=self.dispatcher.signal_thread.waiting,
         )
 
     def find(self, task: UUID, lease: int) -> Run | None:
-        return next((run for run in self._runs if run.key == (task, lease)), None)
+        return next((run for run in self.runs if run.key == (task, lease)), None)
 
     def to_renew(self, before: float) -> list[Run]:
         """Return the runs whose leases expire before the given monotonic time."""
-        return [run for run in self._runs if run.lease_ends < before and not run.is_hopeless]
-
-    # ------------------------------------------------------------------------------------------------ claiming
-
-    def demand(self, at_most: int | None) -> Demand:
-        """Return how many tasks to claim now, and of which kinds.
-
-        If there is capacity for only one kind of function (plain or async), the other kind is excluded. Such a claim
-        has to scan past all excluded tasks, so it is skipped if a slot for the excluded kind will soon be free.
-        """
-        plain_capacity = (
-            self._prefetch.free_capacity(len(self._active) - len(self._active_async)) if self._plain.is_ready else 0
-        )
-        async_capacity = self._async_prefetch.free_capacity(len(self._active_async))
-        limit, excluded_paths, kinds = self._claim_sizer.choose(plain_capacity, async_capacity)
-        wait_for_plain = not plain_capacity and self._prefetch.has_capacity_soon
-        wait_for_async = not async_capacity and self._async_prefetch.has_capacity_soon
-        if wait_for_plain or wait_for_async or self._signal_thread.is_full or len(self.endings) >= MAX_ENDINGS:
-            limit = 0
-        if at_most is not None:
-            limit = min(limit, at_most)
-        return self._suspects.demand(limit, [*self._unknown.paths(), *excluded_paths], kinds)
-
-    def take(self, claims: Iterable[Claim], lease_ends: float) -> None:
-        """Add claimed tasks and start them as soon as an executor has a free slot."""
-        shared_args = (self._worker, type(self._backend), self._backend.alias, self._options, self._reporter)
-        on_begin, now = self._lease_backup.add, monotonic()
-        runs = [Run(claim, *shared_args, lease_ends, on_begin, now) for claim in claims]
-        coroutines = {run for run in runs if run.claim.function in registry.async_paths}
-        suspects = [run for run in runs if run.claim.lost and run.claim.is_suspect]
-        self._claim_sizer.record_claim(len(coroutines), len(runs))
-        size = sum([len(run.claim.payload or "") for run in runs])  # deleted rows have no payload
-        for prefetch in (self._prefetch, self._async_prefetch):
-            prefetch.record_claim(len(runs), size)
-        self._runs |= dict.fromkeys(runs)
-        self._active.update(runs)
-        self._active_async |= coroutines
-        for run in suspects:  # with PROCESSES, plain functions already run in child processes
-            self._suspects.add(run, needs_child=not self._options.processes or run in coroutines)
-        if self._can_block_interpreter:
-            self._lease_backup.start()
-        submit = self._submit if coroutines or suspects else self._plain.submit
-        for run in runs:
-            submit(run)
-
-    def _submit(self, run: Run) -> None:
-        self._get_executor(run).submit(run)
-
-    def _get_executor(self, run: Run) -> Executor:
-        """Return the executor that the run is assigned to."""
-        default_executor = self._loop if run in self._active_async or run.is_async else self._plain
-        return self._suspects.get_child_executor(run) or default_executor
-
-    def _take_unstarted_runs(self) -> list[Run]:
-        return [*self._plain.take_back(), *self._loop.take_back(), *self._suspects.take_back()]
-
-    # ------------------------------------------------------------------------------------------------ ending
-
-    def _on_ended(self, run: Run) -> None:
-        exception = None if run.exception is None else announcements.HeldException(run.exception)
-        run.exception = None
-        self._ended_runs.append((run, run.outcome, exception, False))
-        if self._waker.is_asleep and self.is_urgent:
-            self._wake()
-
-    def collect_ended_runs(self) -> None:
-        """Process the runs that have ended since the last call."""
-        self._lease_backup.record_iteration()
-        while self._ended_runs:
-            run, outcome, exception, is_timeout = self._ended_runs.popleft()
-            if not is_timeout:
-                self._abandoned.discard(run)
-            is_accepted = not run.lost and run in self._active and (is_timeout or not run.abandoned)
-            if is_accepted and exception is not None:
-                self._exceptions[run] = exception
-            elif exception is not None:
-                self.run_on_signal_thread(exception.forget)
-            if run.lost:
-                self._close_run(run)
-                self._lease_backup.drop(run)  # the function may have started just as the lease was lost
-            elif outcome is not None and is_accepted:
-                self._record_outcome(run, outcome)
-        self._plain.are_brief = self._prefetch.is_brief
-        self._async_prefetch.slots = min(self._loop.slots, self._options.async_concurrency)
-
-    def _record_outcome(self, run: Run, outcome: Outcome) -> None:
-        if run not in self._active:
-            return
-        if (seconds := run.seconds) is not None:
-            # The run has also used its slot while its start was being recorded.
-            waited = run.started - run.picked if run.claim.can_expire and run.started and run.picked else 0.0
-            (self._async_prefetch if run in self._active_async else self._prefetch).record_duration(seconds + waited)
-        self._close_run(run)
-        if run.unknown:
-            self._unknown.add(run.claim.function, self._exceptions[run].exception)
-        seconds = None if isinstance(outcome, HandedBack) else seconds
-        self.endings.add(run, Ending(run.claim.id, run.claim.lease, outcome, seconds, monotonic()))
-
-    def _close_run(self, run: Run) -> None:
-        self._active.discard(run)
-        self._active_async.discard(run)
-        self._suspects.end(run)
-        self._logged_blocking_runs.discard(run)
-
-    def forget(self, run: Run) -> Ending:
-        """Stop tracking a run whose outcome the database has accepted or rejected, and return that outcome."""
-        self._drop(run)
-        return self.endings.take(run)
-
-    def _drop(self, run: Run) -> None:
-        self._runs.pop(run, None)
-        self._suspects.drop(run)
-        self._lease_backup.drop(run)
-
-    def pop_exception(self, run: Run) -> announcements.HeldException | None:
-        """Remove and return the run's exception. The caller must then have the signal thread call `forget()` on it."""
-        return self._exceptions.pop(run, None)
-
-    def lose(self, run: Run) -> None:
-        """Handle a lost lease: ask the function to stop, and discard its outcome."""
-        run.lost = run.canceled = True
-        self._drop(run)
-        self.endings.pop(run, None)
-        if run in self._suspended:
-            self._suspended.remove(run)
-            self._close_run(run)
-        self._stop_function(run)
-
-    def cancel(self, run: Run) -> None:
-        """Ask the function of a canceled task to stop."""
-        run.canceled = True
-        self._stop_function(run)
-
-    def _stop_function(self, run: Run) -> None:
-        if self._get_executor(run) is self._loop:
-            self._loop.stop(run)
-
-    # ------------------------------------------------------------------------------------------------------- checks
+        return [run for run in self.runs if run.lease_ends < before and not run.is_hopeless]
 
     def show_stack(self, run: Run, callback: stacks.AnswerCallback) -> None:
         """Request the current stack of the run's function. It is passed to `callback`, possibly later."""
@@ -333,116 +343,44 @@ class ClaimedRuns:
         elif run.picked is None:
             callback(stacks.WAITS)
         else:
-            self._get_executor(run).show_stack(run, callback)
-
-    def check(self, now: float) -> None:
-        """Check for timeouts, tasks that have waited too long to start, and functions that block the event loop."""
-        for run in list(self._active):
-            started_at = run.picked if run.started is None else run.started
-            if started_at is not None and not run.abandoned and now - started_at > run.timeout:
-                self._time_out(run)
-        self._check_waiting(self._plain, self._prefetch, now)
-        self._check_waiting(self._loop, self._async_prefetch, now)
-        for run in () if self._suspended else self._suspects.check(now):  # a suspended run would look like a crash
-            self._submit(run)
-        self._check_receivers()
-        self._check_event_loop()
-        if self._can_block_interpreter:
-            self._lease_backup.start()
-
-    def _check_waiting(self, executor: Executor, prefetch: Prefetch, now: float) -> None:
-        oldest_run = executor.oldest()
-        if oldest_run is not None and now - oldest_run.taken > STALE_SECONDS:
-            prefetch.stalled()
-            self._requeue(executor.take_back())
-
-    def _time_out(self, run: Run) -> None:
-        run.abandoned = True
-        executor = self._get_executor(run)
-        traceback = executor.place(run)
-        if not executor.replace(run):
-            self._abandoned.add(run)
-        if run.lost:
-            run.is_superseded = True  # another run of the task may have started; see `run/overdue.py`
-            self._close_run(run)
-        elif isinstance(run.task, Task) and run.task.backoff is not None:
-            self._signal_thread.submit(
-                partial(self._build_timeout_outcome, run, traceback)  # a custom backoff runs user code
-            )
-        else:
-            stacks.run_in_thread(partial(self._build_timeout_outcome, run, traceback))
-
-    def _build_timeout_outcome(self, run: Run, traceback: TracebackType | None) -> None:
-        outcome, error = execution.time_out(run, traceback)
-        overdue.supersede_if_retried(run, outcome)
-        self._ended_runs.append((run, outcome, announcements.HeldException(error), True))
-        self._wake()
-
-    def _check_receivers(self) -> None:
-        if self._signal_thread.is_full and not self._logged_slow_receivers:
-            log_lines.RECEIVERS_SLOW.log_throttled("", count=self._signal_thread.FULL)
-        self._logged_slow_receivers = self._signal_thread.is_full
-
-    def _check_event_loop(self) -> None:
-        blocker = self._loop.blocked_by()
-        if blocker is None:
-            return
-        run, seconds = blocker
-        self.is_stuck = run.abandoned
-        if run not in self._logged_blocking_runs:
-            self._logged_blocking_runs.add(run)
-            log_fields = {"function": run.claim.function, "task_id": run.claim.id, "queue": run.claim.queue}
-            log_lines.LOOP_BLOCKED.log_throttled(run.claim.function, duration=seconds, **log_fields)
-
-    def _requeue(self, runs: Iterable[Run]) -> None:
-        for run in runs:
-            self._record_outcome(run, HandedBack())
-
-    # ------------------------------------------------------------------------------------------------ stopping
-
-    def suspend(self) -> None:
-        """Handle a database outage: stop starting runs, and mark all leases as at risk."""
-        self._suspended += self._take_unstarted_runs()
-        for run in self._runs:
-            run.at_risk = True
-
-    def resume(self) -> None:
-        """Requeue the runs that were suspended during an outage, since they may have been canceled or paused by now."""
-        runs, self._suspended = self._suspended, []
-        self._requeue(runs)
-
-    def drain(self) -> None:
-        """Requeue the tasks that have not started, and notify running functions that the worker is stopping."""
-        suspended_runs, self._suspended = self._suspended, []
-        self._requeue([*suspended_runs, *self._take_unstarted_runs()])
-        for run in self._active:
-            run.stopping = True
-
-    def release(self) -> None:
-        """Requeue all tasks. Running functions are interrupted, and any outcome they return later is ignored."""
-        self.drain()
-        for run in list(self._active):
-            executor = self._get_executor(run)
-            run.abandoned = True  # must be set before `started` is read; see `executors.try_mark_started`
-            if run.lost:
-                self._close_run(run)
-            else:
-                self._record_outcome(run, HandedBack() if run.started is None else execution.interrupt(run))
-            executor.stop(run)
+            self.dispatcher.executor_of(run).show_stack(run, callback)
 
     def run_on_signal_thread(self, *calls: Callable[[], Any]) -> None:
         """Schedule these calls on the thread that runs signal receivers; see `run/announcements.py`."""
         for call in calls:
-            self._signal_thread.submit(call)
+            self.dispatcher.signal_thread.submit(call)
 
-    def is_signal_thread_alive(self) -> bool:
-        """Return whether the thread that runs signal receivers is alive."""
-        return self._signal_thread.is_alive
 
-    def close(self) -> None:
-        """Stop the executors' threads, except those that are stuck in a function."""
-        self._lease_backup.close()
-        self._suspects.close()
-        self._plain.close()
-        self._loop.close()
-        self._signal_thread.close(timeout=2.0)
+class Endings(dict[Run, Ending]):
+    """Maps each run to its unwritten outcome, in the order in which the runs ended."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        #: When the oldest outcome began waiting to be written.
+        self.waiting_since = 0.0
+        #: How often the write of a very large outcome has taken too long.
+        self._timeouts: Counter[Run] = Counter()
+
+    def add(self, run: Run, ending: Ending) -> None:
+        if not self:
+            self.waiting_since = monotonic()
+        self[run] = ending
+
+    def take(self, run: Run) -> Ending:
+        """Remove an outcome that the database has accepted or rejected, and reset `waiting_since`."""
+        self.waiting_since = monotonic()
+        self._timeouts.pop(run, None)
+        return self.pop(run)
+
+    def count_timeout(self, run: Run) -> int:
+        self._timeouts[run] += 1
+        return self._timeouts[run]
+
+    def backdate(self, since: float) -> None:
+        """Move `waiting_since` back to when the last write began, in case that write skipped some outcomes."""
+        self.waiting_since = since
+
+
+def max_held_runs(options: Options) -> int:
+    """Return the maximum number of runs that a worker can hold: slots, prefetched tasks and unwritten outcomes."""
+    return options.slots + options.async_concurrency + 2 * options.max_prefetch + MAX_ENDINGS

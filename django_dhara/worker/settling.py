@@ -1,12 +1,19 @@
 """Writes the outcomes of runs in batches, or one by one if a batch contains an outcome that cannot be stored.
 
 If an outcome cannot be stored, that must not cause the task to run again or delay the other outcomes.
+
+An outcome stays in the table of runs until the database has answered. During an outage, outcomes simply wait there.
+Each write carries the run's lease number, so repeating it is harmless. There are three possible answers:
+
+- The task's new state. If the task was canceled during the run, that is CANCELED, unless the function has succeeded.
+- A refusal, because the run has lost its lease. The outcome is dropped.
+- Nothing, because another transaction has locked the row. The write is repeated.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
 from logging import INFO
 from math import inf
@@ -53,11 +60,26 @@ MAX_TIMEOUTS = 5
 MIN_RUNS_FOR_THREAD = 100
 
 
+class SettleListener:
+    """Is told what has been settled. In a worker, this is the `Releaser`."""
+
+    def settled(self, claim: Claim, state: State) -> None:
+        """Called with the new state of each task."""
+
+    def handed_back(self, claim: Claim) -> None:
+        """Called for a task that has returned to the queue without having started."""
+
+    def suspended(self, claim: Claim, delay: float) -> None:
+        """Called for a run that has ended at a step."""
+
+    def follow_up_in_thread(self, execute: Execute, ended: list[UUID]) -> None:
+        """Called on the settle thread, with the tasks that it has moved to a final state."""
+
+
 class Settler:
     """Settles the ended runs of a worker.
 
     Args:
-        runs: the runs that the worker has claimed.
         reports: the runs' progress reports, which are written before their outcomes.
         settle_thread: the settle thread, which writes outcomes while the control loop claims.
     """
@@ -70,26 +92,19 @@ class Settler:
         recorder: stats.Recorder,
         settle_thread: SettleThread[SettleResult | Exception],
         options: Options,
+        *,
+        listener: SettleListener | None = None,
     ) -> None:
-        self._worker, self._claimed, self._reports, self._recorder = worker, runs, reports, recorder
-        self._settle_thread = settle_thread
+        self._worker, self._runs, self._reports, self._recorder = worker, runs, reports, recorder
+        self._settle_thread, self._listener = settle_thread, listener or SettleListener()
         self._max_interrupted = options.max_interrupted
         #: The start time and the runs of each job on the settle thread, oldest first.
         self._jobs: deque[tuple[float, list[Run]]] = deque()
-        self._in_settle_thread: set[Run] = set()
         self._batch_size = BatchSize(MAX_RUNS)
         self._settle_at = 0.0
         self._settled = self._failed = 0
         #: Whether a log line is written for each run. This is checked once per batch.
         self._logs_runs = False
-        #: Called with the claim and the new state of each task that was settled.
-        self.on_settled: Callable[[Claim, State], None] = lambda claim, state: None
-        #: Called with each claim that has returned to the queue without having started.
-        self.on_handed_back: Callable[[Claim], None] = lambda claim: None
-        #: Called with the claim and the delay of each run that has ended at a step.
-        self.on_suspended: Callable[[Claim, float], None] = lambda claim, delay: None
-        #: Called on the settle thread, with the ids of the tasks that it has moved to a final state.
-        self.on_ended_in_thread: Callable[[Execute, list[UUID]], None] = lambda execute, ids: None
 
     def due_at(self, *, at_once: bool) -> float:
         """Return the monotonic time at which to settle next. The settle thread wakes the loop when a job is done.
@@ -97,16 +112,16 @@ class Settler:
         Args:
             at_once: do not wait for more runs to end.
         """
-        unwritten_count = len(self._claimed.endings) - len(self._in_settle_thread)
+        unwritten_count = len(self._runs.endings) - sum([len(runs) for _, runs in self._jobs])
         if self._jobs and not unwritten_count:
             return inf
         if self._jobs and not at_once and (unwritten_count < MIN_RUNS_FOR_THREAD or not self._settle_thread.is_free):
             return max(self._settle_at, self._jobs[0][0] + RETRY_SECONDS)  # the settle thread may be waiting for a lock
-        should_wait = self._claimed.is_busy and len(self._claimed.endings) < MAX_RUNS and not at_once
-        return max(self._settle_at, self._claimed.endings.waiting_since + self._flush_seconds() if should_wait else 0.0)
+        should_wait = self._runs.is_busy and len(self._runs.endings) < MAX_RUNS and not at_once
+        return max(self._settle_at, self._runs.endings.waiting_since + self._flush_seconds() if should_wait else 0.0)
 
     def _flush_seconds(self) -> float:
-        rate = self._claimed.backlog_rate
+        rate = self._runs.dispatcher.backlog_rate
         if rate * MAX_FLUSH_SECONDS < 2:
             return FLUSH_SECONDS  # waiting would not gather more outcomes, or the worker may run out of tasks
         return min(max(TARGET_RUNS / rate, FLUSH_SECONDS), MAX_FLUSH_SECONDS)
@@ -118,13 +133,14 @@ class Settler:
 
     def settle(self, execute: Execute, *, at_once: bool) -> None:
         """Write the outcomes that are due as one batch. If no function is running, they are written without delay."""
-        endings = self._claimed.endings
+        endings = self._runs.endings
         now = monotonic()
         if not endings or now < self.due_at(at_once=at_once):
             return
         self._settle_at = now + RETRY_SECONDS
         self._logs_runs = log_lines.RUN_ENDED.is_enabled
-        runs = select_batch(endings, now, without=self._in_settle_thread, most=self._batch_size.size)
+        in_settle_thread = {run for _, runs in self._jobs for run in runs}
+        runs = select_batch(endings, now, without=in_settle_thread, most=self._batch_size.size)
         if self._reports.has_progress_for(runs):
             self._reports.write(execute)
             # Progress cannot be stored once the task has ended, so an outcome waits until its progress is written.
@@ -140,7 +156,6 @@ class Settler:
         )
         if len(unsettled_runs) >= MIN_RUNS_FOR_THREAD and not at_once and self._settle_thread.is_free:
             self._jobs.append((now, unsettled_runs))
-            self._in_settle_thread.update(unsettled_runs)
             self._settle_thread.start(partial(self._write_in_thread, job, unsettled_runs))
             self._settle_at = 0.0
             return
@@ -156,14 +171,13 @@ class Settler:
         """A very large outcome may never be written in time. Let others go first, and in the end drop its details."""
         if isinstance(error, Busy):
             self._batch_size.failed(len(runs))
-        endings = self._claimed.endings
+        endings = self._runs.endings
         if not error.is_overdue or len(runs) != 1 or _outcome_size(endings[run := runs[0]]) <= MAX_BYTES:
             return
-        run.refused_until = monotonic() + REFUSED_SECONDS
-        endings.timeouts[run] += 1
-        if endings.timeouts[run] >= MAX_TIMEOUTS:
+        self._runs.postpone_write(run, REFUSED_SECONDS, is_hopeless=run.is_hopeless)
+        if endings.count_timeout(run) >= MAX_TIMEOUTS:
             log_lines.OUTCOME_MINIMAL.log_throttled(run.claim.id, task_id=run.claim.id, exc_info=error)
-            endings[run] = endings[run].minimal()
+            self._runs.replace_ending(run, endings[run].minimal())
 
     def _write_in_thread(self, job: Job[WriteResult], runs: list[Run], execute: Execute) -> Iterator[WriteResult]:
         ended_ids = []
@@ -171,7 +185,7 @@ class Settler:
             if isinstance(result, SettleResult) and result.state in FINAL:
                 ended_ids.append(run.claim.id)
             yield result
-        self.on_ended_in_thread(execute, ended_ids)
+        self._listener.follow_up_in_thread(execute, ended_ids)
 
     @property
     def has_finished_job(self) -> bool:
@@ -187,7 +201,6 @@ class Settler:
         if not self._settle_thread.has_finished_job:
             return
         started_at, runs = self._jobs.popleft()
-        self._in_settle_thread.difference_update(runs)
         results, error = self._settle_thread.take()
         self._on_results(runs, results)
         if isinstance(error, Busy):
@@ -197,7 +210,7 @@ class Settler:
         if error is None and not results:
             return  # the settle thread could not connect, so the control loop will settle these runs
         self._pause_if_none_settled(True, runs, monotonic())
-        self._claimed.endings.backdate(since=started_at)
+        self._runs.endings.backdate(since=started_at)
         if error is not None:
             raise error
 
@@ -207,12 +220,12 @@ class Settler:
         There is no delay if only some were skipped. That is normal, because other workers' claims often lock rows
         briefly.
         """
-        has_progressed = had_runs and not (runs and all(run in self._claimed.endings for run in runs))
+        has_progressed = had_runs and not (runs and all(run in self._runs.endings for run in runs))
         self._settle_at = 0.0 if has_progressed else now + RETRY_SECONDS
 
     def requeue_unconfirmed_claims(self, execute: Execute) -> None:
         """Requeue tasks that were assigned to this worker by a claim whose response never arrived."""
-        tracked_keys = {run.key for run in self._claimed.runs}
+        tracked_keys = {run.key for run in self._runs.runs}
         endings = [
             Ending(*key, HandedBack(), None) for key in lifecycle.get_owned_runs(execute, self._worker) - tracked_keys
         ]
@@ -229,8 +242,8 @@ class Settler:
         for run, result in zip(runs, results, strict=False):
             if use_fast_path and result == _COMPLETED and type(run.outcome) is Completed and not run.abandoned:
                 self._settled += 1
-                self._recorder.add_completed(run, self._claimed.forget(run).seconds)
-                self.on_settled(run.claim, State.COMPLETED)
+                self._recorder.add_completed(run, self._runs.forget(run).seconds)
+                self._listener.settled(run.claim, State.COMPLETED)
             else:
                 self._on_result(run, result)
 
@@ -238,39 +251,38 @@ class Settler:
         if isinstance(result, Exception):
             self._on_refused(run, result)
         elif result.state is not None:
-            ending = self._claimed.forget(run)
+            ending = self._runs.forget(run)
             self._settled += 1
-            self.on_settled(run.claim, result.state)
+            self._listener.settled(run.claim, result.state)
             if result.state is State.PENDING and isinstance(ending.outcome, HandedBack):
-                self.on_handed_back(run.claim)
+                self._listener.handed_back(run.claim)
             elif isinstance(ending.outcome, Snoozed) and ending.outcome.step is not None:
-                self.on_suspended(run.claim, ending.outcome.delay)
+                self._listener.suspended(run.claim, ending.outcome.delay)
             for event in stats.events_for_run(run, ending, result.state, run.alias):
                 self._failed += event.what == "failed"
                 self._recorder.add(event)
             if self._logs_runs:
                 log_lines.RUN_ENDED.log(**announcements.run_log_fields(run, ending.outcome, result.state))
-            self._claimed.run_on_signal_thread(
-                *announcements.settled_run_signals(run, ending.outcome, result.state, self._claimed.pop_exception(run))
+            self._runs.run_on_signal_thread(
+                *announcements.settled_run_signals(run, ending.outcome, result.state, self._runs.pop_exception(run))
             )
         elif result.refused:
-            self._claimed.forget(run)
+            self._runs.forget(run)
             self.on_lost(run)
         # Otherwise, another transaction has the row locked, and the write is retried later.
 
     def _on_refused(self, run: Run, error: Exception) -> None:
         """Handle a run whose outcome cannot be stored. Retry the write after a pause, until the lease expires."""
         log_lines.OUTCOME_REFUSED.log_throttled(run.claim.id, task_id=run.claim.id, reason=error)
-        run.refused_until = monotonic() + REFUSED_SECONDS
-        run.is_hopeless = not isinstance(error, psycopg.ProgrammingError)
+        self._runs.postpone_write(run, REFUSED_SECONDS, is_hopeless=not isinstance(error, psycopg.ProgrammingError))
 
     def on_lost(self, run: Run) -> None:
         """Send the signals for a run that has lost its lease, and drop its reports."""
         self._reports.refuse(run)
         counters.LEASES_LOST.add(run.alias, run.claim.queue)
-        self._claimed.run_on_signal_thread(*announcements.lost_lease_signals(run))
-        if exception := self._claimed.pop_exception(run):
-            self._claimed.run_on_signal_thread(exception.forget)
+        self._runs.run_on_signal_thread(*announcements.lost_lease_signals(run))
+        if exception := self._runs.pop_exception(run):
+            self._runs.run_on_signal_thread(exception.forget)
 
 
 def select_batch(

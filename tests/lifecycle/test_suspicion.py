@@ -13,7 +13,7 @@ from django_dhara.health import memory
 from django_dhara.lifecycle.suspicion import CLEARED, FIRST, REPEATED
 from django_dhara.models import Task
 from django_dhara.states import Failed, State
-from django_dhara.worker.held_suspects import HeldSuspects
+from django_dhara.worker.claim.suspects import Suspects
 from tests.support import verbs
 from tests.support.rows import BOOM, OUTCOMES, WORKER, a_task, ago, an_ending, fresh
 
@@ -96,9 +96,10 @@ def test_a_revived_task_is_a_suspect_again_after_its_next_loss():
 def room_after(count, monkeypatch, *, available):
     monkeypatch.setattr(memory, "available", lambda: available)
     monkeypatch.setattr(memory, "resident", lambda: 100)
-    suspects = HeldSuspects(5, lambda: Mock(children=[]))
+    suspects = Suspects(5, Mock(extra_slots=0))
     for _ in range(count):
-        suspects.add(Mock(claim=Mock(suspicion=FIRST)), needs_child=True)
+        suspects.add(run := Mock(claim=Mock(suspicion=FIRST)))
+        suspects.isolate(run)
     demand = suspects.demand(50, [], frozenset())
     return demand.suspects if demand.suspicion != CLEARED else 0
 
@@ -111,8 +112,9 @@ def test_a_worker_starts_only_the_children_that_fit_into_its_memory(monkeypatch,
 
 
 def test_worker_at_its_suspect_limit_still_claims_cleared_tasks():
-    suspects = HeldSuspects(1, lambda: Mock(children=[]))
-    suspects.add(Mock(claim=Mock(suspicion=FIRST)), needs_child=True)
+    suspects = Suspects(1, Mock(extra_slots=0))
+    suspects.add(run := Mock(claim=Mock(suspicion=FIRST)))
+    suspects.isolate(run)
     _, cleared = a_task(lost=1), a_task(lost=1, metadata=cleared_at(1))
     demand = suspects.demand(50, [], frozenset())
     assert [each.id for each in claim(suspects=demand.suspects, suspicion=demand.suspicion)] == [cleared.id]

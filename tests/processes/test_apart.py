@@ -1,11 +1,9 @@
 """Suspects, the tasks that were running when a worker died, run in a separate child process, even if async."""
 
-from time import monotonic
-
 import pytest
 
 from django_dhara import cancel
-from django_dhara.run import suspects
+from django_dhara.run import process_executor
 from tests.support.children import lives, where
 from tests.support.commands import ask
 from tests.support.polling import until
@@ -33,13 +31,14 @@ def test_a_suspect_shows_its_stack_and_is_killed_at_its_timeout(crew, database, 
     assert line in database.value("SELECT traceback FROM dhara_attempt")
 
 
-def test_an_idle_suspect_process_exits(transactional_db):
+@pytest.mark.parametrize("reason", ["idle", "closed"])
+def test_extra_children_exit(transactional_db, monkeypatch, reason):
     failures = []
-    place = suspects.SuspectProcess(lambda run: None, ring=lambda: None, fail=failures.append, max_tasks=0)
-    assert place.open()
-    [pid] = until(lambda: place.children)
-    assert place.check(monotonic() + suspects.IDLE_SECONDS / 2, is_busy=False) == []
-    assert place.children == [pid]
-    place.check(monotonic() + suspects.IDLE_SECONDS + 1, is_busy=False)
-    until(lambda: not lives(pid))
+    pool = process_executor.ProcessExecutor(0, print, None, wake=lambda: None, fail=failures.append)
+    assert pool.start_extra_children(2)
+    until(lambda: len(pool.children) == 2, 60)
+    assert (pool.is_ready, pool.slots) == (False, 0)
+    pids = pool.children
+    monkeypatch.setattr(process_executor, "EXTRA_IDLE_SECONDS", 0) if reason == "idle" else pool.close()
+    until(lambda: not any(map(lives, pids)) and not pool.extra_slots)
     assert failures == []

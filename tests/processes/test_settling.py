@@ -260,7 +260,7 @@ def test_the_reconnect_delay_stays_short_after_thousands_of_attempts(settings): 
         with pytest.raises(Disconnected):
             worker._connector.is_there()
         assert 0 < worker._connector.due_at - asked < 10
-    worker._claimed.close()
+    worker._runs.close()
     worker._waker.close()
 
 

@@ -13,6 +13,8 @@ pytestmark = pytest.mark.fast
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE, TESTS = ROOT / "django_dhara", ROOT / "tests"
 CAPABILITIES = ("commands", "events", "flows", "limits", "schedules", "unique")
+MAPPED = ("checks", "conf", "enqueue", "health", "lifecycle", "maintenance", "pruning", "run", "steps/running", "tasks")
+MAPPED += ("worker", "worker/claim", "worker/control", "worker/lease", "worker/settle")
 #: Folders of tests that are not about one part of the package.
 OTHER_TESTS = {
     "app",
@@ -56,7 +58,7 @@ def test_no_test_module_imports_another():
     assert found == []
 
 
-@pytest.mark.parametrize("name", [*CAPABILITIES, "checks", "conf", "enqueue", "lifecycle", "tasks", "worker"])
+@pytest.mark.parametrize("name", [*CAPABILITIES, *MAPPED])
 def test_the_map_of_a_package_names_each_of_its_files(name):
     text = ast.get_docstring(ast.parse((PACKAGE / name / "__init__.py").read_text(encoding="utf-8")))
     files = {path.name for path in (PACKAGE / name).glob("*.py")} - {"__init__.py"}

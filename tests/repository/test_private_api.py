@@ -859,7 +859,7 @@ def test_the_callers_of_an_error_report_have_known_names(settings):
     assert {("django.core.mail", "mail_admins"), record} <= set(found)
 
 
-@relies_on("Django", "co_name", "run/soft_timeout.py")
+@relies_on("Django", "co_name", "run/interrupts.py")
 def test_the_functions_that_swallow_errors_have_known_names(own):
     """`SoftTimeout` must not be raised in a commit callback or a robust receiver, where it would be lost."""
     found, signal = [], Signal()
@@ -875,7 +875,7 @@ def test_the_functions_that_swallow_errors_have_known_names(own):
     assert found == ["on_commit", "run_and_clear_commit_hooks", "send_robust"]
 
 
-@relies_on("psycopg", "co_name", "run/query_interrupt.py")
+@relies_on("psycopg", "co_name", "run/interrupts.py")
 def test_psycopg_cancels_a_query_that_is_interrupted_while_it_waits(own):
     """A canceled function is interrupted during a query only where psycopg leaves the connection usable."""
     raw, found, wait = own.connection, [], own.connection.wait
@@ -996,7 +996,7 @@ def test_a_waiting_connection_resumes_its_generator_without_input(own):
         raw.execute("SET lock_timeout = '30s'; SELECT pg_advisory_xact_lock(45)")
 
 
-@relies_on("psycopg", "*= co_name", "run/soft_timeout.py")
+@relies_on("psycopg", "*= co_name", "run/interrupts.py")
 def test_the_methods_of_cursors_can_be_patched(own):
     """A soft timeout is also checked before each query on a connection that the function has opened itself."""
     found = []
@@ -1165,7 +1165,7 @@ def test_the_end_of_a_process_can_be_taken_over():
     assert (done.returncode, done.stdout) == (7, b"called"), done.stderr
 
 
-@relies_on("Python", "ctypes", "run/soft_timeout.py")
+@relies_on("Python", "ctypes", "run/interrupts.py")
 def test_an_exception_can_be_raised_in_another_thread():
     """Python has no other way to deliver a soft timeout to a thread."""
     started, over = threading.Event(), threading.Event()

@@ -32,7 +32,7 @@ from django_dhara.errors import (
     WaitTimeout,
 )
 from django_dhara.models import Link, Step
-from django_dhara.run import soft_timeout
+from django_dhara.run import interrupts
 from django_dhara.steps.running.steps import Steps
 from django_dhara.testing import run_all, steps_of
 from tests.app.models import Book, Parcel
@@ -648,7 +648,7 @@ def test_a_task_does_not_complete_if_a_soft_timeout_has_hidden_the_value_of_a_st
             return "not booked"
         return "booked"
 
-    monkeypatch.setattr(soft_timeout, "raise_if_due", Mock(side_effect=chain([SoftTimeout()], repeat(None))))
+    monkeypatch.setattr(interrupts, "raise_if_due", Mock(side_effect=chain([SoftTimeout()], repeat(None))))
     assert (finish(body).return_value, effects) == ("booked", ["book"])
 
 

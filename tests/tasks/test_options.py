@@ -20,7 +20,7 @@ from django_dhara.compat import InvalidTask, task_backends
 from django_dhara.database import sql
 from django_dhara.errors import SoftTimeout
 from django_dhara.models import Schedule, Task
-from django_dhara.run import soft_timeout
+from django_dhara.run import interrupts
 from django_dhara.schedules.define import write_declared
 from django_dhara.tasks import registry
 from django_dhara.testing import fire, run_all
@@ -235,30 +235,30 @@ def test_a_coroutine_goes_on_after_its_soft_timeout():
 
 
 def test_a_soft_timeout_never_reaches_the_next_run(monkeypatch):
-    monkeypatch.setattr(soft_timeout, "CHECK_SECONDS", 0.0001)
+    monkeypatch.setattr(interrupts, "CHECK_SECONDS", 0.0001)
 
     def race():
         """The first call ends at about the moment of its timeout. The second gives a late signal time to arrive."""
         for _ in range(200):
             with suppress(SoftTimeout):
-                soft_timeout.call(0.0005, lambda: time.sleep(0.0004))
-            soft_timeout.raise_if_due()
-            soft_timeout.call(60, lambda: time.sleep(0.0002))
+                interrupts.call(0.0005, lambda: time.sleep(0.0004))
+            interrupts.raise_if_due()
+            interrupts.call(60, lambda: time.sleep(0.0002))
 
     with ThreadPoolExecutor() as pool:
         beside = pool.submit(race)
         race()
         beside.result()
-    assert not soft_timeout._alarms
+    assert not interrupts._alarms
 
 
 def test_a_soft_timeout_waits_for_the_callbacks_of_a_commit(commits, monkeypatch):
-    monkeypatch.setattr(soft_timeout, "_interrupt_thread", lambda thread: None)
-    monkeypatch.setattr(soft_timeout, "_alarms", {threading.get_ident(): 0.0})
+    monkeypatch.setattr(interrupts, "_interrupt_thread", lambda thread: None)
+    monkeypatch.setattr(interrupts, "_alarms", {threading.get_ident(): 0.0})
     with transaction.atomic():
-        transaction.on_commit(soft_timeout.raise_if_due)
+        transaction.on_commit(interrupts.raise_if_due)
     with pytest.raises(SoftTimeout):
-        soft_timeout.raise_if_due()
+        interrupts.raise_if_due()
 
 
 def test_a_soft_timeout_is_not_swallowed_by_logging():
@@ -271,7 +271,7 @@ def test_a_soft_timeout_is_not_swallowed_by_logging():
         time.sleep(5)  # until the soft timeout interrupts it
 
     with pytest.raises(SoftTimeout):
-        soft_timeout.call(0.01, log_and_wait)
+        interrupts.call(0.01, log_and_wait)
 
 
 @pytest.mark.parametrize("module", ["logging_app.tasks", "psycopg_jobs", "importlib_extras.tasks"])
@@ -280,17 +280,15 @@ def test_a_soft_timeout_arrives_in_a_module_that_is_named_like_a_fragile_one(mod
         time.sleep(5)  # until the soft timeout interrupts it
 
     with pytest.raises(SoftTimeout):
-        soft_timeout.call(0.01, FunctionType(wait.__code__, {"__name__": module, "time": time}))
+        interrupts.call(0.01, FunctionType(wait.__code__, {"__name__": module, "time": time}))
 
 
 def test_a_soft_timeout_is_not_swallowed_by_a_log_handler_that_queries(monkeypatch):
-    monkeypatch.setattr(soft_timeout, "_interrupt_thread", lambda thread: None)
-    monkeypatch.setattr(soft_timeout, "_alarms", {threading.get_ident(): 0.0})
-    logging.StreamHandler(SimpleNamespace(write=lambda text: soft_timeout.raise_if_due())).emit(
-        logging.makeLogRecord({})
-    )
+    monkeypatch.setattr(interrupts, "_interrupt_thread", lambda thread: None)
+    monkeypatch.setattr(interrupts, "_alarms", {threading.get_ident(): 0.0})
+    logging.StreamHandler(SimpleNamespace(write=lambda text: interrupts.raise_if_due())).emit(logging.makeLogRecord({}))
     with pytest.raises(SoftTimeout):
-        soft_timeout.raise_if_due()
+        interrupts.raise_if_due()
 
 
 def test_a_soft_timeout_stops_the_tasks_of_a_group():
@@ -300,7 +298,7 @@ def test_a_soft_timeout_stops_the_tasks_of_a_group():
 
     async def left_over():
         with pytest.raises(SoftTimeout):
-            await soft_timeout.acall(0.01, wait())
+            await interrupts.acall(0.01, wait())
         return len(asyncio.all_tasks()) - 1
 
     assert asyncio.run(left_over()) == 0

@@ -4,7 +4,6 @@ from contextlib import closing
 from dataclasses import replace
 from math import inf
 from threading import Event, current_thread
-from time import monotonic
 from uuid import uuid4
 
 import pytest
@@ -12,8 +11,8 @@ import pytest
 from django_dhara import task
 from django_dhara.compat import task_backends
 from django_dhara.errors import TaskTimeout
-from django_dhara.run import overdue, suspects
-from django_dhara.run.process_executor import ProcessExecutor
+from django_dhara.lifecycle.suspicion import FIRST
+from django_dhara.run import interrupts, process_executor
 from django_dhara.run.signal_thread import SignalThread
 from django_dhara.states import HandedBack
 from django_dhara.worker import runs as claimed_runs
@@ -48,7 +47,7 @@ def take(runs, execute):
 def gather_all(runs):
     """Wait for all runs to end, and treat their functions as fast even if the machine was busy."""
     until(lambda: runs.gather() or not runs.is_busy)
-    runs._prefetch._mean_seconds = 0.0
+    runs.dispatcher._prefetch._mean_seconds = 0.0
 
 
 def test_large_arguments_reduce_the_prefetch(runs, take):
@@ -67,7 +66,7 @@ def test_worker_full_of_fast_functions_claims_no_async_tasks_until_they_stall(ru
     gather_all(runs)
     take(1010)
     assert runs.demand(None).limit == 0
-    runs._prefetch.stalled()
+    runs.dispatcher._prefetch.stalled()
     assert runs.demand(None).limit > 0
 
 
@@ -87,18 +86,20 @@ def test_the_lease_backup_sees_all_runs_while_outcomes_wait_for_the_database(run
     assert sorted(seen) == sorted(run.key for run in runs.runs)
 
 
-def test_a_suspect_process_that_is_not_ready_during_an_outage_does_not_stop_the_worker(runs, execute, monkeypatch):
-    monkeypatch.setattr(ProcessExecutor, "_new_child", lambda self: None)
-    runs.take(claim(execute, a_task(lost=1), WORKER), inf)
-    too_late = monotonic() + suspects.MAX_WAIT_SECONDS + 1
-    runs.suspend()
-    try:
-        runs.check(too_late)
-    finally:
-        runs.resume()
-    runs.check(too_late)
+@pytest.mark.parametrize(("has_outage", "verb"), [(True, "hand back"), (False, "complete")])
+def test_a_suspect_whose_child_fails_to_start_is_not_stranded(runs, take, monkeypatch, has_outage, verb):
+    monkeypatch.setattr(process_executor, "EXTRA_START_SECONDS", 0.0)
+    take(1, lost=1, suspicion=FIRST)
+    assert runs.dispatcher.suspects.isolated
+    until(lambda: not runs.dispatcher._pool.extra_slots)
+    if has_outage:
+        runs.suspend()
+    runs.dispatcher.check()
+    runs.resume()
     gather_all(runs)
-    assert [ending.outcome.verb for ending in runs.endings.values()] == ["hand back"]
+    assert [ending.outcome.verb for ending in runs.endings.values()] == [verb]
+    take(1, lost=1, suspicion=FIRST)
+    assert not runs.dispatcher.suspects.isolated  # no other child is tried for a while
 
 
 steps = {}
@@ -109,7 +110,7 @@ def outstay(*args, **kwargs):
     steps["started"].set()
     steps["go"].wait(60)
     try:
-        overdue.raise_if_superseded()
+        interrupts.raise_if_superseded()
         steps["query"] = "ran"
     except TaskTimeout:
         steps["query"] = "was stopped"
@@ -171,7 +172,7 @@ def test_ended_runs_wake_the_loop_only_if_no_write_is_scheduled_or_few_runs_are_
         runs._on_ended(run)
         return runs.is_urgent
 
-    monkeypatch.setattr(runs._plain, "submit", lambda run: None)
+    monkeypatch.setattr(runs.dispatcher._plain, "submit", lambda run: None)
     take(6)
     first, *others = runs.runs
     without_write = [runs.is_urgent, is_urgent_after(first)]

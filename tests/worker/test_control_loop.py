@@ -19,7 +19,7 @@ def worker():
     backend = task_backends["default"]
     worker = Worker(backend, backend.settings, QueueSelection("default"))
     worker._connector = Mock()
-    with closing(worker._waker), closing(worker._claimed):
+    with closing(worker._waker), closing(worker._runs):
         yield worker
 
 
@@ -37,13 +37,12 @@ def test_services_are_told_about_a_shortage_but_not_about_other_outages(worker, 
 @pytest.mark.parametrize("has_finished", [False, True])
 def test_a_stopping_worker_sleeps_only_while_the_settle_thread_is_writing(worker, monkeypatch, has_finished):
     def process_finished_job():
-        if worker._settler.process_finished_job.call_count == 2:  # the first call comes just too early
-            worker._claimed.endings, worker._settler.has_finished_job = [], False
+        worker._runs.endings = []
 
     monkeypatch.setattr(loop, "monotonic", lambda: 0.0)
     worker._session, worker._leases, worker.registration, worker._waker._select = Mock(), Mock(), Mock(), Mock()
-    worker._claimed = Mock(endings=["an outcome"])
+    worker._runs = Mock(endings=["an outcome"])
     worker._settler = Mock(has_finished_job=has_finished, due_at=Mock(return_value=inf))
     worker._settler.process_finished_job.side_effect = process_finished_job
-    worker._write_remaining()
+    worker._settle_remaining(Mock())
     assert worker._waker._select.call_count == (0 if has_finished else 1)

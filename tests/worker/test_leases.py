@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import replace
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
@@ -10,6 +11,7 @@ from django_dhara.compat import task_backends
 from django_dhara.database import sql
 from django_dhara.states import State
 from django_dhara.worker.lease import lease_backup_process, leases
+from django_dhara.worker.runs import ClaimedRuns
 from tests.support.rows import WORKER, a_task
 
 
@@ -19,7 +21,8 @@ def a_run_at_risk(**columns):
 
 def leases_of(*runs, on_lost=pytest.fail, **options):
     options = replace(task_backends["default"].settings, **options)
-    return leases.Leases(WORKER, Mock(runs=runs, endings={}), options, on_lost=on_lost, register=Mock())
+    table = Mock(runs=runs, endings={}, renewed=partial(ClaimedRuns.renewed, None))
+    return leases.Leases(WORKER, table, options, on_lost=on_lost, register=Mock())
 
 
 def test_after_an_outage_only_renewed_leases_are_extended_and_no_longer_at_risk(db, monkeypatch):

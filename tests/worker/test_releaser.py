@@ -18,7 +18,7 @@ from tests.support.rows import WORKER
 
 @pytest.fixture
 def coordinator():
-    return Mock(wanted=QueueSelection("default"), ended=[])
+    return Mock(wanted=QueueSelection("default"), claims_without_links=0)
 
 
 @pytest.fixture

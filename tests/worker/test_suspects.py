@@ -1,6 +1,5 @@
 """How a worker runs suspects: tasks that were running when another worker died."""
 
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -8,9 +7,8 @@ from django.core.management import call_command
 
 from django_dhara.lifecycle.suspicion import CLEARED, REPEATED
 from django_dhara.models import Task
-from django_dhara.run.suspects import SuspectProcess
 from django_dhara.states import State
-from django_dhara.worker.held_suspects import HeldSuspects
+from django_dhara.worker.claim.suspects import Suspects
 from tests.app.models import Effect
 from tests.support.rows import a_task
 
@@ -28,17 +26,12 @@ def test_worker_runs_suspects_without_pausing_between_them(transactional_db):
     assert Effect.objects.count() == 5
 
 
-def test_worker_gives_up_on_a_child_that_never_becomes_ready():
-    process = SuspectProcess(print, ring=print, fail=pytest.fail, max_tasks=0)
-    process.ground = SimpleNamespace(is_ready=False, take_back=lambda: ["the suspect"], close=lambda: None)
-    assert [run for second in range(30) for run in process.check(second, is_busy=True)] == ["the suspect"]
-
-
 @pytest.mark.parametrize("order", [("end", "drop"), ("drop", "end")], ids=["settled", "lease lost"])
 def test_with_memory_for_one_child_a_suspect_counts_until_its_function_and_its_lease_have_ended(order, monkeypatch):
     monkeypatch.setattr("django_dhara.health.memory.available", lambda: 0)
-    suspects, run = HeldSuspects(1, lambda: Mock(children=[])), Mock(claim=Mock(suspicion=REPEATED))
-    suspects.add(run, needs_child=True)
+    suspects, run = Suspects(1, Mock(extra_slots=0)), Mock(claim=Mock(suspicion=REPEATED))
+    suspects.add(run)
+    suspects.isolate(run)
     for method in order:
         assert suspects.demand(5, [], frozenset()).suspicion == CLEARED
         getattr(suspects, method)(run)
@@ -48,12 +41,7 @@ def test_with_memory_for_one_child_a_suspect_counts_until_its_function_and_its_l
 @pytest.mark.parametrize(("free_bytes", "takes_another"), [(0, False), (10**15, True)])
 def test_a_second_suspect_is_claimed_only_if_its_child_fits_in_memory(monkeypatch, free_bytes, takes_another):
     monkeypatch.setattr("django_dhara.health.memory.available", lambda: free_bytes)
-    suspects = HeldSuspects(2, lambda: Mock(children=[]))
-    suspects.add(Mock(claim=Mock(suspicion=REPEATED)), needs_child=True)
+    suspects = Suspects(2, Mock(extra_slots=0))
+    suspects.add(run := Mock(claim=Mock(suspicion=REPEATED)))
+    suspects.isolate(run)
     assert ("suspect" in suspects.demand(5, [], frozenset()).kinds) == takes_another
-
-
-def test_a_worker_that_stops_closes_all_its_processes_for_suspects():
-    processes = [Mock(), Mock()]
-    HeldSuspects(2, processes.copy().pop).close()
-    assert [process.close.call_count for process in processes] == [1, 1]

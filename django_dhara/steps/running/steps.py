@@ -31,7 +31,7 @@ from django_dhara.errors import (
     TaskCanceled,
     TaskFailed,
 )
-from django_dhara.run import soft_timeout
+from django_dhara.run.interrupts import raise_if_due
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps import differences, failures, path, values
 from django_dhara.steps.explain import WAIT_KINDS
@@ -415,7 +415,7 @@ class Steps:
             self.active = None
             if error is None:
                 self._used_names.add(name)
-                soft_timeout.raise_if_due()
+                raise_if_due()
 
         record, self.active = self._begin(kind, name), name
         return Block(record, leave)

@@ -6,11 +6,13 @@ Nothing is prefetched while functions are slow, and many tasks are prefetched wh
 from __future__ import annotations
 
 from collections.abc import Collection
+from time import monotonic
 from typing import NamedTuple
 
 from django_dhara.lifecycle.suspicion import REPEATED
 from django_dhara.run.executors import BRIEF_THREADS
 from django_dhara.tasks import registry
+from django_dhara.telemetry import log_lines
 
 #: Prefetched tasks should start within this many seconds. Prefetching more would only withhold tasks from other
 #: workers.
@@ -30,6 +32,8 @@ _CLAIM_WEIGHT = 4.0
 #: The duration assumed before any run has been measured, in seconds. It is long, so that the first claim only takes as
 #: many tasks as can start immediately.
 _UNKNOWN_MEAN = 1.0
+#: How long the worker skips the tasks of a function that it could not import.
+UNKNOWN_SECONDS = 60.0
 
 
 class Demand(NamedTuple):
@@ -164,3 +168,24 @@ class MixedClaimSizer:
         sizes = [plain / (1 - self._async_fraction)] if self._async_fraction < 0.999 else []
         sizes += [coroutines / self._async_fraction] if self._async_fraction > 0.001 else []
         return int(min(sizes))
+
+
+class UnknownFunctions:
+    """The functions that this worker could not import. For a while, they are left to workers with newer code."""
+
+    def __init__(self) -> None:
+        #: The time until which each function is excluded from claims, by the monotonic clock.
+        self._until: dict[str, float] = {}
+
+    def add(self, path: str, reason: BaseException | None) -> None:
+        """Exclude the function's tasks from claims, and log the reason the first time."""
+        if path not in self._until:
+            log_lines.FUNCTION_UNKNOWN.log(function=path, reason=reason, seconds=UNKNOWN_SECONDS)
+        self._until[path] = monotonic() + UNKNOWN_SECONDS
+
+    def paths(self) -> list[str]:
+        """Return the paths of the functions that are currently excluded from claims."""
+        if self._until:
+            now = monotonic()
+            self._until = {path: expiry for path, expiry in self._until.items() if expiry > now}
+        return list(self._until)

@@ -33,7 +33,6 @@ class Burst:
 
     Args:
         wanted: the queues that the worker serves.
-        coordinator: the object that makes the worker's claims.
         fail: called with an error message if due tasks stay locked for too long.
     """
 
@@ -46,7 +45,7 @@ class Burst:
         fail: FailCallback,
     ) -> None:
         self._alias, self._queues, self._fail = options.database, wanted, fail
-        self._claimed, self._claim_scope, self._coordinator = claimed, coordinator.scope, coordinator
+        self._runs, self._coordinator = claimed, coordinator
         self.is_over = False
         self._deadline = inf
 
@@ -55,20 +54,13 @@ class Burst:
 
         This is only checked when the worker is idle and the last claim found nothing.
         """
-        demand = self._claimed.demand(None)
-        if self._claimed.is_busy or self._claimed.endings:
+        if self._runs.is_busy or self._runs.endings:
             self._deadline = inf
             return False
-        if self._coordinator.has_settled:  # recent runs may have enqueued or unblocked held tasks
-            self._coordinator.has_settled = False
-            self._coordinator.wake()
-        if not self._claimed.is_ready or not demand.kinds <= self._claim_scope.exhausted_kinds:
-            return False
-        limit_claimer = self._coordinator.limit_claimer
-        if self._coordinator.notes and limit_claimer.has_work_within(demand.left_out, MAX_WAIT_SECONDS):
+        if not self._coordinator.is_exhausted(MAX_WAIT_SECONDS):
             return False
         due_tasks = lifecycle.get_due_tasks(
-            execute, self._alias, self._queues, limit=MAX_LISTED_TASKS, unknown=demand.left_out
+            execute, self._alias, self._queues, limit=MAX_LISTED_TASKS, unknown=self._runs.demand(None).left_out
         )
         self.is_over = not due_tasks
         self._deadline = min(self._deadline, monotonic() + MAX_WAIT_SECONDS)
@@ -77,7 +69,7 @@ class Burst:
                 f"ready tasks have been locked by other transactions for {MAX_WAIT_SECONDS:g} s: "
                 f"{_format_tasks(due_tasks)}"
             )
-        self._claim_scope.reset()
+        self._coordinator.rescan()
         return bool(due_tasks)
 
 

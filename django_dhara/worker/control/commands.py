@@ -35,13 +35,12 @@ class Commands:
     """Executes the commands sent to this worker and stores the responses.
 
     Args:
-        runs: the runs that the worker has claimed.
         stop: a callback that starts a graceful shutdown.
         wake: a callback that wakes the control loop.
     """
 
     def __init__(self, runs: ClaimedRuns, stop: Callable[[], None], wake: Callable[[], None]) -> None:
-        self._claimed, self._stop, self._wake = runs, stop, wake
+        self._runs, self._stop, self._wake = runs, stop, wake
         #: The deadline of each command that is still waiting for its response, by command id.
         self._deadlines: dict[int, float] = {}
         #: The (command id, response) pairs that other threads have produced.
@@ -97,13 +96,13 @@ class Commands:
         return f"this worker does not support the command {command.verb}"
 
     def _find_run(self, argument: Any) -> Any:
-        return self._claimed.find(UUID(argument["task"]), int(argument["lease"]))
+        return self._runs.find(UUID(argument["task"]), int(argument["lease"]))
 
     def _cancel(self, argument: Any) -> str:
         run = self._find_run(argument)
         if run is None:
             return "not running here"
-        self._claimed.cancel(run)
+        self._runs.cancel(run)
         return "told"
 
     def _collect_stacks(self, command: WorkerCommand) -> Any:
@@ -112,7 +111,7 @@ class Commands:
             run = self._find_run(command.argument)
             if run is None:
                 return stacks.ELSEWHERE
-            self._request_stacks(command, lambda callback: self._claimed.show_stack(run, callback))
+            self._request_stacks(command, lambda callback: self._runs.show_stack(run, callback))
         else:
             self._request_stacks(command, lambda callback: stacks.request_stack(callback, stacks.format_all_stacks))
         return None

@@ -26,13 +26,20 @@ class Drain:
 
     def __init__(self, worker: Registration, seconds: float) -> None:
         self._registration, self._seconds = worker, seconds
-        #: Whether the worker has been asked to stop. Any thread may set this.
+        #: Whether the worker has been asked to stop.
         self.is_requested = False
         #: The number of stop signals received. The second one interrupts the running functions at once.
         self.signals = 0
         #: The monotonic time at which running functions will be interrupted, or None until the drain begins.
         self._deadline: float | None = None
         self._is_written = False
+
+    def request(self) -> None:
+        """Safe to call from any thread."""
+        self.is_requested = True
+
+    def count_signal(self) -> None:
+        self.signals += 1
 
     @property
     def is_due(self) -> bool:

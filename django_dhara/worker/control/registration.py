@@ -37,18 +37,12 @@ ON CONFLICT (id) DO NOTHING
 _MARK_DRAINING = "/* dhara:draining */ UPDATE dhara_worker SET draining_at = statement_timestamp() WHERE id = %(id)s"
 _MARK_STOPPED = "/* dhara:stopped */ UPDATE dhara_worker SET stopped_at = statement_timestamp() WHERE id = %(id)s"
 _UPDATE_SLOTS = "/* dhara:slots */ UPDATE dhara_worker SET concurrency = %(slots)s WHERE id = %(id)s"
-_HAS_MEMORY_COLUMN = """/* dhara:has_memory */
-SELECT 1 FROM pg_attribute
-WHERE attrelid = to_regclass('dhara_worker') AND attname = 'memory_bytes' AND NOT attisdropped
-"""
 #: Updates the worker's memory usage. The update is skipped if the row is locked, for example by a heartbeat.
 _UPDATE_MEMORY = """/* dhara:memory */
 UPDATE dhara_worker SET memory_bytes = %(memory)s
 WHERE id = (SELECT id FROM dhara_worker WHERE id = %(id)s FOR NO KEY UPDATE SKIP LOCKED)
 RETURNING 1
 """
-#: How often to check whether the `memory_bytes` column exists. The first release's schema does not have it.
-COLUMN_CHECK_SECONDS = 60.0
 #: Memory usage is only written when it has changed by more than this fraction.
 MEMORY_STEP = 0.01
 
@@ -60,8 +54,7 @@ class Registration:
         self.host, self.pid = socket.gethostname(), os.getpid()
         self.name = name or f"{self.host}:{self.pid}"
         self._id, self._options, self._selection = id_, options, wanted
-        self._memory_at = self._check_column_at = 0.0
-        self._has_memory_column = False
+        self._memory_at = 0.0
         #: The memory usage last written to the row, in bytes.
         self._memory = 0
         #: The number of slots stored in the row, or None if unknown.
@@ -98,7 +91,7 @@ class Registration:
             return
         backend = self._selection.backend
         known_queues = {*task_backends[backend].queues, *registry.queues(backend)}
-        with suppress(Busy, psycopg.Error):  # the warning is optional, and the query may fail on an older schema
+        with suppress(Busy, psycopg.Error):  # the warning is optional
             for queue in sorted(configured_queues - known_queues):
                 if not fleet.is_in_tables(execute, backend, queue, workers=False):
                     log_lines.QUEUE_UNKNOWN.log(worker=self.name, queue=queue)
@@ -126,19 +119,11 @@ class Registration:
         if now < self._memory_at:
             return
         self._memory_at = now + self._options.renew_seconds
-        if not self._has_memory_column and now >= self._check_column_at:
-            self._check_column_at = now + COLUMN_CHECK_SECONDS
-            self._has_memory_column = bool(execute(_HAS_MEMORY_COLUMN, {}))
-        memory_bytes = memory.resident(children) if self._has_memory_column else None
-        if memory_bytes is not None and abs(memory_bytes - self._memory) > memory_bytes * MEMORY_STEP:
-            self._write_memory(execute, memory_bytes)
-
-    def _write_memory(self, execute: Execute, resident: int) -> None:
-        try:
-            if execute(_UPDATE_MEMORY, {"id": self._id, "memory": resident}):
-                self._memory = resident
-        except psycopg.errors.UndefinedColumn:  # the migration was reversed
-            self._has_memory_column, self._memory = False, 0
+        used = memory.resident(children)
+        if used is None or abs(used - self._memory) <= used * MEMORY_STEP:
+            return
+        if execute(_UPDATE_MEMORY, {"id": self._id, "memory": used}):
+            self._memory = used
 
     def mark_draining(self, execute: Execute) -> None:
         execute(_MARK_DRAINING, {"id": self._id})

@@ -7,11 +7,16 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from math import inf
 from selectors import EVENT_READ, DefaultSelector
+from time import monotonic
 from types import FrameType
 from typing import Any
 
 from django_dhara.worker.lease import lease_backup_process
+
+#: Two due times. With `NOW`, the loop goes on without even looking at its pipe.
+NOW, NEVER = -inf, inf
 
 
 class Waker:
@@ -37,16 +42,16 @@ class Waker:
             except BlockingIOError:
                 return  # if the pipe is full, the loop will wake up anyway
 
-    def wait(self, seconds: float, socket: int | None, has_work: Callable[[], bool]) -> None:
-        """Sleep for at most `seconds`, unless `has_work` reports that there is pending work.
+    def sleep_until(self, due_at: Callable[[], float], socket: int | None = None) -> None:
+        """Sleep until the monotonic time that `due_at` returns, at the latest.
 
-        The loop is marked as asleep before the callback runs, so new work cannot be missed: either the callback sees
-        it, or it wakes the loop.
+        The loop is marked as asleep before that call, so new work cannot be missed: either `due_at` sees it, or it
+        wakes the loop.
         """
         self.is_asleep = True
         try:
-            if not has_work():
-                self._select(seconds, socket)
+            if (when := due_at()) > NOW:
+                self._select(max(when - monotonic(), 0), socket)
         finally:
             self.is_asleep = False
 
@@ -54,7 +59,7 @@ class Waker:
         if socket is not None:
             self._selector.register(socket, EVENT_READ)
         try:
-            for key, _ in self._selector.select(max(seconds, 0)):
+            for key, _ in self._selector.select(seconds):
                 if key.fd == self.reader:
                     self._drain_pipe()
         finally:

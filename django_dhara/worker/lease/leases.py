@@ -9,7 +9,6 @@ from uuid import UUID
 
 from django_dhara import lifecycle
 from django_dhara.conf import Options
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.session import BUSY_SECONDS, Busy
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle.reclaim import reclaim
@@ -29,7 +28,6 @@ class Leases:
     """The leases of a worker's runs.
 
     Args:
-        runs: the runs that the worker has claimed.
         on_lost: called with each run whose lease was lost to another process.
         register: called to insert the worker's row if it turns out to be missing.
     """
@@ -43,7 +41,7 @@ class Leases:
         on_lost: Callable[[Run], None],
         register: Callable[[Execute], None],
     ) -> None:
-        self._worker, self._claimed, self._options = worker, runs, options
+        self._worker, self._runs, self._options = worker, runs, options
         self._on_lost, self._register = on_lost, register
         self._batch_size = BatchSize(MAX_RENEWAL_BATCH)
         #: When to check again, by the monotonic clock.
@@ -58,24 +56,24 @@ class Leases:
         if now < self.due_at:
             return
         self.due_at = now + self._options.renew_seconds / 2
-        due_runs = self._claimed.to_renew(now + self._options.lease_seconds * 2 / 3)
+        due_runs = self._runs.to_renew(now + self._options.lease_seconds * 2 / 3)
         if due_runs or self.is_late or now >= self._heartbeat_at:
             self._renew(execute, due_runs)
 
     def renew_all(self, execute: Execute) -> None:
         """Renew all leases after an outage, even expired ones."""
         self.reclaim(execute)
-        self._renew(execute, self._claimed.runs)
+        self._renew(execute, self._runs.runs)
 
     def reclaim(self, execute: Execute) -> None:
         """Restore any claims that were lost in a database crash.
 
         After reconnecting, call this before writing anything else about a run.
         """
-        options, runs = self._options, self._claimed.runs
-        if not runs or options.durable_claims or not supports_held_tasks(execute):
+        options, runs = self._options, self._runs.runs
+        if not runs or options.durable_claims:
             return
-        leases, endings = [run.key for run in runs], self._claimed.endings
+        leases, endings = [run.key for run in runs], self._runs.endings
         refused_keys = reclaim(
             execute, self._worker, leases, lease_seconds=options.lease_seconds, max_lost=options.max_lost
         )
@@ -83,14 +81,14 @@ class Leases:
         for run, ending in endings.items():
             # Invalidate the outcome of a refused run, because a new claim of its task could reuse the lease number.
             if run.key in refused_keys:
-                endings[run] = ending._replace(lease=NO_LEASE)
+                self._runs.replace_ending(run, ending._replace(lease=NO_LEASE))
 
     def _mark_refused_as_lost(self, runs: Iterable[Run], refused: set[tuple[UUID, int]]) -> None:
         # Skip runs that have already ended. Their renewal may have been refused only because they were settled by a
         # statement whose response never arrived. The next write of their outcomes detects that.
         for run in runs:
-            if run.key in refused and run not in self._claimed.endings:
-                self._claimed.lose(run)
+            if run.key in refused and run not in self._runs.endings:
+                self._runs.lose(run)
                 self._on_lost(run)
 
     def _renew(self, execute: Execute, runs: Iterable[Run]) -> None:
@@ -114,7 +112,7 @@ class Leases:
         self._heartbeat_at = sent_at + self._options.renew_seconds
         for run in runs:
             if run.key in result.renewed:
-                run.lease_ends, run.at_risk = sent_at + self._options.lease_seconds, False
+                self._runs.renewed(run, sent_at + self._options.lease_seconds)
         self._mark_refused_as_lost(runs, result.refused)
         if not result.registered:
             self._register(execute)

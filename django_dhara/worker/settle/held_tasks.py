@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING
 from uuid import UUID
@@ -16,7 +15,6 @@ from uuid import UUID
 from django_dhara import stats
 from django_dhara.conf import Options
 from django_dhara.database import notify
-from django_dhara.database.schema import KnownTables
 from django_dhara.database.session import BUSY_SECONDS
 from django_dhara.database.sql import Execute
 from django_dhara.flows import sweep, waits
@@ -27,9 +25,10 @@ from django_dhara.lifecycle.expire import OVERDUE, DecidedTask, expire
 from django_dhara.limits import rules
 from django_dhara.limits.claim import PENDING_LIMITED, hold_again
 from django_dhara.limits.claim_planner import FIRST_LANE
-from django_dhara.states import State
+from django_dhara.states import FINAL, State
 from django_dhara.tasks import registry
 from django_dhara.tasks.shards import is_sharded
+from django_dhara.worker.settling import SettleListener
 
 if TYPE_CHECKING:
     from django_dhara.worker.claims import ClaimCoordinator
@@ -47,16 +46,15 @@ OWN_CALLERS = 200
 
 #: In a project without limits and flows, this is the only statement that the sweep runs, once every SWEEP_SECONDS.
 _HAS_SWEEP_WORK = f"""/* dhara:has_held */
-SELECT EXISTS ({FIRST_LANE} OFFSET 0), EXISTS ({PENDING_LIMITED}), EXISTS ({OVERDUE} OFFSET 0), {sweep.HAS_WORK}
+SELECT EXISTS ({FIRST_LANE} OFFSET 0), EXISTS ({PENDING_LIMITED}), EXISTS ({OVERDUE} OFFSET 0), {sweep.HAS_WORK},
+       {waits.HAS_CALLERS}, {waits.HAS_MESSAGES}
 """
-_HAS_SWEEP_WORK_WITH_STEPS = f"{_HAS_SWEEP_WORK}, {waits.HAS_CALLERS}, {waits.HAS_MESSAGES}"
 
 
-class Releaser:
+class Releaser(SettleListener):
     """Releases tasks whose dependencies have ended, cancels expired tasks, and saves the limits defined in code.
 
     Args:
-        coordinator: the object that makes the worker's claims.
         run_on_signal_thread: a callback that runs user code on another thread.
     """
 
@@ -86,37 +84,42 @@ class Releaser:
         self._declared_count = 0
         #: True until this worker has finished its first sweep.
         self._is_starting = True
-        self._tables = KnownTables()
+        #: The tasks that have ended in this worker, and the coordinator's `claims_without_links` at that time.
+        self._ended: list[UUID] = []
+        self._claims_without_links = 0
         self._last_caller = UUID(int=0)
 
     @property
     def due_at(self) -> float:
         """When to call `tick` next, by the monotonic clock."""
-        if self._coordinator.notes is None:
-            return inf
-        has_work = self._advance or (self._coordinator.ended and self._coordinator.notes.has_links)
+        has_work = self._advance or (self._coordinator.notes.has_links and self._possible_upstreams())
         return 0.0 if has_work else self._sweep_at
 
     @property
     def is_waiting(self) -> bool:
         """Whether there is unfinished work that a `--burst` worker must do before it exits."""
-        return self._coordinator.notes is not None and (self._is_starting or not self.due_at)
+        return self._is_starting or not self.due_at
 
     def settled(self, claim: Claim, state: State) -> None:
         """Record that a run was settled, so that tasks waiting on that task or on its limits can proceed."""
-        self._coordinator.has_settled = True
-        if claim.line:
-            self._coordinator.limit_claimer.free(claim.line)
-        if state is State.HELD:
-            self._coordinator.expect_held_tasks()
-        elif state is State.PENDING:  # it may be due before the next poll, and only a claim finds that out
-            self._coordinator.wake()
-        else:
-            self._coordinator.ended.append(claim.id)
+        self._coordinator.settled(claim, state)
+        if state in FINAL:
+            self._possible_upstreams().append(claim.id)
             if registry.followers and (followers := registry.followers.get((claim.function, state))):
                 for follower in followers.values():
                     alias = self._backend if is_sharded(follower.backend) else follower.backend
                     self._to_wake.add((alias, follower.queue_name))
+
+    def rescued(self, tasks: list[UUID]) -> None:
+        """Record that the reaper has requeued or ended these tasks."""
+        self._possible_upstreams().extend(tasks)
+        self._coordinator.wake()
+
+    def _possible_upstreams(self) -> list[UUID]:
+        """Return the ended tasks. They are forgotten when a later claim reports that no task waits for another."""
+        if self._claims_without_links != self._coordinator.claims_without_links:
+            self._claims_without_links, self._ended = self._coordinator.claims_without_links, []
+        return self._ended
 
     def handed_back(self, claim: Claim) -> None:
         """Record that this worker has requeued a task without starting it, so that other workers are woken."""
@@ -132,8 +135,6 @@ class Releaser:
     def tick(self, execute: Execute) -> None:
         """Do one step of the work that is due: wake workers, declare limits, release tasks and sweep."""
         self._wake_workers(execute)
-        if self._coordinator.notes is None:
-            return
         if registry.limited and (len(registry.limited) != self._declared_count or monotonic() >= self._declare_at):
             self._declared_count, self._declare_at = len(registry.limited), monotonic() + BUSY_SECONDS
             rules.declare(execute, self._backend, rules.limits_in_code(self._backend), [self._worker])
@@ -145,9 +146,9 @@ class Releaser:
 
     def follow_up(self, execute: Execute) -> None:
         """Release or cancel the dependents of the tasks that have ended in this worker."""
-        if self._coordinator.notes and self._coordinator.notes.has_links:
-            self._advance.ended.update(self._coordinator.ended)
-            self._coordinator.ended.clear()
+        if self._coordinator.notes.has_links:
+            self._advance.ended.update(self._possible_upstreams())
+            self._ended.clear()
         while self._thread_results:
             ended_ids, remaining_work = self._thread_results.popleft()
             self._advance.ended = self._advance.ended.difference(ended_ids) | remaining_work.ended
@@ -160,7 +161,7 @@ class Releaser:
 
     def follow_up_in_thread(self, execute: Execute, ended: list[UUID]) -> None:
         """Like `follow_up`, but on the settle thread, so that the control loop can keep claiming."""
-        if (notes := self._coordinator.notes) and notes.has_links:
+        if self._coordinator.notes.has_links:
             advance = Advance(ended)
             try:
                 advance.decided = advance.run(execute, THREAD_STEP_SECONDS)
@@ -169,9 +170,8 @@ class Releaser:
 
     def _sweep(self, execute: Execute) -> None:
         is_starting, self._is_starting = self._is_starting, False
-        has_limited, has_pending_limited, has_overdue, has_waiting, has_callers, has_messages = self._tables.run(
-            self._find_sweep_work, execute
-        )
+        [work] = execute(_HAS_SWEEP_WORK, {"backend": self._backend})
+        has_limited, has_pending_limited, has_overdue, has_waiting, has_callers, has_messages = work
         receivers = waits.tasks_with_messages(execute, limit=BATCH) if has_messages else []
         self._advance.suspended.update(receivers, self._next_callers(execute) if has_callers else ())
         held_count = hold_again(execute, self._backend, limit=BATCH) if has_pending_limited else 0
@@ -185,14 +185,10 @@ class Releaser:
             self._sweep_at, has_more = monotonic() + STEP_SECONDS, True
         self._is_starting = is_starting and has_more
 
-    def _find_sweep_work(self, execute: Execute) -> tuple[bool, ...]:
-        statement = _HAS_SWEEP_WORK_WITH_STEPS if waits.has_table(execute) else f"{_HAS_SWEEP_WORK}, false, false"
-        return execute(statement, {"backend": self._backend})[0]
-
     def _next_callers(self, execute: Execute) -> list[UUID]:
         """Return a few of the tasks that wait in `context.run()`, in rotation.
 
-        The shared sweep checks all of them, but a worker of the previous release may get all of that sweep's turns.
+        The shared sweep checks all of them, but a worker of an older release may get all of that sweep's turns.
         Such a worker wakes no callers, not even those of the tasks that it has run itself.
         """
         callers = waits.callers(execute, str(self._last_caller), limit=OWN_CALLERS)

@@ -16,12 +16,15 @@ from django_dhara.lifecycle import Report
 from django_dhara.lifecycle.running import decide_starts
 from django_dhara.logs.lines import Line
 from django_dhara.logs.writer import LogWriter
-from django_dhara.run import soft_timeout
+from django_dhara.run import interrupts
 from django_dhara.run.state import Run
 from django_dhara.telemetry import log_lines
+from django_dhara.worker.control.waker import NEVER, NOW
 
 #: A task that can expire waits at most this long for its start to be recorded. No statement may take longer.
 MAX_START_SECONDS = 10.0
+#: How often progress is written.
+PROGRESS_SECONDS = 0.5
 
 
 class _PendingReport:
@@ -49,6 +52,7 @@ class Reports:
 
     def __init__(self, wake: Callable[[], None]) -> None:
         self._wake = wake
+        self._write_at = 0.0
         self._progress: dict[Run, str] = {}
         #: The runs whose progress the last write had to skip, because another transaction had locked the task's row.
         self.skipped_runs: set[Run] = set()
@@ -75,7 +79,7 @@ class Reports:
 
     def log(self, run: Run, line: Line) -> None:
         self.logs.add(run, line)
-        soft_timeout.raise_after_logging()
+        interrupts.raise_after_logging()
 
     def checkpoint(self, run: Run, text: str) -> None:
         report = _PendingReport(run, text)
@@ -92,6 +96,15 @@ class Reports:
 
     def __bool__(self) -> bool:
         return bool(self._progress or self._checkpoints or self._starts)
+
+    @property
+    def due_at(self) -> float:
+        return NOW if self.is_urgent else self._write_at if self._progress else NEVER
+
+    def write_if_due(self, execute: Execute) -> None:
+        if monotonic() >= self.due_at:
+            self._write_at = monotonic() + PROGRESS_SECONDS
+            self.write(execute)
 
     def has_progress_for(self, runs: Iterable[Run]) -> bool:
         """Return whether any of these runs has unwritten progress."""

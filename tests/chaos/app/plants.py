@@ -88,8 +88,8 @@ def _settle_once():
 
     @wraps(on_disconnected)
     def forgets(self, error):
-        for run in list(self._claimed.endings):
-            self._claimed.forget(run)
+        for run in list(self._runs.endings):
+            self._runs.forget(run)
         on_disconnected(self, error)
 
     Worker._on_disconnected = forgets

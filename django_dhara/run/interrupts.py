@@ -1,8 +1,12 @@
-"""Raises `SoftTimeout` once in a function that has run for too long, so that the function can save its work.
+"""Interrupts a running function by raising an exception in it, at a place where that does no harm.
 
-In a coroutine, the exception is raised at the current `await`. On the main thread, where a child process runs its
-functions, it is raised by a signal handler, which also interrupts blocking calls. On other threads it is raised the
-next time they run Python code.
+- A soft timeout raises `SoftTimeout` once, so that the function can save its work. In a coroutine, it is raised at the
+  current `await`. On the main thread, where a child process runs its functions, it is raised by a signal handler,
+  which also interrupts blocking calls. On other threads it is raised the next time they run Python code.
+- A timeout cannot stop a thread. So that the thread does not write while the task's next attempt runs, its next query
+  or commit through Django raises `TaskTimeout`, which rolls back its transaction. The exception is raised only once,
+  so that the function can still run cleanup queries.
+- A cancellation raises `CancelledError` in a child process, in such a way that its connections stay usable.
 """
 
 from __future__ import annotations
@@ -12,17 +16,24 @@ import ctypes
 import signal
 import sys
 import threading
+from asyncio import CancelledError
 from collections.abc import Callable, Coroutine
 from functools import cache, wraps
 from time import monotonic, sleep
 from traceback import walk_stack
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from psycopg import Cursor, ServerCursor
 
-from django_dhara.errors import SoftTimeout
+from django_dhara.database import commits
+from django_dhara.errors import SoftTimeout, TaskTimeout
 from django_dhara.run import stacks
+from django_dhara.signals import current_run
+from django_dhara.states import Outcome, TimedOut
+
+if TYPE_CHECKING:
+    from django_dhara.run.state import Run
 
 #: How often, in seconds, the watcher thread checks for expired soft timeouts while any are active.
 CHECK_SECONDS = 0.02
@@ -46,6 +57,11 @@ _UNINTERRUPTIBLE = (
 #: `on_commit` callbacks.
 _CALLBACKS = {"on_commit", "run_and_clear_commit_hooks", "send_robust"}
 
+#: Raising `CancelledError` inside these packages would leave a query or a transaction unfinished.
+_DATABASE_PACKAGES = ("psycopg", "django.db.backends", "django.db.transaction")
+#: A cancellation is postponed for at most this long while the function is in the middle of a database operation.
+MAX_POSTPONED_SECONDS = 1.0
+
 #: Each thread's deadline, as a monotonic time. To ensure that `SoftTimeout` is raised only once, the exception may only
 #: be raised by the code that removes the thread's entry.
 _alarms: dict[int, float] = {}
@@ -53,7 +69,10 @@ _lock = threading.Lock()
 _watcher: threading.Thread | None = None
 
 
-def call(seconds: float, function: Callable[[], Any]) -> Any:
+# -------------------------------------------------------------------------------------------------------- soft timeouts
+
+
+def call_with_soft_timeout(seconds: float, function: Callable[[], Any]) -> Any:
     """Call a synchronous function with a soft timeout."""
     _patch_cursors()
     thread = threading.current_thread()
@@ -169,7 +188,7 @@ def _can_raise_in(frame: FrameType | None) -> bool:
     """Whether this frame is inside the task function, and not inside code that must not be interrupted."""
     for depth, (stack_frame, _) in enumerate(walk_stack(frame) if frame else ()):
         if stack_frame.f_globals is globals():
-            return stack_frame.f_code is call.__code__ and depth > 0
+            return stack_frame.f_code is call_with_soft_timeout.__code__ and depth > 0
         if _is_in_package(stack_frame, *_UNINTERRUPTIBLE) or stack_frame.f_code.co_name in _CALLBACKS:
             break
     return False
@@ -180,13 +199,13 @@ def _is_in_package(frame: FrameType, *packages: str) -> bool:
     return any(module.startswith(f"{package}.") for package in packages)
 
 
-async def acall(seconds: float, coroutine: Coroutine[Any, Any, Any]) -> Any:
+async def acall_with_soft_timeout(seconds: float, coroutine: Coroutine[Any, Any, Any]) -> Any:
     """Await a coroutine with a soft timeout."""
     timed_coroutine = _TimedCoroutine(coroutine)
     timer = asyncio.get_running_loop().call_later(seconds, timed_coroutine.expire)
     try:
         return await timed_coroutine
-    except asyncio.CancelledError as error:
+    except CancelledError as error:
         if timed_coroutine.consume_cancellation():
             raise SoftTimeout from error
         raise
@@ -221,11 +240,7 @@ class _TimedCoroutine:
     def throw(self, error: BaseException) -> Any:
         # A TaskGroup only cancels its subtasks if it receives a real CancelledError.
         modules = {frame.f_globals.get("__name__") for frame, _ in stacks.coroutine_frames(self._coroutine)}
-        if (
-            isinstance(error, asyncio.CancelledError)
-            and "asyncio.taskgroups" not in modules
-            and self.consume_cancellation()
-        ):
+        if isinstance(error, CancelledError) and "asyncio.taskgroups" not in modules and self.consume_cancellation():
             error = SoftTimeout()
         return self._coroutine.throw(error)
 
@@ -233,3 +248,109 @@ class _TimedCoroutine:
         """Return whether the soft timeout was the only cause of the cancellation. This returns True at most once."""
         has_expired, self._has_expired = self._has_expired, False
         return has_expired and not self._task.uncancel()
+
+
+# ------------------------------------------------------------------------------------------------------------- timeouts
+
+
+def supersede_if_retried(run: Run, outcome: Outcome | None) -> None:
+    """Mark a timed-out run as superseded if another attempt will follow. Call this before settling the outcome.
+
+    If this was the last attempt, the run is not marked, and is allowed to finish its work. A run that has lost its
+    lease has no outcome, and is always marked.
+    """
+    has_attempts = run.claim.failures + 1 < run.claim.max_attempts
+    run.is_superseded = run.lost or (isinstance(outcome, TimedOut) and has_attempts and not run.canceled)
+
+
+def allow_cleanup_queries(run: Run) -> None:
+    """Let a canceled `async def` function run queries while it cleans up. Call this before canceling the function.
+
+    The function gets a CancelledError, so only a `sync_to_async` call that is already running needs to be stopped.
+    Later calls belong to the function's cleanup. All of them run on one thread, in the order they were submitted.
+    """
+    if run.sync_context is None:
+        run.was_stopped = True
+    else:
+        run.sync_context.submit(setattr, run, "was_stopped", True)
+
+
+def raise_if_superseded() -> None:
+    """Raise TaskTimeout, once, if the current run has timed out and will be retried. Call this before each query."""
+    run = current_run.get()
+    if run is not None and run.is_superseded and not run.was_stopped and not would_be_swallowed():
+        run.was_stopped = True
+        raise TaskTimeout(f"the run has exceeded its timeout of {run.timeout:g} s, and the task will be retried")
+
+
+def guard_commit(connection: Any, commit: Callable[[], None]) -> None:
+    """Wrap `commit()` with the same check as queries, because commits do not pass through execute wrappers."""
+    if not connection.in_atomic_block:
+        with commits.rollback_on_error(connection):
+            raise_if_superseded()
+    commit()
+
+
+# -------------------------------------------------------------------------------------------------------- cancellations
+
+
+class Canceler:
+    """Cancels the synchronous function on the main thread of a child process, by sending that thread SIGTERM.
+
+    Args:
+        is_running: returns whether a run's function is still running.
+    """
+
+    def __init__(self, is_running: Callable[[Run], bool]) -> None:
+        self._is_running = is_running
+        self._run: Run | None = None
+        #: True if the signal arrived during a database operation, and so has to be sent again.
+        self._is_postponed = False
+        self._deadline = 0.0
+
+    def cancel(self, run: Run) -> None:
+        self._run, self._deadline = run, monotonic() + MAX_POSTPONED_SECONDS
+        threading.Thread(target=self._resend_signal, args=(run,), name="dhara-stop", daemon=True).start()
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+
+    def _resend_signal(self, run: Run) -> None:
+        while self._run is run and self._is_running(run):
+            if self._is_postponed:
+                self._is_postponed = False
+                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+            sleep(0.005)
+
+    def on_signal(self, frame: FrameType | None) -> None:
+        """Raise CancelledError in the function, the same exception that `async def` functions get."""
+        exception = exception_for(frame)
+        if exception is None and monotonic() < self._deadline:
+            self._is_postponed = self._run is not None
+        else:
+            self.raise_if_canceled(exception or CancelledError)
+
+    def raise_if_canceled(self, exception: type[CancelledError] = CancelledError) -> None:
+        run, self._run = self._run, None
+        if run is not None and self._is_running(run):
+            raise exception
+
+
+class QueryInterrupted(CancelledError, KeyboardInterrupt):
+    """A CancelledError raised during a query.
+
+    It also subclasses KeyboardInterrupt, because only that exception makes psycopg cancel the query cleanly and read
+    the server's response.
+    """
+
+
+def exception_for(frame: FrameType | None) -> type[CancelledError] | None:
+    """Return the exception to raise in this frame.
+
+    Return None if a database operation is in progress, in which case the caller must try again later.
+    """
+    if frame is None:
+        return CancelledError
+    is_waiting = _is_in_package(frame, "psycopg.connection") and frame.f_code.co_name == "wait"
+    if is_waiting or _is_in_package(frame, "psycopg.waiting"):
+        return QueryInterrupted
+    is_in_database = any(_is_in_package(caller, *_DATABASE_PACKAGES) for caller, _ in walk_stack(frame))
+    return None if is_in_database else CancelledError

@@ -1,0 +1,192 @@
+"""Passes each run to a thread, the event loop or a child process, and knows how many more runs they can take."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from django_dhara.conf import Options
+from django_dhara.health.memory_limits import child_limits
+from django_dhara.run.async_executor import AsyncExecutor
+from django_dhara.run.executors import DoneCallback, Executor, FailCallback, ThreadExecutor
+from django_dhara.run.process_executor import ProcessExecutor
+from django_dhara.run.signal_thread import SignalThread
+from django_dhara.run.state import Run
+from django_dhara.tasks import registry
+from django_dhara.telemetry import log_lines
+from django_dhara.worker.claim.prefetch import Demand, MixedClaimSizer, Prefetch
+from django_dhara.worker.claim.suspects import Suspects
+
+#: A claimed task that has not started after this many seconds is requeued, because another worker may be idle.
+STALE_SECONDS = 0.25
+
+
+class Dispatcher:
+    """Owns everything in a worker that runs user code: the executors, and the thread for signal receivers.
+
+    Args:
+        done: called with each run whose function has ended, on any thread.
+    """
+
+    def __init__(self, options: Options, done: DoneCallback, wake: Callable[[], None], fail: FailCallback) -> None:
+        self._options = options
+        #: How many runs have a slot or wait for one, and those of them that are `async def`.
+        self.count = 0
+        self._coroutines: set[Run] = set()
+        self._logged_blocking_runs: set[Run] = set()
+        self._logged_slow_receivers = False
+        #: True if a timed-out function blocks the event loop, so that no other `async def` function can run here.
+        self.is_stuck = False
+
+        self._prefetch = Prefetch(options.slots, options.max_prefetch, in_children=options.processes > 0)
+        self._async_prefetch = Prefetch(options.async_concurrency, options.max_prefetch)
+        self._claim_sizer = MixedClaimSizer()
+        self.signal_thread = SignalThread(fail, reuse_connections=options.reuse_connections)
+        self._loop = AsyncExecutor(max(options.async_concurrency, 1), done, fail)
+        pass_on = self._loop.submit
+        self._pool = ProcessExecutor(options.processes, done, pass_on, wake=wake, fail=fail, **child_limits(options))
+        self._plain = self._pool if options.processes else ThreadExecutor(options.concurrency, done, pass_on, fail)
+        self.suspects = Suspects(options.max_suspects, self._pool)
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether plain (non-async) functions can run yet. Child processes need a moment to start."""
+        return self._plain.is_ready
+
+    @property
+    def slots(self) -> int:
+        """How many plain functions can run concurrently right now."""
+        return self._plain.slots
+
+    @property
+    def free_slots(self) -> int:
+        """How many more functions could start immediately, whether they are plain or async."""
+        coroutines = len(self._coroutines)
+        return min(self.slots - self.count + coroutines, self._options.async_concurrency - coroutines)
+
+    @property
+    def children(self) -> list[int]:
+        """The ids of the worker's child processes."""
+        return self._pool.children
+
+    @property
+    def can_block_interpreter(self) -> bool:
+        """Whether any function is running in this process, where it could block the interpreter."""
+        return bool(self._coroutines if self._options.processes else self.count)
+
+    @property
+    def backlog_rate(self) -> float:
+        """How many runs are expected to end each second, or 0 unless claimed runs are waiting for a slot."""
+        pairs = (self._plain, self._prefetch), (self._loop, self._async_prefetch)
+        return sum(prefetch.runs_per_second for executor, prefetch in pairs if executor.oldest() is not None)
+
+    @property
+    def refill_threshold(self) -> int:
+        """There is room for another claim when at most this many runs are left."""
+        return self._prefetch.refill_threshold + (self._async_prefetch.refill_threshold if self._coroutines else 0)
+
+    def demand(self, at_most: int | None, unknown: list[str]) -> Demand:
+        """Return how many tasks to claim now, and of which kinds.
+
+        If there is capacity for only one kind of function (plain or async), the other kind is excluded. Such a claim
+        has to scan past all excluded tasks, so it is skipped if a slot for the excluded kind will soon be free.
+        """
+        plain_capacity = self._prefetch.free_capacity(self.count - len(self._coroutines)) if self._plain.is_ready else 0
+        async_capacity = self._async_prefetch.free_capacity(len(self._coroutines))
+        limit, excluded_paths, kinds = self._claim_sizer.choose(plain_capacity, async_capacity)
+        wait_for_plain = not plain_capacity and self._prefetch.has_capacity_soon
+        wait_for_async = not async_capacity and self._async_prefetch.has_capacity_soon
+        if wait_for_plain or wait_for_async or self.signal_thread.is_full:
+            limit = 0
+        if at_most is not None:
+            limit = min(limit, at_most)
+        return self.suspects.demand(limit, [*unknown, *excluded_paths], kinds)
+
+    def add(self, runs: list[Run]) -> None:
+        """Count the runs of a claim. `start()` comes next."""
+        coroutines = {run for run in runs if run.claim.function in registry.async_paths}
+        self._claim_sizer.record_claim(len(coroutines), len(runs))
+        size = sum([len(run.claim.payload or "") for run in runs])  # deleted rows have no payload
+        for prefetch in (self._prefetch, self._async_prefetch):
+            prefetch.record_claim(len(runs), size)
+        self.count += len(runs)
+        self._coroutines |= coroutines
+
+    def start(self, runs: list[Run]) -> None:
+        """Have each run executed as soon as a slot is free. A suspect runs in a child process, if at all possible."""
+        for run in runs:
+            executor = self._loop if run in self._coroutines else self._plain
+            if run.claim.lost and run.claim.is_suspect:
+                self.suspects.add(run)
+                if executor is not self._pool and self.suspects.isolate(run):
+                    continue
+            executor.submit(run)
+
+    def executor_of(self, run: Run) -> Executor:
+        if run in self.suspects.isolated:
+            return self._pool
+        return self._loop if run in self._coroutines or run.is_async else self._plain
+
+    def cancel(self, run: Run) -> None:
+        """Cancel a coroutine. Threads, including those that serve children, read the run's reasons to stop."""
+        if self.executor_of(run) is self._loop:
+            self._loop.stop(run)
+
+    def record_duration(self, run: Run, seconds: float) -> None:
+        # The run has also used its slot while its start was being recorded.
+        waited = run.started - run.picked if run.claim.can_expire and run.started and run.picked else 0.0
+        (self._async_prefetch if run in self._coroutines else self._prefetch).record_duration(seconds + waited)
+
+    def free_slot(self, run: Run) -> None:
+        self.count -= 1
+        self._coroutines.discard(run)
+        self.suspects.end(run)
+        self._logged_blocking_runs.discard(run)
+
+    def share_estimates(self) -> None:
+        """Tell the threads how long functions take, and the prefetch how many coroutines can run."""
+        self._plain.are_brief = self._prefetch.is_brief
+        self._async_prefetch.slots = min(self._loop.slots, self._options.async_concurrency)
+
+    def take_back(self) -> list[Run]:
+        """Remove and return the runs that have not started."""
+        return [*self._plain.take_back(), *self._loop.take_back(), *self.suspects.take_back()]
+
+    def take_back_stale(self, now: float) -> list[Run]:
+        """Like `take_back()`, but only from an executor in which a run has waited too long."""
+        runs = []
+        for executor, prefetch in (self._plain, self._prefetch), (self._loop, self._async_prefetch):
+            oldest_run = executor.oldest()
+            if oldest_run is not None and now - oldest_run.taken > STALE_SECONDS:
+                prefetch.stalled()
+                runs += executor.take_back()
+        return runs
+
+    def check(self) -> None:
+        """Check for suspects without a child, slow receivers, and functions that block the event loop."""
+        for run in self.suspects.take_stranded():
+            self.executor_of(run).submit(run)
+        self._check_receivers()
+        self._check_event_loop()
+
+    def _check_receivers(self) -> None:
+        if self.signal_thread.is_full and not self._logged_slow_receivers:
+            log_lines.RECEIVERS_SLOW.log_throttled("", count=self.signal_thread.FULL)
+        self._logged_slow_receivers = self.signal_thread.is_full
+
+    def _check_event_loop(self) -> None:
+        blocker = self._loop.blocked_by()
+        if blocker is None:
+            return
+        run, seconds = blocker
+        self.is_stuck = run.abandoned
+        if run not in self._logged_blocking_runs:
+            self._logged_blocking_runs.add(run)
+            log_fields = {"function": run.claim.function, "task_id": run.claim.id, "queue": run.claim.queue}
+            log_lines.LOOP_BLOCKED.log_throttled(run.claim.function, duration=seconds, **log_fields)
+
+    def close(self) -> None:
+        """Stop the children and threads, except threads that are stuck in a function."""
+        for executor in {self._pool, self._plain}:
+            executor.close()
+        self._loop.close()
+        self.signal_thread.close(timeout=2.0)
