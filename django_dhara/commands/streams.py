@@ -11,7 +11,7 @@ import io
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack
 from contextvars import ContextVar
 from pathlib import Path
 from threading import Lock
@@ -114,21 +114,21 @@ class _Scrubber(io.RawIOBase):
         self._output.write((text + "\r" * line.endswith(b"\r") + ending).encode(errors="backslashreplace"))
 
 
-@contextmanager
-def redirect(output: TextIO, errors: TextIO | None = None) -> Iterator[None]:
-    """Redirect stdout and stderr, and read stdin from the null device, in the current context only."""
-    with Path(os.devnull).open(encoding="utf-8") as empty:
+def redirect(output: TextIO, errors: TextIO | None = None) -> ExitStack:
+    """Redirect stdout and stderr, and read stdin from the null device, in the current context only.
+
+    Use this in a `with` statement. It is no `@contextmanager`, which fails for an exception that is a frozen dataclass.
+    """
+    with ExitStack() as stack:
+        empty = stack.enter_context(Path(os.devnull).open(encoding="utf-8"))
         streams = {"stdin": empty, "stdout": output, "stderr": errors or output}
         with _installation:
             for name in streams:
                 stream = getattr(sys, name)
                 if stream is not None and not isinstance(stream, _Proxy):
                     setattr(sys, name, _Proxy(name, stream))
-        token = _redirected.set(streams)
-        try:
-            yield
-        finally:
-            _redirected.reset(token)
+        stack.callback(_redirected.reset, _redirected.set(streams))
+        return stack.pop_all()
 
 
 class _Proxy:

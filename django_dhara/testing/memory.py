@@ -321,7 +321,8 @@ def _apply_outcome(entry: Entry, outcome: Outcome, max_interrupted: int) -> None
     """Apply the outcome of a run to an entry, as `lifecycle.settle` does to a row."""
     has_failed, is_interrupted = isinstance(outcome, Failed | TimedOut | Discarded), isinstance(outcome, Interrupted)
     claim, entry.outcome = entry.claim, outcome
-    entry.claim = replace(claim, failures=claim.failures + has_failed, interrupted=claim.interrupted + is_interrupted)
+    failures, snoozed = claim.failures + has_failed, claim.snoozed + isinstance(outcome, Snoozed)
+    entry.claim = replace(claim, failures=failures, interrupted=claim.interrupted + is_interrupted, snoozed=snoozed)
     entry.state = _next_state(entry, outcome, max_interrupted)
     if has_failed or entry.state is State.DEAD:
         error = getattr(outcome, "error", None)

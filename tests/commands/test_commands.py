@@ -3,6 +3,7 @@
 import io
 import pickle
 import sys
+from dataclasses import dataclass
 
 import pytest
 from django.core.management import CommandError
@@ -216,3 +217,19 @@ def test_an_unknown_option_lists_only_the_options_that_a_task_can_use():
 def test_a_direct_call_does_not_advise_a_name_that_the_user_lacks():
     with pytest.raises(TypeError, match=r"Use \.enqueue\(\.\.\.\) .* or \.call\("):
         command("clearsessions")()
+
+
+@dataclass(frozen=True)
+class FrozenError(Exception):
+    text: str
+
+
+def test_a_frozen_exception_passes_with_the_output(monkeypatch):
+    def freeze(*args, stdout, **options):
+        stdout.write("so far")
+        raise FrozenError("cold")
+
+    monkeypatch.setattr(definition, "call_command", freeze)
+    with pytest.raises(FrozenError) as caught:
+        rehearse.call("a")
+    assert caught.value.__notes__ == ["The output of rehearse ended with:\nso far"]

@@ -1246,3 +1246,9 @@ def test_takes_context_is_true_or_false_whatever_its_value(db):
     for value in ("yes", 2, True):
         assert replace(with_context, takes_context=value).enqueue(7).args == [7]
     assert replace(add, takes_context=None).enqueue(7).args == [7]
+
+
+def test_the_error_for_too_large_arguments_names_the_option(db):
+    with pytest.raises(PayloadTooLarge) as caught:
+        add.enqueue("x" * 1_100_000)
+    assert "MAX_PAYLOAD_BYTES" in caught.value.__notes__[-1]

@@ -1,6 +1,7 @@
 """Limits, rates and pauses, one SQL statement at a time. `tests/processes/test_limits.py` uses real workers."""
 
 import pickle
+from dataclasses import dataclass
 from datetime import timedelta
 from math import inf
 from uuid import uuid4
@@ -464,3 +465,20 @@ def test_a_line_that_shares_a_full_key_is_not_tried_until_the_key_is_freed():
     assert rotation.pop(9) == ["c\n"]
     rotation.free("full")
     assert rotation.pop(9) == ["full\na\n", "b\nfull\n"]
+
+
+@dataclass(frozen=True)
+class FrozenError(Exception):
+    text: str
+
+
+def freeze():
+    raise FrozenError("cold")
+
+
+def test_a_frozen_exception_of_per_passes_with_a_note(monkeypatch):
+    for name in "_tasks", "limited":
+        monkeypatch.setattr(registry, name, getattr(registry, name).copy())
+    with pytest.raises(FrozenError) as caught:
+        task(limits=[Limit(1, per=freeze)])(freeze).enqueue()
+    assert "Raised while evaluating per=" in caught.value.__notes__[0]

@@ -24,15 +24,15 @@ if TYPE_CHECKING:
     from django_dhara.results import TaskResult
 
 
-def get_backend() -> QueueBackend:
-    """Return the backend that all Celery tasks use.
+def get_backend(alias: str | None = None) -> QueueBackend:
+    """Return the backend with this alias, or else the one that all Celery tasks use.
 
     Raises:
         ImproperlyConfigured: the configured backend is not a django_dhara backend.
     """
     from django_dhara.backend import QueueBackend  # imported here because the module reads settings
 
-    alias = _state.get_current_app().conf.dhara_backend
+    alias = alias or _state.get_current_app().conf.dhara_backend
     backend = task_backends[alias]
     if not isinstance(backend, QueueBackend):
         raise ImproperlyConfigured(

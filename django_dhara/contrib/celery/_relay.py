@@ -124,7 +124,7 @@ def _on_task_canceled(task_result: TaskResult, **kwargs: Any) -> None:
     if task is None:
         return
     # Reload the task, because `task_result` may not include the metadata.
-    stored_result = _lookup.get_backend().get_result(task_result.id)
+    stored_result = _lookup.get_backend(task_result.backend).get_result(task_result.id)
     if stored_result.reason != _status.IGNORED_REASON:
         request = _metadata.build_request(stored_result, _metadata.get_metadata(stored_result))
         expired = stored_result.reason == EXPIRED
@@ -137,7 +137,7 @@ def _on_task_dead(task_result: TaskResult, **named: Any) -> None:
     task = _state.declared.tasks.get(task_result.task.module_path)
     if task is None or not _status.was_ended_by_worker(task_result):
         return
-    stored_result = _lookup.get_backend().get_result(task_result.id)
+    stored_result = _lookup.get_backend(task_result.backend).get_result(task_result.id)
     if not _notes.get_note(stored_result).get("reported"):
         error = _status.rebuild_exception(task_result)
         error = WorkerLost(*error.args) if isinstance(error, ChildDied) else error

@@ -376,3 +376,34 @@ def test_other_commit_callbacks_still_wait_for_the_commit(app, echo):
     with pytest.raises(NotSupported, match="a single on_commit"):
         (app.task(base=Notifying)(lambda: 1).s() | echo.s()).delay()
     assert (Row.objects.count(), notify.called) == (3, False)
+
+
+def test_a_commit_callback_of_a_step_that_is_already_enqueued_waits(app, echo, either_backend):
+    class Notifying(Task):
+        def apply_async(self, *args, **options):
+            transaction.on_commit(notify)
+            return super().apply_async(*args, **options)
+
+    notify = mock.Mock()
+    (app.task(base=Notifying)(lambda: 1).s() | echo.s()).delay()
+    assert not notify.called
+
+
+def test_a_step_that_enqueues_twice_is_represented_by_the_result_that_it_returns(app, echo):
+    class Twice(Task):
+        def apply_async(self, *args, **options):
+            result = super().apply_async(*args, **options)
+            super().apply_async(["extra"])
+            return result
+
+    result = (app.task(base=Twice)(lambda value: value).s("own") | echo.s()).delay()
+    run_all()
+    assert result.get() == "own"
+
+
+def test_a_step_that_is_later_called_alone_is_outside_its_group(app):
+    look = app.task(bind=True)(lambda self: self.request.group)
+    group(look.s(), look.s()).delay()
+    result = look.delay()
+    run_all()
+    assert result.get() is None

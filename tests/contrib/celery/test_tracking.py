@@ -3,11 +3,17 @@
 import sys
 from dataclasses import dataclass
 from traceback import format_exc
+from unittest import mock
+from uuid import UUID
 
 import pytest
 
+from django_dhara import Snooze, task
 from django_dhara.contrib.celery import _status, chord, signals
-from django_dhara.testing import run_all
+from django_dhara.contrib.celery._checks import check_celery
+from django_dhara.lifecycle.resolve import BY_HAND
+from django_dhara.operate.tasks import change
+from django_dhara.testing import fire, run_all
 from tests.app.models import Parcel
 
 
@@ -134,3 +140,79 @@ def test_a_later_step_of_another_project_is_published_at_the_call(app, db, echo)
     signals.after_task_publish.connect(lambda sender, **named: senders.append(sender))
     (echo.s() | app.signature("billing.charge")).delay()
     assert senders == ["echo", "billing.charge"]
+
+
+def test_a_receiver_may_be_an_object_and_sees_short_texts_and_default_headers(app, db):
+    @app.task
+    def ship(parcel: Parcel, note): ...
+
+    signals.before_task_publish.connect(receiver := mock.Mock())
+    with mock.patch.object(Parcel, "__str__", side_effect=KeyError):
+        ship.delay(Parcel.objects.create(), note="x" * 2000)
+    headers = receiver.call_args.kwargs["headers"]
+    assert (headers["argsrepr"], len(headers["kwargsrepr"]), headers["lang"]) == ("<unrepresentable>", 1024, "py")
+
+
+@pytest.mark.parametrize("headers", [None, {"lang": "py"}, {"args": "mine"}])
+def test_a_published_step_has_exactly_its_own_headers(app, heard, echo, headers):
+    look = app.task(bind=True)(lambda self, value: [value, self.request.headers])
+    result = (echo.s(1) | look.s().set(headers=headers)).delay()
+    run_all()
+    assert result.get() == [1, headers]
+
+
+def test_a_receiver_in_the_worker_cannot_replace_the_callers_headers(app, heard, echo):
+    look = app.task(bind=True, name="look")(lambda self: self.request.headers)
+    result = (echo.s() | look.si().set(headers={"tenant": "acme"})).delay()
+    signals.before_task_publish.connect(lambda headers, **named: headers.update(tenant=None, host="w1"))
+    run_all()
+    assert result.get() == {"tenant": "acme", "host": "w1"}
+
+
+def test_a_receiver_that_writes_to_the_arguments_gets_the_callers_context(db, echo):
+    context = {"value": "acme"}
+    signals.before_task_publish.connect(lambda body, **named: body[1].update(context))
+    result = (echo.si(value=None) | echo.si(value=None)).delay()
+    context.clear()
+    run_all()
+    assert result.get() == "acme"
+
+
+def test_a_snoozed_step_is_not_published_again(app, heard, echo):
+    work = mock.Mock(side_effect=[Snooze(0), None])
+    result = (echo.s() | app.task(name="work")(lambda before: work()).s()).delay()
+    run_all()
+    assert heard[result.id] == [*STARTED, "prerun"]
+
+
+def test_an_entry_of_beat_and_a_run_by_hand_are_published(app, heard, echo):
+    app.add_periodic_task(60, echo.s(), name="often")
+    assert check_celery() == []
+    fire("echo often")
+    echo.native.using(idempotency_key=f"{BY_HAND}1").enqueue()
+    run_all()
+    assert [*heard.values()] == [STARTED] * 2
+
+
+@pytest.mark.parametrize("task_id", [None, "order-1"])
+def test_a_copy_is_published_only_if_it_has_a_new_id(db, fail, task_id):
+    published = []
+    signals.after_task_publish.connect(lambda headers, **named: published.append(headers["id"]))
+    fail.apply_async(task_id=task_id)
+    change("copy", [UUID(each.id) for each in run_all()], database="default")
+    [copy] = run_all()
+    assert published[1:] == ([] if task_id else [copy.id])
+
+
+@task(max_attempts=1)
+def leave():
+    sys.exit(1)
+
+
+def test_only_the_failure_of_a_celery_task_is_announced(app, db):
+    seen = []
+    signals.task_failure.connect(lambda exception, **named: seen.append(repr(exception)))
+    app.task(lambda: sys.exit(1)).delay()
+    leave.enqueue()
+    run_all()
+    assert seen == ["TaskError('SystemExit: 1')"]
