@@ -9,7 +9,7 @@ A module that has kept its path but lost some of its names gets a `__getattr__` 
     names.py    the functions, classes and constants that have moved or were renamed
     members.py  the members and parameters that were renamed; classes.py adds them
 
-The other modules hold released code that Dhara itself no longer uses. They are only imported by way of an old name.
+The other modules stand in for released code that Dhara no longer needs. Only an old name imports them.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ _OLDEST = {
     for paths in (MOVED_FROM_85BFF0D5, MOVED_FROM_DC27481, REPLACED, MOVED_FROM_36ADD36)
     for old, new in paths.items()
 }
-#: The old paths of the packages that have moved, by new path. `from old_package import module` asks the new package.
-_OLD_PACKAGES = {MOVED[package]: package for old in MOVED if (package := old.rpartition(".")[0]) in MOVED}
+#: The old path of each package that has lost modules or has moved, by its current path.
+_OLD_PACKAGES = {MOVED.get(package, package): package for old in MOVED if (package := old.rpartition(".")[0])}
 
 
 def released_name(module: str, function: str = "") -> str:

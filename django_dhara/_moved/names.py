@@ -834,12 +834,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "how_it_ended": "describe_exit_code",
     },
     "run.context": {"result": "build_run_result"},
-    "run.execution": {
-        "Reporter": "run.state.Reporter",
-        "judge": "outcome_for_exception",
-        "refuse": "refuse_if_unstarted",
-        "result": "build_run_result",
-    },
+    "run.execution": {"Reporter": "run.state.Reporter", "judge": "outcome_for_exception", "result": "build_run_result"},
     "run.executors": {
         "AsyncExecutor": "run.async_executor.AsyncExecutor",
         "BLOCKED_SECONDS": "run.async_executor.BLOCKED_SECONDS",

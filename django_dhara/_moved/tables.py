@@ -91,7 +91,6 @@ MOVED_FROM_85BFF0D5 = {
     "run.step_methods": "steps.running.step_methods",
     "run.steps": "steps.running.steps",
     "run.suspects": "_moved.worker",
-    "run.unstarted": "run.execution",
     "worker.batch_size": "worker.settle.batch_size",
     "worker.burst": "worker.control.burst",
     "worker.claim_scope": "worker.claim.claim_scope",
@@ -229,6 +228,7 @@ REPLACED = {
 ARRIVED = {
     "admin.lists": {"admin.sidebar": "Choice Group"},
     "api.event_schemas": {"api.planned": "Event EventListQuery Events NewEvent Published SubscriberTask Topic Topics"},
+    "checkpoints": {"lifecycle.checkpoint": "can_write_checkpoint write_checkpoint"},
     "contrib.celery.canvas._flows": {"contrib.celery.canvas": "chain chord enqueue_whole group"},
     "contrib.celery.canvas._signature": {"contrib.celery.canvas": "Signature maybe_signature signature"},
     "database.isolation": {"enqueue": "SerializationFailure isolation_explained"},
@@ -247,6 +247,7 @@ ARRIVED = {
     "maintenance.services": {"services": "Service run_services"},
     "pruning.old_tasks": {"lifecycle.reaper": "count_expired prune prune_batch"},
     "run.async_executor": {"worker.executors": "AsyncExecutor call_coroutine"},
+    "run.interrupts": {"run.overdue": "guard_commit raise_if_superseded"},
     "run.state": {"execution": "Reporter Run"},
     "tasks.backends": {
         "operate.follow_up": "wake",

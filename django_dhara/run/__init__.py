@@ -5,6 +5,7 @@ One run:
     execution.py         finds the function, calls it, and builds the outcome
     state.py             `Run`, and its reasons to stop
     context.py           the context that a function receives
+    unstarted.py         detects a call that has not run the function's body
     backoff.py           the delay before a retry
     interrupts.py        raises soft timeouts, timeouts and cancellations in a function
     isolation.py         cleans up between two runs

@@ -14,8 +14,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import replace
 from functools import partial
-from inspect import unwrap
-from types import AsyncGeneratorType, CoroutineType, GeneratorType, TracebackType
+from types import CoroutineType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from asgiref.sync import sync_to_async
@@ -47,7 +46,7 @@ from django_dhara.lifecycle.resolve import COPY_OF
 from django_dhara.limits import keys
 from django_dhara.logs.scrubbing import scrub
 from django_dhara.results import has_typed_value
-from django_dhara.run import backoff, interrupts
+from django_dhara.run import backoff, interrupts, unstarted
 from django_dhara.run.context import Context, build_run_result
 from django_dhara.run.state import Run
 from django_dhara.signals import calls_user_code, current_run, current_task, has_active_receivers, send_signal
@@ -187,7 +186,7 @@ def _execute_plain(run: Run) -> Outcome:
     except Cancel:
         _load_skipped_steps(run)
         raise
-    refuse_if_unstarted(run, value)
+    unstarted.refuse(run, value)
     _load_skipped_steps(run)
     return complete(run, value)
 
@@ -454,24 +453,3 @@ def describe(run: Run, error: BaseException) -> Error:
     )
     name = run.steps and run.steps.unstored
     return replace(described, message=path.with_unstored(described.message, name)) if name else described
-
-
-_GENERATOR = "it contains `yield`. Remove the `yield`, or iterate over the generator in another function."
-_COROUTINE = "it is `async def`, but a decorator around it is not. Use a decorator that supports `async def`."
-#: For each type of lazy object: the attribute that holds its code, and the explanation of why the body did not run.
-_LAZY: dict[type, tuple[str, str]] = {
-    GeneratorType: ("gi_code", _GENERATOR),
-    AsyncGeneratorType: ("ag_code", _GENERATOR),
-    CoroutineType: ("cr_code", _COROUTINE),
-}
-
-
-def refuse_if_unstarted(run: Run, value: Any) -> None:
-    """Raise Discard if calling the function only created a generator or coroutine. A retry would not help."""
-    if type(value) not in _LAZY or run.task is None:
-        return
-    attribute, reason = _LAZY[type(value)]
-    if getattr(value, attribute) is getattr(unwrap(run.task.func), "__code__", None):
-        if type(value) is CoroutineType:
-            value.close()  # otherwise Python warns that it was never awaited
-        raise Discard(f"The body of {run.claim.function} did not run: {reason}")

@@ -58,7 +58,7 @@ CLOSE_SECONDS = 2.0
 EXPECTED_BATCH_SECONDS, MAX_BATCH_RUNS = 0.04, 50
 #: Only runs with at least this timeout, in seconds, and with at most this many bytes of arguments are sent in batches.
 MIN_BATCH_TIMEOUT, MAX_BATCH_PAYLOAD = 1.0, 20_000
-#: An extra child has this many seconds to become ready, and exits after it has been idle for this many.
+#: An extra child has this many seconds to become ready, and exits if it has not been needed for this many.
 EXTRA_START_SECONDS, EXTRA_IDLE_SECONDS = 20.0, 60.0
 #: After an extra child has failed to start, no other is started for this many seconds.
 FALLBACK_SECONDS = 60.0
@@ -119,6 +119,8 @@ class ProcessExecutor(PlainExecutor):
         self._suspects_changed = threading.Condition()
         #: How many extra children are running or starting.
         self.extra_slots = 0
+        #: For each number of extra children, when that many were last needed at once.
+        self._needed_at: dict[int, float] = {}
         self._fallback_until = 0.0
         for _ in range(size):
             self._start_thread(is_extra=False)
@@ -329,6 +331,7 @@ class ProcessExecutor(PlainExecutor):
         if not settings.SETTINGS_MODULE:
             self._give_up_on_extra_children(_NO_SETTINGS)
         with self._suspects_changed:
+            self._needed_at |= dict.fromkeys(range(1, count + 1), monotonic())
             while self.extra_slots < count and monotonic() >= self._fallback_until:
                 self._start_thread(is_extra=True)
                 self.extra_slots += 1
@@ -352,12 +355,11 @@ class ProcessExecutor(PlainExecutor):
 
     def _serve_suspects(self, child: ChildProcess) -> bool:
         """Like `_serve_child`, for an extra child."""
-        used_at = monotonic()
         while self._can_take_run(child):
             with self._suspects_changed:
                 if self._suspects:
                     run = self._suspects.popleft()
-                elif monotonic() - used_at > EXTRA_IDLE_SECONDS:
+                elif self._closed or monotonic() - self._needed_at[self.extra_slots] > EXTRA_IDLE_SECONDS:
                     self.extra_slots -= 1
                     return False
                 else:
@@ -365,7 +367,6 @@ class ProcessExecutor(PlainExecutor):
                     continue
             if not self._serve_one(child, run):
                 return False
-            used_at = monotonic()
         return True
 
 

@@ -141,7 +141,7 @@ class Worker:
 
     @cached_property
     def _duties(self) -> list[Duty]:
-        """Everything that the loop does, in order of urgency."""
+        """Everything that the loop does, sorted by its needs and then by urgency. Duties finish in this order too."""
         session, execute, runs, settler, claims = (
             self._session,
             self._session.execute,
@@ -157,6 +157,7 @@ class Worker:
             self._drain,
         )
         local, urgent, other = (partial(Duty, needs) for needs in Needs)
+        collect_settled = partial(self._call_and_log_errors, settler.process_finished_job)
         requeue = partial(settler.requeue_unconfirmed_claims, execute)
         return [
             local(self.heartbeat_file.beat, lambda: self.heartbeat_file.due_at),
@@ -164,7 +165,7 @@ class Worker:
             local(logs.collect, lambda: logs.due_at),
             local(self._check_runs, lambda: self._check_at if runs.is_busy else NEVER),
             local(self._advance_drain, lambda: NOW if drain.is_due else NEVER),
-            local(settler.process_finished_job, lambda: NOW if settler.has_finished_job else NEVER),
+            local(collect_settled, lambda: NOW if settler.has_finished_job else NEVER),
             local(self._connector.ensure_connected, lambda: NEVER if session.is_open else self._connector.due_at),
             urgent(self._settle, self._settle_at, finish=self._settle_remaining),
             urgent(self._renew, lambda: self._leases.due_at),
@@ -216,9 +217,12 @@ class Worker:
             for duty in self._duties:
                 if duty.needs is Needs.FRESH_LEASES and monotonic() >= self._leases.due_at:
                     self._call_and_log_errors(self._renew)  # before each of these duties, since any of them can be slow
-                if duty.needs and duty.needs > self._available():
+                if duty.needs is Needs.NOTHING:
+                    duty.tick()
+                elif duty.needs <= self._available():
+                    self._call_and_log_errors(duty.tick)
+                else:
                     break
-                self._call_and_log_errors(duty.tick)
         except Disconnected as error:
             self._on_disconnected(error)
         except UnsupportedDatabase as error:

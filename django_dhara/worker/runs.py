@@ -89,7 +89,7 @@ class ClaimedRuns:
         #: The outcomes and exceptions of the ENDED runs.
         self.endings = Endings()
         self._exceptions: dict[Run, HeldException] = {}
-        #: The outcomes that other threads have reported. Each one counts only if its run is still in the given phase.
+        #: The outcomes that other threads have reported. Each is written only if its run is still in the given phase.
         self._inbox: deque[tuple[Run, Phase, Outcome | None, HeldException | None]] = deque()
         #: The runs whose functions have timed out and could not be stopped. They may have left the table.
         self._abandoned: set[Run] = set()
@@ -176,7 +176,9 @@ class ClaimedRuns:
 
     def _hand_back(self, runs: Iterable[Run]) -> None:
         for run in runs:
-            if self.phase_of(run) in WITH_SLOT:  # a run that timed out during its import may have ended already
+            if run.abandoned:  # a coroutine that timed out during its import has an outcome already
+                self._abandoned.discard(run)
+            else:
                 self._end(run, HandedBack())
 
     def forget(self, run: Run) -> Ending:

@@ -324,7 +324,7 @@ ORIGINS = {
     "event": Origin(by_event, ("events/topics",)),
     "replay": Origin(by_replay),
     "follower": Origin(by_follower, ("lifecycle/followers",)),
-    "copy": Origin(by_copy, ("lifecycle/change",)),
+    "copy": Origin(by_copy, ("operate/transitions",)),
     "edit": Origin(by_edit, ("admin/run_pages/views", "admin/run_pages/arguments_form")),
     "import": Origin(by_import, ("management/importers/move",)),
     "API": Origin(by_api, ("api/enqueue",)),

@@ -969,8 +969,8 @@ def test_statements_use_only_statement_timestamp():
     claim_module, rescue = _module("claim"), _module("rescue")
     statements = [claim_module._build_claim_statement("default", has_queue_list=each) for each in (True, False)]
     statements += [_module("settle")._SETTLE, _module("running")._RENEW, _module("running")._REPORT]
-    statements += [getattr(_module("change"), name) for name in ("_CANCEL", "_REVIVE", "_RUN_NOW")]
-    statements += [rescue._build_rescue_statement("default"), rescue._lock_prunable_sql("default", State.DEAD)]
+    statements += [getattr(transitions, name) for name in ("_CANCEL", "_REVIVE", "_RUN_NOW")]
+    statements += [rescue._build_rescue_statement("default"), old_tasks._lock_prunable_sql("default", State.DEAD)]
     for statement in statements:
         assert re.search(r"statement_timestamp\(\)|/\* dhara:report", statement, re.IGNORECASE)
         assert not re.search(

@@ -446,7 +446,7 @@ BUGS = {
 def test_each_bug_can_be_planted():
     """Most of them are planted only in slow tests, which would notice late that the SQL has changed."""
     source = "".join(path.read_text() for path in Path(lifecycle.__file__).parent.glob("*.py"))
-    source += lock_runs_sql("ending")
+    source += Path(old_tasks.__file__).read_text() + lock_runs_sql("ending")
     texts = {old for changes in BUGS.values() for old, _ in changes} - {_IS_DUE, "LIMIT %(suspects)s"}  # from the ORM
     assert {text for text in texts if text not in source} == set()
 

@@ -7,7 +7,7 @@ from collections import defaultdict
 from difflib import SequenceMatcher
 from typing import NamedTuple
 
-FOLDERS = ("lifecycle", "worker", "run", "steps", "flows", "limits", "access")
+FOLDERS = ("lifecycle", "worker", "run", "maintenance", "pruning", "steps", "flows", "limits", "access")
 
 
 class Mutant(NamedTuple):

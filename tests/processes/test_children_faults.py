@@ -8,13 +8,13 @@ from contextlib import suppress
 from multiprocessing import Pipe
 from pathlib import Path
 from threading import Thread
-from types import SimpleNamespace
 
 import pytest
 
 from django_dhara.database.sql import on
 from django_dhara.health import checks
 from django_dhara.run.child_main import Child
+from django_dhara.run.state import Run
 from example_project.localdb.place import PROJECT
 from tests.support.children import cancel, children_of, lives, where
 from tests.support.polling import for_as_long_as, until
@@ -43,7 +43,7 @@ def test_a_function_that_constantly_reports_progress_is_still_notified(crew, dat
 @pytest.mark.fast
 def test_a_function_is_not_stopped_in_the_middle_of_a_message():
     here, there = Pipe()
-    child, run, heard = Child(there), SimpleNamespace(canceled=False, is_async=False), []
+    child, run, heard = Child(there), Run(*[None] * 7), []
     child._current = run
 
     def listen():

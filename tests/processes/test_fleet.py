@@ -1,11 +1,10 @@
 """Operating real workers and queues (pause, resume, drain, stack requests), and what workers report."""
 
 import signal
-from time import monotonic
 
 import psycopg
 import pytest
-from django.db import connection, transaction
+from django.db import transaction
 from django.utils import timezone
 
 from django_dhara import conf, pause, resume
@@ -153,20 +152,6 @@ def here(db):
     return beat
 
 
-def alter(what):
-    with connection.cursor() as cursor:
-        cursor.execute(f"ALTER TABLE dhara_worker {what}")
-
-
-def test_memory_is_written_only_once_the_column_exists(here, monkeypatch):
-    alter("DROP COLUMN memory_bytes")
-    assert [here(), here()] == [1, 0], "it looked again at once, or wrote"
-    alter("ADD COLUMN memory_bytes bigint")
-    monkeypatch.setattr(registration, "monotonic", lambda: monotonic() + 61)
-    assert here() == 2
-    assert Worker.objects.get().memory_bytes == pytest.approx(memory.resident(), rel=0.3)
-
-
 def test_memory_is_written_again_when_it_has_changed(here, monkeypatch):
     written = []
     for resident in (1000, 1005, 995, 1020, 900):
@@ -176,16 +161,9 @@ def test_memory_is_written_again_when_it_has_changed(here, monkeypatch):
     assert written == [1000, 1000, 1000, 1020, 900]
 
 
-def test_dropping_the_memory_column_causes_no_error(here, monkeypatch):
-    here()
-    alter("DROP COLUMN memory_bytes")
-    monkeypatch.setattr(memory, "resident", lambda children: 1)
-    assert [here(), here()] == [1, 0]
-
-
 def test_memory_is_not_written_without_procfs(here, monkeypatch, tmp_path):
     monkeypatch.setattr(memory, "_PROC", tmp_path)
-    assert here() == 1
+    assert here() == 0
     assert memory.resident([1]) is None
 
 

@@ -11,6 +11,7 @@ from django.db import transaction
 
 import django_dhara
 from django_dhara.tasks import task
+from django_dhara.worker.runs import NEXT_PHASES
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = Path(django_dhara.__file__).parent
@@ -19,6 +20,7 @@ STATEMENTS = {"INSERT INTO dhara_task": "Enqueue", "/* dhara:claim */": "Claim",
 #: This module wraps the cursors of a worker process. It is ignored because it is also active in this process once
 #: another test has run a worker here.
 WATCHER = "run/isolation.py"
+PAGE = (ROOT / "docs/how-it-works.md").read_text(encoding="utf-8")
 passed = {}
 
 
@@ -53,7 +55,22 @@ def test_the_page_names_the_files_that_a_task_passes(transactional_db, monkeypat
         look.enqueue()
     with pytest.raises(SystemExit):
         call_command("dhara_worker", "--burst", "--no-reap", "--no-prune")
-    page = (ROOT / "docs/how-it-works.md").read_text(encoding="utf-8")
-    rows = re.findall(r"^\| (Enqueue|Claim|Run|Settle) \| .* \| (.*) \|$", page, flags=re.MULTILINE)
+    rows = re.findall(r"^\| (Enqueue|Claim|Run|Settle) \| .* \| (.*) \|$", PAGE, flags=re.MULTILINE)
     named = {step: re.findall(r"`([\w/]+\.py)`", files) for step, files in rows}
     assert named == {step: [f for f in files if not f.startswith("management/")] for step, files in passed.items()}
+
+
+def test_the_page_lists_each_change_of_phase():
+    rows = re.findall(r"^\| ([A-Z]+) \| .* \|(.*)\|$", PAGE, flags=re.MULTILINE)
+    listed = {phase.lower(): set(re.findall(r"\w+", following.lower())) for phase, following in rows}
+    assert listed == NEXT_PHASES
+
+
+def test_the_page_lists_each_thread():
+    files = [file for folder in ("worker", "run", "database") for file in (PACKAGE / folder).rglob("*.py")]
+    names = {name for file in files for name in re.findall(r'"(dhara-[a-z-]+)"', file.read_text(encoding="utf-8"))}
+    assert set(re.findall(r"`(dhara-[a-z-]+)`", PAGE)) == names
+
+
+def test_the_files_that_the_page_names_exist():
+    assert [name for name in re.findall(r"`(\w+/[\w/]+\.py)`", PAGE) if not (PACKAGE / name).exists()] == []

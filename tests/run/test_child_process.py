@@ -61,7 +61,7 @@ def test_all_runs_are_returned_if_the_child_ends_before_it_starts_any(child, pro
 
 @pytest.mark.parametrize(
     ("state", "error"),
-    [({}, "ChildDied"), ({"canceled": True}, "TaskCanceled"), ({"lost": True}, "CancelledError")],
+    [({}, "ChildDied"), ({"canceled": True}, "TaskCanceled"), ({"lost": True}, "TaskCanceled")],
 )
 def test_the_exit_of_a_child_is_a_crash_only_if_its_run_was_not_being_stopped(child, state, error):
     assert child.perform(a_run(**state)).error.class_path.endswith(error)

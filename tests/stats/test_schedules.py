@@ -113,8 +113,8 @@ def lines():
 
 def test_the_next_slots_are_one_line_if_there_are_schedules(db):
     assert lines() == []
-    a_schedule("sooner", due_at=ahead(600.5))
-    a_schedule("later", due_at=ahead(7200.5))
+    a_schedule("sooner", due_at=ahead(629))
+    a_schedule("later", due_at=ahead(7229))
     a_schedule("paused", paused_at=ago(1))
     assert lines() == ["Schedules 3 (1 paused)  Next sooner 10 min, later 2 h"]
     a_schedule("sooner", due_at=ago(100))

@@ -32,7 +32,6 @@ from django_dhara.errors import (
     WaitTimeout,
 )
 from django_dhara.models import Link, Step
-from django_dhara.run import interrupts
 from django_dhara.steps.running.steps import Steps
 from django_dhara.testing import run_all, steps_of
 from tests.app.models import Book, Parcel
@@ -437,7 +436,7 @@ def test_many_large_exceptions_fit_and_are_not_kept_in_memory(effects, monkeypat
 
     alive = WeakSet()
     for module in ("steps", "step_failures"):
-        monkeypatch.setattr(f"django_dhara.run.{module}.MAX_BYTES", 10**6)
+        monkeypatch.setattr(f"django_dhara.steps.running.{module}.MAX_BYTES", 10**6)
     assert outcome(finish(body)) < 20
 
 
@@ -648,7 +647,9 @@ def test_a_task_does_not_complete_if_a_soft_timeout_has_hidden_the_value_of_a_st
             return "not booked"
         return "booked"
 
-    monkeypatch.setattr(interrupts, "raise_if_due", Mock(side_effect=chain([SoftTimeout()], repeat(None))))
+    monkeypatch.setattr(
+        "django_dhara.steps.running.steps.raise_if_due", Mock(side_effect=chain([SoftTimeout()], repeat(None)))
+    )
     assert (finish(body).return_value, effects) == ("booked", ["book"])
 
 

@@ -10,7 +10,6 @@ from django.db import OperationalError, transaction
 
 from django_dhara import cancel, revive, task
 from django_dhara.errors import Discard, SoftTimeout
-from django_dhara.run import interrupts
 from django_dhara.steps.running.step_methods import StepMethods
 from tests.app.models import Book
 from tests.app.tasks import add
@@ -193,7 +192,7 @@ def test_a_soft_timeout_after_a_step_is_stored_does_not_start_the_fallback(monke
         monkeypatch.undo()
         raise SoftTimeout
 
-    monkeypatch.setattr(interrupts, "raise_if_due", raise_once)
+    monkeypatch.setattr("django_dhara.steps.running.steps.raise_if_due", raise_once)
     result = enqueue(pay_with_fallback)
     assert [run.outcome.verb for run in work()] == ["fail", "complete"]
     assert (outcome(result), notes()) == (None, ["card"])

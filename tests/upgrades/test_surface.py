@@ -159,3 +159,8 @@ for old in MOVED:
 def test_a_module_that_is_imported_from_its_old_package_has_its_old_names():
     """In this process, a dotted import may already have added them."""
     subprocess.run([sys.executable, "-c", FROM_IMPORTS], check=True)
+
+
+def test_a_package_still_has_its_moved_modules_as_attributes():
+    code = "import django; django.setup(); from django_dhara import lifecycle, worker; lifecycle.change, worker.waker"
+    subprocess.run([sys.executable, "-c", code], check=True)

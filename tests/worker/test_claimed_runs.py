@@ -11,7 +11,6 @@ import pytest
 from django_dhara import task
 from django_dhara.compat import task_backends
 from django_dhara.errors import TaskTimeout
-from django_dhara.lifecycle.suspicion import FIRST
 from django_dhara.run import interrupts, process_executor
 from django_dhara.run.signal_thread import SignalThread
 from django_dhara.states import HandedBack
@@ -89,7 +88,7 @@ def test_the_lease_backup_sees_all_runs_while_outcomes_wait_for_the_database(run
 @pytest.mark.parametrize(("has_outage", "verb"), [(True, "hand back"), (False, "complete")])
 def test_a_suspect_whose_child_fails_to_start_is_not_stranded(runs, take, monkeypatch, has_outage, verb):
     monkeypatch.setattr(process_executor, "EXTRA_START_SECONDS", 0.0)
-    take(1, lost=1, suspicion=FIRST)
+    take(1, lost=1)
     assert runs.dispatcher.suspects.isolated
     until(lambda: not runs.dispatcher._pool.extra_slots)
     if has_outage:
@@ -98,7 +97,7 @@ def test_a_suspect_whose_child_fails_to_start_is_not_stranded(runs, take, monkey
     runs.resume()
     gather_all(runs)
     assert [ending.outcome.verb for ending in runs.endings.values()] == [verb]
-    take(1, lost=1, suspicion=FIRST)
+    take(1, lost=1)
     assert not runs.dispatcher.suspects.isolated  # no other child is tried for a while
 
 

@@ -1,6 +1,7 @@
 """How the control loop handles an outage and a shutdown."""
 
 from contextlib import closing
+from functools import partial
 from math import inf
 from unittest.mock import Mock
 
@@ -46,3 +47,22 @@ def test_a_stopping_worker_sleeps_only_while_the_settle_thread_is_writing(worker
     worker._settler.process_finished_job.side_effect = process_finished_job
     worker._settle_remaining(Mock())
     assert worker._waker._select.call_count == (0 if has_finished else 1)
+
+
+@pytest.mark.parametrize(
+    ("is_open", "is_late", "ticks", "due_at"),
+    [
+        (False, False, "NOTHING", 9),
+        (True, True, "NOTHING DATABASE renew", 8),
+        (True, False, "NOTHING DATABASE renew FRESH_LEASES renew FRESH_LEASES", 7),
+    ],
+)
+def test_a_duty_runs_and_wakes_the_loop_only_if_it_has_what_it_needs(worker, is_open, is_late, ticks, due_at):
+    order = [duty.needs for duty in worker._duties]
+    assert order == sorted(order)
+    calls, kinds = [], [*loop.Needs, loop.Needs.FRESH_LEASES]
+    worker._duties = [loop.Duty(each, partial(calls.append, each.name), partial(float, 9 - each)) for each in kinds]
+    worker._session = Mock(is_open=is_open)
+    worker._leases = Mock(is_late=is_late, due_at=0, renew=lambda execute: calls.append("renew"))
+    worker._iterate()
+    assert (calls, worker._next_due_at()) == (ticks.split(), due_at)

@@ -63,7 +63,7 @@ class IdleWorker:
     """Steps through the claims of a worker with two slots, using a fake clock."""
 
     def __init__(self, connection):
-        self.now, self.runs = 100.0, Mock(is_busy=False, free_slots=2)
+        self.now, self.runs = 100.0, Mock(is_busy=False, dispatcher=Mock(free_slots=2))
         self.runs.demand.return_value = Demand(2, 0, [], PLAIN)
         self._listener = notify.Listener(connection, "default")
         self._listener.open = lambda session: False
@@ -133,7 +133,7 @@ def test_no_claim_by_id_when_a_regular_claim_is_due(worker):
 
 @pytest.mark.parametrize(("limit", "free_slots", "kinds"), [(1, 2, PLAIN), (2, 1, PLAIN), (2, 2, PLAIN | {"async"})])
 def test_no_claim_by_id_for_the_last_slot_or_with_capacity_for_another_kind(worker, limit, free_slots, kinds):
-    worker.runs.demand.return_value, worker.runs.free_slots = Demand(limit, 0, [], kinds), free_slots
+    worker.runs.demand.return_value, worker.runs.dispatcher.free_slots = Demand(limit, 0, [], kinds), free_slots
     unannounced = a_task()
     add.enqueue(1)
     assert [worker.claims(), worker.claims()] == [([], False), ([str(unannounced.id)], False)]

@@ -48,3 +48,10 @@ def test_the_sweep_starts_a_scan_only_for_newly_found_limited_tasks(
     coordinator.limit_claimer.has_waiting_tasks = is_known
     releaser._sweep(here)
     assert coordinator.expect_held_tasks.called == starts_scan
+
+
+def test_a_claim_without_links_only_clears_the_tasks_that_ended_before_it(releaser, coordinator):
+    releaser.rescued(["before"])
+    coordinator.claims_without_links += 1
+    releaser.rescued(["after"])
+    assert releaser._possible_upstreams() == ["after"]

@@ -23,7 +23,7 @@ class SteppedWorker:
 
     def __init__(self):
         self.now, self.cpu_seconds = 100.0, 0.0
-        self.runs = Mock(is_busy=False, free_slots=2)
+        self.runs = Mock(is_busy=False, dispatcher=Mock(free_slots=2))
         self.runs.demand.return_value = Demand(2, 0, [], frozenset({"plain"}))
         self.session = Session("default", "dhara test", deadline_seconds=15)
 

@@ -7,7 +7,7 @@ from unittest.mock import call, patch
 
 import pytest
 
-from django_dhara.worker.control.waker import Waker
+from django_dhara.worker.control.waker import NOW, Waker
 
 
 @pytest.fixture
@@ -24,9 +24,10 @@ def unread_bytes(waker):
 
 
 @pytest.mark.parametrize(("has_work", "sleeps"), [(False, [call(5)]), (True, [])])
-def test_the_loop_sleeps_only_if_it_has_no_work(waker, has_work, sleeps):
+def test_the_loop_sleeps_only_if_it_has_no_work(waker, has_work, sleeps, monkeypatch):
+    monkeypatch.setattr("django_dhara.worker.control.waker.monotonic", lambda: 2)
     with patch.object(waker, "_selector", spec=DefaultSelector) as selector:
-        waker.wait(5, None, lambda: has_work)
+        waker.sleep_until(lambda: NOW if has_work else 7)
     assert selector.select.call_args_list == sleeps
 
 

@@ -56,7 +56,7 @@ class Suspects:
 
     def isolate(self, run: Run) -> bool:
         """Execute the run in an extra child. Return False if none can be started."""
-        if self._pool.submit_suspect(run, children=len(self.isolated) + 1):
+        if self._pool.submit_suspect(run, children=min(len(self.isolated) + 1, self._limit)):
             self.isolated.add(run)
         return run in self.isolated
 
@@ -70,7 +70,7 @@ class Suspects:
 
     def take_stranded(self) -> list[Run]:
         """Remove and return the runs that must run without isolation, because their child has failed to start."""
-        runs = self._pool.take_back_suspects(len(self.isolated) - self._pool.extra_slots)
+        runs = self._pool.take_back_suspects(min(len(self.isolated), self._limit) - self._pool.extra_slots)
         self.isolated.difference_update(runs)
         return runs
 

@@ -52,7 +52,7 @@ class Commands:
         return bool(self._incoming)
 
     def execute_commands(self, execute: Execute, commands: Iterable[WorkerCommand]) -> None:
-        """Execute the commands in `commands`, and write the responses that are already available."""
+        """Execute the commands, and write the responses that are already available."""
         for command in commands:
             if command.id not in self._deadlines and command.id not in self._responses:
                 self._handle(command)

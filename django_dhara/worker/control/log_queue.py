@@ -36,9 +36,8 @@ def redirect_records(callback: Callable[[Callable[[], Any]], None], is_alive: Ca
     """Within this context, pass the current thread's log records to another thread, which writes them.
 
     Args:
-        callback: a callback that schedules a call on the other thread.
-        is_alive: a callback that returns whether that thread is alive. If it is not, the current thread writes its own
-            records.
+        callback: schedules a call on the other thread.
+        is_alive: returns whether that thread is alive. If it is not, the current thread writes its own records.
     """
     redirect = _RedirectFilter(callback, is_alive)
     logger.addFilter(redirect)

@@ -49,19 +49,19 @@ def _steps_end_without_their_parts():
 @plant("needed tasks are pruned", "cause", "input")
 def _needed_tasks_are_pruned():
     needed = _module("database.link_sql").IS_NEEDED
-    _replace("lifecycle.remove", "_REMOVE", needed, "false")
-    _module("lifecycle.remove").IS_REMOVABLE = _module("lifecycle.rescue").IS_REMOVABLE = "true"
+    _replace("pruning.remove", "_REMOVE", needed, "false")
+    _module("pruning.remove").IS_REMOVABLE = _module("pruning.old_tasks").IS_REMOVABLE = "true"
 
 
 @plant("needed tasks are erased", "retention")
 def _needed_tasks_are_erased():
-    _replace("lifecycle.retention", "_ERASE", _module("database.link_sql").IS_NEEDED, "false")
-    _module("lifecycle.retention").IS_NEEDED = "false"
+    _replace("pruning.retention", "_ERASE", _module("database.link_sql").IS_NEEDED, "false")
+    _module("pruning.retention").IS_NEEDED = "false"
 
 
 @plant("cancels have no followers", "follower")
 def _cancels_have_no_followers():
-    _module("lifecycle.change").with_followers = lambda statement, ended: (statement, {})
+    _module("operate.transitions").with_followers = lambda statement, ended: (statement, {})
 
 
 @plant("checkpoints commit at once", "checkpoint")
@@ -128,5 +128,5 @@ def _full_workers_do_not_drain():
 @plant("attempts are never deleted", "left")
 def _attempts_are_never_deleted():
     _replace(
-        "lifecycle.remove", "_REMOVE", "DELETE FROM dhara_attempt WHERE", "DELETE FROM dhara_attempt WHERE false AND"
+        "pruning.remove", "_REMOVE", "DELETE FROM dhara_attempt WHERE", "DELETE FROM dhara_attempt WHERE false AND"
     )

@@ -1,0 +1,75 @@
+"""The table of runs stays consistent, in whatever order things happen to a run."""
+
+from contextlib import closing
+from dataclasses import replace
+from itertools import product
+from math import inf
+from unittest.mock import Mock
+
+import pytest
+
+from django_dhara.compat import task_backends
+from django_dhara.run import execution, stacks
+from django_dhara.run.executors import PlainExecutor
+from django_dhara.states import Completed, Failed
+from django_dhara.worker.runs import NEXT_PHASES, WITH_LEASE, WITH_SLOT, ClaimedRuns, IllegalTransition, Phase
+from tests.support.rows import WORKER, a_task
+from tests.support.verbs import claim
+
+EVENTS = ("start", "finish", "collect", "check", "lose", "suspend", "resume", "release", "settle")
+
+
+class ManualExecutor(PlainExecutor):
+    def replace(self, run):
+        return False
+
+
+@pytest.fixture
+def runs(monkeypatch):
+    monkeypatch.setattr("django_dhara.worker.dispatcher.ThreadExecutor", ManualExecutor)
+    monkeypatch.setattr(stacks, "run_in_thread", lambda call: call())
+    monkeypatch.setattr(execution, "time_out", lambda run, place: (Failed(None, 0), TimeoutError()))
+    backend, waker = task_backends["default"], Mock(handles_signals=False, is_asleep=False, wake=lambda: None)
+    with closing(ClaimedRuns(WORKER, backend, backend.settings, Mock(), waker=waker, fail=pytest.fail)) as runs:
+        yield runs
+
+
+def happen(runs, run, event, written):
+    match event:
+        case "start" if runs.dispatcher._plain.take_back():
+            run.picked = 0.0
+        case "finish" if run.picked is not None and run.outcome is None:
+            run.outcome = Completed("null")
+            runs._on_ended(run)
+        case "collect" | "suspend" | "resume" | "release":
+            getattr(runs, event.replace("collect", "collect_ended_runs"))()
+        case "check":
+            runs.check(inf)
+        case "lose" if run in runs.runs:
+            runs.lose(run)
+        case "settle" if run in runs.endings:
+            written.append(runs.forget(run).outcome)
+
+
+def test_a_run_gets_one_outcome_unless_it_loses_its_lease_and_always_frees_its_slot(runs, execute):
+    [claimed], seen = claim(execute, a_task(), WORKER), {phase: set() for phase in Phase}
+    for events in product(EVENTS, repeat=4):
+        runs.take([replace(claimed)], inf)
+        [run], written = runs.runs, []
+        for event in (*events, "resume", "start", "finish", "collect", "settle"):
+            before = runs.phase_of(run)
+            happen(runs, run, event, written)
+            phase = runs.phase_of(run)
+            seen[before] |= {phase} - {before}
+            expected = (phase in WITH_SLOT, phase in WITH_LEASE, phase is Phase.ENDED)
+            assert (runs.running, run in runs.runs, run in runs.endings) == expected, events
+        assert (phase, len(written), runs.abandoned) == (Phase.DONE, 0 if run.lost else 1, 0), events
+        assert not (run.abandoned and Completed("null") in written), events
+    assert seen == NEXT_PHASES
+
+
+def test_a_run_without_an_outcome_cannot_be_settled(runs, execute):
+    runs.take(claim(execute, a_task(), WORKER), inf)
+    with pytest.raises(IllegalTransition, match="from active to done"):
+        runs.forget(*runs.runs)
+    assert (runs.running, len(runs.runs)) == (1, 1)
