@@ -84,7 +84,7 @@ class Releaser(SettleListener):
         self._declared_count = 0
         #: True until this worker has finished its first sweep.
         self._is_starting = True
-        #: The tasks that have ended in this worker, and the coordinator's `claims_without_links` when the list was begun.
+        #: The tasks that have ended in this worker, and the coordinator's `claims_without_links` when this list began.
         self._ended: list[UUID] = []
         self._claims_without_links = 0
         self._last_caller = UUID(int=0)
