@@ -149,6 +149,8 @@ KEYWORDS = {
     "worker.control.burst:Burst.__init__": {"intake": "coordinator"},
     "worker.control.commands:Commands.__init__": {"hand": "runs", "ring": "wake"},
     "worker.control.commands:Commands.execute_commands": {"orders": "commands"},
+    "worker.control.drain:Drain.can_exit": {"held": "runs"},
+    "worker.control.drain:Drain.update": {"held": "runs"},
     "worker.control.log_queue:redirect_records": {"is_heard": "is_alive", "tell": "callback"},
     "worker.control.reconnect:Connector.__init__": {"on_back": "on_connected"},
     "worker.control.summary:Summary.__init__": {"hand": "runs"},

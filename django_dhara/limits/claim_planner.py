@@ -141,6 +141,10 @@ class LimitClaimer:
         """Schedule a scan soon."""
         self._wakes_at, self._checks_newest_first, self._owes_scan = 0.0, self._scan_seconds > SLOW_SECONDS, True
 
+    def expect_waiting_tasks(self) -> None:
+        self.has_waiting_tasks = True
+        self.wake()
+
     def expect_new_tasks(self) -> None:
         """Like `wake()`, but a slow scan may come later, because a check of the newest tasks usually finds them."""
         if self._scan_seconds <= SLOW_SECONDS:

@@ -50,7 +50,7 @@ class Stop(StrEnum):
     """A reason why a function should stop. A run can have several, and never loses one."""
 
     CANCELED = "canceled"
-    #: The database has rejected a renewal or another write, so another worker may be running the task.
+    #: The database has rejected a renewal, so another worker may be running the task.
     LEASE_LOST = "lease lost"
     TIMED_OUT = "timed out"
     #: The worker is about to stop, and gives the function time to finish.

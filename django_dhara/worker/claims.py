@@ -76,7 +76,7 @@ class ClaimCoordinator:
         #: How many more tasks the worker may claim, or None if there is no limit.
         self.tasks_left = max_tasks
         self._is_draining = False
-        #: Whether a run has been settled since `is_exhausted()` was last called.
+        #: Whether a run has been settled since `check_exhausted()` was last called.
         self._has_settled = False
         #: Set when a claim of held tasks fails, since the statement may still have assigned tasks to this worker.
         self._may_have_unconfirmed_claims = False
@@ -104,13 +104,13 @@ class ClaimCoordinator:
 
     def wake(self) -> None:
         """Claim as soon as possible, because there may be new tasks."""
-        self._claim_at, self.scope.exhausted_kinds, self._has_caught_up = 0.0, frozenset(), False
+        self._claim_at, self._has_caught_up = 0.0, False
+        self.scope.expect_new_tasks()
         self.limit_claimer.expect_new_tasks()
 
     def expect_held_tasks(self) -> None:
         """Start scanning for held tasks. Call this when a task is known to be blocked by a limit or a pause."""
-        self.limit_claimer.has_waiting_tasks = True
-        self.limit_claimer.wake()
+        self.limit_claimer.expect_waiting_tasks()
 
     def pause(self, seconds: float) -> None:
         """Delay the next claim by `seconds`."""
@@ -139,7 +139,7 @@ class ClaimCoordinator:
         elif state is State.PENDING:  # it may be due before the next poll, and only a claim finds that out
             self.wake()
 
-    def is_exhausted(self, seconds: float) -> bool:
+    def check_exhausted(self, seconds: float) -> bool:
         """Return whether a full scan has found nothing, and no held task is expected to start within `seconds`."""
         if self._has_settled:  # recent runs may have enqueued or unblocked held tasks
             self._has_settled = False

@@ -202,8 +202,8 @@ class ClaimedRuns:
     def cancel(self, run: Run) -> None:
         """Ask the function of a canceled task to stop. The phase stays the same, and the outcome is written as usual.
 
-        A run that has not started is handed back. A coroutine or a child process gets CancelledError, and a function
-        on a thread sees `context.canceled`.
+        `Commands` calls this. A run that has not started is handed back when its turn comes. A coroutine or a child
+        process gets CancelledError, and a function on a thread sees `context.canceled`.
         """
         run.stop_reasons.add(Stop.CANCELED)
         self.dispatcher.cancel(run)
@@ -212,7 +212,10 @@ class ClaimedRuns:
         run.lease_ends, run.at_risk = lease_ends, False
 
     def lose(self, run: Run) -> None:
-        """active or overdue -> lost; otherwise -> done. The function is asked to stop, as after a cancellation."""
+        """active or overdue -> lost; otherwise -> done. The function is asked to stop, as after a cancellation.
+
+        `Leases` calls this when a renewal is refused. It leaves ENDED runs to the `Settler`.
+        """
         self._move(run, Phase.LOST if self.phase_of(run) in (Phase.ACTIVE, Phase.OVERDUE) else Phase.DONE)
         run.stop_reasons.add(Stop.LEASE_LOST)
         self.endings.pop(run, None)

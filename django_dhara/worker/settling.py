@@ -249,7 +249,7 @@ class Settler:
 
     def _on_result(self, run: Run, result: SettleResult | Exception) -> None:
         if isinstance(result, Exception):
-            self._on_refused(run, result)
+            self._on_unstorable(run, result)
         elif result.state is not None:
             ending = self._runs.forget(run)
             self._settled += 1
@@ -271,7 +271,7 @@ class Settler:
             self.on_lost(run)
         # Otherwise, another transaction has the row locked, and the write is retried later.
 
-    def _on_refused(self, run: Run, error: Exception) -> None:
+    def _on_unstorable(self, run: Run, error: Exception) -> None:
         """Handle a run whose outcome cannot be stored. Retry the write after a pause, until the lease expires."""
         log_lines.OUTCOME_REFUSED.log_throttled(run.claim.id, task_id=run.claim.id, reason=error)
         self._runs.postpone_write(run, REFUSED_SECONDS, is_hopeless=not isinstance(error, psycopg.ProgrammingError))

@@ -55,6 +55,9 @@ class ClaimScope:
         #: The kinds of tasks that the last claim requested, if it was a full scan and found nothing.
         self.exhausted_kinds: frozenset[str] = frozenset()
 
+    def expect_new_tasks(self) -> None:
+        self.exhausted_kinds = frozenset()
+
     def next_view(self) -> ClaimView:
         """Return the part of the index that the next claim should scan."""
         self._claimed_at = monotonic()

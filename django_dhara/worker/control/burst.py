@@ -57,7 +57,7 @@ class Burst:
         if self._runs.is_busy or self._runs.endings:
             self._deadline = inf
             return False
-        if not self._coordinator.is_exhausted(MAX_WAIT_SECONDS):
+        if not self._coordinator.check_exhausted(MAX_WAIT_SECONDS):
             return False
         due_tasks = lifecycle.get_due_tasks(
             execute, self._alias, self._queues, limit=MAX_LISTED_TASKS, unknown=self._runs.demand(None).left_out

@@ -46,23 +46,23 @@ class Drain:
         """Whether a drain was requested and has not begun yet."""
         return self.is_requested and self._deadline is None
 
-    def update(self, held: ClaimedRuns) -> None:
-        """Begin the drain if it was requested. After the deadline, interrupt the worker's remaining runs (`held`).
+    def update(self, runs: ClaimedRuns) -> None:
+        """Begin the drain if it was requested. After the deadline, interrupt the worker's remaining runs.
 
         The control loop calls this in every iteration.
         """
         if self.is_due:
             log_lines.WORKER_DRAINS.log(
                 worker=self._registration.name,
-                running=held.running,
+                running=runs.running,
                 seconds=self._seconds,
                 _was_signaled=self.signals > 0,
             )
             self._deadline = monotonic() + self._seconds
-            held.drain()
-        if held.is_busy and self._is_past_deadline:
-            log_lines.WORKER_RELEASES.log(worker=self._registration.name, running=held.running)
-            held.release()
+            runs.drain()
+        if runs.is_busy and self._is_past_deadline:
+            log_lines.WORKER_RELEASES.log(worker=self._registration.name, running=runs.running)
+            runs.release()
 
     @property
     def _is_past_deadline(self) -> bool:
@@ -74,6 +74,6 @@ class Drain:
             self._is_written = True
             self._registration.mark_draining(execute)
 
-    def can_exit(self, held: ClaimedRuns) -> bool:
+    def can_exit(self, runs: ClaimedRuns) -> bool:
         """Return whether an idle worker may exit, because its outcomes are written or the time allowed has run out."""
-        return self._deadline is not None and (not held.endings or monotonic() > self._deadline + FINAL_WRITE_SECONDS)
+        return self._deadline is not None and (not runs.endings or monotonic() > self._deadline + FINAL_WRITE_SECONDS)
