@@ -227,6 +227,7 @@ REPLACED = {
 }
 #: For the fingerprints of errors: the functions and classes of a module that came from other modules.
 ARRIVED = {
+    "_moved.diagnoses": {"doctor.waits": "sample_functions", "stats.schedules": "has_tables"},
     "admin.lists": {"admin.sidebar": "Choice Group"},
     "api.event_schemas": {"api.planned": "Event EventListQuery Events NewEvent Published SubscriberTask Topic Topics"},
     "contrib.celery.canvas._flows": {"contrib.celery.canvas": "chain chord enqueue_whole group"},

@@ -58,7 +58,7 @@ MODEL_CHECKS: tuple[Callable[[DatabaseContext], Iterator[Finding]], ...] = (
     schema.check_indexes,
     schema.check_constraints,
 )
-#: Checks that run for each backend.
+#: Checks that run for each backend. All but the first need the tables, with the required migrations.
 BACKEND_CHECKS: tuple[Callable[[BackendContext], Iterator[Finding]], ...] = (
     server.check_notifications, fleet.check_live_workers, fleet.check_late_workers, fleet.check_child_processes,
     fleet.check_worker_versions, fleet.check_future_heartbeats, fleet.check_long_functions,
@@ -103,20 +103,17 @@ def _run_all_checks(db: DatabaseContext) -> Iterator[Finding]:
     db.session.open()  # a check that has failed may have closed the session
     # Queries on tables that Citus manages are not safe, so such tables are treated as missing.
     has_table = db.has_table and all(finding.id != schema.CITUS_TABLES.id for finding in citus_findings)
-    model_checks = MODEL_CHECKS if has_table and _is_fully_migrated(db) else ()
+    try:
+        matches_models, is_too_old = not db.unapplied, db.needs_migration
+    except psycopg.Error:  # this error is reported by the migration check instead
+        matches_models = is_too_old = False
+    model_checks = MODEL_CHECKS if has_table and matches_models else ()
     for check in (*SERVER_CHECKS, *model_checks, *(TABLE_CHECKS if has_table else ())):
         yield from _run_check(db, check, db)
     for backend_context in db.backend_contexts():
-        for backend_check in BACKEND_CHECKS if has_table else BACKEND_CHECKS[:1]:
+        for backend_check in BACKEND_CHECKS if has_table and not is_too_old else BACKEND_CHECKS[:1]:
             findings = _run_check(db, backend_check, backend_context)
             yield from (dataclasses.replace(finding, backend=backend_context.alias) for finding in findings)
-
-
-def _is_fully_migrated(db: DatabaseContext) -> bool:
-    try:
-        return not db.unapplied
-    except psycopg.Error:  # this error is reported by the migration check instead
-        return False
 
 
 def _run_check(

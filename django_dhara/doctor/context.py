@@ -23,6 +23,7 @@ from psycopg.rows import RowFactory, namedtuple_row, tuple_row
 from django_dhara import migrations
 from django_dhara.backend import DharaBackend
 from django_dhara.conf import Options
+from django_dhara.database import schema
 from django_dhara.database.session import Session
 from django_dhara.models import WAITING
 from django_dhara.operate import fleet
@@ -141,6 +142,11 @@ class DatabaseContext:
             applied_names = {row.name for row in self.rows("SELECT name FROM django_migrations WHERE app = 'dhara'")}
         return [name for name in migration_names if name not in applied_names]
 
+    @property
+    def needs_migration(self) -> bool:
+        """Whether the tables are too old for this version."""
+        return any(name <= schema.REQUIRED_MIGRATION for name in self.unapplied)
+
     def backend_contexts(self) -> list[BackendContext]:
         """Return a context for each backend in this database."""
         return [BackendContext(self, backend) for backend in self.backends]
@@ -166,9 +172,9 @@ class BackendContext:
 
         It reads two tables, because `stats.rollup` merges the per-minute rows into 15-minute rows.
         """
-        quarters = " UNION ALL SELECT start, backend, function, interrupted, dead, failed, completed FROM dhara_quarter"
-        minutes = "SELECT minute AS start, backend, function, interrupted, dead, failed, completed FROM dhara_minute"
-        return f"({minutes}{quarters if '0003_operators' not in self.db.unapplied else ''}) AS aggregate"
+        columns = "backend, function, interrupted, dead, failed, completed"
+        return f"""(SELECT minute AS start, {columns} FROM dhara_minute
+                    UNION ALL SELECT start, {columns} FROM dhara_quarter) AS aggregate"""
 
     @cached_property
     def lanes(self) -> list[Any]:

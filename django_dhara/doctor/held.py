@@ -9,7 +9,6 @@ import shlex
 from collections.abc import Iterator
 from datetime import datetime
 
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.doctor import queues
 from django_dhara.doctor.context import BackendContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_duration
@@ -59,8 +58,6 @@ _PROBLEM_TYPES = {
 
 
 def check_held_tasks(case: BackendContext) -> Iterator[Finding]:
-    if not supports_held_tasks(case.db.execute):
-        return
     summary, now = held_problems.read_held_summary(case.db.execute, case.alias), case.db.row("SELECT now()").now
     yield from (
         _build_finding(problem, now)

@@ -101,20 +101,15 @@ NO_SUBSCRIBERS = ProblemType(
 
 
 def check_unsubscribed_topics(case: BackendContext) -> Iterator[Finding]:
-    if _has_tables(case):
-        for problem in schedules.find_unsubscribed_topics(case.db.execute, case.alias):
-            yield NO_SUBSCRIBERS.finding(problem.topic, topic=problem.topic)
+    for problem in schedules.find_unsubscribed_topics(case.db.execute, case.alias):
+        yield NO_SUBSCRIBERS.finding(problem.topic, topic=problem.topic)
 
 
 def _schedule_problems(context: BackendContext, reason: str) -> list[ScheduleProblem]:
-    problems = schedules.find_schedule_problems(context.db.execute, context.alias) if _has_tables(context) else []
+    problems = schedules.find_schedule_problems(context.db.execute, context.alias)
     return [problem for problem in problems if problem.reason == reason]
 
 
 def _describe_problem(problem: ScheduleProblem) -> str:
     suffix = f" and {problem.number - 1} more" if problem.number > 1 else ""
     return f"{problem.name}{suffix} ({problem.function})"
-
-
-def _has_tables(context: BackendContext) -> bool:
-    return schedules.has_tables(context.db.execute)

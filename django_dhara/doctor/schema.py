@@ -12,7 +12,6 @@ from django.apps import apps
 from django.db import connections, models
 
 from django_dhara.database import citus
-from django_dhara.database.schema import REQUIRED_MIGRATION
 from django_dhara.doctor.context import DatabaseContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_list
 
@@ -22,7 +21,8 @@ _TABLE_OIDS = "(SELECT to_regclass(quote_ident(name)) FROM unnest(%(tables)s::te
 REQUIRED_UNAPPLIED = ProblemType(
     "dhara.D030", Severity.ERROR,
     "Required migrations are not applied",
-    "Workers on this version will not run any tasks until these migrations are applied.",
+    "Workers on this version will not run any tasks until these migrations are applied. Until then, the doctor "
+    "skips its checks of tasks, schedules and workers.",
     "manage.py dhara_migrate --database {database}",
 )  # fmt: skip
 UNAPPLIED = ProblemType(
@@ -34,16 +34,9 @@ UNAPPLIED = ProblemType(
 
 
 def check_applied_migrations(case: DatabaseContext) -> Iterator[Finding]:
-    unapplied_names = case.unapplied
-    required_names = [name for name in unapplied_names if name <= REQUIRED_MIGRATION]
-    if required_names:
-        yield REQUIRED_UNAPPLIED.finding(
-            f"{format_list(unapplied_names)} not applied", database=case.database, migrations=unapplied_names
-        )
-    elif unapplied_names:
-        yield UNAPPLIED.finding(
-            f"{format_list(unapplied_names)} not applied", database=case.database, migrations=unapplied_names
-        )
+    if names := case.unapplied:
+        problem_type = REQUIRED_UNAPPLIED if case.needs_migration else UNAPPLIED
+        yield problem_type.finding(f"{format_list(names)} not applied", database=case.database, migrations=names)
 
 
 CITUS_TABLES = ProblemType(
@@ -72,8 +65,6 @@ COLUMN_MISSING = ProblemType(
     "Restore it from a backup, or recreate it without its data:\n"
     "{command}",
 )  # fmt: skip
-#: Aliases kept for compatibility with 0.1.0, which also compared column types and defaults.
-COLUMN_TYPE = COLUMN_NULL = COLUMN_LOOSE = COLUMN_MISSING
 _COLUMNS = f"""
 SELECT relname AS table, attname AS name, attnotnull AND NOT atthasdef AND attidentity = '' AS is_required
 FROM pg_attribute JOIN pg_class ON pg_class.oid = attrelid
@@ -138,8 +129,6 @@ INDEX_INVALID = ProblemType(
     "statement uses it.",
     "{command}",
 )  # fmt: skip
-#: An alias kept for compatibility with 0.1.0, which also compared index definitions.
-INDEX_OTHER = INDEX_MISSING
 EXTRA_INDEX = ProblemType(
     "dhara.D040", Severity.INFO,
     "The task table has an additional index",

@@ -8,7 +8,7 @@ from typing import Any
 from django_dhara.database.link_sql import ANY_STATUS, OPEN
 from django_dhara.doctor.context import BackendContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_duration, format_list
-from django_dhara.flows.waits import has_table, step_id_sql
+from django_dhara.flows.waits import step_id_sql
 from django_dhara.steps.waiting import IS_ASLEEP, IS_WAIT
 
 #: How long an answer may go unnoticed, and how long a wait may outlast its deadline.
@@ -19,9 +19,9 @@ MAX_WAITS, MAX_TASKS = 200_000, 5000
 NOT_WOKEN = ProblemType(
     "dhara.D110", Severity.ERROR,
     "Tasks are still waiting, although their answer has arrived",
-    "A process died before it could wake them. Workers normally repair this in their periodic sweep, so no worker of "
-    "this version is sweeping.",
-    "Start a worker of this version without --no-reap.\n"
+    "A process died before it could wake them. Workers normally repair this in their periodic sweep, which every "
+    "worker runs. So either no worker is alive, or the sweep is failing.",
+    "Start a worker. If one is already running, check its log for errors.\n"
     "To wake the tasks at once, search for `is:waiting function:{function}` in the admin, and use Run now.",
 )  # fmt: skip
 OVERDUE = ProblemType(
@@ -61,28 +61,14 @@ _OVERDUE = f"""WITH late AS (
 
 
 def check_answered_waits(case: BackendContext) -> Iterator[Finding]:
-    if has_table(case.db.execute) and (rows := case.rows(_ANSWERED, seconds=ANSWER_SECONDS)):
+    if rows := case.rows(_ANSWERED, seconds=ANSWER_SECONDS):
         yield NOT_WOKEN.finding(_describe(rows), function=rows[0].function)
 
 
 def check_overdue_waits(case: BackendContext) -> Iterator[Finding]:
-    if has_table(case.db.execute) and (rows := case.rows(_OVERDUE, seconds=DEADLINE_SECONDS)):
+    if rows := case.rows(_OVERDUE, seconds=DEADLINE_SECONDS):
         yield OVERDUE.finding(_describe(rows), task=rows[0].task)
 
 
 def _describe(rows: list[Any]) -> str:
     return format_list([f"{row.n} of {row.function}, for up to {format_duration(row.seconds)}" for row in rows])
-
-
-#: The oldest waits of each kind are the most likely to have outlived their function.
-_FUNCTIONS = f"""
-SELECT DISTINCT function FROM unnest(ARRAY['MESSAGE', 'SLEEP', 'CALL']) AS wanted(kind) CROSS JOIN LATERAL (
-    SELECT task_id FROM dhara_step WHERE state = 'OPEN' AND kind = wanted.kind ORDER BY task_id LIMIT {MAX_TASKS}
-) AS step CROSS JOIN LATERAL (
-    SELECT function FROM dhara_task WHERE id = step.task_id AND backend = %(backend)s AND {IS_ASLEEP} OFFSET 0
-) AS task"""
-
-
-def sample_functions(case: BackendContext) -> list[Any]:
-    """Return a row for each function in a sample of sleeping tasks. Kept for backward compatibility."""
-    return case.rows(_FUNCTIONS) if has_table(case.db.execute) else []

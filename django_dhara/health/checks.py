@@ -15,8 +15,8 @@ from django.core.exceptions import ImproperlyConfigured
 
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
-from django_dhara.database import schema
 from django_dhara.database.sql import Execute
+from django_dhara.stats import current
 from django_dhara.telemetry.log_lines import one_line
 
 
@@ -55,9 +55,9 @@ def database(execute: Execute, alias: str) -> Iterator[CheckResult]:
     [(is_standby,)] = execute(_IS_IN_RECOVERY, {})
     reason = f"database '{alias}' is a read-only standby" if is_standby else f"database '{alias}' is reachable"
     yield CheckResult("database", not is_standby, reason)
-    missing_names = schema.missing_migrations(execute)
-    reason = f"missing: {', '.join(missing_names)}" if missing_names else "all required migrations are applied"
-    yield CheckResult("migrations", not missing_names, f"migrations of database '{alias}': {reason}")
+    problem = current.find_migration_problem(execute, alias)
+    reason = problem or "all required migrations are applied"
+    yield CheckResult("migrations", not problem, f"migrations of database '{alias}': {reason}")
 
 
 def unreachable_result(alias: str, error: BaseException) -> CheckResult:

@@ -18,7 +18,7 @@ from time import monotonic
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
-from django.db import Error, connections
+from django.db import Error, ProgrammingError, connections
 from django.utils import timezone
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
@@ -29,7 +29,7 @@ from django_dhara.database import sql
 from django_dhara.database.session import Disconnected, Session
 from django_dhara.metrics import held
 from django_dhara.metrics.families import gauge
-from django_dhara.stats import schedules
+from django_dhara.stats import current, schedules
 from django_dhara.stats.held_problems import read_held_summaries
 from django_dhara.steps import waiting
 from django_dhara.telemetry import counters, log_lines
@@ -81,10 +81,14 @@ class Scrape:
         self._failed: Values = {}
         #: The exception for each database that cannot be reached, by alias.
         self._unreachable: dict[str, Exception] = {}
+        #: The aliases of the databases whose tables are too old. They report only that the part "migrations" failed.
+        self._unmigrated: set[str] = set()
 
     def families(self) -> Iterator[Metric]:
         aliases = list(dict.fromkeys(backend.settings.database for backend in self._backends))
         self._unreachable = find_unreachable_databases(aliases)
+        for alias in aliases:
+            self._try_collect(alias, "migrations", partial(self._check_migrations, alias))
         for backend in self._backends:
             alias = backend.settings.database
             self._try_collect(alias, f"tasks of {backend.alias}", partial(self._collect_tasks, backend))
@@ -101,6 +105,8 @@ class Scrape:
         yield gauge("dhara_look_failed", text, ("database", "part"), self._failed)
 
     def _try_collect(self, alias: str, part: str, collect: Callable[[], None]) -> None:
+        if alias in self._unmigrated:
+            return
         try:
             if alias in self._unreachable:
                 raise self._unreachable[alias]
@@ -111,6 +117,13 @@ class Scrape:
                 self._unreachable[alias] = error
             self._failed[alias, part] = 1
             log_lines.METRICS_FAILED.log_throttled((alias, part), part=part, database=alias, reason=error)
+
+    def _check_migrations(self, alias: str) -> None:
+        with sql.time_limit(alias, STATEMENT_SECONDS):
+            problem = current.find_migration_problem(sql.on(alias), alias)
+        if problem:
+            self._unmigrated.add(alias)
+            raise ProgrammingError(problem)
 
     def _collect_tasks(self, backend: DharaBackend) -> None:
         for status, number in stats.standing(backend.settings.database, backend.alias)._asdict().items():
@@ -144,8 +157,6 @@ class Scrape:
         database, backend_alias = backend.settings.database, backend.alias
         execute = sql.on(database)
         with sql.time_limit(database, STATEMENT_SECONDS):
-            if not schedules.has_tables(execute):
-                return
             counts = schedules.count_schedules(execute, backend_alias)
         for status in ("active", "late", "paused", "ended"):
             self._values["dhara_schedules"][backend_alias, status] = getattr(counts, status)

@@ -254,10 +254,10 @@ class _Window(NamedTuple):
     @classmethod
     def now(cls, execute: Execute, range_: Range, only: dict[str, Any], *, by_worker: bool = False) -> _Window:
         step = timedelta(seconds=range_.step)
-        [[now, step_start, table_exists]] = execute(_NOW, {"step": step})
+        [[now, step_start]] = execute(_NOW, {"step": step})
         since = to_utc(step_start) - timedelta(seconds=range_.seconds)
         # The rows of `dhara_quarter` do not record the worker.
-        has_quarters = table_exists and range_.seconds > _HOUR and not only["worker"] and not by_worker
+        has_quarters = range_.seconds > _HOUR and not only["worker"] and not by_worker
         return cls(range_, since, now, {**only, "step": step, "since": since}, has_quarters)
 
     def points(self, tallies: dict[datetime, Tally]) -> list[Point]:
@@ -275,10 +275,7 @@ class _Window(NamedTuple):
         return f"{_MINUTES} UNION ALL {_QUARTERS}" if self.has_quarters else _MINUTES
 
 
-_NOW = f"""/* dhara:stats_now */
-SELECT statement_timestamp(), date_bin(%(step)s, statement_timestamp(), {ORIGIN}),
-       to_regclass('dhara_quarter') IS NOT NULL
-"""
+_NOW = f"/* dhara:stats_now */ SELECT statement_timestamp(), date_bin(%(step)s, statement_timestamp(), {ORIGIN})"
 
 _FILTER = """(%(backend)s::text IS NULL OR backend = %(backend)s) AND (%(queue)s::text IS NULL OR queue = %(queue)s)
       AND (%(function)s::text IS NULL OR function = %(function)s)"""

@@ -103,9 +103,9 @@ class _Source(NamedTuple):
 
 
 #: Running tasks are included, since a retry or a replay will use the new code. Each state has its own partial index.
-_STATES, _HELD_STATES = f"{WAITING} OR {SUSPECTED} OR state = 'RUNNING'", f" OR {AWAITING} OR {IN_LINE}"
+_STATES = f"{WAITING} OR {SUSPECTED} OR state = 'RUNNING' OR {AWAITING} OR {IN_LINE}"
 _TASKS = _Source(
-    "task", "id::text", "uuid_hash(id)", "cancel_requested_at IS NULL AND ({states})",
+    "task", "id::text", "uuid_hash(id)", f"cancel_requested_at IS NULL AND ({_STATES})",
     "id = ANY (%(names)s::text[]::uuid[]) AND state IN ('PENDING', 'HELD')",
 )  # fmt: skip
 #: A worker that has the function of a schedule in code replaces the stored arguments when it starts.
@@ -114,9 +114,7 @@ _SCHEDULES = _Source(
     "paused_at IS NULL AND next_slot IS NOT NULL AND NOT (source = 'CODE' AND function = ANY (%(declared)s::text[]))",
     "name = ANY (%(names)s::text[])",
 )  # fmt: skip
-_TABLES = """/* dhara:compare_tables */
-SELECT to_regclass('dhara_task') IS NOT NULL, to_regclass('dhara_sweep') IS NOT NULL,
-       to_regclass('dhara_schedule') IS NOT NULL"""
+_HAS_TASK_TABLE = "/* dhara:compare_tables */ SELECT to_regclass('dhara_task') IS NOT NULL"
 
 
 def compare(execute: sql.Execute, backend: str, options: Options, backends: Sequence[DharaBackend] = ()) -> Report:
@@ -126,10 +124,11 @@ def compare(execute: sql.Execute, backend: str, options: Options, backends: Sequ
         backends: all of the project's backends, to also find the calls of other aliases. Do that once per database.
     """
     report = Report()
-    [[has_tasks, has_held_tasks, has_schedules]] = execute(_TABLES, {})
+    [[has_task_table]] = execute(_HAS_TASK_TABLE, {})
+    if not has_task_table:  # a project's first deploy runs the check before `migrate`
+        return report
     registry.importable()  # so that a broken module is not blamed on the first function
-    tasks = _TASKS._replace(condition=_TASKS.condition.format(states=_STATES + _HELD_STATES * has_held_tasks))
-    for source in [tasks] * has_tasks + [_SCHEDULES] * has_schedules:
+    for source in (_TASKS, _SCHEDULES):
         (comparison := _Comparison(execute, backend, options, source, report)).run()
         if backends:
             comparison.find_stranded(backends)

@@ -14,7 +14,7 @@ from django.db.models import Count, Q
 from django.db.models.functions import Now
 
 from django_dhara.database import sql
-from django_dhara.database.schema import supports_held_tasks
+from django_dhara.database.schema import missing_migrations
 from django_dhara.models import AWAITING, IN_LINE, WAITING, Task, TaskQuerySet
 from django_dhara.models.tasks import IS_UNRESOLVED
 from django_dhara.operate import fleet
@@ -36,6 +36,12 @@ MAX_DEAD_TASKS = 50_000
 #: The maximum number of tasks with unmet dependencies to read, oldest first. It applies across all backends and queues,
 #: because the index on these tasks includes neither column.
 MAX_AWAITING = 20_000
+
+
+def find_migration_problem(execute: sql.Execute, alias: str) -> str | None:
+    """If the tables are too old for this version, return the missing migrations and the command that applies them."""
+    names = missing_migrations(execute)
+    return f"missing: {', '.join(names)}; run `manage.py migrate --database {alias}`" if names else None
 
 
 class StatusCounts(NamedTuple):
@@ -65,15 +71,14 @@ def standing(alias: str, backend: str | None) -> StatusCounts:
     tasks: TaskQuerySet = Task.objects.using(alias)
     tasks = tasks if backend is None else tasks.filter(backend=backend)
     with sql.time_limit(alias, LIMIT_SECONDS):
-        has_held = supports_held_tasks(sql.on(alias))
         return StatusCounts(
             ready=_capped_count(tasks.ready().trusted()),
             scheduled=_capped_count(tasks.scheduled().trusted()),
             running=_capped_count(tasks.running()),
             suspects=_capped_count(tasks.pending().suspects()),
             dead=_capped_count(tasks.dead_letters().filter(finished_at__isnull=False)),
-            awaiting=min(sum(row[2] for row in _count_awaiting(alias, backend)), COUNT_LIMIT) if has_held else 0,
-            in_line=tasks.in_line().order_by("backend", "queue").values("id")[:COUNT_LIMIT].count() if has_held else 0,
+            awaiting=min(sum(row[2] for row in _count_awaiting(alias, backend)), COUNT_LIMIT),
+            in_line=tasks.in_line().order_by("backend", "queue").values("id")[:COUNT_LIMIT].count(),
         )
 
 
@@ -180,11 +185,7 @@ def waiting(alias: str, backend: str | None) -> list[QueueBacklog]:
     execute = sql.on(alias)
     with sql.time_limit(alias, LIMIT_SECONDS):
         rows = execute(_WAITING, {"backend": backend})
-        held_counts = (
-            [*_count_awaiting(alias, backend), *execute(_IN_LINE, {"backend": backend})]
-            if supports_held_tasks(execute)
-            else []
-        )
+        held_counts = [*_count_awaiting(alias, backend), *execute(_IN_LINE, {"backend": backend})]
     queues = {row[:2]: QueueBacklog(*row[:2], *map(int, row[2:5]), *row[5:]) for row in rows}
     for row in held_counts:
         backlog = queues.get(row[:2]) or QueueBacklog._make([*row[:2], 0, 0, 0, False, None, None, None, 0, 0, False])

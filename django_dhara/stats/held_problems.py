@@ -10,7 +10,6 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_dhara.database.link_sql import DEAD
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute, array
 from django_dhara.humanize import format_number, isolate_name
 from django_dhara.limits import rules
@@ -65,14 +64,10 @@ _BACKENDS = "/* dhara:stats_limited */ SELECT backend FROM dhara_limit UNION SEL
 def read_held_summaries(alias: str, backend: str | None, with_held_tasks: Collection[str] = ()) -> list[HeldSummary]:
     """Summarize one backend or, if `backend` is None, every backend that has limits or held tasks.
 
-    Returns an empty list if the tables do not exist yet.
-
     Raises:
         TooSlow: a statement takes longer than `LIMIT_SECONDS`.
     """
     with limits.time_limited_executor(alias) as execute:
-        if not supports_held_tasks(execute):
-            return []
         backends = [backend] if backend else sorted({*with_held_tasks, *(row[0] for row in execute(_BACKENDS, {}))})
         return [read_held_summary(execute, backend_alias) for backend_alias in backends]
 

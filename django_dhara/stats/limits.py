@@ -4,9 +4,8 @@
         summarize_limits(execute, backend)          # all limits, and the paused functions
         read_limit_detail(execute, backend, "pdf")  # one limit with its keys and tasks
 
-These functions need the tables that `supports_held_tasks` checks for. Key values are derived from task arguments, so
-pass them through `redact_key_value` before displaying them. Do not let users search by key value while
-`redaction.is_redacting()` is true.
+Key values are derived from task arguments, so pass them through `redact_key_value` before displaying them. Do not let
+users search by key value while `redaction.is_redacting()` is true.
 """
 
 from __future__ import annotations

@@ -27,15 +27,7 @@ from django_dhara.stats.current import (
     StatusCounts,
     WorkerInfo,
 )
-from django_dhara.stats.rules import (  # noqa: F401 - the released path of the thresholds
-    BEHIND_SECONDS,
-    BROKEN_SHARE,
-    FAILED_RUNS,
-    FAILED_SHARE,
-    UNSERVED_SECONDS,
-    failure_level,
-    queue_problem,
-)
+from django_dhara.stats.rules import FAILED_SHARE, failure_level, queue_problem
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,6 @@ BATCH = 1000
 #: hours.
 ORIGIN = "timestamptz '2000-01-01 00:00:00+00'"
 
-_HAS_QUARTERS = "/* dhara:has_quarters */ SELECT to_regclass('dhara_quarter') IS NOT NULL"
 
 # Reading every worker's histograms for a whole hour is slow, so all workers' histograms for the same minute and
 # function are merged into a single worker's row. The counts stay in each worker's own row.
@@ -106,13 +105,7 @@ SELECT count(*) FROM gone
 
 
 def roll_up(execute: Execute) -> int:
-    """Run one batch of each rollup statement, and return the largest number of rows that any statement deleted.
-
-    This does nothing until migration 0003 is applied. Until then, one-minute rows are kept for eight days.
-    """
-    [[table_exists]] = execute(_HAS_QUARTERS, {})
-    if not table_exists:
-        return 0
+    """Run one batch of each rollup statement, and return the largest number of rows that any statement deleted."""
     limit = {"limit": BATCH}
     execute(_MERGE_HISTOGRAMS, {"limit": 5 * BATCH})
     return max(int(execute(statement, limit)[0][0]) for statement in (_MINUTES, _QUARTERS, _PRUNE))

@@ -65,12 +65,6 @@ FROM (SELECT {SCHEDULE_STATUS} AS status, {DUE_SINCE} AS due_at, skipped
 """
 
 
-def has_tables(execute: Execute) -> bool:
-    """Return whether the migration that adds schedules and events is applied. All other functions here need it."""
-    [[exists]] = execute("/* dhara:stats_has_schedules */ SELECT to_regclass('dhara_schedule') IS NOT NULL", {})
-    return bool(exists)
-
-
 def count_schedules(execute: Execute, backend: str | None) -> ScheduleCounts:
     """Count a backend's schedules by status. If `backend` is None, count those of all backends."""
     [row] = execute(_SCHEDULES, {"backend": backend})
@@ -237,16 +231,14 @@ class ScheduleOverview(NamedTuple):
     unheard: list[TopicActivity]
 
 
-def read_schedule_overview(alias: str, backend: str | None) -> ScheduleOverview | None:
-    """Read the overview's data on schedules and topics. Returns None if the tables do not exist yet.
+def read_schedule_overview(alias: str, backend: str | None) -> ScheduleOverview:
+    """Read the overview's data on schedules and topics.
 
     Raises:
         TooSlow: a statement takes longer than `LIMIT_SECONDS`.
     """
     execute = sql.on(alias)
     with sql.time_limit(alias, LIMIT_SECONDS):
-        if not has_tables(execute):
-            return None
         return ScheduleOverview(
             count_schedules(execute, backend),
             next_slots(execute, backend),

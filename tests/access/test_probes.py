@@ -178,7 +178,7 @@ def test_missing_migrations_are_503_and_named(db):
     sql.on("default")("DELETE FROM django_migrations WHERE app = 'dhara' AND name = '0001_initial'", {})
     response = ready()
     assert response.status_code == 503
-    assert "missing: 0001_initial" in response.json()["detail"]
+    assert "missing: 0001_initial; run `manage.py migrate --database default`" in response.json()["detail"]
 
 
 def test_without_a_backend_of_ours_it_is_not_ready(settings, db):

@@ -364,10 +364,10 @@ def test_the_functions_of_another_codebase_can_be_left_out(settings):
     assert ["shop.tasks.gone" in message for message in check()] == [True]
 
 
-def test_works_with_the_tables_of_the_first_release_and_with_none():
+def test_older_tables_must_be_migrated_but_a_database_without_tables_passes():
     a_task(function="shop.tasks.gone")
     connection.cursor().execute("DROP TABLE dhara_sweep, dhara_schedule; ALTER TABLE dhara_task DROP awaits CASCADE")
-    assert "E024" in check()[0]
+    assert "migrate" in check()[0]
     connection.cursor().execute("DROP TABLE dhara_task")
     assert check() == []
 

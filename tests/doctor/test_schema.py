@@ -47,19 +47,18 @@ def test_reports_a_missing_table(patient):
 
 
 @pytest.mark.parametrize(("migration", "id_"), [("0001_initial", "dhara.D030"), ("0013_time_checks", "dhara.D031")])
-def test_reports_unapplied_migrations(patient, migration, id_):
+def test_reports_unapplied_migrations(patient, monkeypatch, migration, id_):
+    monkeypatch.setattr("django_dhara.database.schema.REQUIRED_MIGRATION", "0012_schedule_owners")
     patient.does(f"UPDATE django_migrations SET app = 'elsewhere' WHERE app = 'dhara' AND name = '{migration}'")
     finding = patient.has(id_)
     assert finding.what == f"{migration} not applied"
     assert finding.do == "manage.py dhara_migrate --database patient"
 
 
-def test_an_older_schema_is_reported_only_as_unapplied_migrations(patient):
-    patient.does(
-        "UPDATE django_migrations SET app = 'elsewhere' WHERE app = 'dhara' AND name > '0013'",
-        "DROP TABLE dhara_unique_start",
-    )
-    assert patient.has("dhara.D031").what.startswith("0013_time_checks, 0014")
+@pytest.mark.parametrize("last", [4, 11, 19])
+def test_an_older_schema_is_reported_only_as_unapplied_migrations(patient, crew, last):
+    assert crew.run("migrate", "dhara", f"{last:04}").ends(60) == 0
+    assert patient.has("dhara.D030").what.startswith(f"{last + 1:04}_")
 
 
 def test_an_empty_database_has_only_one_finding(patient):

@@ -23,7 +23,7 @@ from django_dhara.stats import Event, Recorder
 from django_dhara.telemetry import counters
 from tests.app import tasks
 from tests.support.rows import WORKER, a_task, ago
-from tests.support.schedules import a_schedule, without_tables
+from tests.support.schedules import a_schedule
 from tests.support.worker_rows import worker_row
 
 pytestmark = pytest.mark.fast
@@ -145,12 +145,11 @@ def test_schedules_by_status(look):
     assert found["dhara_schedule_skipped_slots", "default"] == 4
 
 
-def test_only_schedule_metrics_are_missing_before_the_migration(look):
-    with without_tables():
-        found = told(look)
-    assert ("dhara_schedule_late_seconds", "default") not in found
-    assert found["dhara_look_failed", "default", "schedules of default"] == 0
-    assert ("dhara_tasks", "default", "ready") in found
+def test_older_tables_are_reported_once_with_the_advice_to_migrate(look, caplog):
+    sql.on("default")("DELETE FROM django_migrations WHERE app = 'dhara' AND name > '0005'", {})
+    assert told(look) == {("dhara_look_failed", "default", "migrations"): 1}
+    [message] = caplog.messages
+    assert message.endswith("run `manage.py migrate --database default`")
 
 
 def test_events_are_counted_on_commit_by_topic_and_subscription(db, monkeypatch, django_capture_on_commit_callbacks):

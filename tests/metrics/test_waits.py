@@ -14,7 +14,7 @@ from django_dhara.steps import waiting
 from django_dhara.steps.running.steps import FOREVER
 from django_dhara.telemetry import log_lines
 from tests.support.rows import ahead
-from tests.support.waits import a_step, a_waiting_task, without_steps
+from tests.support.waits import a_step, a_waiting_task
 
 
 def scraped():
@@ -31,8 +31,6 @@ def test_waiting_tasks_are_counted_once_by_the_kind_of_their_wait(db):
         a_waiting_task(**columns)
     assert scraped() == {"message": 2, "sleep": 1, "call": 0}
     assert waiting.count_by_kind(sql.on("default"), "default", most=1)["MESSAGE"] == 1
-    without_steps()
-    assert scraped() == {"message": 0, "sleep": 0, "call": 0}
 
 
 @pytest.mark.parametrize(

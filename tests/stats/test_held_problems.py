@@ -19,7 +19,6 @@ from django_dhara.stats.held_problems import Reason
 from django_dhara.telemetry import counters
 from tests.app.limited import API, PDF, call, render
 from tests.app.tasks import add
-from tests.support.admin_limits import before_limits
 from tests.support.limits import here, taken
 from tests.support.rows import ago, ahead
 from tests.support.worker_rows import worker_row
@@ -114,13 +113,6 @@ def test_metrics_and_dhara_stats_show_the_limits_in_use(monkeypatch, capsys):
     data = json.loads(capsys.readouterr().out)
     assert [(each["rule"]["number"], each["number"]) for each in data["limits"] if each["running"]] == [(2, 3)]
     assert data["paused_functions"][0]["pause"]["reason"] == "a bug"
-
-
-def test_on_the_old_tables_only_limits_are_missing():
-    with before_limits():
-        assert (told(), gauges()["dhara_look_failed", "limits of default"]) == ({}, 0)
-        with pytest.raises(CommandError, match="migrate"):
-            call_command("dhara_pause", "--limit=pdf")
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from django_dhara.management import overview_text
 from django_dhara.models import Event, Schedule, Slot, Task
 from django_dhara.stats.schedules import read_schedule_overview
 from tests.support.rows import a_task, ago, ahead
-from tests.support.schedules import a_schedule, without_tables
+from tests.support.schedules import a_schedule
 from tests.support.worker_rows import worker_row
 
 
@@ -94,12 +94,6 @@ def test_a_topic_with_subscribers_is_not_reported(db, monkeypatch):
     monkeypatch.setattr(stats.schedules.topics, "names", list)
     Event.objects.create(topic="order.lost", backend="default", kept_until=ahead(9), tasks={"a.b": str(uuid4())})
     assert told() == {}
-
-
-def test_the_overview_omits_schedules_before_the_migration(db):
-    with without_tables():
-        found = stats.overview("default", "default", stats.RANGES["5m"])
-        assert (found.agenda, found.slow) == (None, [])
 
 
 def lines():

@@ -196,19 +196,6 @@ def test_histograms_of_a_past_minute_are_merged_into_one_row(execute):
     assert full.filter(minute__gte=server_minute(1)).count() == 4, "a minute that still changes was touched"
 
 
-def test_without_the_table_of_quarters_nothing_is_rolled_up(execute):
-    a_day_of_minutes(1, 1)
-    with connection.cursor() as cursor:
-        cursor.execute("ALTER TABLE dhara_quarter RENAME TO not_there_yet")
-    try:
-        assert stats.roll_up(execute) == 0
-        assert stats.history("default", None, stats.RANGES["24h"]).total.completed > 0
-    finally:
-        with connection.cursor() as cursor:
-            cursor.execute("ALTER TABLE not_there_yet RENAME TO dhara_quarter")
-    assert Minute.objects.count() == 288
-
-
 def copied_and_then_deleted(statement):
     """A faulty rollup that reads before it deletes, so rows moved by a concurrent rollup are counted twice."""
     found = re.search(
