@@ -5,6 +5,9 @@
 #
 # `increase()` is 0 for a series that begins with a value, such as that of a queue whose name nobody knew. So a new series
 # counts whole where its worker was scraped before it, or began in the same minutes.
+#
+# Some alerts wait longer than the overview and the doctor do (django_dhara/stats/), because an alert interrupts someone.
+# When an alert about the age of a task, a schedule or a snapshot fires, the doctor already reports the problem.
 groups:
   - name: dhara-queues
     rules:
@@ -147,4 +150,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.part }} in database {{ $labels.database }} cannot be read for the metrics"
-          description: "A statement took longer than its limit, or failed: the site's log has it."
+          description: "A statement took longer than its limit, or failed: see the site's log. If migrations are missing, run `manage.py migrate`."

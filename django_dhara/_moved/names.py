@@ -418,7 +418,12 @@ RENAMED: dict[str, dict[str, str]] = {
         "Trouble": "ProblemType",
         "UNFINISHED": "CHECK_FAILED",
     },
-    "doctor.context": {"BackendCase": "BackendContext", "Case": "DatabaseContext", "MOST_ROWS": "MAX_ROWS"},
+    "doctor.context": {
+        "BackendCase": "BackendContext",
+        "Case": "DatabaseContext",
+        "LANES": "stats.current.LANES_CTE",
+        "MOST_ROWS": "MAX_ROWS",
+    },
     "doctor.finding": {
         "Trouble": "ProblemType",
         "listed": "format_list",

@@ -3,10 +3,9 @@
 Each query runs in its own read-only transaction, with a statement timeout of two seconds and a lock timeout of half a
 second, so that the doctor does not overload a server that is already struggling.
 
-The doctor does not reuse the `stats` queries for waiting tasks and workers. Its own queries read only the first task of
-each queue and priority instead of counting all tasks, and they find workers whose heartbeats stopped in the last day
-instead of the last hour. They also avoid Django's connection, which may be unavailable during an incident. As in
-`stats`, a draining worker counts as alive, but not as serving any queue.
+Waiting tasks and workers are read with the SQL of `stats/current.py`. Unlike the overview, the doctor reads only the
+first task of each queue and priority instead of counting the tasks. A draining worker counts as alive, but not as
+serving any queue.
 """
 
 from __future__ import annotations
@@ -25,9 +24,8 @@ from django_dhara.backend import DharaBackend
 from django_dhara.conf import Options
 from django_dhara.database import schema
 from django_dhara.database.session import Session
-from django_dhara.models import WAITING
 from django_dhara.operate import fleet
-from django_dhara.stats import rules
+from django_dhara.stats import current, rules
 
 #: The `statement_timeout` and `lock_timeout` for each query, in milliseconds.
 STATEMENT_MS, LOCK_MS = 2000, 500
@@ -46,7 +44,7 @@ class Limits:
     """The thresholds of the checks. A value beyond its threshold is reported as a finding."""
 
     #: How long a transaction may hold a snapshot or locks. Such a transaction stops vacuum from removing dead rows.
-    held_seconds: float = 600.0
+    held_seconds: float = current.HELD_SECONDS
     #: How long a session may hold or wait for a table-level lock, which blocks all other sessions.
     table_lock_seconds: float = 5.0
     #: How long a ready task may wait. None means the same limit as in the overview: 60 seconds, or 15 seconds if no
@@ -67,7 +65,7 @@ class Limits:
     xid_age: float = 5e8
     #: The maximum age of a snapshot held by a standby or a replication slot. It is measured in transactions, because
     #: PostgreSQL does not record when the snapshot was taken.
-    xmin_age: float = 1e6
+    xmin_age: float = current.HELD_TRANSACTIONS
     #: The fraction of the notification queue that may be used.
     notify_share: float = 0.1
     #: The fraction of the connections that may be used.
@@ -182,7 +180,7 @@ class BackendContext:
 
         The `seconds` column is the time since the first task became due. Tasks whose worker died are not included.
         """
-        return self.rows(f"""WITH RECURSIVE {LANES}
+        return self.rows(f"""WITH RECURSIVE {current.LANES_CTE}
             SELECT queue, priority, extract(epoch FROM statement_timestamp() - run_at)::float8 AS seconds
             FROM lane LIMIT {MAX_ROWS}""")
 
@@ -211,14 +209,14 @@ class BackendContext:
     @cached_property
     def paused(self) -> dict[str, float]:
         """A mapping from each paused queue to the number of seconds it has been paused."""
-        rows = self.rows("""
-            SELECT name, extract(epoch FROM statement_timestamp() - paused_at)::float8 AS seconds FROM dhara_queue
-            WHERE backend = %(backend)s AND paused_at IS NOT NULL""")
+        rows = self.rows(f"""
+            SELECT name, extract(epoch FROM statement_timestamp() - paused_at)::float8 AS seconds
+            FROM ({current.PAUSED_QUEUES}) AS queue""")
         return {row.name: row.seconds for row in rows}
 
     @cached_property
     def workers(self) -> list[Any]:
-        """Workers that sent a heartbeat in the last day and have not stopped, sorted by descending lease expiry.
+        """The running and late workers, and those lost within the last hour.
 
         The column `silent` is the number of seconds since the worker's last heartbeat.
         """
@@ -228,31 +226,14 @@ class BackendContext:
                    ARRAY(SELECT jsonb_array_elements_text(exclude_queues)) AS exclude,
                    draining_at IS NOT NULL AS is_draining,
                    extract(epoch FROM statement_timestamp() - heartbeat_at)::float8 AS silent,
-                   extract(epoch FROM statement_timestamp() - started_at)::float8 AS age
-            FROM dhara_worker
-            WHERE backend = %(backend)s AND stopped_at IS NULL
-                  AND heartbeat_at > statement_timestamp() - interval '1 day'
-            ORDER BY heartbeat_at + make_interval(secs => lease_seconds) DESC, name LIMIT {MAX_ROWS}""")
+                   extract(epoch FROM statement_timestamp() - started_at)::float8 AS age, status
+            FROM ({current.REPORTED_WORKERS} LIMIT {MAX_ROWS}) AS worker""")
 
     @property
     def alive(self) -> list[Any]:
-        return [worker for worker in self.workers if worker.silent <= worker.lease_seconds]
+        return [worker for worker in self.workers if worker.status in ("alive", "draining")]
 
     @property
     def claiming(self) -> list[Any]:
         """The live workers that accept new tasks, i.e. those that are not draining."""
         return [worker for worker in self.alive if not worker.is_draining]
-
-
-_WAITING_FILTER = f"backend = %(backend)s AND {WAITING}"
-#: A CTE that selects the first waiting task for each combination of queue and priority. It reads only one entry of the
-#: `dhara_task_ready` index per combination.
-LANES = f"""lane AS (
-    (SELECT queue, priority, run_at FROM dhara_task WHERE {_WAITING_FILTER} ORDER BY queue, priority, run_at, id
-        LIMIT 1)
-    UNION ALL
-    SELECT next.* FROM lane CROSS JOIN LATERAL (
-        SELECT queue, priority, run_at FROM dhara_task
-        WHERE {_WAITING_FILTER} AND (queue, priority) > (lane.queue, lane.priority)
-        ORDER BY queue, priority, run_at, id LIMIT 1) AS next
-)"""

@@ -58,18 +58,18 @@ LATE_WORKER = ProblemType(
     "dmesg | grep -i oom\n"
     "On Kubernetes:\n"
     "kubectl logs --previous POD\n"
-    "The doctor keeps reporting the worker for a day.",
+    "The doctor keeps reporting the worker for an hour.",
 )  # fmt: skip
 
 
 def check_late_workers(case: BackendContext) -> Iterator[Finding]:
-    overdue_workers = [worker for worker in case.workers if worker.silent > worker.lease_seconds]
+    overdue_workers = [worker for worker in case.workers if worker.status in ("late", "lost")]
     if overdue_workers:
         latest_worker = min(overdue_workers, key=lambda worker: worker.silent)
         names = format_list([*dict.fromkeys(worker.name for worker in overdue_workers)])
         silence = format_duration(latest_worker.silent)
         count = format_count(len(overdue_workers), "worker")
-        description = f"{count} in the last day ({names}), most recently {silence} ago"
+        description = f"{count} in the last hour ({names}), most recently {silence} ago"
         yield LATE_WORKER.finding(
             description, host=latest_worker.host, workers=[str(worker.id) for worker in overdue_workers]
         )

@@ -12,7 +12,7 @@ from datetime import datetime
 from django_dhara.doctor import queues
 from django_dhara.doctor.context import BackendContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_duration
-from django_dhara.stats import held_problems
+from django_dhara.stats import current, held_problems
 from django_dhara.stats.held_problems import HeldProblem
 
 NOT_SERVED = ProblemType(
@@ -58,7 +58,7 @@ _PROBLEM_TYPES = {
 
 
 def check_held_tasks(case: BackendContext) -> Iterator[Finding]:
-    summary, now = held_problems.read_held_summary(case.db.execute, case.alias), case.db.row("SELECT now()").now
+    summary, now = held_problems.read_held_summary(case.db.execute, case.alias), current.read_time(case.db.execute)
     yield from (
         _build_finding(problem, now)
         for problem in held_problems.find_held_problems(summary, now, case.serves)

@@ -11,6 +11,7 @@ from django_dhara.maintenance.pruner import get_retention_periods
 from django_dhara.models import SUSPECTED
 from django_dhara.models.retention import KEEP_SECONDS
 from django_dhara.models.tasks import IS_UNRESOLVED
+from django_dhara.stats import aggregates, current
 from django_dhara.stats.rules import failure_level
 
 NOT_SERVED = ProblemType(
@@ -135,14 +136,11 @@ OFTEN_FAILING = ProblemType(
 
 
 def check_failing_functions(case: BackendContext) -> Iterator[Finding]:
-    rows = case.rows(f"""
-        SELECT function, sum(failed)::int AS failed, sum(completed)::int AS completed FROM {case.aggregates}
-        WHERE backend = %(backend)s AND start > statement_timestamp() - interval '5 minutes'
-        GROUP BY function HAVING sum(failed) > 0 ORDER BY 2 DESC LIMIT 100""")
-    for row in rows:
-        if level := failure_level(row.failed, row.completed):
-            description = f"{row.failed} of {row.failed + row.completed} runs of {row.function} in the last 5 minutes"
-            yield (MOSTLY_FAILING if level == "harm" else OFTEN_FAILING).finding(description, function=row.function)
+    tallies = aggregates.read_function_totals(case.db.execute, case.alias, aggregates.RANGES["5m"])
+    for function, tally in sorted(tallies.items(), key=lambda item: -item[1].failed)[:100]:
+        if level := failure_level(tally.failed, tally.completed):
+            description = f"{tally.failed} of {tally.failed + tally.completed} runs of {function} in the last 5 minutes"
+            yield (MOSTLY_FAILING if level == "harm" else OFTEN_FAILING).finding(description, function=function)
 
 
 NOT_RESCUED = ProblemType(
@@ -155,20 +153,10 @@ NOT_RESCUED = ProblemType(
 
 
 def check_abandoned_runs(case: BackendContext) -> Iterator[Finding]:
-    grace_seconds = case.options.lease_seconds + 2 * case.options.sweep_seconds
-    [row] = case.rows(
-        """
-        SELECT count(*)::int AS n, extract(epoch FROM statement_timestamp() - min(lease_until))::float8 AS seconds
-        FROM dhara_task
-        WHERE state = 'RUNNING' AND backend = %(backend)s
-              AND lease_until < statement_timestamp() - make_interval(secs => %(allowed)s)""",
-        allowed=grace_seconds,
-    )
-    if row.n:
-        yield NOT_RESCUED.finding(
-            f"{format_count(row.n, 'run')}; the first lease expired {format_duration(row.seconds)} ago",
-            backend=case.alias,
-        )
+    number, seconds = current.count_overdue_leases(case.db.execute, case.alias, case.options)
+    if number:
+        description = f"{format_count(number, 'run')}; the first lease expired {format_duration(seconds)} ago"
+        yield NOT_RESCUED.finding(description, backend=case.alias)
 
 
 NOT_PRUNED = ProblemType(

@@ -17,6 +17,7 @@ from django_dhara.database.notify import Listener
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.doctor.context import BackendContext, DatabaseContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_count, format_duration
+from django_dhara.stats import current
 from django_dhara.tasks import registry
 from django_dhara.tasks.shards import can_store
 
@@ -245,9 +246,9 @@ SELECT 'the connection limit of database ' || datname, datconnlimit,
        (SELECT count(*) FROM session WHERE session.datname = current_database())::int FROM pg_database
 WHERE datname = current_database() AND datconnlimit >= 0
 """
-_WORKER_CONNECTIONS_SQL = """
+_WORKER_CONNECTIONS_SQL = f"""
 SELECT coalesce(sum(concurrency + 3), 0)::int AS connections, count(*)::int AS workers FROM dhara_worker
-WHERE stopped_at IS NULL AND heartbeat_at > statement_timestamp() - make_interval(secs => lease_seconds)
+WHERE {current.is_alive_sql()}
 """
 
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from django_dhara.doctor.context import DatabaseContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_bytes, format_duration
 from django_dhara.models import WAITING
+from django_dhara.stats import current
 
 DEAD_ROWS = ProblemType(
     "dhara.D050", Severity.WARNING,
@@ -117,26 +118,20 @@ SNAPSHOT = ProblemType(
     "ALTER ROLE {role}\n"
     "SET idle_in_transaction_session_timeout = '10min';",
 )  # fmt: skip
+_OLD_TRANSACTIONS = f"""
+SELECT *, quote_ident(owner) AS role, quote_literal(name) AS quoted,
+       extract(epoch FROM statement_timestamp() - since)::float8 AS seconds
+FROM ({current.SNAPSHOTS}) AS holder
+WHERE kind = %(kind)s AND since < statement_timestamp() - make_interval(secs => %(seconds)s)
+ORDER BY since LIMIT 3
+"""
 
 
 def check_old_snapshots(case: DatabaseContext) -> Iterator[Finding]:
-    rows = case.rows(
-        """
-        SELECT pid, coalesce(application_name, '') AS name, usename AS user, state, quote_ident(usename) AS role,
-               extract(epoch FROM statement_timestamp() - xact_start)::float8 AS seconds,
-               greatest(age(backend_xmin), age(backend_xid)) AS age
-        FROM pg_stat_activity
-        WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()
-              AND (backend_xmin IS NOT NULL OR backend_xid IS NOT NULL)
-              AND xact_start < statement_timestamp() - make_interval(secs => %(seconds)s)
-        ORDER BY xact_start LIMIT 3""",
-        seconds=case.limits.held_seconds,
-    )
-    for row in rows:
-        session = f"process {row.pid} ({row.user}, {row.name or 'no application_name'}, {row.state})"
-        description = (
-            f"{session} has been in a transaction for {format_duration(row.seconds)} ({row.age:,} transactions)"
-        )
+    for row in case.rows(_OLD_TRANSACTIONS, kind="session", seconds=case.limits.held_seconds):
+        session = f"process {row.pid} ({row.owner}, {row.name or 'no application_name'}, {row.state})"
+        age = f"{format_duration(row.seconds)} ({row.transactions:,} transactions)"
+        description = f"{session} has been in a transaction for {age}"
         yield SNAPSHOT.finding(description, pid=row.pid, role=row.role, seconds=row.seconds)
 
 
@@ -151,19 +146,9 @@ PREPARED = ProblemType(
 
 
 def check_prepared_transactions(case: DatabaseContext) -> Iterator[Finding]:
-    rows = case.rows(
-        """
-        SELECT gid, quote_literal(gid) AS quoted, owner,
-               extract(epoch FROM statement_timestamp() - prepared)::float8 AS seconds
-        FROM pg_prepared_xacts
-        WHERE database = current_database()
-              AND prepared < statement_timestamp() - make_interval(secs => %(seconds)s)
-        ORDER BY prepared LIMIT 3""",
-        seconds=case.limits.held_seconds,
-    )
-    for row in rows:
+    for row in case.rows(_OLD_TRANSACTIONS, kind="prepared", seconds=case.limits.held_seconds):
         yield PREPARED.finding(
-            f"{row.gid!r} of {row.owner}, prepared {format_duration(row.seconds)} ago", name=row.quoted
+            f"{row.name!r} of {row.owner}, prepared {format_duration(row.seconds)} ago", name=row.quoted
         )
 
 
@@ -190,7 +175,12 @@ SLOT = ProblemType(
 
 def check_replication(case: DatabaseContext) -> Iterator[Finding]:
     """Report standbys and replication slots that hold an old snapshot or retain too much WAL."""
-    for row in case.rows("SELECT application_name AS name, age(backend_xmin) AS age FROM pg_stat_replication"):
+    # If a standby uses a replication slot, its snapshot is held by the slot instead of by its session.
+    standbys = case.rows(f"""
+        SELECT application_name AS name, greatest(age(backend_xmin), transactions) AS age
+        FROM pg_stat_replication AS standby
+        LEFT JOIN ({current.SNAPSHOTS}) AS holder ON holder.pid = standby.pid AND kind = 'slot'""")
+    for row in standbys:
         if (row.age or 0) > case.limits.xmin_age:
             yield STANDBY.finding(f"{row.name} holds a snapshot that is {row.age:,} transactions old", name=row.name)
     rows = case.rows("""

@@ -16,7 +16,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
 from django_dhara.database.sql import Execute
-from django_dhara.stats import current
+from django_dhara.stats import current, rules
 from django_dhara.telemetry.log_lines import one_line
 
 
@@ -65,19 +65,18 @@ def unreachable_result(alias: str, error: BaseException) -> CheckResult:
     return CheckResult("database", False, f"database '{alias}' is not responding: {one_line(error)}")
 
 
+_MAX_AGE = "coalesce(%(max_age)s::float8, lease_seconds)"
 #: Selects the healthiest matching worker. Workers that can run functions are sorted first. By default, a heartbeat is
 #: stale after one lease period, during which a live worker sends at least three.
-_WORKERS = """/* dhara:health_workers */
-SELECT name, extract(epoch FROM statement_timestamp() - heartbeat_at)::float8, lease_seconds, stopped_at IS NOT NULL,
-       draining_at IS NOT NULL, concurrency
+_WORKERS = f"""/* dhara:health_workers */
+SELECT name, extract(epoch FROM statement_timestamp() - heartbeat_at)::float8, {_MAX_AGE},
+       {current.is_alive_sql(_MAX_AGE)}, stopped_at IS NOT NULL, draining_at IS NOT NULL, concurrency
 FROM dhara_worker
 WHERE backend = ANY (%(backends)s)
   AND (%(who)s = '' OR name = %(who)s OR id::text = %(who)s OR host || ':' || pid = %(who)s)
   AND (%(queue)s = '' OR ((jsonb_array_length(queues) = 0 OR queues ? %(queue)s) AND NOT exclude_queues ? %(queue)s))
-ORDER BY stopped_at IS NOT NULL,
-         concurrency > 0 AND heartbeat_at > statement_timestamp()
-                                            - make_interval(secs => coalesce(%(max_age)s::float8, lease_seconds)) DESC,
-         heartbeat_at + make_interval(secs => coalesce(%(max_age)s::float8, lease_seconds)) DESC
+ORDER BY stopped_at IS NOT NULL, concurrency > 0 AND {current.is_alive_sql(_MAX_AGE)} DESC,
+         heartbeat_at + make_interval(secs => {_MAX_AGE}) DESC
 LIMIT 1
 """
 
@@ -109,11 +108,10 @@ def check_worker(execute: Execute, backends: list[str], wanted: WorkerFilter) ->
         return CheckResult(
             "worker", False, f"there is no worker{name_text}{queue_text} for backend {' or '.join(backends)}"
         )
-    [(name, heartbeat_age, lease, has_stopped, is_draining, slots)] = rows
-    limit = lease if wanted.max_age is None else wanted.max_age
+    [(name, heartbeat_age, limit, is_alive, has_stopped, is_draining, slots)] = rows
     if has_stopped:
         return CheckResult("worker", False, f"worker {name} has stopped")
-    if heartbeat_age > limit:
+    if not is_alive:
         return CheckResult(
             "worker", False, f"worker {name} has not sent a heartbeat for {heartbeat_age:.0f} s (limit {limit:g} s)"
         )
@@ -125,26 +123,16 @@ def check_worker(execute: Execute, backends: list[str], wanted: WorkerFilter) ->
     return CheckResult("worker", True, f"worker {name} {state}, last heartbeat {max(heartbeat_age, 0):.0f} s ago")
 
 
-#: A task with an expired lease is normally rescued within one sweep interval. It can take one lease period longer after
-#: an outage, or if the task's worker is still sending heartbeats. If a task has not been rescued after twice the sum of
-#: these two times, the check concludes that no reaper is running.
-_OVERDUE = """/* dhara:health_overdue */
-SELECT 1 FROM dhara_task
-WHERE state = 'RUNNING' AND backend = %(backend)s
-  AND lease_until < statement_timestamp() - make_interval(secs => %(seconds)s)
-LIMIT 1
-"""
-
-
 def check_reaper(execute: Execute, backend: DharaBackend) -> CheckResult:
     """Check that tasks with expired leases are being rescued."""
-    seconds = 2 * (backend.settings.lease_seconds + backend.settings.sweep_seconds)
-    if execute(_OVERDUE, {"backend": backend.alias, "seconds": seconds}):
+    overdue_count, _ = current.count_overdue_leases(execute, backend.alias, backend.settings)
+    if overdue_count:
         reason = (
             f"tasks with expired leases on backend '{backend.alias}' are not being rescued; check that a worker or "
             "dhara_reaper is running"
         )
         return CheckResult("reaper", False, reason)
+    seconds = rules.overdue_seconds(backend.settings)
     return CheckResult("reaper", True, f"no lease on backend '{backend.alias}' is more than {seconds:g} s overdue")
 
 

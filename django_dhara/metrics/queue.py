@@ -19,7 +19,6 @@ from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error, ProgrammingError, connections
-from django.utils import timezone
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
@@ -130,7 +129,7 @@ class Scrape:
             self._values["dhara_tasks"][backend.alias, status] = number
 
     def _collect_queues(self, backend: DharaBackend) -> None:
-        now = timezone.now()
+        now = current.read_time(sql.on(backend.settings.database))
         for backlog in stats.waiting(backend.settings.database, backend.alias):
             labels = backend.alias, backlog.queue
             tasks = self._values["dhara_queue_tasks"]
@@ -165,7 +164,7 @@ class Scrape:
 
     def _collect_limits(self, backend: DharaBackend) -> None:
         for summary in read_held_summaries(backend.settings.database, backend.alias):
-            for name, labels, value in held.iter_samples(summary, timezone.now()):
+            for name, labels, value in held.iter_samples(summary, current.read_time(sql.on(backend.settings.database))):
                 self._values[name][backend.alias, *labels] = value
 
     def _collect_waits(self, backend: DharaBackend) -> None:
@@ -276,10 +275,7 @@ FROM pg_stat_user_tables
 WHERE relid = 'dhara_task'::regclass AND greatest(last_vacuum, last_autovacuum) IS NOT NULL
 UNION ALL
 SELECT 'dhara_oldest_snapshot_seconds', NULL, seconds FROM (
-    SELECT coalesce(extract(epoch FROM statement_timestamp() - min(xact_start) FILTER (
-               WHERE coalesce(backend_xmin, backend_xid) IS NOT NULL AND backend_type NOT LIKE 'autovacuum%%')), 0),
-           coalesce(bool_or({sql.HIDDEN_SESSION}), false)
-    FROM pg_stat_activity
-    WHERE pid <> pg_backend_pid() AND (datname = current_database() OR datname IS NULL)) AS oldest(seconds, is_hidden)
-WHERE NOT is_hidden OR seconds > {stats.HELD_SECONDS}
+    SELECT coalesce(extract(epoch FROM statement_timestamp() - min(since)), 0) AS seconds
+    FROM ({current.SNAPSHOTS}) AS holder) AS oldest
+WHERE NOT ({current.HAS_HIDDEN_SESSIONS}) OR seconds > {stats.HELD_SECONDS}
 """

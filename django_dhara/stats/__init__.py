@@ -1,12 +1,14 @@
 """Records statistics about runs, and provides fast queries about the queue.
 
-Tasks are processed normally even if statistics are unavailable.
+Tasks are processed normally even if statistics are unavailable. The overview, the doctor, the health check and the
+metrics take every fact and threshold that they share from this package.
 
     record.py           counts each worker's runs and saves them by minute
     rollup.py           merges old rows into 15-minute rows, and later into two-hour rows
     histogram.py        histograms of durations, and their percentiles
     aggregates.py       run statistics for a period
-    current.py          the current state of tasks and workers
+    current.py          the current state of tasks, workers and snapshots
+    rules.py            the thresholds for queues, failing functions and leases
     schedules.py        the current state of schedules and topics, and their problems
     compatibility.py    the waiting tasks and schedules that this code cannot run
     limit_backlog.py    the tasks that are held back by limits

@@ -230,6 +230,13 @@ def totals(
     return {str(name): tally for (name,), tally in sorted(grouped_tallies.items(), key=str) if name}
 
 
+def read_function_totals(execute: Execute, backend: str, range_: Range) -> dict[str, Tally]:
+    """Return the totals of a range by function, for a caller that has its own connection and time limit."""
+    window = _Window.now(execute, range_, {"backend": backend, "queue": None, "function": None, "worker": None})
+    [tallies] = _read_tallies(execute, window, (("function",),)).values()
+    return {function: tally for (function,), tally in tallies.items()}
+
+
 #: The planner assumes that each histogram expands to 100 rows, and so overestimates the work. Without these settings it
 #: would sort rows that fit in a small hash table, cache results that are never reused, and spend longer on JIT
 #: compilation than on the query.

@@ -1,23 +1,28 @@
 """Reads the current state of tasks, queues and workers.
 
 In this module, a *lane* is a combination of a queue and a priority.
+
+The doctor and the health check do not use Django's connection, which may be unavailable during an incident. So the
+facts that they share with the overview and the metrics are functions that take `execute`, or SQL that each selects from.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any, Literal, NamedTuple
 from uuid import UUID
 
-from django.db.models import Count, Q
-from django.db.models.functions import Now
+from django.db.models import Count
 
+from django_dhara.conf import Options
 from django_dhara.database import sql
 from django_dhara.database.schema import missing_migrations
 from django_dhara.models import AWAITING, IN_LINE, WAITING, Task, TaskQuerySet
 from django_dhara.models.tasks import IS_UNRESOLVED
 from django_dhara.operate import fleet
+from django_dhara.stats import rules
 from django_dhara.stats.aggregates import LIMIT_SECONDS
 from django_dhara.steps.waiting import DISTANT_FUTURE
 
@@ -36,6 +41,12 @@ MAX_DEAD_TASKS = 50_000
 #: The maximum number of tasks with unmet dependencies to read, oldest first. It applies across all backends and queues,
 #: because the index on these tasks includes neither column.
 MAX_AWAITING = 20_000
+
+
+def read_time(execute: sql.Execute) -> datetime:
+    """Return the database's time. Ages are measured against it, because this machine's clock may differ."""
+    now: datetime = execute("/* dhara:stats_time */ SELECT statement_timestamp()", {})[0][0]
+    return now
 
 
 def find_migration_problem(execute: sql.Execute, alias: str) -> str | None:
@@ -116,11 +127,10 @@ class QueueBacklog(NamedTuple):
         return self.awaiting + self.in_line
 
 
-# Finds the (queue, priority) combinations that have waiting tasks, and then runs a few short queries for each. Like a
-# claim, it needs only one index lookup per combination. The recursive part uses `backend <=`, because with `backend =`
-# PostgreSQL would restart the index scan at every step. This is raw SQL because the ORM has no WITH RECURSIVE.
-_WAITING = f"""/* dhara:stats_waiting */
-WITH RECURSIVE lane AS (
+#: A recursive CTE that selects the first waiting task of each lane. Like a claim, it needs only one index lookup per
+#: lane. The recursive part uses `backend <=`, because with `backend =` PostgreSQL would restart the index scan at every
+#: step. This is raw SQL because the ORM has no WITH RECURSIVE.
+LANES_CTE = f"""lane AS (
     (SELECT backend, queue, priority, run_at FROM dhara_task
      WHERE {WAITING} AND (%(backend)s::text IS NULL OR backend = %(backend)s)
      ORDER BY backend, queue, priority, run_at LIMIT 1)
@@ -130,7 +140,13 @@ WITH RECURSIVE lane AS (
         WHERE {WAITING} AND (backend, queue, priority) > (lane.backend, lane.queue, lane.priority)
           AND (%(backend)s::text IS NULL OR backend <= %(backend)s)
         ORDER BY backend, queue, priority, run_at LIMIT 1) AS following
-),
+)"""
+PAUSED_QUEUES = f"""
+    SELECT backend, name, paused_at FROM dhara_queue
+    WHERE paused_at IS NOT NULL AND (%(backend)s::text IS NULL OR backend = %(backend)s)
+    ORDER BY backend, name LIMIT {KNOWN_LANES}"""
+_WAITING = f"""/* dhara:stats_waiting */
+WITH RECURSIVE {LANES_CTE},
 first AS (
     SELECT * FROM (SELECT * FROM lane LIMIT {KNOWN_LANES}) AS known ORDER BY run_at, backend, queue LIMIT {LANES}
 ),
@@ -162,11 +178,7 @@ waiting AS (
            min(next_retry) AS next_retry
     FROM lane_counts GROUP BY backend, queue
 ),
-paused AS (
-    SELECT backend, name, paused_at FROM dhara_queue
-    WHERE paused_at IS NOT NULL AND (%(backend)s::text IS NULL OR backend = %(backend)s)
-    ORDER BY backend, name LIMIT {KNOWN_LANES}
-)
+paused AS ({PAUSED_QUEUES})
 SELECT backend, name, coalesce(ready, 0), coalesce(scheduled, 0), coalesce(retries, 0), coalesce(is_capped, false),
        ready_since, next_retry, paused_at
 FROM waiting FULL JOIN paused USING (backend, name) ORDER BY backend, name
@@ -198,7 +210,7 @@ def waiting(alias: str, backend: str | None) -> list[QueueBacklog]:
     return [queues[name] for name in sorted(queues)]
 
 
-# Counts the tasks in each queue that are held back by limits. It finds the queues with a skip scan, like `_WAITING`.
+# Counts the tasks in each queue that are held back by limits. It finds the queues with a skip scan, like `LANES_CTE`.
 _IN_LINE = f"""/* dhara:stats_in_line */
 WITH RECURSIVE used AS (
     (SELECT backend, queue FROM dhara_task
@@ -265,18 +277,25 @@ class WorkerInfo(NamedTuple):
         )
 
 
-_WORKER_FIELDS = (
-    "id",
-    "backend",
-    "name",
-    "host",
-    "pid",
-    "queues",
-    "exclude_queues",
-    "concurrency",
-    "started_at",
-    "heartbeat_at",
-)
+def is_alive_sql(max_age: str = "lease_seconds") -> str:
+    """Return an SQL condition: the worker has not stopped, and has sent a heartbeat in the last `max_age` seconds."""
+    return f"(stopped_at IS NULL AND heartbeat_at >= statement_timestamp() - make_interval(secs => {max_age}))"
+
+
+_LOST_AFTER = f"greatest(lease_seconds * {fleet.LOST_LEASES}, {fleet.LOST_SECONDS})"
+#: Selects the workers that are reported, with the status that `fleet.with_status` gives them in the ORM. Sorting the
+#: statuses alphabetically puts running workers first and lost workers last.
+REPORTED_WORKERS = f"""
+    SELECT *, CASE WHEN NOT {is_alive_sql(_LOST_AFTER)} THEN 'lost' WHEN NOT {is_alive_sql()} THEN 'late'
+                   WHEN draining_at IS NOT NULL THEN 'draining' ELSE 'alive' END AS status
+    FROM dhara_worker
+    WHERE (%(backend)s::text IS NULL OR backend = %(backend)s)
+      AND {is_alive_sql(f"greatest({_LOST_AFTER}, {LOST_SECONDS})")}
+    ORDER BY status, heartbeat_at DESC"""
+_WORKERS = f"""/* dhara:stats_workers */
+SELECT id, backend, name, host, pid, queues::text, exclude_queues::text, concurrency, started_at, heartbeat_at, status
+FROM ({REPORTED_WORKERS} LIMIT %(most)s) AS worker
+"""
 
 
 def workers(alias: str, backend: str | None) -> list[WorkerInfo]:
@@ -285,27 +304,28 @@ def workers(alias: str, backend: str | None) -> list[WorkerInfo]:
     Raises:
         TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
-    since = Now() - timedelta(seconds=LOST_SECONDS)
-    is_listed = Q(status__in=fleet.PRESENT) | Q(status=fleet.Status.LOST, heartbeat_at__gt=since)
-    rows = fleet.workers(alias).filter(is_listed, **({} if backend is None else {"backend": backend}))
     with sql.time_limit(alias, LIMIT_SECONDS):
         counts: Any = Task.objects.using(alias).running().order_by().values_list("worker_id")
         running_counts = dict(counts.annotate(number=Count("pk")))
-        # Sorting the statuses alphabetically puts running workers first and lost workers last.
-        values = list(rows.order_by("status", "-heartbeat_at").values_list(*_WORKER_FIELDS, "status")[:WORKERS])
-    infos = [
-        WorkerInfo._make(
-            [
-                *row[:5],
-                *map(fleet.parse_queue_names, row[5:7]),
-                *row[7:10],
-                row[10].lower(),
-                running_counts.get(row[0], 0),
-            ]
-        )
-        for row in values
-    ]
+        rows = sql.on(alias)(_WORKERS, {"backend": backend, "most": WORKERS})
+    infos = []
+    for row in rows:
+        queue_lists = [fleet.parse_queue_names(json.loads(text)) for text in row[5:7]]
+        infos.append(WorkerInfo._make([*row[:5], *queue_lists, *row[7:], running_counts.get(row[0], 0)]))
     return sorted(infos, key=lambda worker: (worker.host, worker.pid, worker.started_at, worker.id))
+
+
+_OVERDUE_LEASES = """/* dhara:stats_overdue */
+SELECT count(*), coalesce(extract(epoch FROM statement_timestamp() - min(lease_until)), 0)::float8 FROM dhara_task
+WHERE state = 'RUNNING' AND backend = %(backend)s
+  AND lease_until < statement_timestamp() - make_interval(secs => %(seconds)s)
+"""
+
+
+def count_overdue_leases(execute: sql.Execute, backend: str, options: Options) -> tuple[int, float]:
+    """Return the number of runs that should have been rescued by now, and the seconds since the first lease expired."""
+    [(number, seconds)] = execute(_OVERDUE_LEASES, {"backend": backend, "seconds": rules.overdue_seconds(options)})
+    return number, seconds
 
 
 class DeadTasks(NamedTuple):
@@ -360,20 +380,22 @@ class SnapshotHolder(NamedTuple):
 #: transactions.
 HELD_SECONDS, HELD_TRANSACTIONS = 300, 200_000
 
-# PostgreSQL hides the transactions of other roles unless the current user has the pg_read_all_stats role.
-_SNAPSHOT_HOLDERS = f"""/* dhara:stats_holders */
-SELECT * FROM (
-    SELECT 'session' AS kind, coalesce(application_name, '') AS name, coalesce(usename, '')::text, pid,
-           xact_start AS since, greatest(age(backend_xmin), age(backend_xid)) AS transactions
+#: Selects everything that holds a snapshot. PostgreSQL hides the transactions of other roles unless the current user
+#: has the pg_read_all_stats role.
+SNAPSHOTS = """
+    SELECT 'session' AS kind, coalesce(application_name, '') AS name, coalesce(usename, '')::text AS owner, pid,
+           xact_start AS since, greatest(age(backend_xmin), age(backend_xid)) AS transactions, state
     FROM pg_stat_activity
-    WHERE (backend_xmin IS NOT NULL OR backend_xid IS NOT NULL) AND pid <> pg_backend_pid()
+    WHERE (backend_xmin IS NOT NULL OR backend_xid IS NOT NULL) AND pid <> pg_backend_pid() AND leader_pid IS NULL
       AND backend_type NOT LIKE 'autovacuum%%' AND (datname = current_database() OR datname IS NULL)
     UNION ALL
-    SELECT 'prepared', gid, owner::text, NULL, prepared, age(transaction)
+    SELECT 'prepared', gid, owner::text, NULL, prepared, age(transaction), NULL
     FROM pg_prepared_xacts WHERE database = current_database()
     UNION ALL
-    SELECT 'slot', slot_name::text, '', active_pid, NULL, age(xmin)
-    FROM pg_replication_slots WHERE xmin IS NOT NULL) AS holder
+    SELECT 'slot', slot_name::text, '', active_pid, NULL, age(xmin), NULL
+    FROM pg_replication_slots WHERE xmin IS NOT NULL"""
+_SNAPSHOT_HOLDERS = f"""/* dhara:stats_holders */
+SELECT kind, name, owner, pid, since, transactions FROM ({SNAPSHOTS}) AS holder
 WHERE since < statement_timestamp() - interval '{HELD_SECONDS} seconds'
    OR (since IS NULL AND transactions > {HELD_TRANSACTIONS})
 ORDER BY since NULLS LAST, transactions DESC LIMIT 20
@@ -389,7 +411,7 @@ def find_snapshot_holders(alias: str) -> list[SnapshotHolder]:
     return [SnapshotHolder(*row) for row in _query_with_time_limit(alias, _SNAPSHOT_HOLDERS, {})]
 
 
-_HAS_HIDDEN_SESSIONS = f"""/* dhara:stats_hidden */
+HAS_HIDDEN_SESSIONS = f"""
 SELECT EXISTS (SELECT FROM pg_stat_activity
                WHERE {sql.HIDDEN_SESSION} AND datname = current_database() AND pid <> pg_backend_pid())
 """
@@ -401,7 +423,7 @@ def hides_sessions(alias: str) -> bool:
     Raises:
         TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
-    [[has_hidden]] = _query_with_time_limit(alias, _HAS_HIDDEN_SESSIONS, {})
+    [[has_hidden]] = _query_with_time_limit(alias, f"/* dhara:stats_hidden */ {HAS_HIDDEN_SESSIONS}", {})
     return bool(has_hidden)
 
 

@@ -64,7 +64,7 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
         alias: the database alias.
         backend: include only this backend; None includes all backends in the database.
     """
-    [[now]] = sql.on(alias)("/* dhara:stats_time */ SELECT statement_timestamp()", {})
+    now = current.read_time(sql.on(alias))
     data = Overview(now, range_)
     data.past = _load_section(data, "past", lambda: aggregates.history(alias, backend, range_))
     data.standing = _load_section(data, "standing", lambda: current.standing(alias, backend))

@@ -1,12 +1,14 @@
-"""The rules that decide whether a queue or a function needs attention. The overview and the doctor share them.
+"""The rules that decide whether a queue, a function or a lease needs attention.
 
 If the overview shows a problem as critical, the doctor reports it as an error. The rules for schedules and for held
-tasks are in `schedules.py` and `held_problems.py`.
+tasks are in `schedules.py` and `held_problems.py`, and those for workers and snapshots are in `current.py`.
 """
 
 from __future__ import annotations
 
 from typing import Literal
+
+from django_dhara.conf import Options
 
 #: A queue is behind if a task has been ready for this long.
 BEHIND_SECONDS = 60
@@ -30,3 +32,12 @@ def failure_level(failed: int, completed: int) -> Literal["harm", "warning"] | N
     if failed < FAILED_RUNS or failure_rate < FAILED_SHARE:
         return None
     return "harm" if failure_rate >= BROKEN_SHARE else "warning"
+
+
+def overdue_seconds(options: Options) -> float:
+    """Return how long a lease must have been expired to conclude that no reaper is running.
+
+    A task with an expired lease is normally rescued within one sweep interval. It can take one lease period longer
+    after an outage, or if the task's worker is still sending heartbeats. The threshold is twice the sum of these times.
+    """
+    return 2 * (options.lease_seconds + options.sweep_seconds)

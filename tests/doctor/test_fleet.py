@@ -32,11 +32,11 @@ def test_finds_a_live_worker_among_1500_killed_ones(patient, worker, waits):
     patient.does(
         "INSERT INTO dhara_worker (id, backend, name, host, pid, version, queues, exclude_queues, concurrency, "
         "lease_seconds, heartbeat_at, started_at) SELECT gen_random_uuid(), 'default', 'killed', 'here', 1, '0.1.0', "
-        "'[]', '[]', 5, 30, now() - interval '1 h', now() - interval '2 h' FROM generate_series(1, 1500)"
+        "'[]', '[]', 5, 30, now() - interval '30 min', now() - interval '2 h' FROM generate_series(1, 1500)"
     )
     behind, late = patient.findings()
     assert (late.id, behind.id) == ("dhara.D071", "dhara.D083")
-    assert late.what.startswith("1500 workers in the last day (killed)")
+    assert late.what.startswith("1500 workers in the last hour (killed)")
 
 
 def test_finds_an_unserved_queue_among_more_than_a_thousand(patient, worker):
@@ -67,7 +67,7 @@ def test_reports_a_killed_worker(patient, crew):
     until(patient.is_well_now)
     worker.kill()
     until(lambda: not patient.is_well_now())
-    assert "1 worker in the last day (unlucky), most recently " in patient.has("dhara.D071").what
+    assert "1 worker in the last hour (unlucky), most recently " in patient.has("dhara.D071").what
 
 
 def test_reports_child_processes_that_do_not_start(patient, worker):
