@@ -2,8 +2,8 @@
 
 In this module, a *lane* is a combination of a queue and a priority.
 
-The doctor and the health check do not use Django's connection, which may be unavailable during an incident. So the
-facts that they share with the overview and the metrics are functions that take `execute`, or SQL that each selects from.
+The doctor and `dhara_health` do not use Django's connection, which may be unavailable during an incident. So this
+module offers the facts that they need as functions that take `execute`, or as SQL to select from.
 """
 
 from __future__ import annotations

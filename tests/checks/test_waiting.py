@@ -366,7 +366,7 @@ def test_the_functions_of_another_codebase_can_be_left_out(settings):
 
 def test_older_tables_must_be_migrated_but_a_database_without_tables_passes():
     a_task(function="shop.tasks.gone")
-    connection.cursor().execute("DROP TABLE dhara_sweep, dhara_schedule; ALTER TABLE dhara_task DROP awaits CASCADE")
+    connection.cursor().execute("DELETE FROM django_migrations WHERE app = 'dhara' AND name > '0005'")
     assert "migrate" in check()[0]
     connection.cursor().execute("DROP TABLE dhara_task")
     assert check() == []

@@ -222,6 +222,7 @@ def test_an_unresponsive_database_costs_one_timeout_and_the_others_are_reported(
     assert found["dhara_tasks", "default", "ready"] == 1
     failed = {key[1:]: value for key, value in found.items() if key[0] == "dhara_look_failed"}
     assert {part for (alias, part), value in failed.items() if value and alias == "silent"} == {
+        "migrations",
         "tasks of far",
         "queues of far",
         "workers of far",
