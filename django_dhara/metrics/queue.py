@@ -18,8 +18,7 @@ from time import monotonic
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
-from django.db import Error, connections
-from django.utils import timezone
+from django.db import Error, ProgrammingError, connections
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
@@ -29,7 +28,7 @@ from django_dhara.database import sql
 from django_dhara.database.session import Disconnected, Session
 from django_dhara.metrics import held
 from django_dhara.metrics.families import gauge
-from django_dhara.stats import schedules
+from django_dhara.stats import current, schedules
 from django_dhara.stats.held_problems import read_held_summaries
 from django_dhara.steps import waiting
 from django_dhara.telemetry import counters, log_lines
@@ -81,10 +80,14 @@ class Scrape:
         self._failed: Values = {}
         #: The exception for each database that cannot be reached, by alias.
         self._unreachable: dict[str, Exception] = {}
+        #: The aliases of the databases whose tables are too old. They report only that the part "migrations" failed.
+        self._unmigrated: set[str] = set()
 
     def families(self) -> Iterator[Metric]:
         aliases = list(dict.fromkeys(backend.settings.database for backend in self._backends))
         self._unreachable = find_unreachable_databases(aliases)
+        for alias in aliases:
+            self._try_collect(alias, "migrations", partial(self._check_migrations, alias))
         for backend in self._backends:
             alias = backend.settings.database
             self._try_collect(alias, f"tasks of {backend.alias}", partial(self._collect_tasks, backend))
@@ -101,6 +104,8 @@ class Scrape:
         yield gauge("dhara_look_failed", text, ("database", "part"), self._failed)
 
     def _try_collect(self, alias: str, part: str, collect: Callable[[], None]) -> None:
+        if alias in self._unmigrated:
+            return
         try:
             if alias in self._unreachable:
                 raise self._unreachable[alias]
@@ -112,12 +117,19 @@ class Scrape:
             self._failed[alias, part] = 1
             log_lines.METRICS_FAILED.log_throttled((alias, part), part=part, database=alias, reason=error)
 
+    def _check_migrations(self, alias: str) -> None:
+        with sql.time_limit(alias, STATEMENT_SECONDS):
+            problem = current.find_migration_problem(sql.on(alias), alias)
+        if problem:
+            self._unmigrated.add(alias)
+            raise ProgrammingError(problem)
+
     def _collect_tasks(self, backend: DharaBackend) -> None:
         for status, number in stats.standing(backend.settings.database, backend.alias)._asdict().items():
             self._values["dhara_tasks"][backend.alias, status] = number
 
     def _collect_queues(self, backend: DharaBackend) -> None:
-        now = timezone.now()
+        now = current.read_time(sql.on(backend.settings.database))
         for backlog in stats.waiting(backend.settings.database, backend.alias):
             labels = backend.alias, backlog.queue
             tasks = self._values["dhara_queue_tasks"]
@@ -144,8 +156,6 @@ class Scrape:
         database, backend_alias = backend.settings.database, backend.alias
         execute = sql.on(database)
         with sql.time_limit(database, STATEMENT_SECONDS):
-            if not schedules.has_tables(execute):
-                return
             counts = schedules.count_schedules(execute, backend_alias)
         for status in ("active", "late", "paused", "ended"):
             self._values["dhara_schedules"][backend_alias, status] = getattr(counts, status)
@@ -154,7 +164,7 @@ class Scrape:
 
     def _collect_limits(self, backend: DharaBackend) -> None:
         for summary in read_held_summaries(backend.settings.database, backend.alias):
-            for name, labels, value in held.iter_samples(summary, timezone.now()):
+            for name, labels, value in held.iter_samples(summary, current.read_time(sql.on(backend.settings.database))):
                 self._values[name][backend.alias, *labels] = value
 
     def _collect_waits(self, backend: DharaBackend) -> None:
@@ -265,10 +275,7 @@ FROM pg_stat_user_tables
 WHERE relid = 'dhara_task'::regclass AND greatest(last_vacuum, last_autovacuum) IS NOT NULL
 UNION ALL
 SELECT 'dhara_oldest_snapshot_seconds', NULL, seconds FROM (
-    SELECT coalesce(extract(epoch FROM statement_timestamp() - min(xact_start) FILTER (
-               WHERE coalesce(backend_xmin, backend_xid) IS NOT NULL AND backend_type NOT LIKE 'autovacuum%%')), 0),
-           coalesce(bool_or({sql.HIDDEN_SESSION}), false)
-    FROM pg_stat_activity
-    WHERE pid <> pg_backend_pid() AND (datname = current_database() OR datname IS NULL)) AS oldest(seconds, is_hidden)
-WHERE NOT is_hidden OR seconds > {stats.HELD_SECONDS}
+    SELECT coalesce(extract(epoch FROM statement_timestamp() - min(since)), 0) AS seconds
+    FROM ({current.SNAPSHOTS}) AS holder) AS oldest
+WHERE NOT ({current.HAS_HIDDEN_SESSIONS}) OR seconds > {stats.HELD_SECONDS}
 """

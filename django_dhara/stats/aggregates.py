@@ -230,6 +230,13 @@ def totals(
     return {str(name): tally for (name,), tally in sorted(grouped_tallies.items(), key=str) if name}
 
 
+def read_function_totals(execute: Execute, backend: str, range_: Range) -> dict[str, Tally]:
+    """Return the totals of a range by function, for a caller that has its own connection and time limit."""
+    window = _Window.now(execute, range_, {"backend": backend, "queue": None, "function": None, "worker": None})
+    [tallies] = _read_tallies(execute, window, (("function",),)).values()
+    return {function: tally for (function,), tally in tallies.items()}
+
+
 #: The planner assumes that each histogram expands to 100 rows, and so overestimates the work. Without these settings it
 #: would sort rows that fit in a small hash table, cache results that are never reused, and spend longer on JIT
 #: compilation than on the query.
@@ -254,10 +261,10 @@ class _Window(NamedTuple):
     @classmethod
     def now(cls, execute: Execute, range_: Range, only: dict[str, Any], *, by_worker: bool = False) -> _Window:
         step = timedelta(seconds=range_.step)
-        [[now, step_start, table_exists]] = execute(_NOW, {"step": step})
+        [[now, step_start]] = execute(_NOW, {"step": step})
         since = to_utc(step_start) - timedelta(seconds=range_.seconds)
         # The rows of `dhara_quarter` do not record the worker.
-        has_quarters = table_exists and range_.seconds > _HOUR and not only["worker"] and not by_worker
+        has_quarters = range_.seconds > _HOUR and not only["worker"] and not by_worker
         return cls(range_, since, now, {**only, "step": step, "since": since}, has_quarters)
 
     def points(self, tallies: dict[datetime, Tally]) -> list[Point]:
@@ -275,10 +282,7 @@ class _Window(NamedTuple):
         return f"{_MINUTES} UNION ALL {_QUARTERS}" if self.has_quarters else _MINUTES
 
 
-_NOW = f"""/* dhara:stats_now */
-SELECT statement_timestamp(), date_bin(%(step)s, statement_timestamp(), {ORIGIN}),
-       to_regclass('dhara_quarter') IS NOT NULL
-"""
+_NOW = f"/* dhara:stats_now */ SELECT statement_timestamp(), date_bin(%(step)s, statement_timestamp(), {ORIGIN})"
 
 _FILTER = """(%(backend)s::text IS NULL OR backend = %(backend)s) AND (%(queue)s::text IS NULL OR queue = %(queue)s)
       AND (%(function)s::text IS NULL OR function = %(function)s)"""
